@@ -13,7 +13,6 @@ use crate::{Error, TOLERANCE_MS, date};
 /// distinguished from a forward jump of the clock.
 const PAUSE_MAX_MS: u64 = 60_000;
 
-/// The maximum length of `Position::spans`.
 const SPANS_MAX: usize = 32;
 
 impl Position {

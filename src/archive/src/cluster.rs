@@ -12,7 +12,6 @@ use tonic::Code;
 use crate::Error;
 use crate::format::{Checkpoint, Identity};
 
-/// The time limit of a short call.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 
 /// The time limit of HashKV, which reads the whole store. The calls around it have the same limit,

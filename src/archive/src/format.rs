@@ -31,7 +31,6 @@ const HASH_BYTES: usize = 32;
 /// The size of a record's magic, version and checksum. Every valid record is longer.
 pub(crate) const FRAME_BYTES: u64 = (MAGIC.len() + 1 + HASH_BYTES) as u64;
 
-/// The maximum length of `Upkeep::losses`.
 const LOSSES_MAX: usize = 16;
 
 /// The number of segments in one folder.

@@ -35,7 +35,6 @@ pub enum Depth {
     All,
 }
 
-/// Something that is wrong with an archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// `true` for an error, `false` for a warning.
@@ -62,17 +61,13 @@ impl Problem {
 /// The state of an archive. Times are milliseconds since the Unix epoch, or 0 for never.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// What the archive contains.
     pub inventory: Inventory,
-    /// What is wrong.
     pub problems: Vec<Problem>,
-    /// The id of the archived cluster.
     pub cluster_id: u64,
     /// The latest restore point.
     pub restorable_ms: u64,
     /// The time of the newest usable base.
     pub base_ms: u64,
-    /// Whether the next base is late.
     pub is_base_overdue: bool,
     /// When the cluster was last seen to have the users and roles of the newest usable base.
     pub users_ms: u64,

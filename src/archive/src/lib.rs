@@ -72,16 +72,12 @@ pub use verify::Verified;
 /// current this long before T.
 const TOLERANCE_MS: u64 = 1000;
 
-/// Why an archive cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The bucket has failed.
     #[error("the bucket has failed: {0}")]
     Bucket(io::Error),
-    /// A local file has failed.
     #[error("a local file has failed (TMPDIR is the place of temporary ones): {0}")]
     Local(#[from] io::Error),
-    /// The cluster has failed.
     #[error("the cluster has failed: {0}")]
     Cluster(String),
     /// The wall clock has jumped.
@@ -92,12 +88,7 @@ pub enum Error {
     File(#[from] FileError),
     /// An object is missing, is damaged, or belongs to another archive.
     #[error("the object {name} {problem}")]
-    Object {
-        /// Its name in the archive.
-        name: String,
-        /// What is wrong with it.
-        problem: Defect,
-    },
+    Object { name: String, problem: Defect },
     /// The archive does not have the restore point.
     #[error("{0}")]
     RestorePoint(String),
@@ -109,10 +100,8 @@ pub enum Error {
     Rejected(String),
 }
 
-/// Why an object of an archive is not usable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Defect {
-    /// The bucket does not have the object.
     #[error("is missing")]
     Missing,
     /// The content does not match its checksum.

@@ -20,9 +20,7 @@ const ORPHAN_AGE: Duration = Duration::from_secs(3600);
 /// What an expiry deletes.
 #[derive(Debug, Default)]
 pub struct Expired {
-    /// The number of bases.
     pub bases: usize,
-    /// The number of segments.
     pub segments: usize,
     /// The time of the oldest remaining restore point, in milliseconds since the Unix epoch.
     pub oldest_ms: u64,

@@ -28,18 +28,14 @@ const LEASE_DELAY_MS: u64 = 30_000;
 /// The result of a verification that has found no difference.
 #[derive(Debug, Default)]
 pub struct Verified {
-    /// The restored revision.
     pub revision: i64,
     /// The time of the restored state, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The revision up to which the keys match a hash that the cluster has reported to the
     /// archiver.
     pub checked_revision: Option<i64>,
-    /// The number of restored keys.
     pub keys: u64,
-    /// The number of restored leases.
     pub leases: usize,
-    /// The number of restored users.
     pub users: usize,
     /// A sentence for each comparison with the cluster that was not possible.
     pub skipped: Vec<String>,

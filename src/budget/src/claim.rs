@@ -342,7 +342,6 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Returns the number of bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -107,7 +107,6 @@ pub(crate) type Ticket = (u64, u64, u64);
 /// waiter, and its id. So the identity whose running requests use the least memory is served first.
 type QueuePosition = (usize, Ticket, IdentityId);
 
-/// A reservation in a queue.
 pub(crate) struct Waiter {
     pub claim: ClaimId,
     pub bytes: usize,
@@ -370,7 +369,6 @@ impl Ledger {
         Some(waiter)
     }
 
-    /// Asserts the invariants of the module.
     pub(crate) fn check(&self) {
         fn add<K: Ord>(to: &mut BTreeMap<K, (Sums, usize)>, key: K, sums: Sums) {
             let (total, active) = to.entry(key).or_default();

@@ -80,7 +80,6 @@ pub enum Pool {
 }
 
 impl Pool {
-    /// All pools.
     pub const ALL: [Self; 7] = [
         Self::Clients,
         Self::Unauthenticated,
@@ -141,10 +140,8 @@ pub enum Shortage {
     },
 }
 
-/// The state of a pool, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The bytes in use.
     pub used: usize,
     /// The long-lived part of `used`: connections, streams and watchers.
     pub held: usize,
@@ -226,7 +223,6 @@ impl Budget {
         memory.limit.map_or(shared, limited).max(BYTES_MIN)
     }
 
-    /// Returns the size of the budget in bytes.
     pub fn bytes(&self) -> usize {
         self.0.sizes.budget
     }
@@ -347,7 +343,6 @@ impl Budget {
         self.ledger()[pool].sums.total() + self.0.reported[pool as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns the state of a pool.
     pub fn usage(&self, pool: Pool) -> Usage {
         let mut usage = self.ledger().usage(pool);
         usage.used += self.0.reported[pool as usize].load(Ordering::Relaxed);

@@ -14,74 +14,54 @@ use super::KeyRange;
 /// A change of users or roles, or of whether authentication is on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthOp {
-    /// Switches authentication on.
     Enable,
-    /// Switches authentication off.
     Disable,
     /// Gives a user a simple token. The serving member has checked the password.
     Authenticate {
-        /// The user's name.
         user: String,
         /// The random part of the token.
         token: Secret,
     },
-    /// Adds a user.
     UserAdd {
-        /// The user's name.
         user: String,
         /// The bcrypt hash of the password.
         password: Secret,
         /// The user has no password, and authenticates by certificate only.
         no_password: bool,
     },
-    /// Deletes a user.
     UserDelete {
-        /// The user's name.
         user: String,
     },
-    /// Gives a user another password.
     UserChangePassword {
-        /// The user's name.
         user: String,
         /// The bcrypt hash of the password.
         password: Secret,
     },
-    /// Gives a user a role.
     UserGrantRole {
-        /// The user's name.
         user: String,
-        /// The role's name.
         role: String,
     },
-    /// Takes a role from a user.
     UserRevokeRole {
-        /// The user's name.
         user: String,
-        /// The role's name.
         role: String,
     },
     /// Adds a role without permissions.
     RoleAdd {
-        /// The role's name.
         role: String,
     },
     /// Deletes a role, and takes it from every user.
     RoleDelete {
-        /// The role's name.
         role: String,
     },
     /// Gives a role a permission, or changes what the role may do on exactly that range.
     RoleGrantPermission {
-        /// The role's name.
         role: String,
         /// The permission. Without one the command is rejected.
         permission: Option<Permission>,
     },
     /// Takes the permission on exactly this range from a role.
     RoleRevokePermission {
-        /// The role's name.
         role: String,
-        /// The range.
         range: KeyRange,
     },
 }
@@ -89,32 +69,24 @@ pub enum AuthOp {
 /// What a role may do with the keys of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permission {
-    /// What is permitted.
     pub access: Access,
-    /// The keys.
     pub range: KeyRange,
 }
 
-/// What a permission permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Access {
-    /// Reading.
     Read,
-    /// Writing.
     Write,
-    /// Both.
     ReadWrite,
     /// An unknown enum value. It is stored as given, and permits nothing.
     Unknown(i32),
 }
 
 impl Access {
-    /// Tells whether reading is permitted.
     pub fn reads(self) -> bool {
         matches!(self, Self::Read | Self::ReadWrite)
     }
 
-    /// Tells whether writing is permitted.
     pub fn writes(self) -> bool {
         matches!(self, Self::Write | Self::ReadWrite)
     }

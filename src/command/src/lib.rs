@@ -85,7 +85,6 @@ impl fmt::Debug for RequestId {
 /// The payload of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// The id of the proposal.
     pub id: RequestId,
     /// The proposer. It decides which rules authorise the command.
     pub sender: Sender,
@@ -93,7 +92,6 @@ pub struct Command {
     pub user: String,
     /// The revision of the auth data at which the user was checked. 0 without authentication.
     pub auth_revision: u64,
-    /// The operation.
     pub op: Op,
 }
 
@@ -131,9 +129,7 @@ pub enum Sender {
 /// their own kind of entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Writes one key.
     Put(Put),
-    /// Deletes a key or a range.
     DeleteRange(DeleteRange),
     /// Compares, then runs one of two lists of operations.
     Txn(Txn),
@@ -144,7 +140,6 @@ pub enum Op {
         /// Whether the caller waits until the old rows are deleted.
         physical: bool,
     },
-    /// Creates a lease.
     LeaseGrant {
         /// Its id. It is chosen before the command is proposed.
         id: LeaseId,
@@ -153,39 +148,31 @@ pub enum Op {
     },
     /// Ends a lease at the request of a client.
     LeaseRevoke {
-        /// The lease to revoke.
         id: LeaseId,
     },
     /// Revokes leases that the leader of `term` considers expired. It takes effect only in an entry
     /// of that same term, and skips leases that were granted anew in the meantime. So a paused or
     /// deposed leader cannot revoke leases.
     LeaseExpire {
-        /// The proposer's term.
         term: Term,
-        /// The leases.
         leases: Vec<LeaseMark>,
     },
     /// Stores the lease clock and the remaining time of some leases, so that the next leader keeps
     /// their deadlines. It takes effect only in an entry of `term`.
     LeaseCheckpoint {
-        /// The proposer's term.
         term: Term,
         /// The reading of the lease clock in milliseconds, or 0 to leave it unchanged. That clock
         /// measures lease deadlines, and runs only while there is a leader.
         time_millis: u64,
-        /// The leases.
         leases: Vec<LeaseRemaining>,
     },
-    /// Lists, raises or clears alarms.
     Alarm {
-        /// What to do.
         action: AlarmAction,
         /// The member that the alarm is about. A listing ignores it.
         member: u64,
         /// The number of the alarm (1 NOSPACE, 2 CORRUPT). Unknown numbers are stored too.
         alarm: i32,
     },
-    /// Sets the version of the cluster.
     ClusterVersionSet {
         /// A version such as `3.7.0`.
         version: String,
@@ -197,17 +184,13 @@ pub enum Op {
     },
     /// Publishes a member's name and client URLs.
     MemberAttributes {
-        /// Which member.
         member: NodeId,
-        /// Its name.
         name: String,
-        /// The URLs for clients.
         client_urls: Vec<String>,
     },
     /// Binds a member's id to its data directory, so that the others notice if the member comes
     /// back with an empty one.
     MemberStoreSet {
-        /// Which member.
         member: NodeId,
         /// The random id that the data directory got when it was created.
         store_id: u64,
@@ -226,7 +209,6 @@ pub enum Op {
     },
     /// Raises the format level of the cluster. It has no effect if the level is that high already.
     FormatLevelSet {
-        /// The new level.
         level: FormatLevel,
     },
     /// Sets, updates or removes the fence, which stops all service before a migration back to etcd.
@@ -238,45 +220,34 @@ pub enum Op {
 /// Identifies one grant of a lease. If the id is revoked and granted again, `mark` differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseMark {
-    /// Its id.
     pub id: LeaseId,
     /// The index of the entry that granted the lease.
     pub mark: u64,
 }
 
-/// The remaining time of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseRemaining {
-    /// Its id.
     pub id: LeaseId,
     /// The index of the entry that granted the lease.
     pub mark: u64,
-    /// The remaining time in milliseconds.
     pub remaining_millis: u64,
 }
 
-/// What an alarm command does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AlarmAction {
-    /// Lists alarms.
     Get,
-    /// Raises an alarm.
     Activate,
     /// Raises an alarm that the named member may clear by itself. Clients cannot send this.
     ActivateAutomatic,
-    /// Clears an alarm.
     Deactivate,
     /// An unknown enum value. `api` rejects it before it is proposed. In a log entry, it has no
     /// effect.
     Unknown(i32),
 }
 
-/// Writes one key.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Put {
-    /// The key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
     /// The lease for the key, or 0 for none.
     pub lease: LeaseId,
@@ -288,10 +259,8 @@ pub struct Put {
     pub ignore_lease: bool,
 }
 
-/// Deletes all keys in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteRange {
-    /// Which keys.
     pub range: KeyRange,
     /// Whether the response contains the deleted keys.
     pub prev_kv: bool,
@@ -300,7 +269,6 @@ pub struct DeleteRange {
 /// Reads keys at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// Which keys.
     pub range: KeyRange,
     /// The revision to read, or 0 or less for the newest one. In a transaction, a negative revision
     /// is first checked against the compact revision, and may be rejected as compacted.
@@ -341,31 +309,23 @@ impl Range {
     }
 }
 
-/// The direction of a sorted reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum SortOrder {
     /// No explicit order. The reply is in ascending order of the sort target.
     #[default]
     None,
-    /// Smallest first.
     Ascend,
-    /// Largest first.
     Descend,
 }
 
-/// The field by which a reply is sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum SortTarget {
-    /// The key's bytes.
     #[default]
     Key,
     /// The number of writes since the key was created.
     Version,
-    /// The create revision.
     Create,
-    /// The modification revision.
     Mod,
-    /// The value's bytes.
     Value,
 }
 
@@ -404,23 +364,17 @@ impl Txn {
     }
 }
 
-/// One step of a transaction's branch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnOp {
-    /// Reads.
     Range(Range),
-    /// Writes a key.
     Put(Put),
-    /// Deletes keys.
     DeleteRange(DeleteRange),
-    /// A transaction within the transaction.
     Txn(Txn),
 }
 
 /// A condition on one key, or on each key of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// Which keys.
     pub range: KeyRange,
     /// The relation between the property of the key and the operand.
     pub result: CompareResult,
@@ -430,33 +384,25 @@ pub struct Compare {
     pub operand: Operand,
 }
 
-/// The operator of a compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CompareResult {
-    /// Equal.
     Equal,
     /// The stored value is greater than the operand.
     Greater,
     /// The stored value is less than the operand.
     Less,
-    /// Not equal.
     NotEqual,
     /// An unknown enum value. The comparison is then always true.
     Unknown(i32),
 }
 
-/// A property of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CompareTarget {
     /// The number of writes since the key was created.
     Version,
-    /// The create revision.
     Create,
-    /// The modification revision.
     Mod,
-    /// The value.
     Value,
-    /// The lease.
     Lease,
     /// An unknown enum value. The key's property and the operand then count as equal.
     Unknown(i32),
@@ -468,14 +414,9 @@ pub enum Operand {
     /// The client specified none.
     #[default]
     Nothing,
-    /// A version.
     Version(i64),
-    /// A create revision.
     Create(i64),
-    /// A modification revision.
     Mod(i64),
-    /// A value.
     Value(Bytes),
-    /// A lease id.
     Lease(i64),
 }

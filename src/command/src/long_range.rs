@@ -23,7 +23,6 @@ pub trait LongRange: Send + Sync {
     /// Returns a second reader that continues from the same place. Both return the same keys.
     fn fork(&self) -> Box<dyn LongRange>;
 
-    /// Returns the store's revision for the response header.
     fn revision(&self) -> Revision;
 
     /// Returns the maximum memory that the reader keeps between chunks. Only a sorted read keeps
@@ -33,12 +32,10 @@ pub trait LongRange: Send + Sync {
     }
 }
 
-/// The next part of a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RangeChunk {
     /// The next keys.
     Keys(Vec<KeyValue>),
-    /// There are no more keys.
     End {
         /// The number of keys in the range, without limit and filters.
         count: u64,

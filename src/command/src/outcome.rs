@@ -16,16 +16,13 @@ use super::{Later, Secret};
 /// The state of a key at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct KeyValue {
-    /// The key.
     pub key: Bytes,
     /// The revision that created the key. If it was deleted in between, this is the latest
     /// creation.
     pub create_revision: Revision,
-    /// The revision of the last write.
     pub mod_revision: Revision,
     /// The number of writes since it was created. It is 1 for a new key.
     pub version: i64,
-    /// The value.
     pub value: Bytes,
     /// The lease of the key, or 0 for none.
     pub lease: LeaseId,
@@ -53,7 +50,6 @@ pub struct RowId {
 }
 
 impl RowId {
-    /// Makes the id of a row.
     pub const fn new(main: Revision, sub: u32) -> Self {
         Self { main, sub }
     }
@@ -74,9 +70,7 @@ impl fmt::Debug for RowId {
 /// A change of one key, as watchers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A key was written.
     Put {
-        /// Its new state.
         kv: KeyValue,
         /// The number of the change within its revision.
         sub: u32,
@@ -84,9 +78,7 @@ pub enum Event {
         /// key.
         prev: Option<RowId>,
     },
-    /// A key was deleted.
     Delete {
-        /// The key.
         key: Bytes,
         /// The revision of the change.
         revision: Revision,
@@ -98,7 +90,6 @@ pub enum Event {
 }
 
 impl Event {
-    /// Returns the key that changed.
     #[inline]
     pub fn key(&self) -> &Bytes {
         match self {
@@ -107,7 +98,6 @@ impl Event {
         }
     }
 
-    /// Returns the revision of the change.
     #[inline]
     pub fn revision(&self) -> Revision {
         match self {
@@ -139,10 +129,8 @@ impl Event {
     }
 }
 
-/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct RangeOutcome {
-    /// The keys.
     pub kvs: Vec<KeyValue>,
     /// The number of keys in the range at that revision, without limit and filters.
     pub count: u64,
@@ -152,7 +140,6 @@ pub struct RangeOutcome {
     pub revision: Revision,
 }
 
-/// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct TxnOutcome {
     /// The revision of the store after the transaction. It is `r0` in a nested transaction, because
@@ -166,29 +153,23 @@ pub struct TxnOutcome {
     pub responses: Vec<OpOutcome>,
 }
 
-/// The result of one operation in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpOutcome {
-    /// The result of a range.
     Range(RangeOutcome),
-    /// The result of a put.
     Put {
         /// The revision after the operation.
         revision: Revision,
         /// The previous state, if it was requested and the key existed.
         prev: Option<KeyValue>,
     },
-    /// The result of a delete.
     DeleteRange {
         /// The revision after the operation. It is unchanged if the transaction has not changed
         /// anything so far.
         revision: Revision,
-        /// The number of deleted keys.
         deleted: u64,
         /// The previous states of the keys, if they were requested.
         prevs: Vec<KeyValue>,
     },
-    /// The result of a nested transaction.
     Txn(TxnOutcome),
     /// A result whose keys are read later. See [`Later`].
     Later(Later),
@@ -220,49 +201,38 @@ impl TxnOutcome {
     }
 }
 
-/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The result of a put.
     Put {
         /// The revision of the put.
         revision: Revision,
         /// The previous state, if it was requested and the key existed.
         prev: Option<KeyValue>,
     },
-    /// The result of a delete.
     DeleteRange {
         /// The revision after the delete. It is unchanged if no key was deleted.
         revision: Revision,
-        /// The number of deleted keys.
         deleted: u64,
         /// The previous states of the keys, if they were requested.
         prevs: Vec<KeyValue>,
     },
     /// The result of a put or a delete whose previous states are read later.
     Later(Later),
-    /// The result of a transaction.
     Txn(TxnOutcome),
-    /// The result of a compaction.
     Compact {
-        /// The revision of the store.
         revision: Revision,
     },
-    /// The result of a lease grant.
     LeaseGrant {
         /// The lease.
         id: LeaseId,
         /// The granted time to live in seconds.
         ttl: i64,
-        /// The revision of the store.
         revision: Revision,
     },
-    /// The result of a client's revoke.
     LeaseRevoke {
         /// The revision of the store after the keys of the lease were deleted.
         revision: Revision,
     },
-    /// The result of an expiry by the leader.
     LeaseExpire {
         /// The revision of the store after the keys of the leases were deleted.
         revision: Revision,
@@ -270,25 +240,19 @@ pub enum Outcome {
         /// meantime, or if the entry's term is not the proposer's.
         revoked: Vec<LeaseId>,
     },
-    /// The result of an alarm command.
     Alarm {
         /// The alarms that were listed, raised or cleared, as `(member id, alarm type)`.
         alarms: Vec<(u64, i32)>,
-        /// The revision of the store.
         revision: Revision,
     },
-    /// The result of an authentication.
     Authenticated {
         /// The whole token.
         token: Secret,
-        /// The revision of the auth table.
         auth_revision: u64,
-        /// The store's revision.
         revision: Revision,
     },
     /// The result of a command that returns no data.
     Done {
-        /// The revision of the store.
         revision: Revision,
     },
     /// The command was rejected and changed nothing.
@@ -337,26 +301,20 @@ impl Outcome {
 pub enum Rejection {
     /// The requested revision was compacted. The value is the store's compact revision.
     Compacted(Revision),
-    /// The revision is in the future.
     FutureRevision,
     /// `ignore_value` or `ignore_lease` was set, but the key does not exist. Or a transaction has
     /// an empty operation.
     KeyNotFound,
-    /// The request has no key.
     KeyNotProvided,
     /// `ignore_value` was set together with a value.
     ValueProvided,
     /// `ignore_lease` was set together with a lease.
     LeaseProvided,
-    /// The lease does not exist.
     LeaseNotFound,
-    /// The lease already exists.
     LeaseExists,
-    /// The time to live exceeds the limit.
     LeaseTtlTooLarge,
     /// A branch of a transaction writes a key twice.
     DuplicateKey,
-    /// A transaction has too many operations.
     TooManyOps,
     /// The sort order or target does not exist.
     InvalidSort,
@@ -368,7 +326,6 @@ pub enum Rejection {
     Fenced,
     /// A stored row of this member is damaged. The member is stopping, but its peers are not.
     Damaged,
-    /// The user does not have the permission.
     PermissionDenied,
     /// Authentication is on, but the request has no user.
     UserEmpty,
@@ -386,33 +343,22 @@ pub enum Rejection {
     RootUserMissing,
     /// Authentication cannot be enabled while the user `root` lacks the `root` role.
     RootRoleMissing,
-    /// There is such a user already.
     UserExists,
-    /// There is no such user.
     UserNotFound,
-    /// A role must have a name.
     RoleEmpty,
-    /// There is such a role already.
     RoleExists,
-    /// There is no such role.
     RoleNotFound,
-    /// The user does not have the role.
     RoleNotGranted,
-    /// No permission was given.
     PermissionNotGiven,
     /// The role has no permission on exactly that range.
     PermissionNotGranted,
-    /// The member does not exist.
     MemberNotFound,
     /// There is or was a member with this id.
     MemberIdExists,
-    /// Another member has one of these peer URLs.
     PeerUrlsExist,
-    /// Only a learner can be promoted.
     NotLearner,
     /// The learner is too far behind to be promoted.
     LearnerNotReady,
-    /// The cluster already has the maximum number of learners.
     TooManyLearners,
     /// After the change, too few voters would have started.
     NotEnoughStarted,

@@ -16,18 +16,15 @@ use bytes::Bytes;
 /// A single key, or the keys from `start` up to an end.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyRange {
-    /// Only this key.
     One(Bytes),
     /// All keys from `start` up to but not including the end.
     Span {
         /// The first possible key of the range.
         start: Bytes,
-        /// The end of the range.
         end: RangeEnd,
     },
 }
 
-/// The end of a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RangeEnd {
     /// This key and all later ones are not part of the range.
@@ -55,7 +52,6 @@ impl KeyRange {
         }
     }
 
-    /// Returns the range of all keys.
     pub fn all() -> Self {
         Self::Span { start: Bytes::new(), end: RangeEnd::Open }
     }
@@ -84,13 +80,11 @@ impl KeyRange {
         }
     }
 
-    /// Tells whether the range cannot contain a key.
     #[inline]
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Span { start, end: RangeEnd::Before(end) } if end <= start)
     }
 
-    /// Tells whether `key` is in the range.
     #[inline]
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {

@@ -17,9 +17,7 @@ use crate::goflag;
 
 /// The output of a command line that runs no command: a help text (code 0) or an error.
 pub struct Stop {
-    /// The exit code of the process.
     pub code: u8,
-    /// The text to print.
     pub text: String,
 }
 
@@ -162,7 +160,6 @@ pub fn arguments(help: &'static str) -> Arg {
     Arg::new("arguments").num_args(0..).value_parser(value_parser!(OsString)).value_name(help)
 }
 
-/// Makes a boolean flag.
 pub fn switch(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name)
         .long(name)
@@ -177,7 +174,6 @@ pub fn switch(name: &'static str, help: &'static str) -> Arg {
         .value_name("bool")
 }
 
-/// Makes a flag with a string.
 pub fn text(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).help(help).allow_hyphen_values(true).value_name("string")
 }
@@ -187,12 +183,10 @@ pub fn list(name: &'static str, help: &'static str) -> Arg {
     text(name, help).action(ArgAction::Append).value_delimiter(',')
 }
 
-/// Makes a flag with a number.
 pub fn integer(name: &'static str, help: &'static str) -> Arg {
     text(name, help).value_parser(read_integer).value_name("int")
 }
 
-/// Makes a flag with a duration.
 pub fn duration(name: &'static str, help: &'static str) -> Arg {
     text(name, help).value_parser(read_duration).value_name("duration")
 }
@@ -219,15 +213,11 @@ pub fn read_duration(value: &str) -> Result<Duration, String> {
     Ok(Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
 }
 
-/// Reads the values of flags and arguments.
 pub trait Args {
     /// Returns the positional arguments, which need not be UTF-8.
     fn arguments(&self) -> Vec<Vec<u8>>;
-    /// Returns the value of a Boolean flag.
     fn flag(&self, name: &str) -> bool;
-    /// Returns the value of an integer flag.
     fn number(&self, name: &str) -> i64;
-    /// Returns the value of a string flag.
     fn string(&self, name: &str) -> &str;
 }
 

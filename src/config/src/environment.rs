@@ -17,7 +17,6 @@ const PREFIX: &str = "ETCD_";
 /// the mode `revision`.
 const DEFAULT_RETENTION: &str = "MAINSTAY_DEFAULT_COMPACTION_RETENTION";
 
-/// The reason why the environment cannot be used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rejection {
     /// The same setting is given as both a variable and a flag. The error is already logged.

@@ -13,7 +13,6 @@ use std::fmt;
 
 use super::goflag::{parse_bool, quote};
 
-/// A feature with a gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
     /// The health service reports NOT_SERVING during a defragmentation.
@@ -36,7 +35,6 @@ pub enum Feature {
     PriorityRequest,
 }
 
-/// The stage of a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// The feature is off by default.
@@ -59,7 +57,6 @@ impl Feature {
         Feature::PriorityRequest,
     ];
 
-    /// Returns the name of the gate.
     pub const fn name(self) -> &'static str {
         match self {
             Feature::StopGrpcServiceOnDefrag => "StopGRPCServiceOnDefrag",
@@ -74,7 +71,6 @@ impl Feature {
         }
     }
 
-    /// Returns the stage of the feature.
     pub const fn stage(self) -> Stage {
         match self {
             Feature::TxnModeWriteWithSharedBuffer | Feature::FastLeaseKeepAlive => Stage::Beta,
@@ -82,7 +78,6 @@ impl Feature {
         }
     }
 
-    /// Tells whether the feature is on by default.
     pub(crate) const fn default_on(self) -> bool {
         matches!(self.stage(), Stage::Beta)
     }
@@ -92,14 +87,12 @@ impl Feature {
     }
 }
 
-/// The values of all gates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FeatureGates {
     chosen: BTreeMap<Feature, bool>,
 }
 
 impl FeatureGates {
-    /// Tells whether a feature is on.
     pub fn enabled(&self, feature: Feature) -> bool {
         self.chosen.get(&feature).copied().unwrap_or(feature.default_on())
     }

@@ -21,7 +21,6 @@ use super::goflag::quote;
 use super::legacy;
 use super::raw::{DROP_V2_KEYS, Raw};
 
-/// The reason why a configuration file cannot be used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rejection {
     /// etcd reports this error like a bad combination of flags.
@@ -36,7 +35,6 @@ impl From<String> for Rejection {
     }
 }
 
-/// Reads a configuration file.
 pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
     let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => format!("open {path}: no such file or directory"),

@@ -13,7 +13,6 @@ use super::goflag::{self, Nanoseconds, NotANumber};
 use super::logline::LogLine;
 use super::raw::{Raw, UniqueUrls};
 
-/// One flag.
 pub(super) struct Flag {
     /// The name without dashes.
     pub name: &'static str,
@@ -23,7 +22,6 @@ pub(super) struct Flag {
     pub slot: Slot,
     /// What the server does with the value.
     pub handling: Handling,
-    /// A description for `--help`.
     pub help: &'static str,
 }
 
@@ -47,30 +45,24 @@ pub(super) enum Handling {
 /// The type of a flag's value, with an accessor for the field of [`Raw`] that stores it.
 #[derive(Clone, Copy)]
 pub(super) enum Slot {
-    /// Any string.
     Text(fn(&mut Raw) -> &mut String),
     /// A boolean. On the command line, its value must follow an equals sign.
     Bool(fn(&mut Raw) -> &mut bool),
-    /// An unsigned number of 64 bits.
     Uint(fn(&mut Raw) -> &mut u64),
     /// An unsigned number of 32 bits. Unlike the other numbers, it reports errors with Go's full
     /// `strconv` message.
     Uint32(fn(&mut Raw) -> &mut u32),
-    /// A signed number of 64 bits.
     Int(fn(&mut Raw) -> &mut i64),
     /// A duration with a unit.
     Duration(fn(&mut Raw) -> &mut Nanoseconds),
-    /// A list of URLs.
     Urls(fn(&mut Raw) -> &mut UniqueUrls),
     /// A list of strings that keeps its order.
     List(fn(&mut Raw) -> &mut Vec<String>),
-    /// A set of strings.
     Set(fn(&mut Raw) -> &mut BTreeSet<String>),
     /// One of these strings.
     Choice(fn(&mut Raw) -> &mut String, &'static [&'static str]),
     /// Any subset of the listed strings. Repeating the flag adds to the earlier values.
     Choices(fn(&mut Raw) -> &mut Vec<String>, &'static [&'static str]),
-    /// The feature gates.
     Gates(fn(&mut Raw) -> &mut FeatureGates),
     /// Any value, which the parser discards.
     Forgotten,
@@ -148,7 +140,6 @@ impl Slot {
     }
 }
 
-/// Returns the flag with this name.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
@@ -184,9 +175,7 @@ pub struct Described {
     pub group: &'static str,
     /// Whether the flag needs no value.
     pub is_boolean: bool,
-    /// The default value.
     pub default: String,
-    /// The description.
     pub help: String,
 }
 
@@ -240,7 +229,6 @@ const MAINTENANCE: &str = "Checks and compaction";
 const UNSAFE: &str = "Unsafe";
 const OTHER: &str = "Other";
 
-/// Declares one flag.
 const fn flag(
     name: &'static str,
     group: &'static str,
@@ -257,7 +245,6 @@ const fn old(name: &'static str) -> Flag {
     Flag { name, group: "", slot: Forgotten, handling, help: "" }
 }
 
-/// All flags of the server.
 #[rustfmt::skip]
 pub(super) const FLAGS: &[Flag] = &[
     flag("name", MEMBER, Text(|r| &mut r.name), Fills("name"),

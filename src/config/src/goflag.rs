@@ -22,7 +22,6 @@ pub(super) trait Flags {
 /// The reason why the parser stopped early.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// There was a `--help` or `-h`.
     Help,
     /// There was a bad argument. This is the message.
     Rejected(String),
@@ -83,7 +82,6 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
     Ok(rest)
 }
 
-/// The reason why a string is not a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotANumber {
     /// The string does not have the syntax of a number.
@@ -152,7 +150,6 @@ pub(crate) fn parse_int(text: &str) -> Result<i64, NotANumber> {
 /// A duration in Go: a number of nanoseconds, which can be negative.
 pub(crate) type Nanoseconds = i64;
 
-/// The units of durations.
 const UNITS: [(&str, u64); 8] = [
     ("ns", 1),
     ("us", 1_000),

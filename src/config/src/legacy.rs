@@ -61,7 +61,6 @@ const SETTINGS: &[(&str, Fate)] = &[
     ("proxy-write-timeout", Unused),
 ];
 
-/// Returns the names of all old settings.
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
     SETTINGS.iter().map(|(name, _)| *name)
 }
@@ -70,7 +69,6 @@ fn find(name: &str) -> Option<(&'static str, Fate)> {
     SETTINGS.iter().copied().find(|(known, _)| *known == name)
 }
 
-/// Returns the flag that has replaced an old one.
 pub(super) fn successor(name: &str) -> Option<&'static Flag> {
     match find(name)?.1 {
         Stable => flags::find(name.strip_prefix("experimental-")?),

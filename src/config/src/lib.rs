@@ -81,7 +81,6 @@ pub const ETCD_VERSION: &str = "3.7.1";
 /// A configuration, and the first lines of the log.
 #[derive(Clone, Debug)]
 pub struct Parsed {
-    /// The configuration.
     pub config: Config,
     /// The lines to print once logging is set up. Lines below the configured level are already
     /// removed.
@@ -91,15 +90,11 @@ pub struct Parsed {
 /// The output and the exit code of a process that ends before it starts a server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Exit {
-    /// The exit code.
     pub code: u8,
-    /// The text for standard output.
     pub stdout: String,
     /// The text for standard error. It comes before the log.
     pub stderr: String,
-    /// The log.
     pub log: Vec<LogLine>,
-    /// The format of the log.
     pub log_format: LogFormat,
     /// Whether the log goes to standard output instead of standard error.
     pub log_to_stdout: bool,

@@ -57,10 +57,8 @@ impl LogLevel {
     }
 }
 
-/// The format of a log line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Each line is a JSON object.
     #[default]
     Json,
     /// Each line has columns, separated by tabs.
@@ -69,16 +67,11 @@ pub enum LogFormat {
     Text,
 }
 
-/// A place where log lines go.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogOutput {
-    /// The standard error stream.
     Stderr,
-    /// The standard output stream.
     Stdout,
-    /// The systemd journal.
     Journal,
-    /// A file, by its path.
     File(String),
 }
 
@@ -99,11 +92,8 @@ pub struct LogRotation {
 pub(super) struct Logging {
     /// The lowest level that is logged.
     pub(super) level: LogLevel,
-    /// The format of a line.
     pub(super) format: LogFormat,
-    /// The places where the log goes.
     pub(super) outputs: Vec<LogOutput>,
-    /// The rotation of the log file.
     pub(super) rotation: Option<LogRotation>,
 }
 
@@ -117,7 +107,6 @@ impl Default for Logging {
 /// A log line that is printed later.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogLine {
-    /// The level.
     pub level: LogLevel,
     /// The message. It is the same for every event of one kind.
     pub message: String,
@@ -138,7 +127,6 @@ impl LogLine {
         LogLine { level, message: message.to_owned(), fields, caller, early: false }
     }
 
-    /// Makes a warning.
     #[track_caller]
     pub(super) fn warn(message: &str, fields: Vec<(&'static str, Value)>) -> LogLine {
         LogLine::new(LogLevel::Warn, message, fields)

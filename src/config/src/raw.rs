@@ -204,10 +204,8 @@ raw! {
     version: bool = false,
 }
 
-/// The default of `--initial-cluster`.
 pub(super) const DEFAULT_INITIAL_CLUSTER: &str = "default=http://localhost:2380";
 
-/// The default of `--log-rotation-config-json`.
 pub(super) const DEFAULT_LOG_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 

@@ -58,7 +58,6 @@ pub(super) fn raise_peer_timeouts(raw: &mut Raw, log: &mut Vec<LogLine>) {
     }
 }
 
-/// Warns about deprecated flags.
 pub(super) fn warn_of_deprecated(raw: &Raw, log: &mut Vec<LogLine>) {
     let deprecated = [
         (
@@ -110,7 +109,6 @@ const PROGRESS_INTERVAL_MIN: Nanoseconds = 100_000_000;
 
 /// The cost that replaces an invalid `--bcrypt-cost`.
 const BCRYPT_COST_DEFAULT: u32 = 10;
-/// The valid values of `--bcrypt-cost`.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 
 fn bcrypt_cost(raw: &Raw, log: &mut Vec<LogLine>) -> u32 {

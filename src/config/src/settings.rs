@@ -25,9 +25,7 @@ use super::url::{self, Url};
 /// dead-code lint could no longer find settings that nothing uses.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The name of this member.
     pub name: String,
-    /// The directory that holds all data of this member.
     pub data_dir: PathBuf,
     /// The directory of the WAL. `None` puts the WAL into the data directory.
     pub wal_dir: Option<PathBuf>,
@@ -38,7 +36,6 @@ pub struct Config {
 
     /// The URLs where this member listens for the other members.
     pub listen_peer_urls: Vec<Url>,
-    /// The URLs where this member listens for clients.
     pub listen_client_urls: Vec<Url>,
     /// The URLs where this member serves only HTTP to clients. If there are any,
     /// `listen_client_urls` serve only gRPC.
@@ -48,7 +45,6 @@ pub struct Config {
     /// The URLs where the other members reach this one. They are sorted, because the member id is a
     /// hash of them.
     pub initial_advertise_peer_urls: Vec<Url>,
-    /// The URLs where clients reach this member.
     pub advertise_client_urls: Vec<Url>,
 
     /// The names and sorted peer URLs of the first members. Only a member without a WAL uses this
@@ -81,9 +77,7 @@ pub struct Config {
     /// The host names that HTTP requests without TLS may address. `*` stands for all.
     pub host_whitelist: BTreeSet<String>,
 
-    /// TLS between clients and this member.
     pub client_tls: TlsSettings,
-    /// TLS between members.
     pub peer_tls: TlsSettings,
 
     /// The length of a Raft tick. The leader sends a heartbeat at every tick.
@@ -110,12 +104,9 @@ pub struct Config {
     pub bootstrap_defrag_threshold_megabytes: u64,
     /// Whether membership changes are rejected if they could cost the quorum.
     pub strict_reconfig_check: bool,
-    /// The highest number of learners in the cluster.
     pub max_learners: usize,
 
-    /// The type of the authentication tokens.
     pub auth_token: AuthToken,
-    /// The cost of hashing a password.
     pub bcrypt_cost: u32,
     /// How long a simple token is valid after its last use.
     pub auth_token_ttl: Duration,
@@ -152,7 +143,6 @@ pub struct Config {
     /// Whether this member removes all others at its start.
     pub force_new_cluster: bool,
 
-    /// The highest number of operations in one transaction.
     pub max_txn_ops: usize,
     /// The highest size of one proposal in bytes.
     pub max_request_bytes: usize,
@@ -175,11 +165,9 @@ pub struct Config {
     /// Whether the listening sockets set SO_REUSEPORT.
     pub socket_reuse_port: bool,
 
-    /// The history that automatic compaction keeps.
     pub auto_compaction: AutoCompaction,
     /// The number of revisions that one step of a compaction removes.
     pub compaction_batch_limit: usize,
-    /// The pause between two steps of a compaction.
     pub compaction_sleep_interval: Duration,
     /// The interval at which the members compare all their keys. `None` means never.
     pub corrupt_check_time: Option<Duration>,
@@ -194,7 +182,6 @@ pub struct Config {
     pub warning_apply_duration: Duration,
     /// A unary request that takes longer is logged as slow.
     pub warning_unary_request_duration: Duration,
-    /// The state of the feature gates.
     pub feature_gates: FeatureGates,
 
     /// Where traces go. `None` means nowhere.
@@ -202,15 +189,12 @@ pub struct Config {
 
     /// Whether client ports serve the pages under `/debug/pprof/`.
     pub enable_pprof: bool,
-    /// Whether the metrics ports serve the status page.
     pub enable_status_page: bool,
     /// Whether the server measures the duration of gRPC calls in a histogram.
     pub metrics_extensive: bool,
     /// The lowest level that the server logs.
     pub log_level: LogLevel,
-    /// The format of a log line.
     pub log_format: LogFormat,
-    /// The places where the log goes.
     pub log_outputs: Vec<LogOutput>,
     /// The rotation of the log file. `None` lets it grow.
     pub log_rotation: Option<LogRotation>,
@@ -231,9 +215,7 @@ pub enum ClusterState {
 pub struct Discovery {
     /// The token under which the new cluster's members register in the discovery service.
     pub token: String,
-    /// The endpoints of the discovery service.
     pub endpoints: Vec<String>,
-    /// The time limit for one attempt to connect.
     pub dial_timeout: Duration,
     /// The time limit for one request. Zero means no limit.
     pub request_timeout: Duration,
@@ -253,7 +235,6 @@ pub struct Discovery {
     pub ca_file: Option<PathBuf>,
     /// The name of the user, or `name:password`.
     pub user: String,
-    /// The password.
     pub password: String,
 }
 
@@ -262,7 +243,6 @@ pub struct Discovery {
 pub struct Tracing {
     /// The address of the collector, as `host:port`.
     pub address: String,
-    /// The name of the service in the traces.
     pub service_name: String,
     /// The id of this member in the traces, or an empty string.
     pub instance_id: String,
@@ -270,18 +250,15 @@ pub struct Tracing {
     pub sampled_per_million: u32,
 }
 
-/// The type of the authentication tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
     /// Random strings, which are replicated to all members through the Raft log.
     Simple,
     /// Signed tokens with these options.
     Jwt(Vec<(String, String)>),
-    /// No tokens.
     Disabled,
 }
 
-/// What automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     /// All history: automatic compaction is off.
@@ -292,7 +269,6 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// The TLS settings for one kind of connection.
 #[derive(Clone, Debug, Default)]
 pub struct TlsSettings {
     /// The file with the server's certificate.
@@ -349,22 +325,17 @@ impl TlsSettings {
     }
 }
 
-/// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
-    /// TLS 1.2.
     Tls12,
-    /// TLS 1.3.
     Tls13,
 }
 
 impl Config {
-    /// Returns the highest format level that this member supports.
     pub fn supported_level(&self) -> FormatLevel {
         FormatLevel::newest_up_to(self.format_level_max)
     }
 
-    /// Returns the election timeout in ticks.
     pub fn election_ticks(&self) -> u32 {
         let ticks = self.election_timeout.as_millis() / self.heartbeat_interval.as_millis().max(1);
         u32::try_from(ticks).unwrap_or(u32::MAX)

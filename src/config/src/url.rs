@@ -18,21 +18,17 @@ use std::net::IpAddr;
 
 use super::goflag::quote;
 
-/// The scheme of a URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
-    /// TCP without TLS.
     Http,
     /// TCP with TLS.
     Https,
-    /// A Unix socket without TLS.
     Unix,
     /// A Unix socket with TLS.
     Unixs,
 }
 
 impl Scheme {
-    /// Returns the name of the scheme.
     pub const fn as_str(self) -> &'static str {
         match self {
             Scheme::Http => "http",
@@ -42,12 +38,10 @@ impl Scheme {
         }
     }
 
-    /// Tells whether the scheme uses TLS.
     pub const fn is_tls(self) -> bool {
         matches!(self, Scheme::Https | Scheme::Unixs)
     }
 
-    /// Tells whether the scheme uses a Unix socket.
     pub(crate) const fn is_unix(self) -> bool {
         matches!(self, Scheme::Unix | Scheme::Unixs)
     }
@@ -109,17 +103,14 @@ impl Url {
         Url::parse(&text).expect("a scheme and an address of parsed URLs make a URL")
     }
 
-    /// Returns the scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
-    /// Tells whether connections to this URL use TLS.
     pub fn is_tls(&self) -> bool {
         self.scheme.is_tls()
     }
 
-    /// Tells whether this is a Unix socket.
     pub(crate) fn is_unix(&self) -> bool {
         self.scheme.is_unix()
     }
@@ -146,12 +137,10 @@ impl Url {
         split_host_port(&self.address).and_then(|(_, port)| port.parse().ok())
     }
 
-    /// Returns the port as a string.
     pub(super) fn port_text(&self) -> &str {
         split_host_port(&self.address).map_or("", |(_, port)| port)
     }
 
-    /// Returns the URL as a string.
     pub fn as_str(&self) -> &str {
         &self.text
     }

@@ -14,24 +14,19 @@ use super::read::{FileError, Image};
 use super::rows::{KEY, MetaBucket, RowKey};
 use super::status::{change_of, key_row};
 
-/// The result of [`hash_kv`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileHash {
-    /// The hash.
     pub hash: u32,
     /// The compact revision, or −1 if there was no compaction.
     pub compact_revision: i64,
-    /// The revision that was hashed.
     pub hash_revision: i64,
 }
 
-/// The reasons why there is no hash.
 #[derive(Debug, thiserror::Error)]
 pub enum HashError {
     /// The file is damaged.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The revision has been compacted.
     #[error("mvcc: required revision has been compacted")]
     Compacted,
     /// The file does not have this revision yet.

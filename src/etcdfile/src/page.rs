@@ -9,16 +9,13 @@ pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The smallest page size that the reader accepts.
 pub(super) const PAGE_BYTES_MIN: usize = 1024;
 
-/// The length of a page's header.
 pub(super) const HEADER_BYTES: usize = 16;
 
 /// The length of an element's fixed-size header, in both branch and leaf pages.
 pub(super) const ELEMENT_BYTES: usize = 16;
 
-/// The length of a meta page's content.
 pub(super) const META_BYTES: usize = 64;
 
-/// The longest key.
 pub const KEY_BYTES_MAX: usize = 32_768;
 
 /// The first page that a tree may use. The meta pages come before it.
@@ -37,7 +34,6 @@ const NO_FREE_LIST: u64 = u64::MAX;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// The kind of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Branch = 1,
@@ -45,7 +41,6 @@ pub(super) enum Kind {
     Meta = 4,
 }
 
-/// The header of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub id: u64,

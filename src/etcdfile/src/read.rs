@@ -26,21 +26,12 @@ const HASHED_BYTES: usize = 1 << 20;
 /// A file has a hash if its length is [`HASH_BYTES`] more than a multiple of this number.
 const SECTOR_BYTES: u64 = 512;
 
-/// The reasons why a file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The operating system could not read the file.
     #[error("{path}: {error}")]
-    Io {
-        /// The file.
-        path: String,
-        /// The reason.
-        error: std::io::Error,
-    },
-    /// The file is not a valid database.
+    Io { path: String, error: std::io::Error },
     #[error("{path}: damaged at byte {offset}: {why}")]
     Damaged {
-        /// The file.
         path: String,
         /// The position of the damage.
         offset: u64,
@@ -94,7 +85,6 @@ impl Image {
         Ok(image)
     }
 
-    /// Tells whether the file ends with a hash.
     pub fn has_hash(&self) -> bool {
         self.has_hash
     }
@@ -232,7 +222,6 @@ impl Image {
         }
     }
 
-    /// Returns the error for damage at an offset.
     pub fn damaged(&self, offset: u64, why: &'static str) -> FileError {
         FileError::Damaged { path: self.path.clone(), offset, why }
     }
@@ -364,7 +353,6 @@ impl Node {
         Ok(Bytes::from(bytes))
     }
 
-    /// Reads the next element.
     fn element(&mut self, image: &Image) -> Result<Element, FileError> {
         let at = HEADER_BYTES as u64 + self.next * ELEMENT_BYTES as u64;
         let record = self.part(image, at, ELEMENT_BYTES)?;

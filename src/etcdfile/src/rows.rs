@@ -15,7 +15,6 @@ pub const LEASE: &[u8] = b"lease";
 pub const ALARM: &[u8] = b"alarm";
 /// The cluster's version.
 pub const CLUSTER: &[u8] = b"cluster";
-/// The members.
 pub const MEMBERS: &[u8] = b"members";
 /// The ids of removed members. They are never used again.
 pub const MEMBERS_REMOVED: &[u8] = b"members_removed";
@@ -45,7 +44,6 @@ pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub struct RowKey {
     /// The revision.
     pub main: Revision,
-    /// The sub-revision.
     pub sub: u32,
     /// Whether the row is a tombstone, which deletes its key.
     pub tombstone: bool,
@@ -81,7 +79,6 @@ pub fn revision_fact(revision: Revision) -> [u8; 17] {
     fact
 }
 
-/// The content of the bucket [`META`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetaBucket {
     /// The last log entry whose effect is in the file.

@@ -10,7 +10,6 @@ use prost::Message;
 use super::read::{FileError, Image};
 use super::rows::{KEY, MetaBucket, RowKey};
 
-/// The result of [`status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileStatus {
     /// CRC-32C over all buckets: their names, keys and values.

@@ -42,7 +42,6 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The length of the file.
     pub fn file_bytes(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
@@ -99,7 +98,6 @@ impl Writer {
         self.bucket = Some((name.to_vec(), Tree::default()));
     }
 
-    /// Adds a row to the bucket.
     pub fn row(&mut self, key: &[u8], value: &[u8]) {
         self.row_within(value.len(), key, value);
     }

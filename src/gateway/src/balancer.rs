@@ -12,7 +12,6 @@ use tracing::{info, warn};
 
 use super::announce;
 
-/// The time limit for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause after a failed `accept`, which usually means that file descriptors have run out.

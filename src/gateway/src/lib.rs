@@ -26,7 +26,6 @@ use tracing::{info, warn};
 
 use self::balancer::{Balancer, Remote};
 
-/// Returns the definition of the command line.
 pub fn definition() -> Command {
     let start = Command::new("start")
         .about("start the gateway")

@@ -22,7 +22,6 @@ pub struct ObjectKey<'a> {
     pub resource: String,
     /// The namespace, or `None` for a cluster-wide object.
     pub namespace: Option<&'a str>,
-    /// The name of the object.
     pub name: &'a str,
 }
 
@@ -59,7 +58,6 @@ impl<'a> ObjectKey<'a> {
         })
     }
 
-    /// Tells whether this is the key of a Namespace object.
     pub fn is_namespace(&self) -> bool {
         self.resource == "namespaces" && self.namespace.is_none()
     }

@@ -37,7 +37,6 @@ const CBOR: &[u8] = b"\xd9\xd9\xf7";
 /// The content of a value.
 #[derive(Debug)]
 pub enum Content {
-    /// A readable object.
     Object(Object),
     /// An object that is encrypted at rest, with the provider and the name of its key.
     Encrypted(String),
@@ -47,7 +46,6 @@ pub enum Content {
     Other,
 }
 
-/// A decoded object.
 #[derive(Debug)]
 pub struct Object {
     /// `protobuf`, `JSON` or `CBOR`.
@@ -172,7 +170,6 @@ impl Object {
         string(&self.tree["kind"])
     }
 
-    /// Returns the field `metadata`.
     pub fn metadata(&self) -> &Value {
         &self.tree["metadata"]
     }

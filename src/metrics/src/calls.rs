@@ -7,7 +7,6 @@ use super::{Buckets, Counter, Histogram, Versions};
 /// Whether the requests and the responses of a method are streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Streams {
-    /// One request and one response.
     Unary,
     /// One request and many responses.
     Server,
@@ -51,21 +50,15 @@ pub const CODES: [&str; 17] = [
 const SECONDS: Buckets =
     Buckets::millis([5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000]);
 
-/// The metrics of one method.
 #[derive(Debug)]
 pub struct Method {
     path: String,
     /// The full name of the service.
     pub service: &'static str,
-    /// The name of the method.
     pub name: &'static str,
-    /// Whether its requests and responses are streams.
     pub streams: Streams,
-    /// The number of started calls.
     pub started: Counter,
-    /// The number of received messages.
     pub received: Counter,
-    /// The number of sent messages.
     pub sent: Counter,
     /// The number of finished calls for each code.
     pub handled: [Counter; CODES.len()],
@@ -73,14 +66,11 @@ pub struct Method {
     pub seconds: Option<Histogram>,
 }
 
-/// The metrics of all methods.
 #[derive(Debug)]
 pub struct Calls {
     /// Ordered by path.
     methods: Box<[Method]>,
-    /// The total size of received messages.
     pub received_bytes: Counter,
-    /// The total size of sent messages.
     pub sent_bytes: Counter,
     /// All calls, by the version of the client.
     pub versions: Versions,
@@ -113,7 +103,6 @@ impl Calls {
         }
     }
 
-    /// Returns the methods, ordered by path.
     pub fn methods(&self) -> &[Method] {
         &self.methods
     }

@@ -21,7 +21,6 @@ impl<K: Ord + Clone, M: Default> Family<K, M> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the metric with these labels.
     pub fn of(&self, labels: K) -> Arc<M> {
         self.lock().entry(labels).or_default().clone()
     }

@@ -81,14 +81,11 @@ pub struct Histogram {
 pub struct HistogramSnapshot {
     /// For each bucket, its upper bound and the number of values up to this bound.
     pub below: Vec<(f64, u64)>,
-    /// The number of all values.
     pub count: u64,
-    /// The sum of all values.
     pub sum: f64,
 }
 
 impl Histogram {
-    /// Makes an empty histogram.
     pub fn new(buckets: Buckets) -> Self {
         Self { buckets, counts: Default::default(), sum: AtomicU64::new(0) }
     }
@@ -114,7 +111,6 @@ impl Histogram {
         self.sum.fetch_add(value.wrapping_mul(n), Ordering::Relaxed);
     }
 
-    /// Tells whether there is no value yet.
     pub fn is_empty(&self) -> bool {
         self.counts.iter().all(|count| count.load(Ordering::Relaxed) == 0)
     }

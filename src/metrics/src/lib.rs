@@ -36,41 +36,34 @@ pub use requests::Requests;
 pub use versions::Versions;
 pub use waits::Waits;
 
-/// A number that only increases.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds one.
     #[inline]
     pub fn inc(&self) {
         self.add(1);
     }
 
-    /// Adds `n`.
     #[inline]
     pub fn add(&self, n: u64) {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// Adds a length.
     #[inline]
     pub fn add_len(&self, n: usize) {
         self.add(u64::try_from(n).unwrap_or(u64::MAX));
     }
 
-    /// Returns the number.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A number that can increase and decrease.
 #[derive(Debug, Default)]
 pub struct Gauge(AtomicU64);
 
 impl Gauge {
-    /// Sets the number.
     pub fn set(&self, n: usize) {
         self.0.store(u64::try_from(n).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -80,7 +73,6 @@ impl Gauge {
         self.0.store(time.as_secs(), Ordering::Relaxed);
     }
 
-    /// Adds one.
     pub fn inc(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -90,7 +82,6 @@ impl Gauge {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Returns the number.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -121,7 +112,6 @@ const COMPACTION: Buckets = Buckets::doubling(Duration::from_millis(100), 14).sh
 /// The buckets that etcd uses for the TTLs of leases, from 1 s to 97 days.
 const TTL: Buckets = Buckets::numbers(24);
 
-/// The results of one health check.
 #[derive(Debug, Default)]
 pub struct HealthCheck {
     /// The numbers of successful and failed checks.
@@ -135,7 +125,6 @@ pub struct HealthCheck {
 pub struct Pages {
     /// The number of responses that are being sent.
     pub running: Gauge,
-    /// The number of responses that were sent.
     pub sent: Counter,
 }
 
@@ -172,7 +161,6 @@ pub struct Compactions {
     pub step: Histogram,
     /// The duration of a whole compaction, with the pauses between its steps.
     pub total: Histogram,
-    /// The number of removed rows.
     pub rows: Counter,
     /// The end of the last compaction in seconds since the Unix epoch, or 0 if there was none.
     pub last: Gauge,
@@ -204,7 +192,6 @@ pub struct Metrics {
     /// Each certificate's validity as `[not_before, not_after]`, in seconds since the Unix epoch.
     /// The key is the flag that names the file. Both are 0 while the file is not usable.
     pub certificates: Family<&'static str, [Gauge; 2]>,
-    /// Defragmentations of the store.
     pub defragmentation: Histogram,
     /// The number of defragmentations that are running.
     pub defragmentations: Gauge,
@@ -212,7 +199,6 @@ pub struct Metrics {
     pub scrubs: Scrubs,
     /// The duration of sending a backup to a client, or a snapshot to a peer.
     pub backup: Histogram,
-    /// Physical compactions.
     pub compactions: Compactions,
     /// Requests of clients, by kind.
     pub requests: Requests,
@@ -242,7 +228,6 @@ pub struct Metrics {
     pub reads_failed: Counter,
     /// Requests for a read index that got no response in time.
     pub reads_late: Counter,
-    /// The number of range reads.
     pub ranges: Counter,
     /// Applied puts.
     pub puts: Counter,
@@ -258,13 +243,11 @@ pub struct Metrics {
     pub watch_responses: WatchResponses,
     /// Streams of requests that contained something invalid, by the name of their API.
     pub streams_failed: Family<&'static str, Counter>,
-    /// Granted leases.
     pub leases_granted: Counter,
     /// The TTLs of granted leases, in seconds.
     pub lease_ttl: Histogram,
     /// Ended leases, for any reason.
     pub leases_revoked: Counter,
-    /// Expired leases.
     pub leases_expired: Counter,
     /// Leases that this member has renewed.
     pub leases_renewed: Counter,

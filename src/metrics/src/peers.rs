@@ -11,19 +11,14 @@ const ROUND_TRIP: Buckets = Buckets::doubling(Duration::from_micros(100), 16);
 /// The buckets that etcd uses for transfers of snapshots, from 0.1 s to 51 s.
 const TRANSFER: Buckets = Buckets::doubling(Duration::from_millis(100), 10);
 
-/// The metrics about the communication with another member.
 #[derive(Debug)]
 pub struct PeerMetrics {
-    /// The total size of sent messages.
     pub sent_bytes: Counter,
-    /// The total size of received messages.
     pub received_bytes: Counter,
-    /// The number of messages that could not be sent.
     pub sent_failures: Counter,
     /// The number of messages that could not be used, and of streams that broke while this member
     /// read them.
     pub received_failures: Counter,
-    /// The number of lost connections.
     pub disconnected: Counter,
     /// 1 while this member has an outgoing control connection to the peer.
     pub dialled: Gauge,
@@ -31,7 +26,6 @@ pub struct PeerMetrics {
     pub snapshots_sent: Arc<Transfers>,
     /// Snapshots to this member.
     pub snapshots_received: Arc<Transfers>,
-    /// The round-trip time.
     pub round_trip: Histogram,
     release: Mutex<String>,
 }
@@ -69,11 +63,8 @@ impl Default for PeerMetrics {
 /// The snapshots that were transferred in one direction.
 #[derive(Debug)]
 pub struct Transfers {
-    /// The number of complete transfers.
     pub succeeded: Counter,
-    /// The number of failed transfers.
     pub failed: Counter,
-    /// The number of current transfers.
     pub running: Gauge,
     /// The duration of complete transfers.
     pub took: Histogram,

@@ -35,7 +35,6 @@ const KINDS: [&str; 27] = [
     "Unknown",
 ];
 
-/// The durations of all requests.
 #[derive(Debug)]
 pub struct Requests {
     /// For each kind, the successful requests and the failed ones.
@@ -43,7 +42,6 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Makes empty histograms with these buckets.
     pub fn new(buckets: Buckets) -> Self {
         let histogram = || Histogram::new(buckets);
         Self { kinds: std::array::from_fn(|_| [histogram(), histogram()]) }

@@ -27,7 +27,6 @@ struct Version {
     requests: [Counter; 2],
 }
 
-/// The requests of all versions.
 #[derive(Debug, Default)]
 pub struct Versions {
     known: [OnceLock<Version>; VERSIONS_MAX],

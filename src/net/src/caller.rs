@@ -27,7 +27,6 @@ const ACCOUNTS_MAX: usize = 8;
 /// certificate, [`PeerIdentity`] is another extension.
 #[derive(Debug, Default)]
 pub struct ConnectionInfo {
-    /// The id of the connection.
     pub connection: ConnectionId,
     /// The address of the other side as `host:port`. Empty for a Unix socket.
     pub address: String,

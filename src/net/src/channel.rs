@@ -62,9 +62,7 @@ const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The server and the settings of a channel.
 #[derive(Clone)]
 pub struct ChannelOptions {
-    /// The address of the server.
     pub address: Address,
-    /// The TLS settings, if the server uses TLS.
     pub tls: Option<Arc<ClientTls>>,
     /// The HTTP/2 settings. Pings are also sent on idle connections.
     pub http2: Http2,
@@ -117,11 +115,9 @@ pub(crate) type OnChange = Arc<dyn Fn(&Change) + Send + Sync>;
 /// A change of a channel's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// There is a connection.
     Connected,
     /// The channel could not connect, for this reason.
     Failed(String),
-    /// The connection was lost, for this reason.
     Lost(String),
 }
 
@@ -192,7 +188,6 @@ impl Channel {
         }
     }
 
-    /// Returns the server's address.
     pub fn address(&self) -> &Address {
         &self.shared.options.address
     }
@@ -258,7 +253,6 @@ impl Channel {
 /// The response to an HTTP GET request.
 #[derive(Debug, Default)]
 pub struct Page {
-    /// Its content.
     pub body: Bytes,
     /// The server's clock in whole seconds since the Unix epoch, if the response has the header
     /// `Date`.

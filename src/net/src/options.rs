@@ -12,17 +12,13 @@ use tokio::sync::Semaphore;
 use super::caller::ConnectionInfo;
 use super::tls::ServerTls;
 
-/// The settings of a listener.
 #[derive(Clone)]
 pub struct Options {
     /// The kind of client that connects here. It determines the memory pool, the window sizes and
     /// the log messages.
     pub endpoint: Endpoint,
-    /// Whether the port uses TLS.
     pub security: Security,
-    /// The supported HTTP versions.
     pub protocols: Protocols,
-    /// HTTP/2's settings.
     pub http2: Http2,
     /// The minimum interval between the pings of a client. See `http2/keepalive.rs`.
     pub ping_interval_min: Duration,
@@ -33,7 +29,6 @@ pub struct Options {
     /// Chooses the budget account that pays for each request. If `None`, the connection's account
     /// in the endpoint's default pool pays.
     pub payers: Option<Payers>,
-    /// The time limit for a TLS handshake.
     pub handshake_timeout: Duration,
     /// The time limit for the headers of a request, and for the first bytes of a connection.
     pub head_timeout: Duration,
@@ -83,7 +78,6 @@ impl Connections {
         Arc::new(Self { free: Arc::new(Semaphore::new(max)), max, count: AtomicU64::new(0) })
     }
 
-    /// Returns the id of a new connection.
     pub(super) fn next_id(&self) -> ConnectionId {
         ConnectionId(self.count.fetch_add(1, Ordering::Relaxed) + 1)
     }
@@ -99,7 +93,6 @@ impl Default for Connections {
 /// The kind of client that connects to a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
-    /// Clients.
     Client,
     /// Other members.
     Peer,
@@ -133,10 +126,8 @@ impl Endpoint {
     }
 }
 
-/// Whether a port uses TLS.
 #[derive(Clone)]
 pub enum Security {
-    /// No TLS.
     Plain,
     /// Only TLS. Other connections are closed without a response.
     Tls(Arc<ServerTls>),
@@ -144,7 +135,6 @@ pub enum Security {
     Either(Arc<ServerTls>),
 }
 
-/// The HTTP versions of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocols {
     /// HTTP/1 and HTTP/2. ALPN or the preface shows which.
@@ -186,11 +176,9 @@ pub struct Http2 {
     pub stream_window: u32,
     /// The number of bytes that all streams of a client's connection may receive together.
     pub connection_window: u32,
-    /// The maximum size of a received frame.
     pub frame_max: u32,
     /// The maximum number of open streams per client. `u32::MAX` means no limit.
     pub streams_max: u32,
-    /// The maximum size of the headers of a request.
     pub header_list_max: u32,
     /// The maximum number of bytes that a stream may queue while the window of the other side is
     /// closed.

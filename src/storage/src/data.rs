@@ -20,12 +20,10 @@ pub enum Data<'v> {
     /// A short key or row that was stored without the bytes it shares with another one, and has
     /// been reassembled.
     Assembled(Vec<u8>),
-    /// The key of a packed row.
     RowKey(RowKey),
 }
 
 impl Data<'_> {
-    /// Returns the bytes.
     #[inline]
     pub fn as_slice(&self) -> &[u8] {
         match self {

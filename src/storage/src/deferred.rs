@@ -36,7 +36,6 @@ use super::schema::Table;
 /// A key range in a table.
 #[derive(Clone, Debug)]
 pub struct Part {
-    /// The table.
     pub table: Table,
     /// The first possible key.
     pub from: Bytes,
@@ -112,7 +111,6 @@ impl Deferred {
         self.parts.iter().any(|part| part.meets(table, from, to))
     }
 
-    /// Tells whether somebody has computed the writes.
     pub(super) fn is_computed(&self) -> bool {
         self.computed.get().is_some()
     }

@@ -69,7 +69,6 @@ pub(super) enum Defrag {
 }
 
 impl Defrag {
-    /// Takes the copy, if there is one.
     fn take(&mut self) -> Option<Box<StoreCopy>> {
         match std::mem::take(self) {
             Self::Yes(copy) => Some(copy),
@@ -95,7 +94,6 @@ pub(super) struct StoreCopy {
     changes: Vec<Arc<Memtable>>,
 }
 
-/// The result of [`Storage::copy_piece`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Copied {
     /// There is more to copy.

@@ -42,10 +42,8 @@ impl From<Damage> for StorageError {
 /// Why the store could not be opened, written or completed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// There is no store in the directory.
     #[error("no store in {}", .0.display())]
     Missing(PathBuf),
-    /// There is already a store in the directory.
     #[error("there is already a store in {}", .0.display())]
     Exists(PathBuf),
     /// This process has already opened the directory. It can open an environment only once.
@@ -56,19 +54,13 @@ pub enum StorageError {
     NotMainstay(PathBuf),
     /// The file is not from LMDB, or it is so damaged that LMDB does not recognize it.
     #[error("{} is not a readable LMDB environment ({reason})", dir.display())]
-    Unreadable {
-        /// The directory of the store.
-        dir: PathBuf,
-        /// The error message from LMDB.
-        reason: String,
-    },
+    Unreadable { dir: PathBuf, reason: String },
     /// The end of LMDB's file is missing.
     #[error(
         "{} is cut off: the file has {len} bytes instead of {expected}",
         path.display()
     )]
     CutOff {
-        /// The file.
         path: PathBuf,
         /// Its length in bytes.
         len: u64,
@@ -84,12 +76,7 @@ pub enum StorageError {
          the release that wrote it",
         dir.display()
     )]
-    Version {
-        /// The directory of the store.
-        dir: PathBuf,
-        /// The format version of the store.
-        found: u32,
-    },
+    Version { dir: PathBuf, found: u32 },
     /// A bulk load into this store was not finished.
     #[error("the store in {} was being loaded and is incomplete", .0.display())]
     Incomplete(PathBuf),
@@ -101,7 +88,6 @@ pub enum StorageError {
     NoSpace {
         /// The size of the copy.
         needed: u64,
-        /// The free space.
         free: u64,
     },
     /// A bulk load was given an invalid write, such as an empty key.
@@ -125,7 +111,6 @@ pub enum StorageError {
         /// The address space that this store needs, or the smallest one for any store.
         needed: usize,
     },
-    /// An error of the file system.
     #[error("the store's file system: {0}")]
     Io(#[from] io::Error),
     /// Another error of LMDB.

@@ -84,7 +84,6 @@ pub(super) fn write_applied(txn: &mut RawTxn<'_>, now: LogPosition, previous: Lo
     txn.put(Table::Meta, META_APPLIED, &encode_positions(now, previous));
 }
 
-/// Encodes two positions.
 pub(super) fn encode_positions(now: LogPosition, previous: LogPosition) -> Vec<u8> {
     let numbers = [now.index.0, now.term.0, previous.index.0, previous.term.0];
     numbers.map(u64::to_be_bytes).concat()

@@ -24,7 +24,6 @@ use std::path::{Path, PathBuf};
 use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, OpenMode};
 
-/// The file with the name of the current generation.
 const CURRENT: &str = "CURRENT";
 
 /// The temporary file that a switch renames to `CURRENT`.

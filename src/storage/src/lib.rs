@@ -120,7 +120,6 @@ pub use writeback::before_sync;
 /// member there. See the crash points of the runtime.
 pub type CrashPoint = Arc<dyn Fn(&'static str) + Send + Sync>;
 
-/// How to open a store.
 pub struct StorageOptions {
     /// The most address space to reserve for the map (see `map_size.rs`). It costs no memory.
     pub map_bytes: usize,
@@ -682,7 +681,6 @@ impl OpenStore {
     }
 }
 
-/// Returns the path of LMDB's file in the directory of an environment.
 fn data_file(dir: &Path) -> PathBuf {
     dir.join("data.mdb")
 }

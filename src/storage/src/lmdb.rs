@@ -360,7 +360,6 @@ impl Lmdb {
         Ok(ReadTxn { memo: OnceCell::new(), txn, commits, _begun: Begun::new(&self.begun) })
     }
 
-    /// Returns the number of read transactions that are in use.
     pub(super) fn open_reads(&self) -> usize {
         let idle = self.pool().idle.len();
         self.begun.load(Ordering::Relaxed).saturating_sub(idle)
@@ -390,7 +389,6 @@ impl Lmdb {
         drop(old);
     }
 
-    /// Looks up a key.
     pub(super) fn get<'t>(
         &self,
         txn: &'t ReadTxn,
@@ -550,7 +548,6 @@ impl Lmdb {
         flags.is_some_and(|flags| !flags.contains(EnvFlags::NO_SYNC))
     }
 
-    /// Returns the directory.
     pub(super) fn dir(&self) -> &Path {
         self.env.path()
     }
@@ -560,7 +557,6 @@ impl Lmdb {
         u64::try_from(self.env.info().map_size).expect("the map is in the address space")
     }
 
-    /// Returns the size of the data file.
     pub(super) fn file_bytes(&self) -> Result<u64, StorageError> {
         Ok(self.env.real_disk_size()?)
     }
@@ -650,7 +646,6 @@ pub fn closing(dir: &Path) -> Option<Closing> {
     heed::env_closing_event(dir.canonicalize().ok()?).map(Closing)
 }
 
-/// A handle for waiting until an environment is closed.
 pub struct Closing(heed::EnvClosingEvent);
 
 impl Closing {
@@ -666,7 +661,6 @@ impl Closing {
     }
 }
 
-/// The direction of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
     Ascending,

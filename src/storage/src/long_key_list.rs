@@ -14,7 +14,6 @@ use std::ops::Range;
 
 use super::error::StorageError;
 
-/// A parsed list.
 #[derive(Clone, Copy)]
 pub(super) struct LongKeyList<'t> {
     ends: &'t [u8],
@@ -33,7 +32,6 @@ impl<'t> LongKeyList<'t> {
         Ok(Self { ends, entries })
     }
 
-    /// Returns the number of entries.
     pub(super) fn len(&self) -> usize {
         self.ends.len() / 4
     }
@@ -59,7 +57,6 @@ impl<'t> LongKeyList<'t> {
         rest.split_at_checked(to_usize(*key_len)).ok_or_else(corruption)
     }
 
-    /// Looks up a key.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
         let (mut low, mut high) = (0, self.len());
         while low < high {

@@ -91,7 +91,6 @@ impl Place {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Layer {
     pub(super) number: u64,
-    /// The number of rows in the layer.
     pub(super) rows: u64,
 }
 
@@ -125,11 +124,8 @@ impl<'t> Node<'t> {
 
 /// The rows of one table that contain its long keys, within a write transaction.
 pub(super) trait Rows {
-    /// Returns the content of the row at a place.
     fn get(&self, place: &Place) -> Result<Option<&[u8]>, StorageError>;
-    /// Writes the row at a place.
     fn put(&mut self, place: &Place, value: &[u8]) -> Result<(), StorageError>;
-    /// Deletes the row at a place.
     fn delete(&mut self, place: &Place) -> Result<(), StorageError>;
     /// Returns the highest number of a layer in any table, or 0 if there is none.
     fn last_layer(&self) -> Result<u64, StorageError>;

@@ -67,7 +67,6 @@ impl Storage {
         Ok(storage)
     }
 
-    /// Opens the store in a directory, creating it if there is none.
     pub fn open_or_create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
         if Self::exists(dir) { Self::open(dir, options) } else { Self::create(dir, options) }
     }

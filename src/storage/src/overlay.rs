@@ -33,10 +33,8 @@ use super::deferred::Deferred;
 use super::error::Damage;
 use super::schema::{RESERVED, Table};
 
-/// One write to one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The table.
     pub table: Table,
     /// The key. It must not be empty.
     pub key: Bytes,
@@ -45,7 +43,6 @@ pub struct Write {
 }
 
 impl Write {
-    /// Writes a value.
     pub fn put(table: Table, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self { table, key: key.into(), value: Some(value.into()) }
     }
@@ -198,7 +195,6 @@ impl Memtable {
         }
     }
 
-    /// Adds all entries of a newer memtable.
     fn merge(&mut self, newer: &Self) {
         assert!(self.last <= newer.last, "{:?} is merged into {:?}", newer.last, self.last);
         for table in Table::ALL {
@@ -285,7 +281,6 @@ pub(super) struct Overlay {
 }
 
 impl Overlay {
-    /// Returns the layers for a view.
     #[inline]
     pub(super) fn layers(&self) -> Layers {
         self.layers.clone()

@@ -23,13 +23,11 @@ use super::file_length::{
 };
 use super::schema::DIGESTS;
 
-/// The flag of a page that is a leaf.
 const LEAF: u16 = 2;
 
 /// The flag of a node whose value describes a tree.
 const TREE: u16 = 2;
 
-/// The length of a node's header.
 const NODE_HEADER: usize = 8;
 
 /// The offset in a meta page of the tree descriptor (`MDB_db`) of the free list.
@@ -110,7 +108,6 @@ impl<'a> Page<'a> {
     }
 }
 
-/// What a page of the file is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageUse {
     /// The walk has not reached the page. It may be an overflow page of a tree whose leaves are not
@@ -120,7 +117,6 @@ pub enum PageUse {
     Free,
     /// A leaf of a table.
     Leaf,
-    /// Any other page in use.
     Other,
 }
 

@@ -26,19 +26,15 @@ pub enum Table {
     Leases = 4,
     /// The keys that are attached to each lease.
     LeaseKeys = 5,
-    /// The members of the cluster.
     Members = 6,
     /// The ids of removed members. They must not be used again.
     MembersRemoved = 7,
-    /// Raised alarms.
     Alarms = 8,
     /// Settings of the whole cluster, such as its version and a downgrade.
     Cluster = 9,
     /// Settings of authentication: whether it is on, and its revision.
     Auth = 10,
-    /// Users.
     AuthUsers = 11,
-    /// Roles.
     AuthRoles = 12,
     /// Small values about the store, such as revisions and the progress of compaction. Keys that
     /// begin with [`RESERVED`] belong to storage itself.
@@ -46,7 +42,6 @@ pub enum Table {
 }
 
 impl Table {
-    /// How many tables there are.
     pub const COUNT: usize = 13;
 
     /// All tables, in the order of their numbers.
@@ -78,12 +73,10 @@ impl Table {
         Self::Meta,
     ];
 
-    /// Returns the table's stored number.
     pub const fn number(self) -> u8 {
         self as u8
     }
 
-    /// Finds a table by its stored number.
     pub fn from_number(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number).checked_sub(1)?).copied()
     }
@@ -112,7 +105,6 @@ impl Table {
         }
     }
 
-    /// Finds a table by its name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|table| table.name() == name)
     }
@@ -151,7 +143,6 @@ pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 /// The format version of the store, at format levels 3 and 4.
 pub const FORMAT_VERSION: u32 = 4;
 
-/// Returns the value of [`META_FORMAT`].
 pub(crate) fn format_row() -> Vec<u8> {
     [FORMAT_MAGIC, &FORMAT_VERSION.to_be_bytes()].concat()
 }

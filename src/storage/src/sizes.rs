@@ -78,7 +78,6 @@ impl Storage {
         map - map / 8
     }
 
-    /// Returns the size of the data file.
     pub fn file_bytes(&self) -> u64 {
         let state = self.shared.read();
         // This size is only shown to operators, so an error is no reason to fail.

@@ -249,7 +249,6 @@ pub struct Scan<'v> {
     order: Order,
 }
 
-/// A key and its value.
 type Entry<'v> = (Data<'v>, Data<'v>);
 
 /// A key, with its value or with `None` for a deletion.

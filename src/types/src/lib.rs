@@ -18,7 +18,6 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// Returns the number itself.
             pub const fn get(self) -> $inner {
                 self.0
             }
@@ -119,7 +118,6 @@ impl FormatLevel {
         if limit == 0 { Self::NEWEST } else { Self(limit).min(Self::NEWEST) }
     }
 
-    /// Returns the number itself.
     pub const fn get(self) -> u32 {
         self.0
     }
@@ -170,12 +168,10 @@ pub struct LogPosition {
     /// The term of the entry at `index`. It comes first, because Raft compares the terms of two
     /// logs before their indexes.
     pub term: Term,
-    /// The index of the entry.
     pub index: Index,
 }
 
 impl LogPosition {
-    /// Makes the position of the entry at `index` with this `term`.
     pub const fn new(index: Index, term: Term) -> Self {
         Self { term, index }
     }

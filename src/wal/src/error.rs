@@ -8,10 +8,8 @@ use mainstay_types::{Index, LogPosition};
 /// Why the log could not be opened or written.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// There is no log in the directory.
     #[error("no log in {}", .0.display())]
     Missing(PathBuf),
-    /// There is already a log in the directory.
     #[error("there is already a log in {}", .0.display())]
     Exists(PathBuf),
     /// Another process has the log open.
@@ -21,52 +19,21 @@ pub enum WalError {
     #[error("{} has log format version {found}; this program knows version {} only. Start the \
         release that wrote it",
         segment.display(), super::record::LOG_VERSION)]
-    Version {
-        /// The file of the segment.
-        segment: PathBuf,
-        /// The format version of the segment.
-        found: u32,
-    },
+    Version { segment: PathBuf, found: u32 },
     /// Durable data is damaged or missing. The log never repairs this by cutting off its end,
     /// because this member may have promised the later entries to others.
     #[error("the log is damaged in {} at byte {offset}: {what}", segment.display())]
-    Corruption {
-        /// The file.
-        segment: PathBuf,
-        /// The offset of the damage.
-        offset: u64,
-        /// What is wrong.
-        what: &'static str,
-    },
+    Corruption { segment: PathBuf, offset: u64, what: &'static str },
     /// A segment between two others is missing, or the first segments are missing.
     #[error("the log in {} lacks segment {number}", dir.display())]
-    MissingSegment {
-        /// The log's directory.
-        dir: PathBuf,
-        /// The number of the segment.
-        number: u64,
-    },
+    MissingSegment { dir: PathBuf, number: u64 },
     /// Entries are missing at the beginning of the log, although they were never trimmed.
     #[error("the log in {} lacks the entries from {from} to {upto}", dir.display())]
-    MissingEntries {
-        /// The log's directory.
-        dir: PathBuf,
-        /// The first missing index.
-        from: Index,
-        /// The last missing index.
-        upto: Index,
-    },
+    MissingEntries { dir: PathBuf, from: Index, upto: Index },
     /// The checksums are correct, but the records contradict each other. This is a bug, not damage.
     #[error("the records of the log contradict each other in {} at byte {offset}: \
         {what}", segment.display())]
-    Contradiction {
-        /// The file.
-        segment: PathBuf,
-        /// The offset of the contradiction.
-        offset: u64,
-        /// The contradiction.
-        what: &'static str,
-    },
+    Contradiction { segment: PathBuf, offset: u64, what: &'static str },
     /// The log ends before a position that it is known to have contained.
     #[error("the log ends at {last}, but it contained {known}, so its end was lost")]
     TooShort {
@@ -75,14 +42,8 @@ pub enum WalError {
         /// The position that it must have contained.
         known: LogPosition,
     },
-    /// An error of the file system.
     #[error("the log's file system, {}: {source}", path.display())]
-    Io {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// An earlier write or sync failed. Only a restart can find out what is on disk, so the log
     /// rejects all writes until then.
     #[error("the log rejects all writes after an earlier failure: {0}")]

@@ -115,7 +115,6 @@ pub use recover::{Recovered, salvage};
 pub use scrub::ScrubJob;
 pub use skip::Suffix;
 
-/// The settings of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
     /// The size of a segment. A larger batch gets a larger segment.
@@ -135,7 +134,6 @@ impl Default for WalOptions {
 /// hard state is independent of both.
 #[derive(Clone, Debug, Default)]
 pub struct WalBatch<'a> {
-    /// The new hard state.
     pub hard_state: Option<HardState>,
     /// Drops the entry at this index and all later ones.
     pub truncate_from: Option<Index>,
@@ -563,7 +561,6 @@ impl Wal {
         self.preallocated.job(&*self.disk, self.options.segment_bytes)
     }
 
-    /// Returns the numbers of the segments.
     pub fn segment_numbers(&self) -> RangeInclusive<u64> {
         self.segments[0].number..=self.segments.back().expect("one is being written").number
     }

@@ -71,7 +71,6 @@ impl PreallocatedFiles {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a preallocated file.
     pub(super) fn take(&self) -> Option<PathBuf> {
         if buggify!("preallocated_file_is_not_taken") { None } else { self.pool().ready.pop() }
     }

@@ -25,7 +25,6 @@ const SPAN_BYTES: u64 = 1 << 20;
 /// Consecutive batches of one segment.
 #[derive(Clone)]
 struct Span {
-    /// The index of the first entry.
     first: Index,
     segment: u64,
     seed: u32,

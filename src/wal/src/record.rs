@@ -35,13 +35,10 @@ pub(crate) const LOG_VERSION: u32 = 1;
 /// An entry as the log stores it. Only the caller knows what its data means.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalRecord {
-    /// The index of the entry.
     pub index: Index,
-    /// The term of the leader that created the entry.
     pub term: Term,
     /// The kind of data, as the caller defines it.
     pub kind: u8,
-    /// The payload.
     pub data: Bytes,
 }
 
@@ -72,15 +69,12 @@ pub struct Mark {
 /// The member that owns the log, and its boot counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metadata {
-    /// The cluster.
     pub cluster: u64,
-    /// The member.
     pub member: u64,
     /// The number of times that the log was opened. It is 1 for a new log.
     pub boot: u64,
 }
 
-/// A record of any kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Metadata(Metadata),
@@ -108,7 +102,6 @@ pub(super) struct SegmentHeader {
     pub(super) units: u32,
 }
 
-/// The header of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchHeader {
     pub(super) seq: u64,

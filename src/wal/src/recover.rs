@@ -32,7 +32,6 @@ pub struct Recovered {
 /// An incomplete last write. The member has not promised any of it to others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    /// The file.
     pub segment: PathBuf,
     /// The offset at which the write began.
     pub offset: u64,
@@ -72,7 +71,6 @@ impl Replay {
         self.first + count
     }
 
-    /// Returns the index of the last entry.
     pub(super) fn last(&self) -> Index {
         Index(self.end() - 1)
     }
@@ -289,7 +287,6 @@ fn segment_contradiction(dir: &Path, number: u64, what: &'static str) -> WalErro
     WalError::Contradiction { segment: segment_path(dir, number), offset: 0, what }
 }
 
-/// A segment that is being read.
 pub(super) struct Segment {
     path: PathBuf,
     window: Window,

@@ -125,7 +125,6 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(SUFFIX).filter(|hex| hex.len() == 16)?, 16).ok()
 }
 
-/// Tells whether a file is a segment.
 pub fn is_segment(name: &str) -> bool {
     segment_number(name).is_some()
 }

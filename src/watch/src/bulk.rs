@@ -121,12 +121,10 @@ pub struct Part {
 }
 
 impl Part {
-    /// Returns the number of events.
     pub fn len(&self) -> usize {
         self.part.len()
     }
 
-    /// Tells whether there is no event.
     pub fn is_empty(&self) -> bool {
         self.part.is_empty()
     }
@@ -141,7 +139,6 @@ impl Part {
         self.bulk.wire.slice(self.bulk.place(self.part.start)..self.bulk.place(self.part.end))
     }
 
-    /// Returns each event.
     pub fn events(&self) -> impl Iterator<Item = Arc<Encoded>> {
         self.bulk.entries[self.part.clone()].iter().map(|it| {
             it.put.clone().unwrap_or_else(|| {

@@ -53,7 +53,6 @@ impl Encoded {
         Self { event, wire, extended: Mutex::default() }
     }
 
-    /// Returns the event.
     #[inline]
     pub fn event(&self) -> &Event {
         &self.event

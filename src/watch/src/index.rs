@@ -119,7 +119,6 @@ struct Node {
 }
 
 impl Index {
-    /// Adds a watcher.
     pub(crate) fn insert(&mut self, range: &KeyRange, watcher: WatcherKey) {
         debug_assert!(!range.is_empty(), "an empty range is rejected before");
         let is_new = match range {
@@ -176,7 +175,6 @@ impl Index {
         stab(self.root.as_deref(), key, found)
     }
 
-    /// Tells whether there is no watcher.
     pub(crate) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.root.is_none()
     }

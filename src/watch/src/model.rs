@@ -119,7 +119,6 @@ impl Wake for WakeFlag {
     }
 }
 
-/// One client with its stream.
 struct Client {
     id: StreamId,
     flag: Arc<WakeFlag>,

@@ -26,7 +26,6 @@ pub(super) const ITEM_BYTES: usize = 64;
 /// A queue reserves this many extra bytes from the budget, so that most events need no reservation.
 pub(super) const SLACK_BYTES: usize = 1 << 10;
 
-/// One item of a queue.
 #[derive(Debug)]
 pub(super) enum Item {
     /// A newly published event. `place` is its sequence number in the hub's shared `Ring`.

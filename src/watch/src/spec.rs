@@ -18,15 +18,12 @@ const RANGE_BYTES: usize = 128;
 /// A client's request for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchSpec {
-    /// The keys to watch.
     pub range: KeyRange,
     /// The first revision to watch, or 0 for all later changes. It may be in the future.
     pub start: i64,
     /// The id that the client wants. It may be any number, and 0 means that the hub chooses.
     pub id: i64,
-    /// Whether puts are left out.
     pub no_put: bool,
-    /// Whether deletes are left out.
     pub no_delete: bool,
     /// Whether the client wants progress reports when there are no events.
     pub progress_notify: bool,
@@ -83,7 +80,6 @@ impl WatchSpec {
 /// watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registered {
-    /// Its id on its stream.
     pub watch_id: i64,
     /// The revision at which it was registered.
     pub revision: Revision,
@@ -92,17 +88,14 @@ pub struct Registered {
 /// Why a watcher was rejected. The response is "created and canceled" with watch id −1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
-    /// The range cannot contain a key.
     #[error("the watched range is empty")]
     EmptyRange,
     /// The start revision is negative. etcd responds as if it were compacted, with compact
     /// revision 0.
     #[error("the start revision is negative")]
     NegativeStart,
-    /// The stream already has a watcher with this id.
     #[error("the watch id is in use on this stream")]
     DuplicateId,
-    /// The budget has no room for the watcher.
     #[error("there is no memory for the watcher")]
     NoMemory,
 }
@@ -112,7 +105,6 @@ pub enum RegisterError {
 pub enum Delivery {
     /// The events of one or more whole revisions for one watcher.
     Events {
-        /// The id of the watcher.
         watch_id: i64,
         /// The revision for the header. It is at least the revision of the last event.
         revision: Revision,
@@ -125,11 +117,9 @@ pub enum Delivery {
     },
     /// The events of one revision with many changes, for one watcher.
     Bulk {
-        /// The id of the watcher.
         watch_id: i64,
         /// The revision for the header.
         revision: Revision,
-        /// The events.
         part: Part,
         /// Whether the client wants the previous states.
         prev_kv: bool,
@@ -137,27 +127,14 @@ pub enum Delivery {
         fragment: bool,
     },
     /// One watcher has got all events up to a revision.
-    Progress {
-        /// The id of the watcher.
-        watch_id: i64,
-        /// The revision.
-        revision: Revision,
-    },
+    Progress { watch_id: i64, revision: Revision },
     /// All watchers of the stream have got all events up to a revision. The message to the client
     /// has watch id −1.
-    StreamProgress {
-        /// The revision.
-        revision: Revision,
-    },
+    StreamProgress { revision: Revision },
     /// The history that the watcher needs was compacted, and it gets nothing more. The watcher
     /// exists until its client cancels it. (The message to the client has `canceled` set and header
     /// revision 0.)
-    Compacted {
-        /// The id of the watcher.
-        watch_id: i64,
-        /// The compact revision.
-        compact_revision: Revision,
-    },
+    Compacted { watch_id: i64, compact_revision: Revision },
 }
 
 impl Delivery {
@@ -198,9 +175,7 @@ pub struct Taken {
 /// The memory that the next events of a watcher need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Need {
-    /// The id of the watcher.
     pub watch_id: i64,
-    /// The number of bytes.
     pub bytes: usize,
 }
 

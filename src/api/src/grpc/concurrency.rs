@@ -134,7 +134,6 @@ pub(super) fn first_key(outcome: &OpOutcome) -> Option<&KeyValue> {
 
 /// The place of one candidate in a queue.
 pub(super) struct Place {
-    /// The candidate's key.
     pub(super) key: Bytes,
     pub(super) lease: LeaseId,
     /// The revision that created the key.

@@ -24,7 +24,6 @@ fn reject<T>(rejection: &Rejection) -> Checked<T> {
     Err(rejected(rejection))
 }
 
-/// Converts a range request.
 pub fn range(request: pb::RangeRequest) -> Checked<Range> {
     check_range(&request)?;
     Ok(Range::from_wire(request).expect(CHECKED))
@@ -37,7 +36,6 @@ fn check_range(request: &pb::RangeRequest) -> Checked<()> {
     Range::sort_from_wire(request).map(drop).or_else(|_| reject(&Rejection::InvalidSort))
 }
 
-/// Converts a put request.
 pub fn put(request: pb::PutRequest) -> Checked<Put> {
     check_put(&request)?;
     Ok(Put::from_wire(request))
@@ -56,7 +54,6 @@ fn check_put(request: &pb::PutRequest) -> Checked<()> {
     Ok(())
 }
 
-/// Converts a delete request.
 pub fn delete_range(request: pb::DeleteRangeRequest) -> Checked<DeleteRange> {
     check_delete(&request)?;
     Ok(DeleteRange::from_wire(request))
@@ -192,7 +189,6 @@ fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
     Ok(writes)
 }
 
-/// Converts a key-value pair for a response.
 pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: kv.key,
@@ -231,7 +227,6 @@ pub fn txn_response(outcome: TxnOutcome, header: Option<pb::ResponseHeader>) -> 
     }
 }
 
-/// Converts the outcome of an operation in a transaction.
 pub fn op_response(outcome: OpOutcome) -> pb::ResponseOp {
     use pb::response_op::Response;
     let response = match outcome {

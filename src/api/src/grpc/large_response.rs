@@ -287,7 +287,6 @@ impl Api {
         Ok(())
     }
 
-    /// Returns the response for the outcome of a transaction.
     pub(super) async fn txn_response(
         &self,
         caller: &Caller,
@@ -368,7 +367,6 @@ impl Api {
         settled.map_err(|rejection| rejected(&rejection))
     }
 
-    /// Returns the response for the outcome of a deletion.
     pub(super) async fn delete_response(
         &self,
         caller: &Caller,

@@ -192,7 +192,6 @@ impl Api {
         }
     }
 
-    /// Returns a random positive lease id.
     fn random_lease_id(&self) -> LeaseId {
         loop {
             let id = i64::try_from(self.handle.runtime().random_u64() >> 1).expect("63 bits fit");

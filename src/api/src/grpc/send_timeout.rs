@@ -17,7 +17,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
-/// The error for a client that was too slow.
 pub(super) fn too_slow() -> Status {
     Status::deadline_exceeded("mainstay: the client reads the response too slowly")
 }

@@ -41,7 +41,6 @@ pub fn restrict(routes: Router, origins: &BTreeSet<String>, hosts: &BTreeSet<Str
     }))
 }
 
-/// The paths of the JSON gateway.
 const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 
 /// While authentication is on, rejects JSON gateway calls whose client certificate has a common

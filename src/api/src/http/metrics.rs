@@ -43,7 +43,6 @@ pub(super) async fn metrics(State(local): State<LocalMember>) -> Response {
     ([(header::CONTENT_TYPE, kind)], sending.body(text(&local))).into_response()
 }
 
-/// Returns all metrics.
 pub(super) fn text(local: &LocalMember) -> String {
     let metrics = local.metrics();
     let mut page = Page::default();
@@ -224,7 +223,6 @@ fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
     page.gauge("etcd_server_quota_backend_bytes", "The store's quota in bytes.", quota);
 }
 
-/// Writes how long requests took.
 fn requests(page: &mut Page, metrics: &Metrics) {
     page.histograms(
         (

@@ -51,7 +51,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a stopping archiver tries to store its last segment.
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// The settings of an archiver.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The time between two segments of the log, as long as there are changes to store.
@@ -66,7 +65,6 @@ pub struct Options {
     /// The retention period: how long each point in time stays restorable. With `None`, the
     /// archiver deletes nothing.
     pub keep: Option<Duration>,
-    /// The time between two verifications.
     pub verify_interval: Duration,
     /// Whether the archiver may create the archive if the bucket has none.
     pub may_init: bool,
@@ -77,7 +75,6 @@ pub struct Options {
 pub struct Metrics {
     /// 1 while this archiver is the writer.
     pub is_writer: Gauge,
-    /// The cluster's last known revision.
     pub cluster_revision: Gauge,
     /// The last revision in the log.
     pub revision: Gauge,
@@ -99,7 +96,6 @@ pub struct Metrics {
     pub failures: Counter,
 }
 
-/// An archiver. See the module docs.
 pub struct Archiver {
     runtime: Runtime,
     client: Client,
@@ -176,7 +172,6 @@ impl Archiver {
         }
     }
 
-    /// Returns the metrics of this archiver.
     pub fn metrics(&self) -> Arc<Metrics> {
         self.metrics.clone()
     }

@@ -20,7 +20,6 @@ use crate::{Error, Spool};
 /// The TTL in seconds of a lease that had ended before the archiver could ask for it.
 const UNKNOWN_TTL: i64 = 60;
 
-/// The result of writing a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Written {
     /// The SHA-256 at the end of the backup.

@@ -19,7 +19,6 @@ const CURRENT_AGE_MAX: Duration = Duration::from_secs(30);
 /// Why an archive may lack the latest changes of a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum Staleness {
-    /// The archive is that of another cluster.
     #[error("the endpoints belong to another cluster")]
     OtherCluster,
     /// The cluster has this revision, which is before the end of the archive.

@@ -10,13 +10,10 @@ use crate::{Error, Scratch};
 /// One put or delete, without its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The key.
     pub key: Vec<u8>,
-    /// The revision.
     pub revision: i64,
     /// The key's version after the change. It is 1 for a creation and 0 for a deletion.
     pub version: i64,
-    /// The length of the value.
     pub value_bytes: usize,
     /// The lease, or 0.
     pub lease: i64,

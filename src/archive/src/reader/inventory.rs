@@ -23,7 +23,6 @@ pub struct Inventory {
     pub bases: usize,
     /// The stored size of all bases.
     pub base_bytes: u64,
-    /// The number of segments.
     pub segments: usize,
     /// The stored size of all segments.
     pub segment_bytes: u64,
@@ -31,7 +30,6 @@ pub struct Inventory {
     pub(crate) end: Position,
     /// The bucket's own timestamp of the last segment.
     pub(crate) stored_ms: Option<u64>,
-    /// The newest usable base.
     pub(crate) newest: Option<Base>,
     /// The losses that have neither expired nor been acknowledged, by their position in the
     /// history. Bases at or after that position are unaffected.

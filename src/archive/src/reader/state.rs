@@ -25,7 +25,6 @@ const LOOK_AHEAD: usize = 100;
 pub enum RestorePoint {
     /// The end of the history.
     Latest,
-    /// A revision.
     Revision(i64),
     /// Milliseconds since the Unix epoch.
     Time(u64),
@@ -55,7 +54,6 @@ impl fmt::Display for RestorePoint {
 
 /// The data of a cluster at one restore point, in temporary files.
 pub struct State {
-    /// The revision.
     pub revision: i64,
     /// A time at which the cluster had this state, in milliseconds since the Unix epoch.
     pub time_ms: u64,

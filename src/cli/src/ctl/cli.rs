@@ -8,7 +8,6 @@ use mainstay_config::goflag;
 
 use super::{NAME, commands, globals, help};
 
-/// Returns the clap definition of `mainstayctl`.
 pub(crate) fn root() -> Command {
     let root = Command::new(NAME)
         .about("A command line client for Mainstay and etcd 3.")

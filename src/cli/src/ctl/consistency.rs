@@ -35,7 +35,6 @@ struct Voter {
     client: Result<Client, String>,
 }
 
-/// A voter's HashKV result.
 #[derive(Clone, Copy, PartialEq)]
 struct Hash {
     revision: i64,
@@ -124,7 +123,6 @@ async fn revision(voter: &Voter, limit: Duration) -> Result<i64, String> {
     Ok(response.map_err(failed)?.header.unwrap_or_default().revision)
 }
 
-/// Why a voter has sent no hash.
 enum NoHash {
     Compacted,
     Failed(String),

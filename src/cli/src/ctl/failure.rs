@@ -7,7 +7,6 @@ use mainstay_client::{self as client, ConnectError, Rejection};
 /// An error that ends a command.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// The exit code of the process.
     pub code: u8,
     /// The message after `Error: `. Empty if everything was already printed.
     pub text: String,
@@ -17,7 +16,6 @@ pub(crate) struct Failure {
     pub rejection: Option<Rejection>,
 }
 
-/// The exit codes.
 pub(crate) mod exit {
     /// Any error without its own code.
     pub(crate) const ERROR: u8 = 1;
@@ -34,22 +32,18 @@ pub(crate) mod exit {
 }
 
 impl Failure {
-    /// Makes an error with any code.
     pub(crate) fn new(code: u8, text: impl Into<String>) -> Self {
         Self { code, text: text.into(), detail: None, rejection: None }
     }
 
-    /// Makes an error for an invalid argument.
     pub(crate) fn bad_args(text: impl Into<String>) -> Self {
         Self::new(exit::BAD_ARGS, text)
     }
 
-    /// Makes an error for a revision that a compaction has removed.
     pub(crate) fn compacted(text: impl Into<String>) -> Self {
         Self { rejection: Some(Rejection::Compacted), ..Self::new(exit::ERROR, text) }
     }
 
-    /// Tells whether a compaction caused the failure.
     pub(crate) fn is_compacted(&self) -> bool {
         self.rejection == Some(Rejection::Compacted)
     }
@@ -116,5 +110,4 @@ pub(crate) fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(exit::ERROR, error.to_string())
 }
 
-/// The result of a command.
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;

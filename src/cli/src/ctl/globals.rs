@@ -16,7 +16,6 @@ use mainstay_runtime::{Resolver, Service};
 use super::cli::{duration, integer, list, read_bool, read_duration, read_integer, switch, text};
 use super::failure::{Failure, Outcome, exit};
 
-/// The values of the global flags.
 #[derive(Clone, Debug)]
 pub(crate) struct Globals {
     /// The servers for most commands: those of `--endpoints`, or those that DNS lists.
@@ -213,7 +212,6 @@ impl<'a> Merged<'a> {
 }
 
 impl Globals {
-    /// Reads all global flags.
     pub(crate) fn read(merged: &Merged<'_>) -> Outcome<Self> {
         let from_environment = merged
             .variable("endpoints")

@@ -44,7 +44,6 @@ use self::failure::{Failure, Outcome, exit};
 use self::globals::Globals;
 use self::printer::{Format, Printable, Style};
 
-/// The name of the program in its messages.
 pub const NAME: &str = "mainstayctl";
 
 /// Installs handlers for the stop signals, and returns a future that waits for one. After the call,

@@ -202,7 +202,6 @@ impl Probe {
         self.newest().iter().flat_map(|(_, status)| &status.errors).filter_map(alarm).collect()
     }
 
-    /// Tells whether the alarm CORRUPT is on for a member.
     pub(crate) fn has_corrupt_alarm(&self, seen: &Seen) -> bool {
         self.alarms().contains(&("CORRUPT".to_owned(), seen.name()))
     }

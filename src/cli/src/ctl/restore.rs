@@ -75,7 +75,6 @@ pub(crate) fn level(matches: &ArgMatches) -> Outcome<FormatLevel> {
     })
 }
 
-/// Why a backup was not restored.
 #[derive(Debug, thiserror::Error)]
 enum MakeError {
     #[error(transparent)]

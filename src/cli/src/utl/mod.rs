@@ -45,10 +45,8 @@ use crate::ctl::owner::KeepOwner;
 use crate::ctl::printer::{Format, Printable, Style, render};
 use crate::ctl::restore::log;
 
-/// The name of the program in its messages.
 pub const NAME: &str = "mainstayutl";
 
-/// Returns the definition of the whole command line.
 #[must_use]
 pub fn definition() -> Command {
     Command::new(NAME)

@@ -29,7 +29,6 @@ use super::{
     LeaseMark, LeaseRemaining, Op, Put, RequestId, Sender, Txn, TxnOp,
 };
 
-/// Why the payload of an entry is not a command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes are not a valid protobuf message.
@@ -47,7 +46,6 @@ pub enum DecodeError {
     /// This program does not know a part of the command.
     #[error("a command with an unknown part: {0}")]
     UnknownPart(String),
-    /// An operation in a transaction is empty.
     #[error("an empty operation in a transaction")]
     EmptyTxnOp,
     /// The sort order or target does not exist.
@@ -77,7 +75,6 @@ impl Txn {
 }
 
 impl Command {
-    /// Encodes the command for the log.
     pub fn encode(&self) -> Bytes {
         let RequestId { member, boot, sequence } = self.id;
         let header = pb::RequestHeader {

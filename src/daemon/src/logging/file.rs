@@ -14,7 +14,6 @@ use std::time::{Duration, SystemTime};
 use mainstay_config::LogRotation;
 use mainstay_runtime::timestamp;
 
-/// An open log file.
 pub(super) struct LogFile {
     path: PathBuf,
     file: File,

@@ -8,13 +8,11 @@ use mainstay_config::LogLevel;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 
-/// A connection to the journal.
 pub(super) struct Journal {
     socket: UnixDatagram,
 }
 
 impl Journal {
-    /// Connects to the journal of this machine.
     pub(super) fn open() -> io::Result<Self> {
         Self::at(SOCKET)
     }

@@ -34,7 +34,6 @@ const FINISH_MAX: Duration = Duration::from_secs(3);
 /// A line as the outputs write it.
 pub(super) struct Line {
     pub(super) level: LogLevel,
-    /// The source location of the log statement.
     pub(super) caller: String,
     /// The text with a newline at its end.
     pub(super) text: String,
@@ -45,7 +44,6 @@ pub(super) struct Output {
     shared: Arc<LineQueue>,
 }
 
-/// The lines that wait for the thread.
 #[derive(Default)]
 struct LineQueue {
     queue: Mutex<Queue>,

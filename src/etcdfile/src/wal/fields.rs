@@ -78,13 +78,11 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Adds a number to a message.
 pub(super) fn put_number(message: &mut Vec<u8>, field: u64, value: u64) {
     encode_varint(field << 3 | VARINT, message);
     encode_varint(value, message);
 }
 
-/// Adds bytes to a message.
 pub(super) fn put_bytes(message: &mut Vec<u8>, field: u64, value: &[u8]) {
     encode_varint(field << 3 | LENGTH_DELIMITED, message);
     encode_varint(value.len() as u64, message);

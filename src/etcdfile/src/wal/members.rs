@@ -18,7 +18,6 @@ use serde::Deserialize;
 /// Raft's configuration at one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftMembers {
-    /// The members that vote.
     pub voters: BTreeSet<NodeId>,
     /// The members that do not vote yet.
     pub learners: BTreeSet<NodeId>,

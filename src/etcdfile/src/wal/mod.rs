@@ -53,14 +53,11 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// An interrupted write ends at a multiple of this size.
 const SECTOR_BYTES: u64 = 512;
 
-/// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalEntry {
-    /// Its index and term.
     pub position: LogPosition,
     /// Whether it changes the membership. Otherwise, it is a request.
     pub is_conf_change: bool,
-    /// Its content.
     pub data: Bytes,
 }
 
@@ -69,7 +66,6 @@ pub struct WalEntry {
 pub struct EtcdWal {
     /// The member that wrote it.
     pub member: NodeId,
-    /// The cluster of that member.
     pub cluster: ClusterId,
     /// The latest term.
     pub term: Term,
@@ -95,7 +91,6 @@ pub struct EtcdWal {
     pub checksum: u32,
 }
 
-/// How a log is read.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadOptions {
     /// Whether to go back to the last snapshot record. Only then are [`EtcdWal::members`] and
@@ -136,7 +131,6 @@ impl EtcdWal {
         Self::read_with(disk, dir, after, ReadOptions { since_snapshot: true, is_live: false })
     }
 
-    /// Like [`EtcdWal::read`], with options.
     pub fn read_with(
         disk: &dyn Disk,
         dir: &Path,
@@ -301,7 +295,6 @@ type Why = &'static str;
 const FORM: Why = "a record that etcd does not write";
 
 impl Reading {
-    /// Reads all records of one segment.
     fn segment(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), FileError> {
         let shown = path.display().to_string();
         let io = |error| FileError::Io { path: shown.clone(), error };

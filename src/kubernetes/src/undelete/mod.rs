@@ -32,7 +32,6 @@ pub fn find<'a>(kvs: &'a [KeyValue], key: &[u8]) -> Option<&'a KeyValue> {
     kvs.binary_search_by_key(&key, |it| &it.key).ok().map(|at| &kvs[at])
 }
 
-/// Returns the key of a Namespace object.
 pub fn namespace_key(root: &str, name: &str) -> Bytes {
     format!("{root}namespaces/{name}").into()
 }

@@ -29,11 +29,9 @@ pub struct Entry {
     /// The object's UID. For an encrypted object, it is inferred from its dependents' owner
     /// references.
     pub uid: Option<String>,
-    /// What happens to the key.
     pub action: Action,
 }
 
-/// What the plan does with an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Write the key if it still has this `mod_revision`. With 0, it must still be missing.
@@ -63,7 +61,6 @@ impl Entry {
         Self { kv, content: Content::Other, uid: None, action: Action::Put(0) }
     }
 
-    /// Tells whether the plan writes the entry.
     pub fn is_put(&self) -> bool {
         matches!(self.action, Action::Put(_))
     }
@@ -86,7 +83,6 @@ impl Entry {
         })
     }
 
-    /// Returns the owner references of the object.
     pub fn owners(&self) -> &[Value] {
         self.content.object().map_or(&[], |it| items(&it.metadata()["ownerReferences"]))
     }

@@ -15,7 +15,6 @@ pub const LEASE_FLAGS: &str = "add --with-lease or --without-lease";
 
 /// Read access to the current keys of the cluster to which objects are restored.
 pub trait Cluster {
-    /// Why a read has failed.
     type Error;
 
     /// Returns a key with its value, if it exists.
@@ -30,7 +29,6 @@ pub trait Cluster {
     ) -> impl Future<Output = Result<(), Self::Error>>;
 }
 
-/// The choices of the user.
 #[derive(Clone, Copy)]
 pub struct Options {
     /// Whether existing keys get their old values too.

@@ -27,16 +27,13 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// The maximum number of passwords that are hashed at the same time.
 const WORKERS_MAX: usize = 4;
 
-/// The number of letters in a simple token.
 const TOKEN_LENGTH: usize = 16;
 
 /// The credentials of a request's sender.
 #[derive(Clone, Debug, Default)]
 pub enum Credentials {
-    /// No credentials.
     #[default]
     Nothing,
-    /// A token.
     Token(Secret),
     /// The common name of a verified certificate.
     Certificate(String),
@@ -44,11 +41,9 @@ pub enum Credentials {
     Known(Known),
 }
 
-/// The kind of tokens that a member issues and accepts.
 pub enum TokenKind {
     /// Random tokens. Every member learns them from the log.
     Simple(Mutex<Tokens>),
-    /// Signed tokens.
     Signed(Box<Jwt>),
     /// No tokens. Users can only authenticate with a certificate.
     Disabled,

@@ -72,7 +72,6 @@ use tokio::sync::Notify;
 /// a smaller disk, the segments are shorter, because the log frees space only in whole segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// The length of a log segment.
     pub segment_bytes: u64,
     /// Below this much free space, the disk counts as short of space. The reserve covers one WAL
     /// segment, plus the pages that a few flushes allocate before they free old ones.
@@ -156,7 +155,6 @@ impl DiskSpace {
         }
     }
 
-    /// Tells whether this member rejects writes for lack of space.
     pub(crate) fn rejects(&self) -> bool {
         self.rejects.load(Ordering::Relaxed)
     }
@@ -196,7 +194,6 @@ impl DiskSpace {
         self.shares.with_reusable(self.reusable.load(Ordering::Relaxed))
     }
 
-    /// Starts or stops rejecting writes.
     pub(crate) fn set_rejects(&self, rejects: bool) {
         self.rejects.store(rejects, Ordering::Relaxed);
     }

@@ -15,7 +15,6 @@ pub enum ServeError {
     /// The state machine rejected the request at this revision.
     #[error("{0}")]
     Rejected(Rejection, Revision),
-    /// No leader is known.
     #[error("no leader")]
     NoLeader,
     /// Raft accepted the request, but no response came in time.
@@ -34,7 +33,6 @@ pub enum ServeError {
     /// No leader accepted the request in time.
     #[error("the deadline passed before a leader took it")]
     Deadline,
-    /// Too many requests are waiting.
     #[error("too many requests")]
     TooManyRequests,
     /// The memory budget has no room for the request.
@@ -59,13 +57,11 @@ pub enum ServeError {
     /// The encoded command is larger than the configured maximum.
     #[error("the request is too large")]
     TooLarge,
-    /// The member is stopping.
     #[error("the server is stopped")]
     Stopped,
     /// The alarm CORRUPT names this member, so its data may be wrong.
     #[error("the data of this member is corrupt")]
     CorruptMember,
-    /// A learner does not serve this method.
     #[error("a learner does not serve this")]
     NotForLearner,
     /// The request's header names a client version that is not readable text.
@@ -83,7 +79,6 @@ pub enum ServeError {
     /// This member cannot make a token.
     #[error("{0}")]
     Unsigned(JwtError),
-    /// Only the leader does this, and this member does not lead.
     #[error("not the leader")]
     NotLeader,
     /// That member cannot become the leader.

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use mainstay_types::{IdentityId, Origin};
 
-/// The queue. See the module docs.
 pub(crate) struct FairQueue<T> {
     queues: BTreeMap<Origin, VecDeque<T>>,
     /// The client identities with queued items, in round-robin order. `None` stands for the
@@ -37,7 +36,6 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Adds an item to the queue of a connection.
     pub(crate) fn push(&mut self, of: Origin, item: T) {
         let queue = self.queues.entry(of).or_default();
         if queue.is_empty() {
@@ -91,12 +89,10 @@ impl<T> FairQueue<T> {
         removed
     }
 
-    /// Returns the number of items.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// Tells whether there is no item.
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }

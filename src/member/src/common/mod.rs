@@ -36,13 +36,11 @@ pub fn hex(id: mainstay_types::NodeId) -> String {
     format!("{:x}", id.0)
 }
 
-/// The reason why a member has stopped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
     /// It was asked to stop.
     #[error("it was asked to stop")]
     Stopped,
-    /// It was removed from the cluster.
     #[error("it was removed from the cluster")]
     Removed,
     /// A write or a check of its data failed. Only a restart can find out what is on disk.

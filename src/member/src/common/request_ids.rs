@@ -16,7 +16,6 @@ pub struct RequestIds {
 }
 
 impl RequestIds {
-    /// Creates the generator for one start of a member.
     pub(crate) fn new(member: NodeId, boot: u64) -> Self {
         Self { member, boot, next: AtomicU64::new(1) }
     }

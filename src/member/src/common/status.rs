@@ -9,21 +9,16 @@ use super::StopReason;
 /// A member's state in some turn of the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The current term.
     pub term: Term,
-    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// When this member last lost a leader.
     pub(crate) leader_lost: Option<Instant>,
-    /// The role of this member.
     pub role: Role,
     /// Whether this member is a learner, so that it has no vote.
     pub is_learner: bool,
-    /// The last index known to be committed.
     pub commit: Index,
     /// The index and term of the last applied entry. Response headers carry this term.
     pub applied: LogPosition,
-    /// How many times the leader changed since the start.
     pub leader_changes: u64,
     /// Whether the alarm CORRUPT names this member. Then it neither serves reads nor leads.
     pub is_corrupt: bool,
@@ -39,7 +34,6 @@ pub struct NodeStatus {
     /// Whether the member is about to stop. It still finishes requests, but ends open-ended streams
     /// and waits.
     pub is_draining: bool,
-    /// Why the member has stopped, if it has.
     pub stopped: Option<StopReason>,
 }
 

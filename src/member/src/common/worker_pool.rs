@@ -14,7 +14,6 @@ use tokio::sync::oneshot;
 use super::error::ServeError;
 use super::fair_queue::FairQueue;
 
-/// The workers. See the module docs.
 pub(crate) struct WorkerPool {
     members: Vec<Arc<PoolWorker>>,
     waiting: Arc<Mutex<FairQueue<Job>>>,

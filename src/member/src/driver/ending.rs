@@ -39,7 +39,6 @@ impl Driver {
         }
     }
 
-    /// Handles the report of `peer` that this member was removed.
     pub(super) fn told_removed(&mut self, peer: NodeId, now: Instant) {
         if self.last_voter().is_none_or(|voter| voter == peer) {
             self.member.removed(now);

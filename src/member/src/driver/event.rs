@@ -21,7 +21,6 @@ use crate::common::error::ServeError;
 /// log.
 pub(crate) type MembersResult = Result<Option<Vec<Member>>, ServeError>;
 
-/// The channel to the caller of a membership change.
 pub(crate) type MembersReply = oneshot::Sender<MembersResult>;
 
 /// A copy of the state for another member.
@@ -32,7 +31,6 @@ pub struct StateCopy {
     pub cancelled: oneshot::Receiver<()>,
 }
 
-/// The channel to the caller that has asked for a `StateCopy`.
 pub(crate) type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
 
 /// An input to the driver from a client, a peer or a worker.

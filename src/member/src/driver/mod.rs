@@ -214,7 +214,6 @@ impl Driver {
         })
     }
 
-    /// Returns the generator of request ids.
     pub fn ids(&self) -> Arc<RequestIds> {
         self.pending_requests.ids()
     }

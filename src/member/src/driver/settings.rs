@@ -12,14 +12,11 @@ use mainstay_types::NodeId;
 use crate::common::{Authentication, DiskSpace, Repairs};
 use crate::transport::PeerAddress;
 
-/// The configuration values that the driver uses.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The id of this member.
     pub id: NodeId,
     /// The length of a tick.
     pub heartbeat_interval: Duration,
-    /// The longest time that a request may wait.
     pub request_timeout: Duration,
     /// How many applied entries stay in memory for slow peers, as far as the budget allows.
     pub catchup_entries: u64,
@@ -27,13 +24,10 @@ pub struct Settings {
     pub trim_every: u64,
     /// About how much of the store's file the kernel can keep in memory.
     pub cache_bytes: usize,
-    /// The store's quota, if it has one.
     pub quota_bytes: Option<u64>,
     /// Whether urgent proposals overtake others.
     pub priority_requests: bool,
-    /// The number of ticks in an election timeout.
     pub election_ticks: u32,
-    /// Whether this member runs a pre-vote before an election.
     pub pre_vote: bool,
     /// Whether the first wait for an election is shortened.
     pub initial_election_tick_advance: bool,
@@ -41,21 +35,17 @@ pub struct Settings {
     pub flush_interval: Option<Duration>,
     /// How many rows one step of physical compaction reads.
     pub compaction_rows: usize,
-    /// The pause between two steps of physical compaction.
     pub compaction_pause: Duration,
     /// If applying entries takes longer than this, the driver logs a warning.
     pub slow_apply: Duration,
     /// The number of times that this member has started.
     pub boot: u64,
-    /// The options of the leader's lease clock.
     pub lease_clock: mainstay_store::lease::ClockOptions,
     /// The state of the disk space. The WAL writer reports what it uses.
     pub disk_space: Arc<DiskSpace>,
     /// The record of faults found in this member's data, and of their repair.
     pub repairs: Arc<Repairs>,
-    /// The memory budget.
     pub budget: Budget,
-    /// The counters of this member.
     pub metrics: Arc<Metrics>,
     /// Identifies the callers.
     pub authentication: Arc<Authentication>,
@@ -68,7 +58,6 @@ impl Settings {
     }
 }
 
-/// Returns the addresses of all other members.
 pub fn peer_addresses(membership: &Membership, own: NodeId) -> BTreeMap<NodeId, PeerAddress> {
     membership
         .members()

@@ -27,7 +27,6 @@ pub struct Admin<'a> {
     caller: &'a Caller,
     /// The user of the caller.
     by: Principal,
-    /// The connection of the caller.
     of: Origin,
 }
 

@@ -9,7 +9,6 @@ use crate::common::error::ServeError;
 /// between (`background.rs`).
 pub struct Chunked<T> {
     local: LocalMember,
-    /// The connection of the client.
     of: Origin,
     /// `None` while a background thread runs a chunk. It stays `None` if that chunk failed or the
     /// future of `next` was dropped.

@@ -41,7 +41,6 @@ impl ClientResources {
         }
     }
 
-    /// Locks the watch hub.
     pub fn hub(&self) -> MutexGuard<'_, Hub> {
         self.hub.lock().expect("a panic with this lock held ends the process")
     }

@@ -47,12 +47,10 @@ pub struct PeerHash {
     pub is_independent: bool,
 }
 
-/// The format levels of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Levels {
     /// The highest level that the member's release supports.
     pub supported: FormatLevel,
-    /// The level of its store.
     pub store: FormatLevel,
 }
 

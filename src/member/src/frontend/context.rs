@@ -17,16 +17,13 @@ use crate::common::{DiskSpace, NodeStatus, Repairs};
 pub struct Limits {
     /// The largest encoded command, in bytes.
     pub request_bytes_max: usize,
-    /// The most operations in a transaction.
     pub txn_ops_max: usize,
-    /// The highest format level that this member supports.
     pub supported_level: FormatLevel,
     /// The format level at which this member was created. It is a lower bound for the store's
     /// level, because the store's format does not reveal every level.
     pub first_level: FormatLevel,
     /// A hash of `--initial-cluster-token`.
     pub token_hash: u64,
-    /// The maximum number of learners.
     pub learners_max: u32,
     /// Whether this member serves all requests while it is a learner.
     pub read_replica: bool,
@@ -43,7 +40,6 @@ pub struct Limits {
     pub flags: Vec<(&'static str, String)>,
     /// The number of members in `--initial-cluster`.
     pub initial_members: usize,
-    /// The election timeout.
     pub election_timeout: Duration,
     /// How long a request may wait for Raft.
     pub request_timeout: Duration,

@@ -20,7 +20,6 @@ use crate::driver::event::StateCopy;
 use crate::driver::requests::replies::Reply;
 use crate::driver::{Event, Proposed};
 
-/// The most events in one [`Event::Batch`].
 const BATCH_EVENTS_MAX: usize = 256;
 
 /// The driver's queues, as one serving thread uses them.

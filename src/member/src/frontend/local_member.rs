@@ -59,7 +59,6 @@ struct Parts {
 pub(crate) struct WeakMember(Weak<Parts>);
 
 impl WeakMember {
-    /// Returns the member, unless it is gone.
     pub(crate) fn upgrade(&self) -> Option<LocalMember> {
         self.0.upgrade().map(LocalMember)
     }
@@ -111,27 +110,22 @@ impl LocalMember {
         StreamWaker::new(stream, self.0.streams_due.clone())
     }
 
-    /// Returns this member's id.
     pub fn id(&self) -> NodeId {
         self.context().id
     }
 
-    /// Returns the cluster's id.
     pub fn cluster_id(&self) -> ClusterId {
         self.context().cluster_id
     }
 
-    /// Returns read access to the state machine.
     pub fn reader(&self) -> &Reader {
         &self.context().reader
     }
 
-    /// Returns the limits.
     pub fn limits(&self) -> &Limits {
         &self.context().limits
     }
 
-    /// Returns the counters of this member.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.context().metrics
     }
@@ -145,12 +139,10 @@ impl LocalMember {
         self.resources().background().job(of, work).await
     }
 
-    /// Returns the memory budget.
     pub fn budget(&self) -> &Budget {
         &self.context().budget
     }
 
-    /// Returns the state of the disk space.
     pub fn disk_space(&self) -> &Arc<DiskSpace> {
         &self.context().disk_space
     }
@@ -164,12 +156,10 @@ impl LocalMember {
         self.reader().is_corrupt(self.id()) || self.reader().store().storage().damage().is_some()
     }
 
-    /// Returns the runtime of this member.
     pub fn runtime(&self) -> &Runtime {
         &self.0.runtime
     }
 
-    /// Returns the last published status.
     pub fn status(&self) -> NodeStatus {
         self.context().status.borrow().clone()
     }

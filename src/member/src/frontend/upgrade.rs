@@ -14,15 +14,12 @@ use crate::common::ServeError;
 
 /// The format levels in a cluster.
 pub struct UpgradeStatus {
-    /// The level of the cluster.
     pub level: FormatLevel,
     /// All members, including learners.
     pub members: Vec<MemberLevels>,
 }
 
-/// One member's entry in an `UpgradeStatus`.
 pub struct MemberLevels {
-    /// Its id.
     pub id: NodeId,
     /// The member's name. It is empty if the member has never started.
     pub name: String,
@@ -33,7 +30,6 @@ pub struct MemberLevels {
 }
 
 impl Levels {
-    /// Returns the levels of this member.
     pub fn of(local: &LocalMember) -> Self {
         let store = local.reader().members().level().max(local.limits().first_level);
         Self { supported: local.limits().supported_level, store }

@@ -18,7 +18,6 @@ use crate::common::error::ServeError;
 /// freed in that time, the reservation fails.
 const READ_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The reason for not adding a watcher.
 #[derive(Debug)]
 pub enum WatchError {
     /// The user may not read that range, the caller cannot be identified, or there is no memory.
@@ -166,7 +165,6 @@ impl WatchStream {
         hub.cancel(self.id, watch_id).then(|| hub.newest())
     }
 
-    /// Returns the claim that pays for the stream.
     pub(crate) fn claim(&self) -> &Claim {
         &self.caller.claim
     }

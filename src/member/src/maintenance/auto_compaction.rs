@@ -22,7 +22,6 @@ use tracing::{info, warn};
 use super::Periodic;
 use crate::common::ServeError;
 
-/// The history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     /// Keep the changes of this duration.
@@ -74,7 +73,6 @@ struct Schedule {
     recorded: VecDeque<i64>,
     /// When the last compaction succeeded. Before the first one, this is when the member started.
     last_done: Instant,
-    /// The revision of the last successful compaction.
     last_revision: Option<i64>,
     /// Whether the first compaction has been attempted. Only that one waits for the full retention
     /// period.

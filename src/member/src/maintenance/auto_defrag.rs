@@ -15,7 +15,6 @@ use tracing::info;
 
 use super::Periodic;
 
-/// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// The least number of consecutive checks that must find the file mostly free.

@@ -16,7 +16,6 @@ use crate::common::DiskSpace;
 use crate::frontend::quota::quota;
 use crate::frontend::{LocalMember, WeakMember};
 
-/// The time between two checks of the disk.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The alarm is cleared when the store is below the quota by `quota / QUOTA_MARGIN_PART` or by

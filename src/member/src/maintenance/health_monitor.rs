@@ -27,7 +27,6 @@ use crate::frontend::LocalMember;
 /// How often the log repeats a problem that lasts.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A flush of the store that takes longer than this is logged as slow. No request waits for a

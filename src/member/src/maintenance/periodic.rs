@@ -24,7 +24,6 @@ impl Periodic {
         }
     }
 
-    /// Returns the runtime of the member.
     pub fn runtime(&self) -> &Runtime {
         &self.runtime
     }

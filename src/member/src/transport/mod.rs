@@ -56,7 +56,6 @@ pub const PARTS_HEADER: &str = "mainstay-parts";
 /// The header by which the receiver of a snapshot says that it can continue after a restart.
 pub const CHECKPOINTS_HEADER: &str = "mainstay-checkpoints";
 
-/// Returns the number in a header.
 pub fn number_in(headers: &tonic::metadata::MetadataMap, name: &str) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
@@ -69,7 +68,6 @@ pub const STORE_HEADER: &str = "mainstay-store";
 /// majority to do the same.
 pub const IMPORT_HEADER: &str = "mainstay-import";
 
-/// The address of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
     /// The URLs of the peer. They are tried one after the other.
@@ -79,18 +77,14 @@ pub struct PeerAddress {
 /// Identifies the sender of a stream and its intended receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The cluster of the sender.
     pub cluster_id: ClusterId,
-    /// The id of the sender.
     pub member_id: NodeId,
     /// The member that the sender wants to reach. The `Hello` passed to `Transport::new` has no
     /// receiver yet, and holds the sender's own id here.
     pub to: NodeId,
     /// The store id that the sender expects the receiver to have, if it knows one.
     pub to_store_id: Option<u64>,
-    /// The name of the sender.
     pub name: String,
-    /// The peer URLs of the sender.
     pub peer_urls: Vec<String>,
     /// The id of the sender's data directory. It is a random number, so a member with a new
     /// directory has another one.
@@ -110,13 +104,11 @@ pub trait Inbox: Send + Sync + 'static {
     /// Returns the store id of a member, if it has published one.
     fn store_of(&self, member: NodeId) -> Option<u64>;
 
-    /// Returns the highest format level that this member supports.
     fn supported_level(&self) -> FormatLevel;
 
     /// Returns the format level of the cluster, as far as this member has applied the log.
     fn cluster_level(&self) -> FormatLevel;
 
-    /// Messages have arrived.
     fn messages(&self, messages: Vec<Envelope>);
 
     /// A message to this peer was lost.

@@ -179,7 +179,6 @@ impl Receiver {
     }
 }
 
-/// Estimates the memory that a queued message uses.
 fn bytes(message: &Message) -> usize {
     let of = |payload: &Payload| {
         OVERHEAD_BYTES + usize::try_from(payload.bytes()).expect("it is in memory")

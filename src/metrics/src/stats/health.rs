@@ -26,12 +26,10 @@ pub struct Notice {
 }
 
 impl Notice {
-    /// Makes a notice of something that does not work.
     pub fn error(label: &'static str, text: impl Into<String>) -> Self {
         Self { is_error: true, label, text: text.into() }
     }
 
-    /// Makes a notice of something that needs attention.
     pub fn warning(label: &'static str, text: impl Into<String>) -> Self {
         Self { is_error: false, label, text: text.into() }
     }

@@ -57,9 +57,7 @@ pub struct Stats {
     pub repair: Option<Repair>,
     /// The age of the last repair, if it is less than a day.
     pub seconds_since_repair: Option<f64>,
-    /// The size of the store.
     pub store: Option<Store>,
-    /// The number of keys.
     pub keys: Option<f64>,
     /// The number of this member's watchers.
     pub watchers: Option<f64>,
@@ -126,7 +124,6 @@ impl Stats {
 pub struct Budget {
     /// The size of the budget, summed over all its pools.
     pub bytes: f64,
-    /// The bytes of the budget that are in use.
     pub used_bytes: f64,
     /// The client (user or address) that uses the most memory, and its bytes. `None` without
     /// clients.
@@ -151,17 +148,14 @@ impl Budget {
     }
 }
 
-/// The size of a member's store.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Store {
-    /// The length of the file.
     pub file_bytes: f64,
     /// The size of the pages in use.
     pub used_bytes: f64,
     /// The size that counts against the quota. Mainstay counts the pages in use, and etcd the whole
     /// file.
     pub counted_bytes: f64,
-    /// The quota, if there is one.
     pub quota_bytes: Option<f64>,
 }
 

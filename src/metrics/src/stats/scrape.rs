@@ -14,7 +14,6 @@ pub struct Scrape(BTreeMap<String, BTreeMap<String, f64>>);
 pub struct Latency {
     /// The number of observations. It is never zero.
     pub count: f64,
-    /// The mean duration.
     pub mean: f64,
     /// The bounds of the bucket with the 99th percentile. The upper one may be infinite.
     pub p99: (f64, f64),
@@ -30,7 +29,6 @@ impl Scrape {
         scrape
     }
 
-    /// Tells whether the server is Mainstay.
     pub fn is_mainstay(&self) -> bool {
         self.0.keys().any(|name| name.starts_with("mainstay_"))
     }

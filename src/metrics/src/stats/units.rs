@@ -2,7 +2,6 @@
 
 use super::Latency;
 
-/// Stands for a value that is not known.
 pub const UNKNOWN: &str = "-";
 
 /// Formats a size in SI units. Numbers below ten have one decimal, and others have none (`20 kB`,
@@ -27,7 +26,6 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Formats a size from a metric.
 pub fn bytes(bytes: impl Into<Option<f64>>) -> String {
     bytes.into().map_or(UNKNOWN.to_owned(), |bytes| size(bytes.round() as u64))
 }
@@ -70,7 +68,6 @@ pub fn p99(latency: Option<Latency>) -> String {
     }
 }
 
-/// Formats the mean.
 pub fn mean(latency: Option<Latency>) -> String {
     latency.map_or(UNKNOWN.to_owned(), |latency| time(latency.mean))
 }

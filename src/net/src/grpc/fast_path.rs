@@ -64,7 +64,6 @@ where
     }
 }
 
-/// A response from the service or from the router.
 pub enum Taken {
     /// A response from the service.
     Service(Boxed),

@@ -77,7 +77,6 @@ impl<B> Drop for Reader<B> {
 }
 
 impl<B> MessageBuffer<B> {
-    /// Wraps the body of a request.
     pub(crate) fn new(body: B, intake: Intake, accepts_gzip: bool, claim: &Claim) -> Self {
         Self(State::Between(Reader {
             body,

@@ -72,7 +72,6 @@ pub(crate) struct Call {
     /// The start of the call and the clock, if the duration of calls is measured.
     timer: Option<(Instant, Clock)>,
     warning: Option<Warning>,
-    /// The call's span, if the call is traced.
     span: Option<Running>,
     sent_bytes: u64,
     ended: bool,
@@ -97,7 +96,6 @@ impl Call {
         Some(Self { calls, index, timer, warning, span: None, sent_bytes: 0, ended: false })
     }
 
-    /// Adds the call to a trace.
     pub(crate) fn trace(&mut self, span: Option<Running>) {
         self.span = span;
     }

@@ -286,7 +286,6 @@ impl Unknown {
     }
 }
 
-/// A response that is not ready yet.
 pub struct ResponseFuture<F>(State<F>);
 
 enum State<F> {
@@ -442,9 +441,7 @@ where
     }
 }
 
-/// The response of one of the two services.
 pub enum Either<A, B> {
-    /// A response from gRPC.
     Grpc(Pin<Box<A>>),
     /// A response from the HTTP handlers.
     Http(Pin<Box<B>>),

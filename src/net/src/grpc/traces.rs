@@ -22,9 +22,7 @@ const SPANS_MAX: usize = 2048;
 /// A call in a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The id of the trace.
     pub trace: u128,
-    /// The id of the span.
     pub id: u64,
     /// The id of the client's span, if the client sent one.
     pub parent: Option<u64>,
@@ -32,16 +30,13 @@ pub struct Span {
     pub method: String,
     /// The start of the call, as time since the Unix epoch.
     pub start: Duration,
-    /// The end of the call.
     pub end: Duration,
-    /// The result of the call.
     pub code: Code,
 }
 
 /// An entry in the queue from the tracer to the task that exports spans.
 #[derive(Debug)]
 pub enum Item {
-    /// A finished call.
     Span(Span),
     /// Asks the exporter to send all earlier spans now, and then to signal on this channel.
     Flush(oneshot::Sender<()>),
@@ -136,7 +131,6 @@ impl Parent {
     }
 }
 
-/// The span of a running call.
 pub(crate) struct Running {
     tracer: Arc<Tracer>,
     span: Span,

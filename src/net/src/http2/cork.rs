@@ -52,7 +52,6 @@ pub(crate) const BUFFER_MAX: usize = 128 * 1024;
 /// The unwritten bytes that the TLS layer may buffer, in addition to our own buffer.
 const TLS_BYTES: usize = 64 * 1024;
 
-/// The maximum number of bytes per read.
 const READ_MAX: usize = 16 * 1024;
 
 /// The maximum number of bytes that a connection reads in one turn (one poll of its task). That is
@@ -118,11 +117,9 @@ struct Shared<S> {
     read_from: ReadFrom<S>,
     /// Bytes that were already read to find out the protocol. They are returned first.
     ahead: Bytes,
-    /// The number of bytes that were read in this turn.
     read_in_turn: usize,
     /// The number of bytes that were read in earlier turns.
     read_before: usize,
-    /// The number of bytes that were written in this turn.
     written_in_turn: usize,
     /// The number of bytes that the socket has accepted.
     written: usize,

@@ -6,7 +6,6 @@
 /// The first bytes of an HTTP/2 client with prior knowledge.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The length of a frame header.
 pub(crate) const HEAD_LEN: usize = 9;
 
 pub(crate) const DATA: u8 = 0;
@@ -23,10 +22,8 @@ pub(crate) const END_HEADERS: u8 = 4;
 pub(crate) const PADDED: u8 = 8;
 pub(crate) const PRIORITY: u8 = 0x20;
 
-/// A frame's header.
 #[derive(Clone, Copy)]
 pub(crate) struct Head {
-    /// The length of the payload.
     pub(crate) len: usize,
     pub(crate) kind: u8,
     pub(crate) flags: u8,

@@ -116,7 +116,6 @@ fn integer(block: &mut &[u8], prefix: u32) -> Option<usize> {
     Some(value)
 }
 
-/// Appends a plain string to a block.
 fn put_string(string: &[u8], block: &mut Vec<u8>) {
     const FULL: usize = 0x7f;
     let mut len = string.len();

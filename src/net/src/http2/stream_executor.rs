@@ -105,7 +105,6 @@ impl Streams {
         self.starter.clone()
     }
 
-    /// Returns the number of running futures.
     pub(crate) fn count(&self) -> usize {
         self.running.len()
     }

@@ -27,7 +27,6 @@ const SHARED_BYTES_MIN: usize = 8 << 10;
 /// covers it.
 const WHOLE_BYTES_MAX: usize = 2 << 10;
 
-/// The body of a request.
 pub struct RequestBody(Source);
 
 enum Source {

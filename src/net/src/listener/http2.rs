@@ -258,7 +258,6 @@ struct Exchange {
     runtime: Runtime,
 }
 
-/// The reason why a response was abandoned.
 enum Abort {
     /// The client has reset the stream, or the connection has ended.
     Gone,

@@ -28,7 +28,6 @@ const PIECE_BYTES: usize = 1 << 10;
 /// covers them.
 const QUEUED_BYTES_FREE: usize = 8 << 10;
 
-/// Tells whether a request is for gRPC.
 pub(super) fn is_grpc(head: &Parts) -> bool {
     head.headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
 }

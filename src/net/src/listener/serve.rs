@@ -85,7 +85,6 @@ where
     type Body = B;
 }
 
-/// The counters of a listener.
 #[derive(Debug, Default)]
 pub(crate) struct Stats {
     open: AtomicUsize,
@@ -94,13 +93,11 @@ pub(crate) struct Stats {
 }
 
 impl Stats {
-    /// Returns the number of open connections.
     #[cfg(test)]
     pub(crate) fn open(&self) -> usize {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of accepted connections.
     #[cfg(test)]
     pub(crate) fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
@@ -133,12 +130,10 @@ pub struct Serving {
 }
 
 impl Serving {
-    /// Returns the address that the listener is bound to.
     pub fn address(&self) -> &Address {
         &self.address
     }
 
-    /// Returns the counters of the listener.
     #[cfg(test)]
     pub(crate) fn stats(&self) -> &Arc<Stats> {
         &self.stats

@@ -47,7 +47,6 @@ struct Load {
     total: Duration,
     /// The recent busy time, with exponential decay.
     recent: Duration,
-    /// The number of open connections.
     connections: usize,
 }
 
@@ -97,7 +96,6 @@ impl Threads {
         Arc::new(Self { runtimes, loads: Mutex::new(Loads { at: now, threads }) })
     }
 
-    /// Returns the runtimes of the threads.
     pub(crate) fn runtimes(&self) -> &[Runtime] {
         &self.runtimes
     }

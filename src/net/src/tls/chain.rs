@@ -104,7 +104,6 @@ pub(super) fn check_signers<'a>(
     Ok(())
 }
 
-/// A certificate and its bytes.
 struct Link<'a> {
     der: &'a [u8],
     certificate: X509Certificate<'a>,
@@ -187,7 +186,6 @@ impl Search<'_> {
     }
 }
 
-/// Checks that a certificate is within its validity period.
 fn check_dates(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), webpki::Error> {
     let time = |time: ASN1Time| {
         UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)))
@@ -317,7 +315,6 @@ impl<'a> Signed<'a> {
     }
 }
 
-/// The two parts of a public key.
 struct Key<'a> {
     algorithm: &'a [u8],
     bits: &'a [u8],

@@ -13,7 +13,6 @@ use rcgen::{
 
 use super::TlsError;
 
-/// The paths of the generated files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Generated {
     /// The certificate in PEM format.

@@ -44,7 +44,6 @@ impl PeerIdentity {
         &self.0.ip_addresses
     }
 
-    /// Reads the names from a certificate.
     pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, &'static str> {
         let malformed = "x509: malformed certificate";
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed)?;

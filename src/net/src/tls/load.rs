@@ -59,7 +59,6 @@ impl Pair {
     }
 }
 
-/// The certificates of trusted CAs.
 #[derive(Debug)]
 pub(super) struct Roots {
     /// The CAs as webpki's trust anchors. `anchors[i]` belongs to `certificates[i]`.

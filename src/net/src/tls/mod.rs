@@ -68,21 +68,10 @@ pub use validity::Validity;
 pub enum TlsError {
     /// A file cannot be read.
     #[error("open {}: {error}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The error from the kernel.
-        error: io::Error,
-    },
+    Read { path: PathBuf, error: io::Error },
     /// The content of a file is wrong.
     #[error("{}: {what}", path.display())]
-    Contents {
-        /// The file.
-        path: PathBuf,
-        /// The problem with the content.
-        what: String,
-    },
-    /// The options contradict each other.
+    Contents { path: PathBuf, what: String },
     #[error("{0}")]
     Options(String),
 }
@@ -132,20 +121,17 @@ impl TimeProvider for Platform {
     }
 }
 
-/// A version of TLS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     /// TLS 1.2, the default minimum.
     #[default]
     Tls12,
-    /// TLS 1.3.
     Tls13,
 }
 
 /// The protocol settings of both sides.
 #[derive(Clone, Debug, Default)]
 pub struct Protocol {
-    /// The minimum version.
     pub version_min: Version,
     /// The maximum version, or `None` for no limit.
     pub version_max: Option<Version>,
@@ -154,7 +140,6 @@ pub struct Protocol {
     pub cipher_suites: Vec<String>,
 }
 
-/// The TLS settings of a listener.
 #[derive(Clone, Debug, Default)]
 pub struct ServerTlsOptions {
     /// The certificate chain in PEM format.
@@ -165,12 +150,10 @@ pub struct ServerTlsOptions {
     pub trusted_ca_file: Option<PathBuf>,
     /// Whether every client needs a certificate, even without a CA file.
     pub client_cert_auth: bool,
-    /// The clients that may connect.
     pub allowed: Allowed,
     /// Whether a client certificate with addresses or names must be valid for the address of the
     /// client.
     pub check_address: bool,
-    /// The versions and suites.
     pub protocol: Protocol,
 }
 
@@ -225,7 +208,6 @@ impl ServerTls {
         revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
     }
 
-    /// Tells whether every client needs a certificate.
     pub fn asks_for_certificates(&self) -> bool {
         self.options.asks_for_certificates()
     }
@@ -373,7 +355,6 @@ fn server_configs(
     Ok(ServerConfigs { pair, roots, http2: Arc::new(http2), silent: Arc::new(silent) })
 }
 
-/// The TLS settings of a client.
 #[derive(Clone, Debug, Default)]
 pub struct ClientTlsOptions {
     /// The trusted CAs for the server's certificate, or `None` for those of the system.
@@ -384,9 +365,7 @@ pub struct ClientTlsOptions {
     pub server_name: Option<String>,
     /// Whether any certificate is accepted.
     pub insecure_skip_verify: bool,
-    /// The servers that may be used.
     pub allowed: Allowed,
-    /// The versions and suites.
     pub protocol: Protocol,
 }
 
@@ -466,7 +445,6 @@ impl ClientTls {
         revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
     }
 
-    /// Tells whether the client has a certificate for servers that ask for one.
     pub(super) fn presents_certificate(&self) -> bool {
         self.options.cert_and_key_files.is_some()
     }

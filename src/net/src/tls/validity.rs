@@ -113,7 +113,6 @@ impl Validity {
 }
 
 impl ServerTls {
-    /// Returns the files of the certificate and its key.
     pub fn files(&self) -> (&Path, &Path) {
         (&self.options.cert_file, &self.options.key_file)
     }

@@ -17,11 +17,8 @@ use super::certificates::Certificates;
 /// The traffic that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Traffic {
-    /// gRPC only.
     Grpc,
-    /// HTTP only.
     Http,
-    /// Both.
     Both,
 }
 
@@ -36,17 +33,12 @@ impl Traffic {
     }
 }
 
-/// A port for clients.
 pub(super) struct ClientPort {
-    /// The URL to listen at.
     pub(super) url: Url,
-    /// What the port serves.
     pub(super) traffic: Traffic,
-    /// Whether the port uses TLS.
     pub(super) security: Security,
 }
 
-/// Returns the ports that the configuration asks for.
 pub(super) fn client_ports(config: &Config, tls: &Certificates) -> Vec<ClientPort> {
     let (grpc, http) = (&config.listen_client_urls, &config.listen_client_http_urls);
     let traffic = if http.is_empty() { Traffic::Both } else { Traffic::Grpc };
@@ -60,7 +52,6 @@ pub(super) fn client_ports(config: &Config, tls: &Certificates) -> Vec<ClientPor
     ports
 }
 
-/// Groups URLs with the same address.
 fn by_address(urls: &[Url]) -> Vec<Vec<&Url>> {
     let mut groups: Vec<Vec<&Url>> = Vec::new();
     let mut places = BTreeMap::new();
@@ -76,7 +67,6 @@ fn by_address(urls: &[Url]) -> Vec<Vec<&Url>> {
 }
 
 impl ClientPort {
-    /// Logs that the port is open.
     pub(super) fn log(&self) {
         let (traffic, address) = (self.traffic.as_str(), self.url.address());
         if matches!(self.security, Security::Plain | Security::Either(_)) {
@@ -90,7 +80,6 @@ impl ClientPort {
         }
     }
 
-    /// Returns the options for connections to this port.
     pub(super) fn options(&self, config: &Config) -> Options {
         let mut options = Options::new(Endpoint::Client, self.security.clone());
         options.ping_interval_min = config.grpc_keepalive_min_time;

@@ -36,7 +36,6 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// still report that this data directory is outdated.
 const OBJECTION_TIME: Duration = Duration::from_millis(200);
 
-/// How often the progress of the conversion is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the reason for waiting is logged.
 const WAIT_INTERVAL: Duration = Duration::from_secs(30);

@@ -98,19 +98,12 @@ pub enum StartError {
     /// The flags do not describe a cluster that this member can be part of.
     #[error("{0}")]
     Bootstrap(String),
-    /// The member cannot listen on a port.
     #[error("listen tcp {address}: bind: {error}")]
-    Listen {
-        /// The address.
-        address: String,
-        /// The reason.
-        error: String,
-    },
+    Listen { address: String, error: String },
     /// The discovery service did not admit this member to the new cluster. This error is already
     /// logged.
     #[error("failed to join discovery cluster ({0})")]
     Discovery(String),
-    /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The settings for tokens are not valid.
@@ -122,7 +115,6 @@ pub enum StartError {
     /// The log and the store do not belong together.
     #[error(transparent)]
     Restore(#[from] raft::RestoreError),
-    /// The data of etcd cannot be imported.
     #[error(transparent)]
     Import(#[from] ImportError),
     /// The start failed on a data directory that came from etcd. The fields are the cause, and
@@ -166,11 +158,9 @@ pub enum StartError {
          --force-new-cluster", data_dir.display()
     )]
     DuplicateMember {
-        /// The id of the member.
         id: u64,
         /// The peer URL of the other process.
         url: String,
-        /// The data directory of this process.
         data_dir: PathBuf,
     },
     /// The member stopped before it could serve.
@@ -212,7 +202,6 @@ impl StartError {
 /// A running member. Dropping it without [`Server::stop`] is like a crash.
 pub struct Server {
     local: LocalMember,
-    /// The settings that identify this member in the log.
     name: MemberName,
     events: mpsc::UnboundedSender<Event>,
     stopped: latest::Receiver<NodeStatus>,
@@ -222,7 +211,6 @@ pub struct Server {
     _lock: Arc<Lock>,
 }
 
-/// The settings that identify a member in the log.
 struct MemberName {
     name: String,
     data_dir: String,
@@ -247,7 +235,6 @@ impl Server {
         &self.local
     }
 
-    /// Returns the addresses at which the member serves clients.
     pub fn client_addresses(&self) -> Vec<Address> {
         self.clients.iter().map(|serving| serving.address().clone()).collect()
     }
@@ -724,7 +711,6 @@ fn log_members(booted: &Booted, origin: Origin) {
     }
 }
 
-/// Where the data of this member comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     /// The member was created just now.

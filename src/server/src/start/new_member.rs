@@ -51,7 +51,6 @@ use super::addresses::look_up;
 use super::discovery::join;
 use super::recovery::Recovery;
 
-/// The default of `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
 
 /// How long to wait for the response of a member of etcd.
@@ -71,7 +70,6 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 struct PeerView {
     url: String,
-    /// Whether the peer runs etcd instead of Mainstay.
     is_etcd: bool,
     cluster_id: ClusterId,
     applied_index: u64,

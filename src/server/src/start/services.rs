@@ -55,15 +55,12 @@ macro_rules! for_clients {
     };
 }
 
-/// The gRPC services for clients.
 pub(super) type ClientGrpc = Grpc<FastPath<KvService>>;
 
-/// Creates the `Api`, which implements all gRPC services for clients.
 pub(super) fn client_api(config: &Config, local: &LocalMember) -> Api {
     Api::new(Handle::new(local.clone()), config.client_tls.client_cert_auth)
 }
 
-/// Returns the gRPC services for clients.
 pub(super) fn client_grpc(
     config: &Config,
     local: &LocalMember,

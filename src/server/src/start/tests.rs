@@ -16,7 +16,6 @@ use super::*;
 #[path = "../../../net/src/tls/tests/authority.rs"]
 mod authority;
 
-/// Returns the configuration of a member with these flags.
 pub(super) fn config(dir: &Path, flags: &[&str]) -> Config {
     let dir = format!("--data-dir={}", dir.display());
     let url = "http://127.0.0.1:0";

@@ -20,10 +20,8 @@ use tracing::{info, warn};
 /// How long the task collects spans before it sends them.
 const BATCH_TIME: Duration = Duration::from_secs(5);
 
-/// The maximum number of spans in one message.
 const BATCH_SPANS_MAX: usize = 512;
 
-/// The time limit for one message.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";

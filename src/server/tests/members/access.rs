@@ -20,7 +20,6 @@ use super::*;
 enum Level {
     /// A token that is not valid. A method of this level ignores tokens.
     BadToken,
-    /// No token.
     Anonymous,
     /// A user without permissions.
     User,

@@ -23,7 +23,6 @@ fn closed(data_dir: &Path) -> std::path::PathBuf {
     current
 }
 
-/// Starts the two members of a cluster.
 async fn start_both(rt: &Runtime, dir: &Path) -> (Server, Server) {
     let urls = ["a", "b"].map(|name| format!("{name}={}", peer_url(dir, name)));
     let cluster = format!("--initial-cluster={}", urls.join(","));

@@ -97,7 +97,6 @@ impl Lmdb {
     }
 }
 
-/// Computes the digest of a table from its rows.
 fn compute(lmdb: &Lmdb, txn: &RoTxn<'_>, table: Table) -> Result<u64, StorageError> {
     match table {
         Table::Rows => Ok(share(SUMMARY, lmdb.db(table).get(txn, SUMMARY)?)),

@@ -93,7 +93,6 @@ impl<'e> RawTxn<'e> {
         }
     }
 
-    /// Writes a value.
     pub(crate) fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
         self.remember(table, key, Some(value));
         self.attempt(|txn| txn.set(table, key, Some(value)));

@@ -126,7 +126,6 @@ fn dictionary_of(row: &[u8]) -> &[u8] {
 /// Finds the user key within a row. It only guides the compression, so a wrong result does no harm.
 pub type UserKey = fn(&[u8]) -> Option<&[u8]>;
 
-/// Returns the length of the common prefix.
 #[inline]
 pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()

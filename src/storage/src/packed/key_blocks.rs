@@ -91,7 +91,6 @@ impl<'t> Decoded<'t> {
     }
 }
 
-/// The result of a search in one key block.
 enum Search<'t> {
     Found(&'t [u8]),
     /// The key is absent, and sorts before the first entry.
@@ -183,7 +182,6 @@ impl<'t> PhysicalRows<'t> {
     }
 }
 
-/// A scan of the entries of the key blocks.
 pub(crate) struct KeyScan<'t> {
     /// The remaining key blocks, or `None` once the scan has reached its bound.
     blocks: Option<Cursor<'t>>,

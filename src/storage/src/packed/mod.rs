@@ -226,7 +226,6 @@ fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8
 /// The limits of a store's size. Near them, a store changes how it repacks its rows.
 #[derive(Clone, Copy, Default)]
 pub struct Space {
-    /// The quota, if there is one.
     pub quota_bytes: Option<u64>,
     /// Whether the disk is nearly full. New blocks need contiguous free pages, so the file may grow
     /// although it has many free pages.
@@ -311,7 +310,6 @@ impl<'e> WriteTxn<'e> {
         std::iter::from_fn(move || self.raw.keep(rows.as_mut()?.next())?)
     }
 
-    /// Writes a value.
     pub fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
         match table {
             Table::Rows => self.attempt(|txn| txn.put_row(&row_key(key)?, value)),

@@ -207,7 +207,6 @@ pub(super) struct OpenBlock<'t> {
     memo: Vec<Option<Bytes>>,
 }
 
-/// The key and the value of a row.
 pub(crate) type Row<'t> = (Data<'t>, Data<'t>);
 
 impl<'t> OpenBlock<'t> {

@@ -49,7 +49,6 @@ pub enum JwtError {
     VerifyOnly,
 }
 
-/// The method that signs tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Method {
     Hmac256,
@@ -81,7 +80,6 @@ impl Method {
     }
 }
 
-/// Signs and verifies tokens.
 pub struct Jwt {
     name: String,
     method: Method,

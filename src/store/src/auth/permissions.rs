@@ -10,9 +10,7 @@ use mainstay_command::{KeyRange, Permission, RangeEnd};
 pub struct Permissions {
     /// The user has the `root` role, which permits everything.
     pub root: bool,
-    /// The keys that the user may read.
     pub read: Ranges,
-    /// The keys that the user may write.
     pub write: Ranges,
 }
 
@@ -38,7 +36,6 @@ impl Permissions {
         }
     }
 
-    /// Estimates the memory of a role's ranges.
     pub(super) fn bytes(&self) -> usize {
         let of = |(start, _): &(Bytes, RangeEnd)| size_of::<(Bytes, RangeEnd)>() + start.len();
         self.lists().flat_map(|list| list.iter()).map(of).sum()

@@ -31,14 +31,12 @@ const FIRST_REVISION: u64 = 1;
 const ROW_ENABLED: &[u8] = b"authEnabled";
 const ROW_REVISION: &[u8] = b"authRevision";
 
-/// One user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     /// The bcrypt hash of the password. It is empty for a user without a password.
     pub password: Secret,
     /// Whether the user can authenticate only with a certificate.
     pub no_password: bool,
-    /// The names of the user's roles.
     pub roles: BTreeSet<String>,
     /// The current generation of the user's tokens. Replacing it revokes them all.
     pub(super) epoch: Epoch,
@@ -49,7 +47,6 @@ pub struct User {
 pub enum Change {
     /// A user got a simple token.
     SignedIn {
-        /// The user's name.
         user: String,
         /// The whole token.
         token: Secret,
@@ -160,12 +157,10 @@ impl Auth {
         Some(())
     }
 
-    /// Tells whether authentication is on.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Returns the auth revision.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -176,7 +171,6 @@ impl Auth {
         (self.enabled, self.revision)
     }
 
-    /// Returns a user.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name)
     }
@@ -323,7 +317,6 @@ impl Auth {
         }
     }
 
-    /// Returns the names of the users who have a role.
     fn holders(&self, role: &str) -> Vec<String> {
         let has = |(name, user): (&String, &User)| user.roles.contains(role).then(|| name.clone());
         self.users.iter().filter_map(has).collect()
@@ -503,7 +496,6 @@ impl Auth {
     }
 }
 
-/// Reads a name from the key of a row.
 fn name(key: &Bytes) -> Option<String> {
     String::from_utf8(key.to_vec()).ok().filter(|name| !name.is_empty())
 }

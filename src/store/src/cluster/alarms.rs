@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_storage::{Table, Write};
 
-/// An alarm of one type for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
     /// The alarm type: 1 for NOSPACE, 2 for CORRUPT. Unknown types are kept too.
@@ -54,7 +53,6 @@ impl Alarms {
         self.on.keys().any(|alarm| alarm.kind == kind)
     }
 
-    /// Tells whether this alarm is on.
     pub fn has(&self, alarm: Alarm) -> bool {
         self.on.contains_key(&alarm)
     }

@@ -25,9 +25,7 @@ const CONTEXT_FIELDS: &[&str] = &["isPromote", "learnersMax", "storeID", "reques
 pub enum ChangeKind {
     /// Adds a voter, or promotes a learner.
     AddVoter,
-    /// Adds a learner.
     AddLearner,
-    /// Removes a member.
     Remove,
     /// Removes the given member, and adds a learner in its place.
     Replace(NodeId),
@@ -35,18 +33,15 @@ pub enum ChangeKind {
     Update,
 }
 
-/// One change of the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Adds a member. It is a voter, unless its record says that it is a learner.
     Add {
-        /// The record of the member.
         member: Member,
         /// The proposer's `--max-learners`. The entry carries it, so that all members apply the
         /// same limit. `None` means the default.
         learners_max: Option<u32>,
     },
-    /// Promotes a learner to a voter.
     Promote(NodeId),
     /// Removes a member. Its id is never used again.
     Remove(NodeId),
@@ -65,7 +60,6 @@ pub enum Change {
     },
     /// Replaces the peer URLs of a member.
     Update {
-        /// The id of the member.
         id: NodeId,
         /// All new peer URLs.
         peer_urls: Vec<String>,
@@ -103,7 +97,6 @@ struct Context {
 }
 
 impl Change {
-    /// Returns the id of the changed member.
     pub fn id(&self) -> NodeId {
         match self {
             Self::Add { member, .. } => member.id,

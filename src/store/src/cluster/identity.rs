@@ -24,7 +24,6 @@ pub fn added_member_id(peer_urls: &[String], unix_seconds: u64) -> NodeId {
     member_id(peer_urls, &unix_seconds.to_string())
 }
 
-/// Returns the id of a cluster with these initial members.
 pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> ClusterId {
     let mut ids: Vec<NodeId> = members.into_iter().collect();
     ids.sort_unstable();

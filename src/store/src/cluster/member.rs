@@ -7,11 +7,9 @@
 use mainstay_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// One member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Member {
-    /// Its id.
     #[serde(serialize_with = "write_id", deserialize_with = "read_id")]
     pub id: NodeId,
     /// The URLs at which other members reach it.

@@ -57,22 +57,16 @@ pub struct Membership {
 /// Why an entry must not change the membership. The decision only depends on the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The id belongs to a removed member.
     #[error("the id of a removed member is never used again")]
     IdRemoved,
-    /// A member with this id exists.
     #[error("there is a member of that id")]
     IdExists,
-    /// There is no member with this id.
     #[error("there is no member of that id")]
     IdUnknown,
-    /// Another member has one of the peer URLs.
     #[error("another member has one of these peer URLs")]
     PeerUrlExists,
-    /// The cluster already has the maximum number of learners.
     #[error("there are as many learners as may be")]
     TooManyLearners,
-    /// Only a learner can be promoted.
     #[error("the member is no learner")]
     NotLearner,
     /// No voter would be left.
@@ -80,14 +74,11 @@ pub enum MembershipError {
     LastVoter,
 }
 
-/// A stored row is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("row {key:?} of table {} is damaged, or a newer release of Mainstay \
     wrote it", table.name())]
 pub struct RowError {
-    /// The table.
     pub table: Table,
-    /// The row's key.
     pub key: Bytes,
 }
 
@@ -164,7 +155,6 @@ impl Membership {
         self.cluster_id
     }
 
-    /// Returns a member.
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.get(&id)
     }
@@ -174,22 +164,18 @@ impl Membership {
         self.members.values()
     }
 
-    /// Returns the ids of the voters.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members().filter(|m| !m.learner).map(|m| m.id)
     }
 
-    /// Returns the ids of the learners.
     pub fn learners(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members().filter(|m| m.learner).map(|m| m.id)
     }
 
-    /// Tells whether the id belongs to a removed member.
     pub fn is_removed(&self, id: NodeId) -> bool {
         self.removed.contains(&id)
     }
 
-    /// Returns the ids of all removed members.
     pub fn removed(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.removed.iter().copied()
     }
@@ -330,7 +316,6 @@ impl Membership {
         true
     }
 
-    /// Sets the version of the cluster.
     pub fn set_version(&mut self, version: Version, writes: &mut Vec<Write>) {
         self.version = Some(version);
         writes.push(Write {
@@ -340,7 +325,6 @@ impl Membership {
         });
     }
 
-    /// Returns the format level of the cluster.
     pub fn level(&self) -> FormatLevel {
         self.level
     }
@@ -435,7 +419,6 @@ impl Membership {
         }
     }
 
-    /// Asserts the invariants.
     pub fn check(&self) {
         let mut urls = BTreeMap::new();
         for (id, member) in &self.members {

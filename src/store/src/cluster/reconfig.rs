@@ -14,7 +14,6 @@ use mainstay_types::{Index, NodeId};
 
 use super::membership::Membership;
 
-/// Why a request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsafeChange {
     /// Too few voters would have started at least once.
@@ -49,7 +48,6 @@ impl Reachable {
     }
 }
 
-/// Checks whether a voter or a learner may be added.
 pub fn may_add(
     membership: &Membership,
     learner: bool,
@@ -71,7 +69,6 @@ pub fn may_add(
     Ok(())
 }
 
-/// Checks whether a member may be removed.
 pub fn may_remove(
     membership: &Membership,
     id: NodeId,

@@ -11,16 +11,13 @@ use serde::{Deserialize, Serialize};
 /// A version such as `3.7.0`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// The major version.
     pub major: u64,
-    /// The minor version.
     pub minor: u64,
     /// The patch version. It is always 0 in a cluster version.
     pub patch: u64,
 }
 
 impl Version {
-    /// Makes a version.
     pub const fn new(major: u64, minor: u64, patch: u64) -> Self {
         Self { major, minor, patch }
     }
@@ -32,7 +29,6 @@ impl fmt::Display for Version {
     }
 }
 
-/// The string is not a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a version of the form X.Y.Z")]
 pub struct NotAVersion;
@@ -54,7 +50,6 @@ impl FromStr for Version {
     }
 }
 
-/// Why a downgrade cannot start, or cannot be cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DowngradeError {
     /// The string is not a version.
@@ -69,7 +64,6 @@ pub enum DowngradeError {
     /// The members have not agreed on a version yet.
     #[error("the cluster has no version")]
     NoVersion,
-    /// There is no downgrade to cancel.
     #[error("no downgrade was started")]
     NotRunning,
 }

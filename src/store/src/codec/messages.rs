@@ -24,7 +24,6 @@ pub enum CodecError {
     /// The bytes are not a protobuf message of the expected type.
     #[error("malformed protobuf: {0}")]
     Protobuf(#[from] prost::DecodeError),
-    /// A required field is missing.
     #[error("missing field {0}")]
     Missing(&'static str),
     /// A number is unknown or not allowed here.
@@ -51,7 +50,6 @@ pub fn encode_payload(payload: &Payload) -> (i32, Bytes) {
     }
 }
 
-/// Decodes the result of [`encode_payload`].
 pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
     match kind {
         NORMAL if data.is_empty() => Ok(Payload::Empty),
@@ -114,7 +112,6 @@ fn decode_change(data: Bytes) -> Result<ConfChange, CodecError> {
     })
 }
 
-/// Encodes a configuration.
 pub fn encode_conf_state(conf: &ConfState) -> raftpb::ConfState {
     let list = |ids: &std::collections::BTreeSet<NodeId>| ids.iter().map(|id| id.0).collect();
     raftpb::ConfState {
@@ -173,7 +170,6 @@ const REJECTIONS: [(Rejection, i32); 7] = [
     (Rejection::ConfChangeInvalid, 7),
 ];
 
-/// Encodes a message.
 pub fn encode(envelope: &Envelope) -> wire::RaftEnvelope {
     use wire::raft_envelope::Kind;
     let kind = match &envelope.message {
@@ -259,7 +255,6 @@ fn decode_proposal(proposal: wire::Proposal) -> Result<Proposal, CodecError> {
     Ok(Proposal { id: ProposalId { boot: proposal.boot, sequence: proposal.id }, payload })
 }
 
-/// Decodes a message from a peer.
 pub fn decode(envelope: wire::RaftEnvelope) -> Result<Envelope, CodecError> {
     use wire::raft_envelope::Kind;
     let message = match envelope.kind.ok_or(CodecError::Missing("kind"))? {

@@ -5,14 +5,12 @@ use mainstay_wal::{self as wal, WalRecord};
 
 use super::messages;
 
-/// Converts an entry to a log record.
 pub fn record(entry: &Entry) -> WalRecord {
     let (kind, data) = messages::encode_payload(&entry.payload);
     let kind = u8::try_from(kind).expect("there are three types of entries");
     WalRecord { index: entry.index, term: entry.term, kind, data }
 }
 
-/// Converts a log record to an entry.
 pub fn entry(record: WalRecord) -> Result<Entry, messages::CodecError> {
     let payload = messages::decode_payload(i32::from(record.kind), record.data)?;
     Ok(Entry { term: record.term, index: record.index, payload })

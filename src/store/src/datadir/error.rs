@@ -16,14 +16,8 @@ pub enum BootError {
     /// Another process uses the data directory.
     #[error("the data directory {} is in use by another process", .0.display())]
     Locked(PathBuf),
-    /// The file system returned an error.
     #[error("{path}: {error}")]
-    Io {
-        /// The path of the file or directory.
-        path: PathBuf,
-        /// The error.
-        error: std::io::Error,
-    },
+    Io { path: PathBuf, error: std::io::Error },
     /// The log is damaged or cannot be read.
     #[error(transparent)]
     Log(#[from] WalError),
@@ -33,7 +27,6 @@ pub enum BootError {
     /// The machine's tables are damaged.
     #[error(transparent)]
     Machine(#[from] MachineError),
-    /// The directory belongs to another member.
     #[error(
         "the data directory {} belongs to member {id:x} (\"{name}\" at {}), and the flags are \
          those of member {other:x} of the same cluster, at {}: every member has a data directory \
@@ -41,11 +34,8 @@ pub enum BootError {
         path.display(), own_urls.join(","), given_urls.join(",")
     )]
     OtherMember {
-        /// The directory.
         path: PathBuf,
-        /// The id of the member that owns it.
         id: u64,
-        /// That member's name.
         name: String,
         /// The peer URLs of that member.
         own_urls: Vec<String>,
@@ -60,7 +50,6 @@ pub enum BootError {
     /// An entry of the log has an unknown format.
     #[error("log entry {0}: {1}")]
     Entry(Index, messages::CodecError),
-    /// The log has an entry of a newer release.
     #[error(transparent)]
     UnknownEntry(#[from] UnknownEntry),
     /// The log has lost entries that were durable in it.
@@ -82,7 +71,6 @@ pub enum BootError {
         data_dir.display(), log.display()
     )]
     LogGone {
-        /// The data directory.
         data_dir: PathBuf,
         /// The directory that should contain the log.
         log: PathBuf,
@@ -120,7 +108,6 @@ pub enum BootError {
          entries in between are gone"
     )]
     Gap {
-        /// The store's directory.
         path: PathBuf,
         /// The last index that the store has applied.
         store: Index,

@@ -58,7 +58,6 @@ pub enum Finding {
     Forked,
 }
 
-/// A kind of repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Repair {
     /// The store is replaced with a copy from a peer. The member keeps its id.
@@ -182,7 +181,6 @@ fn is_recent(time: u64, now: u64) -> bool {
     time != 0 && time.abs_diff(now) < 24 * 3600
 }
 
-/// Returns the path of the record.
 pub fn path(paths: &DataDirPaths) -> PathBuf {
     paths.member.join(FILE)
 }

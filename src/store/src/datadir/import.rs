@@ -39,7 +39,6 @@ pub enum ImportError {
     /// etcd left its files in a state that only etcd can recover from.
     #[error("{0}. {repair}", repair = REPAIR)]
     Unclean(String),
-    /// A file is damaged, incomplete or unreadable.
     #[error(transparent)]
     File(#[from] FileError),
     /// The state of the member is one that Mainstay cannot continue.
@@ -53,14 +52,10 @@ pub enum ImportError {
     Restore(#[from] RestoreError),
 }
 
-/// The settings that an import has to satisfy.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The format level of the cluster.
     pub level: FormatLevel,
-    /// The memory of the process.
     pub memory: Memory,
-    /// The quota of the store, if there is one.
     pub quota_bytes: Option<u64>,
     /// Whether the operator agrees to discard the keys of the v2 API.
     pub drops_v2_keys: bool,
@@ -157,12 +152,10 @@ impl Import {
         })
     }
 
-    /// Returns the member that is imported.
     pub fn member(&self) -> &EtcdMember {
         &self.member
     }
 
-    /// Returns the progress of the conversion.
     pub fn pass(&self) -> &Pass {
         self.conversion.pass()
     }

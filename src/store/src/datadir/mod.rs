@@ -103,7 +103,6 @@ use crate::machine::{Machine, MachineOptions};
 /// because backup tools and cleaners often exclude that name.
 const LOG: &str = "raft";
 
-/// The paths in a data directory.
 #[derive(Clone, Debug)]
 pub struct DataDirPaths {
     /// The directory for everything except a log in `--wal-dir`.
@@ -115,7 +114,6 @@ pub struct DataDirPaths {
 }
 
 impl DataDirPaths {
-    /// Returns the paths in a data directory.
     pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
         let member = data_dir.join("member");
         let log = wal_dir.map_or_else(|| member.join(LOG), Path::to_path_buf);
@@ -126,34 +124,26 @@ impl DataDirPaths {
 /// A fresh member's identity and its cluster.
 #[derive(Clone, Debug)]
 pub struct NewMember {
-    /// The id of the member.
     pub id: NodeId,
-    /// The id of its cluster.
     pub cluster_id: ClusterId,
     /// The first entries, which all initial members share. A joining member has none, because it
     /// gets the whole state from a snapshot.
     pub entries: Vec<raft::Entry>,
-    /// The format level of its first store.
     pub level: FormatLevel,
 }
 
 /// A member read from its disk, ready to run.
 pub struct Booted {
-    /// The id of the member.
     pub id: NodeId,
-    /// The id of its cluster.
     pub cluster_id: ClusterId,
     /// The number of times that this member has started.
     pub boot: u64,
     /// The id of its data directory.
     pub store_id: u64,
-    /// The log, open for writing.
     pub log: Wal,
-    /// The machine, with the state from the store.
     pub machine: Machine,
     /// The initial state of the Raft core.
     pub restored: Restored,
-    /// The lock on the data directory.
     pub lock: Lock,
     /// The damage in the log that this start has skipped.
     pub skipped_damage: Option<String>,
@@ -370,7 +360,6 @@ fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     write().map_err(io(&path))
 }
 
-/// Reads the id of the data directory.
 pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootError> {
     let path = store_id_path(paths);
     let read = || {

@@ -30,7 +30,6 @@ use crate::machine::{Machine, MachineOptions, verify};
 /// The identity of a member whose state is replaced, according to its log.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity {
-    /// The id that the member keeps.
     pub id: NodeId,
     /// The cluster from which the new state must come.
     pub cluster_id: ClusterId,
@@ -58,12 +57,10 @@ pub fn request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
     disk.sync_dir(&paths.member)
 }
 
-/// Tells whether a rebuild has been requested.
 pub fn is_requested(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.exists(&request_path(paths))
 }
 
-/// Removes the rebuild request, if there is one.
 pub fn end_request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
     if !is_requested(disk, paths) {
         return Ok(());

@@ -100,7 +100,6 @@ pub enum SalvageError {
     Empty,
 }
 
-/// The files to salvage.
 pub struct Source {
     store: PathBuf,
     log: Option<PathBuf>,
@@ -209,7 +208,6 @@ impl Source {
     }
 }
 
-/// Tells whether a directory has any store to salvage.
 pub fn has_store(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     find_store(disk, &paths.stores).is_some()
 }

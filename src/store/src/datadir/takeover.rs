@@ -34,18 +34,14 @@ use super::{BootError, DataDirPaths, LOG, io, markers};
 /// A segment for etcd's WAL that etcd rejects, so that it cannot start on the directory again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Barrier {
-    /// The name of the file.
     pub name: String,
-    /// Its content.
     pub bytes: Vec<u8>,
 }
 
 /// The state of a member of etcd, apart from its store.
 #[derive(Clone, Debug)]
 pub struct EtcdState {
-    /// The id of the member.
     pub id: NodeId,
-    /// The id of its cluster.
     pub cluster_id: ClusterId,
     /// The last entry that is applied in the store.
     pub applied: LogPosition,
@@ -70,7 +66,6 @@ pub enum Progress {
     Done,
 }
 
-/// Returns the directory of etcd's write-ahead log.
 pub fn etcd_log(paths: &DataDirPaths) -> PathBuf {
     if paths.log == paths.member.join(LOG) { paths.member.join("wal") } else { paths.log.clone() }
 }

@@ -42,7 +42,6 @@ use mainstay_types::{Index, LeaseId, Term};
 
 use super::table::{Change, Lease, Leases, seconds};
 
-/// The settings of the clock.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockOptions {
     /// The maximum number of expiries that one call of [`Clock::poll`] proposes.
@@ -112,7 +111,6 @@ pub enum Renewal {
     /// Not decided yet, because an expiry or a checkpoint of the lease must be committed first.
     /// Poll, and ask again after the next [`Change`] or checkpoint of this lease.
     Wait,
-    /// This member does not lead.
     NotLeader,
 }
 
@@ -420,7 +418,6 @@ impl Clock {
         proposals
     }
 
-    /// Asserts the invariants.
     pub fn check(&self) {
         assert!(self.term.is_some() || self.timers.is_empty(), "a stopped clock has timers");
         let (mut alive, mut waiting, mut known) = (0, 0, 0);
@@ -607,7 +604,6 @@ impl Clock {
 }
 
 impl Proposal {
-    /// Returns the term of the leader that made the proposal.
     pub fn term(&self) -> Term {
         match self {
             Self::Expire { term, .. } | Self::Checkpoint { term, .. } => *term,

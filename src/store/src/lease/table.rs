@@ -23,10 +23,8 @@ use mainstay_types::{Index, LeaseId, LogPosition, Term};
 /// The maximum TTL in seconds. It is the same as in etcd.
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
-/// One lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The TTL in seconds.
     pub granted_seconds: i64,
     /// The checkpointed deadline, on the clock of `Leases::time`. With `None`, the lease may have
     /// just been renewed, so a new leader gives it its whole TTL.
@@ -47,7 +45,6 @@ impl Lease {
 /// The effect of an entry on one lease. The leader's [`Clock`](super::Clock) needs these changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The lease was granted.
     Granted(LeaseId, Lease),
     /// The lease was revoked or has expired.
     Revoked(LeaseId),
@@ -59,7 +56,6 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns the lease that has changed.
     pub fn lease(&self) -> LeaseId {
         match self {
             Self::Granted(id, _)
@@ -77,11 +73,9 @@ pub enum GrantError {
     NoId,
     /// The TTL is longer than [`TTL_SECONDS_MAX`].
     TooLong,
-    /// A lease with this id exists.
     Exists,
 }
 
-/// All leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases {
     by_id: BTreeMap<LeaseId, Lease>,
@@ -112,7 +106,6 @@ impl Leases {
         self.time
     }
 
-    /// Returns a lease.
     pub fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.by_id.get(&id)
     }
@@ -128,12 +121,10 @@ impl Leases {
         self.by_id.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Tells whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }

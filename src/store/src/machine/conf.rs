@@ -65,7 +65,6 @@ pub fn bootstrap_entries(
     Ok((cluster_id, voters, entries.collect()))
 }
 
-/// Returns the membership change of an entry.
 pub(super) fn read(change: &ConfChange) -> Result<Change, ChangeError> {
     let (kind, id) = match &change.kind {
         ConfChangeKind::Update => {
@@ -110,7 +109,6 @@ pub(super) fn client(change: &ConfChange) -> serde_json::Result<Option<Principal
     client.map(serde_json::from_value).transpose()
 }
 
-/// Converts an error of the membership to a rejection for the client.
 pub(super) fn rejection(error: MembershipError, change: &Change) -> Rejection {
     match error {
         MembershipError::IdRemoved if matches!(change, Change::Add { .. }) => {

@@ -73,7 +73,6 @@ use crate::cluster::membership::RowError;
 use crate::mvcc::{LazyDeleted, StoreError};
 use crate::{auth, lease};
 
-/// The options of the machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MachineOptions {
     /// The expected id of the cluster, from the initial configuration or as reported by existing
@@ -81,7 +80,6 @@ pub struct MachineOptions {
     pub cluster_id: ClusterId,
 }
 
-/// Why the machine cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     /// The key-value store could not be opened.
@@ -90,10 +88,8 @@ pub enum MachineError {
     /// A row of a small table is damaged.
     #[error(transparent)]
     Row(#[from] RowError),
-    /// The data needs a newer release.
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
-    /// The data belongs to another cluster.
     #[error("the data belongs to cluster {stored}, not to {asked}: check --data-dir and --wal-dir")]
     OtherCluster {
         /// The cluster of the data.
@@ -136,7 +132,6 @@ pub struct UnknownEntry {
     why: String,
 }
 
-/// The state machine of one member.
 pub struct Machine {
     shared: Arc<LockedState>,
     applied: LogPosition,
@@ -160,7 +155,6 @@ const LAZY_DELETE_KEYS_MIN: u64 = 4000;
 pub struct Applied {
     /// The position of the last applied entry. Response headers contain its term.
     pub position: LogPosition,
-    /// The store's revision.
     pub revision: Revision,
     /// The changes for watchers, one item for each revision without a gap.
     pub events: Vec<(Revision, Changes)>,
@@ -179,7 +173,6 @@ pub struct Applied {
     pub states_wanted: Vec<NodeId>,
     /// Whether the members, their addresses, or the cluster's version or level have changed.
     pub membership_changed: bool,
-    /// Whether an alarm was raised or cleared.
     pub alarms_changed: bool,
     /// Whether there was a compaction, so that physical compaction has work.
     pub compacted: bool,
@@ -198,24 +191,20 @@ pub enum Changes {
 /// The count of consecutively applied commands with the same `kind` and `ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandCount {
-    /// The kind of the commands.
     pub kind: &'static str,
     /// Whether the commands succeeded. As in etcd, compacting an already compacted revision counts
     /// as a success.
     pub ok: bool,
-    /// The number of the commands.
     pub count: u64,
 }
 
 impl Applied {
-    /// Adds the events of an entry.
     fn list(&mut self, events: Vec<Event>) {
         if let Some(event) = events.first() {
             self.push(event.revision(), Changes::Listed(events));
         }
     }
 
-    /// Adds the changes of a revision.
     fn push(&mut self, revision: Revision, changes: Changes) {
         let item = (revision, changes);
         mainstay_runtime::observe::report(&item);
@@ -269,7 +258,6 @@ impl Machine {
         self.responds_to = Some((member, boot));
     }
 
-    /// Returns the position of the last applied entry.
     pub fn applied(&self) -> LogPosition {
         self.applied
     }
@@ -342,7 +330,6 @@ impl Machine {
     }
 }
 
-/// Converts a string to the value of a row.
 fn value(text: String) -> Option<Bytes> {
     Some(Bytes::from(text))
 }

@@ -29,9 +29,7 @@ pub struct Reader {
 /// A lease in the replicated table. Only the leader knows its exact remaining TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// Its id.
     pub id: LeaseId,
-    /// The seconds it was granted for.
     pub granted_seconds: i64,
     /// The last checkpointed deadline, if there is one. It is measured on the lease clock, which
     /// runs only while there is a leader.
@@ -72,12 +70,10 @@ impl Reader {
         self.shared.read().auth.clone()
     }
 
-    /// Tells whether authentication is on.
     pub fn is_auth_enabled(&self) -> bool {
         self.shared.read().auth.is_enabled()
     }
 
-    /// Estimates the memory of the users and roles.
     pub fn auth_bytes(&self) -> usize {
         self.shared.read().auth_bytes
     }
@@ -94,12 +90,10 @@ impl Reader {
         256 * self.shared.read().leases.len()
     }
 
-    /// Returns all alarms that are on.
     pub fn alarms(&self) -> Vec<Alarm> {
         self.shared.read().alarms.list(0)
     }
 
-    /// Tells whether any member has raised this alarm.
     pub fn has_alarm(&self, kind: i32) -> bool {
         self.shared.read().alarms.any(kind)
     }
@@ -119,7 +113,6 @@ impl Reader {
         self.shared.read().membership.fence().is_some()
     }
 
-    /// Returns a lease.
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
         self.shared.read().leases.get(id).map(|lease| info(id, lease))
     }

@@ -44,7 +44,6 @@ pub(super) struct State {
     pub is_placeholder: bool,
 }
 
-/// The state under its lock.
 pub(super) struct LockedState(RwLock<State>);
 
 impl LockedState {
@@ -182,7 +181,6 @@ pub(super) fn not_imported() -> Write {
     Write::delete(Table::Cluster, ROW_IMPORTED)
 }
 
-/// Returns the row that stores a configuration.
 pub(super) fn conf_state_row(state: &ConfState) -> Write {
     let list = |ids: &std::collections::BTreeSet<NodeId>| ids.iter().map(|id| id.0).collect();
     let record = ConfStateRecord { voters: list(&state.voters), learners: list(&state.learners) };

@@ -46,7 +46,6 @@ impl World {
         self.machine.as_mut().expect("the machine is open")
     }
 
-    /// Makes the next entry of the log.
     pub(crate) fn entry(&self, payload: Payload) -> Entry {
         let index = Index(u64::try_from(self.log.len()).unwrap() + 1);
         Entry { term: self.term, index, payload }

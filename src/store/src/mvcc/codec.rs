@@ -34,7 +34,6 @@ pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 const TOMBSTONE: u8 = 1;
 const HAS_PREV: u8 = 2;
 
-/// Encodes the key of a row.
 pub(super) fn row_key(id: RowId) -> [u8; 12] {
     let mut key = [0; 12];
     let main = u64::try_from(id.main.0).expect("revisions of rows are positive");
@@ -48,7 +47,6 @@ pub fn last_row_key(main: Revision) -> Bytes {
     Bytes::copy_from_slice(&row_key(RowId::new(main, u32::MAX)))
 }
 
-/// Decodes the key of a row.
 pub(super) fn parse_row_key(key: &[u8]) -> Option<RowId> {
     let (main, sub) = key.split_first_chunk::<8>()?;
     let main = i64::try_from(u64::from_be_bytes(*main)).ok()?;
@@ -102,7 +100,6 @@ pub(super) struct KeyState {
     pub create: Revision,
     /// The number of writes since the key was created.
     pub version: i64,
-    /// The lease that the key is attached to.
     pub lease: LeaseId,
     /// The number of older rows, and a link to the newest row on each skip-list level.
     pub chain: Chain,
@@ -157,7 +154,6 @@ impl KeyState {
 /// A stored row. It borrows the stored bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row<'a> {
-    /// Whether the row deletes its key.
     pub tombstone: bool,
     /// The previous row of the key. It may be gone if it is older than the last compaction.
     pub prev: Option<RowId>,

@@ -66,7 +66,6 @@ const KEY_BYTES_MAX: usize = 1 << 20;
 pub enum CompactionProgress {
     /// There is nothing to do until the next compaction is durable.
     Idle,
-    /// There is more to do.
     More,
     /// Work remains, but it is blocked by a [`CompactionGuard`] or by a read at an older revision.
     Paused,
@@ -137,7 +136,6 @@ pub struct HistoryGuard {
     _reading: Reading,
 }
 
-/// The state of physical compaction.
 #[derive(Debug, Default)]
 pub(super) struct PhysicalCompaction {
     /// The revision of the newest compaction that may have started to delete rows. The history is

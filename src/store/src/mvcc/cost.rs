@@ -138,12 +138,10 @@ impl CostWalk {
         }
     }
 
-    /// Returns the cost so far.
     pub fn cost(&self) -> Cost {
         self.cost
     }
 
-    /// Tells whether the cost is complete.
     pub fn is_done(&self) -> bool {
         self.ranges.is_empty()
     }

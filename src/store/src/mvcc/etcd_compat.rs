@@ -72,7 +72,6 @@ impl<'a> EtcdRow<'a> {
     }
 }
 
-/// Why a row in etcd's form is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EtcdRowError {
     /// The message does not have the form that etcd writes.
@@ -83,12 +82,10 @@ pub enum EtcdRowError {
     Order,
 }
 
-/// The result of adding a row from etcd.
 #[derive(Debug)]
 pub struct RowImport {
     /// The changes of tables `Rows` and `Keys`.
     pub writes: Vec<Write>,
-    /// The user key.
     pub key: Bytes,
     /// The key's lease before this row, or 0.
     pub lease_before: LeaseId,
@@ -165,7 +162,6 @@ impl RowImporter {
     }
 }
 
-/// Returns the key of a row in table `Rows`.
 pub(crate) fn row_key(id: RowId) -> Bytes {
     Bytes::copy_from_slice(&codec::row_key(id))
 }

@@ -43,14 +43,11 @@ use super::compaction::{CompactionGuard, finished_compaction_in};
 use super::read_view::{Corruption, GapCheck, decode_row};
 use super::store::{Inner, Published, Store};
 
-/// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
-    /// The hash.
     pub hash: u32,
     /// The compact revision that was used for the hash, or −1 if there was none.
     pub compact_revision: i64,
-    /// The revision that was hashed.
     pub hash_revision: i64,
 }
 
@@ -188,7 +185,6 @@ pub(super) enum Remembered {
     Computable { revision: Revision, previous: Option<Revision> },
 }
 
-/// A running computation of a hash.
 pub struct HashJob {
     state: State,
 }

@@ -27,7 +27,6 @@ use super::store::Store;
 /// The size limit of one batch. A revision that begins within the limit is included completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// The maximum number of revisions.
     pub revisions: usize,
     /// After this many bytes of keys and values, the batch ends at the next revision boundary.
     pub bytes: usize,
@@ -43,7 +42,6 @@ impl Default for Budget {
 /// enough, because an event needs much more memory than a short key.
 const EVENTS_MAX: usize = 4096;
 
-/// A part of the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryBatch {
     /// The events of each revision. Revisions are complete and ascending.

@@ -78,12 +78,10 @@ impl ImportedRow {
         self.id
     }
 
-    /// Returns the user key of the row.
     pub fn key(&self) -> &Bytes {
         &self.key
     }
 
-    /// Returns the id of the key's previous row.
     pub(crate) fn prev(&self) -> Option<RowId> {
         self.prev
     }

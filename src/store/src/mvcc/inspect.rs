@@ -13,18 +13,15 @@ use super::compaction;
 use super::read_view::{Corruption, decode_row};
 use super::store::{META_COMPACT, META_KEYLESS, META_REVISION};
 
-/// A row of table `Rows`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredRow {
     /// The revision of the row.
     pub id: RowId,
-    /// Whether the row deletes its key.
     pub tombstone: bool,
     /// The previous row of the key. Compaction may have removed it.
     pub prev: Option<RowId>,
     /// The number of older rows of the key.
     pub depth: u64,
-    /// The user key.
     pub key: Bytes,
     /// The revision that created the key. 0 in a tombstone.
     pub create: Revision,
@@ -62,13 +59,11 @@ impl StoredRow {
 /// An entry of table `Keys`: the newest state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredKey {
-    /// The user key.
     pub key: Bytes,
     /// Its newest row.
     pub id: RowId,
     /// Whether that row deleted the key. If so, `create`, `version` and `lease` are 0.
     pub tombstone: bool,
-    /// The revision that created the key.
     pub create: Revision,
     /// The number of writes since the key was created.
     pub version: i64,

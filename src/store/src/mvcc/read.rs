@@ -359,7 +359,6 @@ impl Begun {
 
 /// The state of a read after its first batch.
 pub enum Read {
-    /// The read is complete.
     Done(RangeOutcome),
     /// The read has more batches.
     Long(Box<LongRead>),

@@ -45,7 +45,6 @@ pub enum Corruption {
     /// The newest row of a key is not older than the row that is about to be written.
     #[error("key {key:?} has row {row}, but the next row is {next}")]
     RowTooNew {
-        /// The key.
         key: Bytes,
         /// Its newest row.
         row: RowId,
@@ -69,7 +68,6 @@ pub enum Corruption {
     /// A lease's list of keys disagrees with the lease ids that are stored with the keys.
     #[error("the store's list of the keys of lease {0} is wrong")]
     LeaseKeys(LeaseId),
-    /// The storage below has found damage.
     #[error(transparent)]
     Storage(#[from] Damage),
 }
@@ -155,14 +153,12 @@ pub(super) struct Found<'v> {
     row: Option<Data<'v>>,
 }
 
-/// Whether a walk continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
     Go,
     Stop,
 }
 
-/// The direction of a walk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
     Up,
@@ -248,7 +244,6 @@ impl<'v> ReadView<'v, '_> {
         }
     }
 
-    /// Looks up a row.
     pub(super) fn row_data(&self, id: RowId) -> Result<Option<Data<'v>>, Corruption> {
         if let Some(pending) = self.pending
             && let Ok(at) = pending.rows.binary_search_by_key(&id, |(id, _)| *id)
@@ -407,7 +402,6 @@ pub(super) struct Copier {
 impl Copier {
     const CHUNK: usize = 32 << 10;
 
-    /// Copies a byte string.
     pub(super) fn keep(&mut self, bytes: &[u8]) -> Bytes {
         self.bytes += bytes.len();
         if self.buf.capacity() < bytes.len() {
@@ -490,17 +484,14 @@ impl GapCheck {
     }
 }
 
-/// Decodes a row. Returns an error if it is damaged.
 pub(super) fn decode_row(id: RowId, stored: &[u8]) -> Result<Row<'_>, Corruption> {
     Row::decode(&codec::row_key(id), stored).ok_or(Corruption::Row(id))
 }
 
-/// Decodes the state of a key. Returns an error if it is damaged.
 pub(super) fn decode_state(key: &[u8], stored: &[u8]) -> Result<KeyState, Corruption> {
     KeyState::decode(key, stored).ok_or_else(|| Corruption::Key(Bytes::copy_from_slice(key)))
 }
 
-/// Makes a range from a start key and an end.
 pub(super) fn span(start: Bytes, end: RangeEnd) -> KeyRange {
     KeyRange::Span { start, end }
 }

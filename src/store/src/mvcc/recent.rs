@@ -23,7 +23,6 @@ use super::counts::Delta;
 
 const BLOCK: usize = 512;
 const BLOCKS_MAX: usize = 64;
-/// The maximum number of stored changes.
 const CHANGES_MAX: usize = BLOCK * BLOCKS_MAX;
 
 /// The maximum total size of the keys in the stored changes. With typical key lengths,
@@ -41,7 +40,6 @@ pub(super) struct Change {
 /// The created and deleted keys of one revision.
 #[derive(Debug)]
 pub(super) enum Changes {
-    /// All of them.
     All(Vec<Change>),
     /// There are more than can be stored. This is the number of created keys minus the number of
     /// deleted keys.

@@ -68,7 +68,6 @@ impl Order {
         (target != SortTarget::Key).then_some(Self { target, descending })
     }
 
-    /// Tells whether the order depends on the values.
     pub(super) fn needs_values(self) -> bool {
         self.target == SortTarget::Value
     }
@@ -160,7 +159,6 @@ impl Selection {
         }
     }
 
-    /// Returns the order of the result.
     pub(super) fn order(&self) -> Order {
         self.order
     }

@@ -41,13 +41,10 @@ pub(super) const META_KEYLESS: &[u8] = b"mvcc/keyless";
 /// The revision of an empty store.
 const FIRST: Revision = Revision(1);
 
-/// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Its content is damaged.
     #[error(transparent)]
     Corruption(#[from] Corruption),
-    /// The storage below has failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
@@ -215,7 +212,6 @@ impl Store {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Returns the current revision.
     pub fn revision(&self) -> Revision {
         Revision(self.inner.revision.load(Ordering::Acquire))
     }
@@ -226,12 +222,10 @@ impl Store {
         (compact >= 0).then_some(Revision(compact))
     }
 
-    /// Returns the storage below.
     pub fn storage(&self) -> &Storage {
         &self.inner.storage
     }
 
-    /// Returns the number of existing keys.
     pub fn live_keys(&self) -> u64 {
         self.inner.published().counts.total()
     }
@@ -446,12 +440,10 @@ impl fmt::Debug for Store {
     }
 }
 
-/// Returns an empty change set.
 pub(super) fn empty_set(position: LogPosition) -> ChangeSet {
     ChangeSet { position, writes: Vec::with_capacity(4) }
 }
 
-/// Returns the writes that store changed counts.
 pub(super) fn count_writes(changes: &[counts::Change]) -> impl Iterator<Item = Write> {
     changes.iter().map(|change| {
         // Tables allow no empty key, so the first bucket is stored under `"\0"`.
@@ -467,13 +459,11 @@ pub(super) fn count_writes(changes: &[counts::Change]) -> impl Iterator<Item = W
     })
 }
 
-/// Returns the write that stores a revision in `Meta`.
 pub(super) fn revision_write(key: &'static [u8], revision: Revision) -> Write {
     let value = codec::encode_fact(key, &revision.0.to_be_bytes());
     Write::put(Table::Meta, Bytes::from_static(key), value)
 }
 
-/// Reads the stored counts.
 fn stored_counts(view: &View<'_>) -> Result<Counts, Corruption> {
     let mut buckets = Vec::new();
     for entry in view.try_scan(Table::Counts, Bound::Unbounded, Bound::Unbounded) {

@@ -41,7 +41,6 @@ pub(super) struct Path {
 
 /// A source of read views of the state before a transaction, for evaluating its compares.
 pub(super) trait ReadViews {
-    /// Returns a read view of the current state.
     fn read_view(&self) -> ReadView<'_, '_>;
     /// Reopens the view on the same state. Called after each batch of keys, because an open view
     /// keeps LMDB from reusing old pages.

@@ -47,9 +47,7 @@ use super::txn::{Path, ReadViews, branch, check_path, check_range, decide};
 /// The approximate size of an encoded row id or index entry, for preallocating a buffer.
 const INDEX_BYTES: usize = 24;
 
-/// Lets a write check that a lease exists.
 pub trait LeaseLookup {
-    /// Tells whether the lease exists.
     fn lease_exists(&self, id: LeaseId) -> bool;
 }
 
@@ -62,7 +60,6 @@ impl<F: Fn(LeaseId) -> bool> LeaseLookup for F {
 /// Records that a key was attached to a lease, detached from one, or moved between two.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseChange {
-    /// The key.
     pub key: Bytes,
     /// The lease before, or 0 for none.
     pub from: LeaseId,
@@ -172,7 +169,6 @@ impl Writer<'_> {
         if unchanged { self.base } else { self.base.next() }
     }
 
-    /// Writes a key.
     pub fn put(&mut self, put: &Put, leases: &dyn LeaseLookup) -> Outcome {
         let result = match check_lease(put, leases) {
             Ok(()) => self.put_op(put),
@@ -186,7 +182,6 @@ impl Writer<'_> {
         }
     }
 
-    /// Deletes a range.
     pub fn delete_range(&mut self, delete: &DeleteRange) -> Outcome {
         match self.delete_op(delete, /* is_last */ true) {
             Ok(OpOutcome::DeleteRange { revision, deleted, prevs }) => {

@@ -6,7 +6,6 @@ use super::{Hub, State, Watcher};
 use crate::index::WatcherKey;
 
 impl Hub {
-    /// Asserts the invariants of the module.
     pub fn check(&self) {
         let (mut references, mut synced) = (BTreeMap::new(), BTreeSet::new());
         self.synced.check(&mut |range, key| {

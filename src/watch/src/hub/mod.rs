@@ -21,7 +21,6 @@ use super::queue::{Events, ITEM_BYTES, Item, Portion, Queue, SLACK_BYTES};
 use super::ring::Ring;
 use super::spec::{Delivery, Need, RegisterError, Registered, Taken, Wake, WatchSpec};
 
-/// The limits of the hub.
 #[derive(Clone, Copy, Debug)]
 pub struct HubOptions {
     /// The maximum bytes in the ring, the shared buffer of events that streams have not taken yet.
@@ -42,24 +41,18 @@ impl Default for HubOptions {
     }
 }
 
-/// The id of a stream in the hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub(super) u64);
 
-/// The sizes of the hub for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HubCounts {
-    /// Open streams.
     pub streams: usize,
     /// Watchers in any state.
     pub watchers: usize,
-    /// Unsynced watchers.
     pub unsynced: usize,
     /// Events that wait until a stream takes them.
     pub queued_events: usize,
-    /// Events in the ring.
     pub ring_events: usize,
-    /// Bytes in the ring.
     pub ring_bytes: usize,
 }
 
@@ -630,7 +623,6 @@ impl Hub {
         }
     }
 
-    /// Returns the current sizes.
     pub fn counts(&self) -> HubCounts {
         let (ring_bytes, ring_events) = self.ring.size();
         HubCounts {

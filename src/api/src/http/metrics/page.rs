@@ -4,7 +4,6 @@ use std::fmt::{Display, Write};
 
 use mainstay_metrics::{Histogram, HistogramSnapshot};
 
-/// The text of the page.
 #[derive(Default)]
 pub(super) struct Page(String);
 
@@ -99,7 +98,6 @@ impl Page {
         used.for_each(|(labels, histogram)| self.spread(name, &labels, histogram));
     }
 
-    /// Returns the text.
     pub(super) fn into_text(self) -> String {
         self.0
     }

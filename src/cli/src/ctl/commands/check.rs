@@ -79,7 +79,6 @@ pub(super) fn definition() -> Command {
         ))
 }
 
-/// The settings and connections of a check.
 struct Check<'s> {
     shell: &'s Shell,
     load: &'static Load,

@@ -65,7 +65,6 @@ const EITHER: &str = "`--prefix` and `--from-key` cannot be set at the same time
 const ONE_ARGUMENT: &str =
     "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
-/// Makes a read request from the flags and arguments.
 pub(super) fn range_request(matches: &ArgMatches) -> Outcome<RangeRequest> {
     let mut args = matches.arguments().into_iter();
     let Some(key) = args.next() else {
@@ -180,7 +179,6 @@ pub(super) fn put_request(matches: &ArgMatches, stdin: &mut dyn Read) -> Outcome
     })
 }
 
-/// Makes a delete request from the flags and arguments.
 pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest> {
     let mut args = matches.arguments();
     if args.is_empty() || args.len() > 2 {

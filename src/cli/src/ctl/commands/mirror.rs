@@ -44,7 +44,6 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of keys that are read at a time.
 const PAGE_KEYS: i64 = 1000;
 
-/// The pause before a request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) fn definition() -> Command {
@@ -256,7 +255,6 @@ impl Mirror {
         Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
     }
 
-    /// Writes to the destination in one transaction.
     async fn write(&self, ops: Vec<Request>) -> Outcome {
         let count = ops.len() as u64;
         let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();

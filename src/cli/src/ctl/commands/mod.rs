@@ -83,7 +83,6 @@ pub(crate) fn all() -> Vec<Command> {
     ]
 }
 
-/// Runs the parsed command and returns the exit code.
 pub(crate) async fn dispatch(
     runtime: Runtime,
     args: &[OsString],
@@ -190,7 +189,6 @@ pub(crate) async fn dispatch(
     Ok(0)
 }
 
-/// Converts an argument to a string for a message.
 fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

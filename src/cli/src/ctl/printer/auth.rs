@@ -80,7 +80,6 @@ impl Printable for AuthUserListResponse {
     }
 }
 
-/// A user's roles, with the user's name.
 pub(crate) struct UserRoles(pub String, pub AuthUserGetResponse);
 
 impl Printable for UserRoles {
@@ -126,7 +125,6 @@ impl Printable for AuthRoleListResponse {
     }
 }
 
-/// A role's permissions, with the role's name.
 pub(crate) struct RolePermissions(pub String, pub AuthRoleGetResponse);
 
 /// Formats a permission's range as `key`, `[key, end)` or `[key, <open ended>`. Appends

@@ -164,7 +164,6 @@ changed! {
     MemberPromoteResponse: "promoted in";
 }
 
-/// The result of a transfer of leadership.
 pub(crate) struct LeaderMoved {
     pub from: u64,
     pub to: u64,
@@ -209,7 +208,6 @@ impl Printable for Downgraded {
     }
 }
 
-/// Returns the name of an alarm.
 pub(crate) fn alarm_name(alarm: &AlarmMember) -> &'static str {
     alarm.alarm().as_str_name()
 }

@@ -6,7 +6,6 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, quote};
 use crate::ctl::text::{size, table};
 
-/// The health of an endpoint.
 pub(crate) struct Health {
     pub endpoint: String,
     pub healthy: bool,
@@ -60,7 +59,6 @@ impl Printable for Vec<Health> {
     }
 }
 
-/// The status that a member returns.
 pub(crate) struct EndpointStatus {
     pub endpoint: String,
     pub status: StatusResponse,
@@ -185,7 +183,6 @@ impl Printable for Vec<EndpointStatus> {
     }
 }
 
-/// The hash of a member's keys.
 pub(crate) struct EndpointHash {
     pub endpoint: String,
     pub hash: HashKvResponse,

@@ -54,7 +54,6 @@ impl Printable for LeaseGrantResponse {
     }
 }
 
-/// The result of a revoke, with the requested id.
 pub(crate) struct Revoked(pub i64, pub LeaseRevokeResponse);
 
 impl Printable for Revoked {

@@ -53,7 +53,6 @@ impl Format {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Style {
     pub format: Format,
-    /// Whether keys, values and ids are in hex.
     pub hex: bool,
 }
 

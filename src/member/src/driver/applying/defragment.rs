@@ -144,7 +144,6 @@ impl Defragmentation {
 #[derive(Clone)]
 struct Parts {
     runtime: Runtime,
-    /// The store's worker.
     worker: Worker,
     /// The worker that deletes directories.
     remover: Worker,
@@ -153,7 +152,6 @@ struct Parts {
     events: mpsc::UnboundedSender<Event>,
 }
 
-/// A single defragmentation.
 struct Run {
     parts: Parts,
     storage: Storage,

@@ -53,7 +53,6 @@ use super::snapshots::Opened;
 use super::snapshots::compaction_pause::Backlog;
 use crate::common::apply_metrics;
 
-/// A task that needs the machine.
 pub(super) enum Task {
     /// Apply committed entries.
     Apply(VecDeque<Entry>),
@@ -201,7 +200,6 @@ impl Applier {
         self.machine.as_mut().expect("tasks run while the machine is here")
     }
 
-    /// Adds a task that needs the machine.
     pub(super) fn add(&mut self, task: Task) {
         self.tasks.push_back(task);
     }

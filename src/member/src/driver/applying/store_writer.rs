@@ -103,7 +103,6 @@ pub(crate) struct StoreWriter {
 pub struct CompactionStepDone {
     progress: CompactionProgress,
     took: Duration,
-    /// The number of rows that it has removed.
     rows: u64,
     /// Whether it was the last step of a compaction.
     is_last: bool,
@@ -379,7 +378,6 @@ impl StoreWriter {
         });
     }
 
-    /// Asserts the invariants of the module.
     pub(crate) fn check(&self) {
         assert!(
             self.kept.is_none() || !self.busy,
@@ -392,7 +390,6 @@ impl StoreWriter {
         self.kept.take()
     }
 
-    /// Returns the store's worker.
     pub(crate) fn worker(&self) -> Worker {
         self.worker.clone()
     }

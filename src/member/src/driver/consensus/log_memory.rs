@@ -62,12 +62,10 @@ impl LogMemory {
         self.ends.push_back(node.last().index);
     }
 
-    /// Notes that a peer has sent a message.
     pub(in crate::driver) fn heard(&mut self, peer: NodeId) {
         self.absent.remove(&peer);
     }
 
-    /// Notes that the connection to a peer has failed.
     pub(in crate::driver) fn lost(&mut self, peer: NodeId) {
         self.absent.insert(peer);
     }

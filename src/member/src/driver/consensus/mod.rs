@@ -90,12 +90,10 @@ impl Consensus {
         &self.node
     }
 
-    /// Returns the memory limiter of the in-memory log.
     pub(super) fn memory(&self) -> &LogMemory {
         &self.memory
     }
 
-    /// Returns the connections to the other members.
     pub(super) fn transport(&self) -> &Transport {
         &self.transport
     }
@@ -148,13 +146,11 @@ impl Consensus {
         self.node.step(Input::TransferLeader(voter));
     }
 
-    /// Notes that messages to a peer were lost.
     pub(super) fn peer_unreachable(&mut self, peer: NodeId) {
         self.memory.lost(peer);
         self.node.step(Input::PeerUnreachable(peer));
     }
 
-    /// Notes that the connection to a peer broke.
     pub(super) fn connection_lost(&mut self, peer: NodeId) {
         self.memory.lost(peer);
         self.node.step(Input::PeerConnectionLost(peer));
@@ -271,7 +267,6 @@ impl Consensus {
         self.node.step(Input::LogRead(read, entries));
     }
 
-    /// Handles the end of a snapshot's transfer.
     pub(super) fn snapshot_sent(&mut self, to: NodeId, ok: bool, at: Index, now: Instant) {
         self.retention.snapshot_ended(to, ok, now);
         if !ok {
@@ -351,7 +346,6 @@ impl Consensus {
         }
     }
 
-    /// Asserts the invariants of the module.
     pub(super) fn check(&self) {
         if buggify!("raft_checks_itself") {
             self.node.check();

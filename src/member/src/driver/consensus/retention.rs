@@ -41,7 +41,6 @@ enum Phase {
 }
 
 impl Retention {
-    /// Notes that a snapshot up to `at` is being sent.
     pub(in crate::driver) fn snapshot_begun(&mut self, peer: NodeId, at: Index) {
         self.0.insert(peer, Kept { at, moved: Instant::default(), phase: Phase::Snapshot });
     }

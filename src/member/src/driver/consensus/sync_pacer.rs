@@ -34,7 +34,6 @@ pub(in crate::driver) struct SyncPacer {
     /// An estimate of the median duration of a sync.
     usual: Option<Duration>,
     pause: Duration,
-    /// The end of the last sync.
     synced_at: Instant,
     /// The estimated number of concurrent writers. A writer usually waits for one entry at a time,
     /// so each entry in the last sync, or queued during it, counts as one writer.

@@ -38,7 +38,6 @@ pub(crate) struct HandOver {
 /// Work on the WAL between two batches.
 pub(crate) type WalJob = Box<dyn FnOnce(&mut Wal) + Send>;
 
-/// A report to the driver.
 pub enum WalReport {
     /// These tickets are durable. The flag tells whether the WAL was reset after a snapshot.
     Durable(Vec<Ticket>, bool),
@@ -69,7 +68,6 @@ impl QueuedWal {
 #[derive(Default)]
 struct Queue {
     waiting: Vec<HandOver>,
-    /// The number of entries in `waiting`.
     entries: usize,
     pacer: SyncPacer,
     /// Whether a `write_queue` job is already queued on the worker.

@@ -143,7 +143,6 @@ impl MembershipChanges {
         !self.held.is_empty()
     }
 
-    /// Sends the responses that were held back.
     pub(crate) fn release(&mut self) {
         for (reply, result) in self.held.drain(..) {
             let _ = reply.send(result);

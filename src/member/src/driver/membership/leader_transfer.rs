@@ -123,7 +123,6 @@ impl Transfers {
         to
     }
 
-    /// Tells whether this member has to stop.
     pub(in crate::driver) fn is_stopping(&self) -> bool {
         self.stopping.is_some()
     }

@@ -75,7 +75,6 @@ impl MemberState {
         }
     }
 
-    /// Returns the current members.
     pub(in crate::driver) fn members(&self) -> &Membership {
         &self.members
     }
@@ -188,7 +187,6 @@ impl MemberState {
         now - self.contradicted.get_or_insert((term, now)).1
     }
 
-    /// Returns the failure, if there was one.
     pub(in crate::driver) fn failure(&self) -> Option<&StopReason> {
         self.failed.as_ref()
     }

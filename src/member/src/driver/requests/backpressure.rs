@@ -251,7 +251,6 @@ impl Requests {
         *self = Self::new(self.log_bytes, self.priority_requests);
     }
 
-    /// Asserts the invariants.
     pub(in crate::driver) fn check(&self) {
         self.lanes.small.own.check();
         self.lanes.large.own.check();

@@ -76,7 +76,6 @@ impl PendingRequests {
         }
     }
 
-    /// Returns the generator of request ids.
     pub(in crate::driver) fn ids(&self) -> Arc<RequestIds> {
         self.ids.clone()
     }
@@ -91,7 +90,6 @@ impl PendingRequests {
         &mut self.proposals
     }
 
-    /// Returns the read barriers.
     pub(in crate::driver) fn reads(&mut self) -> &mut Reads {
         &mut self.reads
     }
@@ -242,7 +240,6 @@ impl PendingRequests {
         self.membership_changes.snapshot_installed();
     }
 
-    /// Handles a peer's report that this member was removed.
     pub(in crate::driver) fn told_removed(&mut self, reader: &Reader) {
         self.membership_changes.told_removed(reader);
     }
@@ -253,7 +250,6 @@ impl PendingRequests {
         self.membership_changes.holds()
     }
 
-    /// Sends the responses that were held back.
     pub(in crate::driver) fn release_responses(&mut self) {
         self.membership_changes.release();
     }

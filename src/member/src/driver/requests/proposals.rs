@@ -37,7 +37,6 @@ use super::replies::{self, Replies};
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 
-/// The channel to the caller that proposed a command.
 pub(crate) type Reply = replies::Reply<Outcome>;
 
 struct Waiter {
@@ -81,7 +80,6 @@ pub(crate) struct Proposals {
 }
 
 impl Proposals {
-    /// Returns the number of waiters.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }
@@ -209,7 +207,6 @@ impl Proposals {
         Some(waiter)
     }
 
-    /// Asserts the invariants.
     pub(crate) fn check(&self) {
         let counted = self.waiting.values().filter(|waiter| waiter.window == self.window);
         let bytes: usize = counted.map(|waiter| waiter.weight + PROPOSAL_BYTES).sum();

@@ -44,7 +44,6 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// Registers a linearizable read.
     pub(crate) fn add(&mut self, reply: Reply, deadline: Instant) {
         self.new.push(Waiter { reply, deadline });
     }

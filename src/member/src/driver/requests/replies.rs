@@ -82,7 +82,6 @@ impl Replies {
         Self { batches: runtime.for_clients().iter().map(start).collect() }
     }
 
-    /// Collects the outcome of a command.
     pub(crate) fn outcome(&mut self, to: proposals::Reply, outcome: Result<Outcome, ServeError>) {
         self.batches[to.thread].turn.push(Response::Outcome(to, outcome));
     }
@@ -92,7 +91,6 @@ impl Replies {
         self.batches[to.thread].turn.push(Response::Read(to));
     }
 
-    /// Collects the TTL of a renewed lease.
     pub(crate) fn renewal(&mut self, to: Reply<i64>, ttl: i64) {
         self.batches[to.thread].turn.push(Response::Renewal(to, ttl));
     }

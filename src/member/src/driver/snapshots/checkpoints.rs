@@ -79,7 +79,6 @@ impl Checkpoints {
         Self { runtime: runtime.clone(), disk: runtime.disk(), dir, unwritten, due }
     }
 
-    /// Makes a checkpoint if one is due.
     pub(in crate::driver) fn tick(&mut self, receiver: &mut Receiver) -> Result<(), IncomingError> {
         if self.runtime.now() >= self.due && receiver.checkpoint()? {
             if let Some(label) = self.unwritten.take() {

@@ -57,7 +57,6 @@ use crate::transport::snapshot;
 /// How often the log repeats why a snapshot has not arrived.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A snapshot that has arrived completely.
 pub struct Arrived {
     pub(super) envelope: Envelope,
     pub(super) state: Staged,
@@ -243,7 +242,6 @@ impl Snapshots {
         self.sending.values_mut().for_each(|cancel| *cancel = None);
     }
 
-    /// Handles the end of a transfer.
     pub(super) fn sent(&mut self, to: NodeId, ok: bool, at: Index, consensus: &mut Consensus) {
         assert!(
             self.sending.remove(&to).is_some(),
@@ -258,7 +256,6 @@ impl Snapshots {
         assert!(before.is_none(), "two snapshots are staged");
     }
 
-    /// Deletes the staged snapshot, if there is one.
     pub(super) fn discard_staged(&mut self) {
         if let Some(Staged { storage, .. }) = self.staged.take() {
             self.remove(storage);
@@ -384,13 +381,11 @@ impl Drop for Directory {
     }
 }
 
-/// The reason for rejecting an arriving snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum IncomingError {
     /// The chunks are not a valid snapshot of this cluster.
     #[error(transparent)]
     Receive(#[from] ReceiveError),
-    /// The disk returned an error.
     #[error("{0}")]
     Io(#[from] std::io::Error),
     /// The Raft message with the snapshot is of the wrong type.
@@ -399,7 +394,6 @@ pub enum IncomingError {
     /// The disk has no space for the snapshot. The log needs the rest.
     #[error("the disk of the receiver has no space for the snapshot: {0} bytes are free")]
     NoSpace(u64),
-    /// The member is stopping.
     #[error("the member is stopping")]
     Stopped,
 }
@@ -437,7 +431,6 @@ impl Incoming {
         opened.await.inspect_err(|error| warn!(%error, "a transfer cannot be continued")).ok()
     }
 
-    /// Returns the number of chunks that are written or queued.
     pub fn taken(&self) -> u64 {
         self.taken
     }

@@ -36,9 +36,7 @@ pub struct Admission {
     pub garbled_version: bool,
     /// Whether the client has set `hasleader`, asking for an error if this member has no leader.
     pub wants_leader: bool,
-    /// The client's credentials.
     pub credentials: Credentials,
-    /// The connection of the client.
     pub origin: Origin,
     /// The claim to which the request's memory is charged.
     pub claim: Claim,
@@ -215,7 +213,6 @@ impl Handle {
         Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
     }
 
-    /// Tells whether this member knows that authentication is on.
     pub fn is_auth_enabled(&self) -> bool {
         self.local.reader().is_auth_enabled()
     }

@@ -46,7 +46,6 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Makes the handle for the services of this member.
     pub fn new(local: LocalMember) -> Self {
         Self { local }
     }
@@ -81,17 +80,14 @@ impl Handle {
         ServeError::Rejected(rejection, self.local.reader().revision())
     }
 
-    /// Returns this member's id.
     pub fn id(&self) -> NodeId {
         self.local.id()
     }
 
-    /// Returns the cluster's id.
     pub fn cluster_id(&self) -> ClusterId {
         self.local.cluster_id()
     }
 
-    /// Returns the store's revision.
     pub fn revision(&self) -> Revision {
         self.local.reader().revision()
     }
@@ -101,17 +97,14 @@ impl Handle {
         self.local.context().status.borrow().applied.term
     }
 
-    /// Returns the limits for requests.
     pub fn limits(&self) -> &Limits {
         self.local.limits()
     }
 
-    /// Returns the counters of this member.
     pub fn metrics(&self) -> &Arc<Metrics> {
         self.local.metrics()
     }
 
-    /// Returns the runtime of this member.
     pub fn runtime(&self) -> &Runtime {
         self.local.runtime()
     }
@@ -269,11 +262,9 @@ impl Handle {
 pub struct Status {
     /// The member's Raft role, term and log indexes.
     pub node: NodeStatus,
-    /// All alarms that are on.
     pub alarms: Vec<Alarm>,
     /// The membership, including cluster-wide state such as the cluster version.
     pub members: Arc<Membership>,
-    /// The size of the store's file.
     pub file_bytes: u64,
     /// The part of the file that holds data.
     pub used_bytes: u64,

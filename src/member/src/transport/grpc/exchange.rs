@@ -25,7 +25,6 @@ use crate::common::hex;
 use crate::transport::queue::{self, Lane};
 use crate::transport::{OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
 
-/// The header that names the lane of a stream.
 const LANE_HEADER: &str = "mainstay-lane";
 
 /// The maximum number of batches that wait in one connection.

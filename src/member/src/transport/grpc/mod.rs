@@ -64,7 +64,6 @@ use crate::common::hex;
 /// The pause before a lost connection is dialled again: the first value, and the maximum.
 pub const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// The time limit for a call to another member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time limit for the DNS lookup in `describe`.
@@ -395,7 +394,6 @@ impl Transport {
         self.inner.queues.window_bytes()
     }
 
-    /// Returns the cluster's id.
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.own.cluster_id
     }
@@ -411,7 +409,6 @@ impl Transport {
         &self.inner.watermarks
     }
 
-    /// Returns the runtime.
     pub fn runtime(&self) -> &Runtime {
         &self.inner.runtime
     }

@@ -100,7 +100,6 @@ impl Step<'_> {
     }
 }
 
-/// Converts a proposal of the lease clock into an operation for the log.
 impl From<lease::Proposal> for Op {
     fn from(proposal: lease::Proposal) -> Self {
         match proposal {

@@ -77,11 +77,9 @@ struct Checkpoint {
 /// The working directory and the settings of a conversion.
 #[derive(Clone)]
 pub struct Workspace {
-    /// The disk.
     pub disk: Arc<dyn Disk>,
     /// A directory that nobody else uses. It need not exist.
     pub dir: PathBuf,
-    /// The format level of the result.
     pub level: FormatLevel,
     /// The bytes of memory that the process may use.
     pub memory_bytes: usize,

@@ -27,11 +27,9 @@ pub enum RestoreError {
     /// A row of bucket `key` is malformed, or contradicts the previous row of its key.
     #[error("{path}: damaged at byte {offset}: {error}")]
     Row {
-        /// The file.
         path: String,
         /// The offset of the row's value.
         offset: u64,
-        /// The reason.
         error: EtcdRowError,
     },
     /// Revisions are missing.
@@ -45,11 +43,9 @@ pub enum RestoreError {
     Storage(#[from] StorageError),
 }
 
-/// The result of [`restore`].
 pub struct Restored {
     /// The store. Its applied index is 0.
     pub storage: Storage,
-    /// Its revision.
     pub revision: Revision,
     /// The number of alarms in the file. They stay on until an operator disarms them.
     pub alarms: usize,

@@ -29,10 +29,8 @@ const VIEW_BYTES: usize = 128 << 10;
 /// The key of the cluster version in etcd's bucket `cluster`.
 const ROW_VERSION: &[u8] = b"clusterVersion";
 
-/// Why a backup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The store is damaged.
     #[error(transparent)]
     Corruption(#[from] Corruption),
     /// A row of a small table is damaged.
@@ -60,7 +58,6 @@ pub enum BackupError {
 pub enum Piece {
     /// No bytes yet.
     Nothing,
-    /// The next bytes of the file.
     Bytes(Vec<u8>),
     /// The SHA-256 hash of the file, which ends the backup.
     Hash([u8; HASH_BYTES]),
@@ -122,7 +119,6 @@ impl Backup {
         })
     }
 
-    /// Returns the revision of the backup.
     pub fn revision(&self) -> Revision {
         self.revision
     }

@@ -42,7 +42,6 @@ pub enum TakeoverError {
     /// The file does not contain the position of the last entry.
     #[error("the database does not tell its last log entry. Run etcd 3.5 or later on it once")]
     NoPosition,
-    /// The member is not in the cluster.
     #[error("member {0:x} is not a member of its cluster: it was removed")]
     NotMember(u64),
     /// The database and the log disagree about the members.
@@ -51,7 +50,6 @@ pub enum TakeoverError {
          member remove`, or migrate with a backup and `snapshot restore`"
     )]
     OtherMembers(String),
-    /// The alarm CORRUPT is on.
     #[error(
         "the alarm CORRUPT is on: members of this cluster have different data. Repair it first"
     )]
@@ -61,11 +59,9 @@ pub enum TakeoverError {
 /// The identity, applied position and membership of a stopped etcd member.
 #[derive(Clone, Debug)]
 pub struct EtcdMember {
-    /// Its id.
     pub id: NodeId,
     /// The last entry that it has applied.
     pub applied: LogPosition,
-    /// The members of its cluster.
     pub membership: Membership,
     /// The writes that correct the database's stale member list (see `reconcile_members`).
     pub(crate) corrections: Vec<Write>,

@@ -43,7 +43,6 @@ pub use sender::Sender;
 /// The version of the format. A receiver accepts no other one.
 pub const FORMAT: u32 = 1;
 
-/// One part of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Chunk {
     /// The first part.
@@ -61,17 +60,14 @@ pub enum Chunk {
 /// Describes the state in a snapshot. The receiver checks the finished store against it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The version of the format.
     pub format: u32,
     /// The position of the last entry that is applied in it.
     pub position: LogPosition,
     /// The Raft configuration at `position`.
     pub conf_state: ConfState,
-    /// The store's revision.
     pub revision: Revision,
     /// The compact revision, or `None` if there was no compaction.
     pub compact_revision: Option<Revision>,
-    /// The cluster that it belongs to.
     pub cluster_id: ClusterId,
     /// The size of the sender's store, which is about the disk space that the receiver needs. 0 if
     /// it is unknown.
@@ -83,18 +79,14 @@ pub struct Header {
 /// A row of a small table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableRow {
-    /// The table.
     pub table: Table,
-    /// The row's key.
     pub key: Bytes,
-    /// The row's value.
     pub value: Bytes,
 }
 
 /// The expected size and checksum of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trailer {
-    /// The number of all rows.
     pub rows: u64,
     /// A CRC-32C over the numbers of the header and over key and value of every row, in the order
     /// of sending.

@@ -20,7 +20,6 @@ const VIEW_KEYS_MAX: usize = 1000;
 /// Why a snapshot was rejected. Nothing of it is used, and the caller has to delete the directory.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// A part came in the wrong order.
     #[error("the snapshot's pieces are out of order: {0}")]
     OutOfOrder(&'static str),
     /// The snapshot ended without its trailer.
@@ -40,7 +39,6 @@ pub enum ReceiveError {
     /// The snapshot has another format version.
     #[error("the snapshot has format {0}, which this program does not know")]
     Format(u32),
-    /// The snapshot belongs to another cluster.
     #[error("the snapshot belongs to cluster {0}")]
     OtherCluster(ClusterId),
     /// The snapshot contains a table that must not be sent.
@@ -121,7 +119,6 @@ impl From<Chunk> for Decoded {
     }
 }
 
-/// A snapshot that is being received.
 pub struct Receiver {
     /// `None` after a part was rejected.
     loader: Option<BulkLoader>,

@@ -430,7 +430,6 @@ impl Counts {
         self.pending_rebalance.lock().expect("nobody panicked over the pending fences")
     }
 
-    /// Asserts the invariants.
     pub(super) fn check(&self) {
         assert!(self.groups.iter().all(|group| !group.buckets.is_empty()), "an empty group");
         assert!(self.bucket((0, 0)).fence.is_empty(), "the first fence is not the empty key");

@@ -21,9 +21,7 @@ use crate::mvcc::{Cost, codec, counts};
 /// Summarises a range deletion whose tombstones and events are computed later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LazyDeleted {
-    /// The range.
     pub range: KeyRange,
-    /// The number of keys.
     pub keys: u64,
 }
 

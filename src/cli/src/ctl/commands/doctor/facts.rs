@@ -36,7 +36,6 @@ const OBSERVATION: Duration = Duration::from_secs(2);
 /// The pause between the requests that the doctor sends to make the members sync their WALs.
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
-/// What the doctor knows about a cluster.
 #[derive(Default)]
 pub(super) struct Facts {
     /// The wall time of this machine.

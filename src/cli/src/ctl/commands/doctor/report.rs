@@ -11,7 +11,6 @@ use super::runbook::Runbook;
 use crate::ctl::probe::Seen;
 use crate::ctl::supervisor::{Action, Supervisor};
 
-/// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
     /// Information only: the check still passes. Notes alone do not make the text report appear,
@@ -214,7 +213,6 @@ impl Check {
     }
 }
 
-/// The results of all checks.
 pub(super) struct Report(pub Vec<Check>);
 
 impl Report {

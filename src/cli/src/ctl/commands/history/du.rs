@@ -52,7 +52,6 @@ pub(in crate::ctl) fn definition() -> Command {
 /// The space that one key or a group of keys takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Usage {
-    /// The number of keys that currently exist.
     keys: u64,
     live_bytes: u64,
     /// The number of old versions and tombstones that are not compacted yet.

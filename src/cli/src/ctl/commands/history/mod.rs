@@ -32,7 +32,6 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
 
-/// Defines the flags `--archive` and `--allow-stale`.
 fn archive() -> [Arg; 2] {
     [
         text("archive", "read the history from this archive, which also knows times")

@@ -25,7 +25,6 @@ use crate::ctl::{Shell, print};
 /// The shortest time between two updates. Each update scrapes the metrics of every member.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// How often the command looks for pressed keys.
 const KEY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn definition() -> Command {

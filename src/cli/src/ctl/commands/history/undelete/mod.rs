@@ -57,7 +57,6 @@ pub(in crate::ctl) fn definition() -> Command {
     ))
 }
 
-/// The context of one invocation of `undelete`.
 struct Job<'a> {
     shell: &'a Shell,
     matches: &'a ArgMatches,
