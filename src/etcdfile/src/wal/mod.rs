@@ -489,7 +489,8 @@ impl Window {
         let end = offset.checked_add(size).filter(|end| *end <= self.len);
         let (Some(end), Ok(size)) = (end, usize::try_from(size)) else { return Ok(None) };
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
-            self.bytes.resize(size.max(BUFFER_BYTES), 0);
+            let left = usize::try_from(self.len - offset).unwrap_or(usize::MAX);
+            self.bytes.resize(size.max(BUFFER_BYTES.min(left)), 0);
             self.start = offset;
             let read = self.file.read_at(&mut self.bytes, offset)?;
             self.bytes.truncate(read);
