@@ -38,7 +38,7 @@ const SERVICES: &[(&str, &str)] = &[
     ("grpc.health.v1.Health", "Check Watch"),
     (
         PEER,
-        "CopyState Describe Exchange ForwardLeaseTimeToLive InstallSnapshot \
+        "CopyState Describe Exchange ForwardLeaseTimeToLive TransferSnapshot \
          KeyspaceHash",
     ),
 ];
@@ -96,7 +96,8 @@ pub(crate) fn grpc_corpus() -> Vec<Vec<u8>> {
     calls.extend(
         requests::corpus().iter().map(|request| [&[request[0], 0], &request[1..]].concat()),
     );
-    calls.extend(peers::parts().into_iter().map(|part| call("InstallSnapshot", shape::OPEN, part)));
+    calls
+        .extend(peers::parts().into_iter().map(|part| call("TransferSnapshot", shape::OPEN, part)));
     calls.extend(
         (0_u8..).take(methods.len()).map(|number| [&[number, 0][..], b"\x0a\x01k"].concat()),
     );
