@@ -1,4 +1,4 @@
-//! A smoke test of the `jepsen` binary, which also makes `cargo test` build it.
+//! A smoke test of the `jepsen` binary, which also makes `scripts/check` build it.
 
 use std::process::Command;
 

@@ -418,15 +418,15 @@ mod tests {
         assert!(least.iter().all(|count| *count > 100), "too calm to mean anything: {total:?}");
     }
 
-    // Two tests, so that they run in parallel.
+    // Two tests, so that they run in parallel. `scripts/check` runs 2,000 seeds.
     #[test]
-    fn five_hundred_seeds_hold() {
-        assert_enough_faults(&hold(1..501));
+    fn a_hundred_seeds_hold() {
+        assert_enough_faults(&hold(1..101));
     }
 
     #[test]
-    fn five_hundred_more_seeds_hold() {
-        assert_enough_faults(&hold(501..1001));
+    fn a_hundred_more_seeds_hold() {
+        assert_enough_faults(&hold(101..201));
     }
 
     /// Seeds that once found a bug. Any change to the random draws turns them into different runs,

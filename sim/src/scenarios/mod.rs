@@ -52,7 +52,7 @@ use crate::world::{End, Phase, World};
 /// The report of a scenario that passed, or its failure.
 pub type Held = Result<Report, Box<Failure>>;
 
-/// The scenarios that `cargo test` plays, by name.
+/// The scenarios that `scripts/check` runs, by name.
 pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("leader-kill", leader_kill::run),
     ("disk-loss", disks::disk_loss::run),
@@ -125,7 +125,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("maintenance", disks::maintenance::morning),
 ];
 
-/// The scenarios that take too long for `cargo test`.
+/// The scenarios that take too long even for `scripts/check`.
 pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("maintenance-week", disks::maintenance::week)];
 
 /// Runs the scenario called `name`. Returns `None` if there is no such scenario.

@@ -105,6 +105,7 @@ fn put(key: &str, lease: i64) -> Op {
 }
 
 #[test]
+#[ignore = "slow; scripts/check runs it"]
 fn a_backup_is_of_one_moment_whatever_is_written_and_removed_meanwhile() {
     let mut world = World::new();
     for n in 0..2500 {

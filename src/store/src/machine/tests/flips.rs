@@ -12,7 +12,7 @@
 //! thousand:
 //!
 //! ```text
-//! FLIPS=1000 cargo test -p mainstay-store --lib random_flips -- --nocapture
+//! FLIPS=1000 cargo test --profile gate -p mainstay-store random_flips -- --ignored --nocapture
 //! ```
 
 use std::collections::BTreeMap;
@@ -48,6 +48,7 @@ const SEEDS_PER_STORE: u64 = 40;
 const BLOCK_BYTES: usize = 512;
 
 #[test]
+#[ignore = "slow; scripts/check runs it"]
 fn random_flips_cause_no_wrong_result_and_do_not_spread() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let count = number("FLIPS").unwrap_or(80);
@@ -57,7 +58,7 @@ fn random_flips_cause_no_wrong_result_and_do_not_spread() {
     let (mut verdicts, dir) = (Vec::new(), TempDir::new().unwrap());
     while (verdicts.len() as u64) < count {
         let child = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["random_flips", "--nocapture"])
+            .args(["random_flips", "--ignored", "--nocapture"])
             .env("FLIPS_CHILD_FROM", verdicts.len().to_string())
             .env("RUST_BACKTRACE", "0")
             .env("TMPDIR", dir.path())

@@ -72,6 +72,7 @@ fn a_sender_continues_after_any_part() {
 }
 
 #[test]
+#[ignore = "slow; scripts/check runs it"]
 fn a_receiver_continues_at_its_checkpoint() {
     // With little memory, each batch is full in the middle of a part.
     // Large blocks leave all rows plain.

@@ -90,6 +90,7 @@ fn judge(file: &[u8], world: &mut World) -> &'static str {
 }
 
 #[test]
+#[ignore = "slow; scripts/check runs it"]
 fn no_stale_page_causes_a_wrong_result() {
     let commits = std::env::var("STALE_COMMITS").map_or(4, |text| text.parse().unwrap());
     let (page_bytes, mut tally) = (rustix::param::page_size(), BTreeMap::<_, u32>::new());

@@ -653,6 +653,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
+        #[ignore = "slow; scripts/check runs it"]
         fn counts_are_those_of_a_walk(
             steps in proptest::collection::vec((0..4000u32, 1..400u32, 1..7u32, 0..8u8), 1..40)
         ) {

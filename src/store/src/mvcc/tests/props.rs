@@ -388,6 +388,7 @@ fn transactions_that_add_thousands_of_keys_leave_small_buckets() {
 
 /// Checks a store with many keys and a short history, so that there are several buckets of counts.
 #[test]
+#[ignore = "slow; scripts/check runs it"]
 fn counts_and_lists_are_right_over_many_keys() {
     let mut world = World { member: Member::new(), model: Model::default() };
     let name = |n: u32| bytes(&format!("n{:05}", n * 7919 % 3000));

@@ -1,0 +1,48 @@
+//! The whole-server simulations of `cargo test`: few enough to run without optimisation.
+//!
+//! `scripts/check` runs many more seeds, all scenarios and the crash matrix (`tests/simulation`).
+#![cfg(madsim)]
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+
+use sim::plan::Fault;
+use sim::run::{self, Options, Report};
+use sim::scenarios;
+
+/// Short runs that have the faults named below between them. If a change of the plans breaks that,
+/// choose others: `sim run --seed N` prints the faults of a seed.
+const SEEDS: [u64; 12] = [5, 10, 17, 33, 47, 62, 80, 114, 120, 125, 128, 167];
+
+/// Runs a seed. If it fails, the panic message has the command that replays it.
+fn hold(seed: u64) -> Report {
+    run::run(seed, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"))
+}
+
+#[test]
+fn a_dozen_seeds_hold_through_partitions_leader_crashes_and_disk_loss() {
+    // The test runner would hide the output of `println!`.
+    let replay = "cargo run --bin sim -- run --seed N";
+    writeln!(std::io::stdout(), "whole-server seeds {SEEDS:?}; replay one with: {replay}").unwrap();
+    let reports = std::thread::scope(|scope| {
+        let runs = SEEDS.map(|seed| scope.spawn(move || hold(seed)));
+        runs.map(|run| run.join().expect("the seed holds"))
+    });
+    let fired = BTreeSet::from_iter(reports.iter().flat_map(|report| report.fired.keys()));
+    for fault in [Fault::IsolateOne, Fault::Halves, Fault::KillLeader, Fault::Wipe] {
+        assert!(fired.contains(&fault), "{fault:?} took effect in no seed, only {fired:?}");
+    }
+}
+
+#[test]
+fn a_seed_replays_with_the_same_events() {
+    assert_eq!(hold(SEEDS[0]).hash, hold(SEEDS[0]).hash);
+}
+
+#[test]
+fn a_few_scenarios_hold() {
+    for name in ["leader-kill", "disk-loss", "torn-tail"] {
+        let result = scenarios::run(name, &Options::default()).expect("the scenario exists");
+        result.unwrap_or_else(|failure| panic!("{name}: {failure}"));
+    }
+}
