@@ -1,5 +1,5 @@
-//! Flipped bits in a small member's files: found, or without any effect on a response. Every 61st
-//! byte here; `sim crash-matrix` flips one in every byte.
+//! Flips bits in a small member's files. Each flip must be detected or change no response. This
+//! test covers every 61st byte, and `sim crash-matrix` covers all of them.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ fn flipped_bits_are_found_or_harmless() {
     let sweeps = sweep(Path::new(env!("CARGO_BIN_EXE_sim")), 61);
     let (stores, logs): (Vec<&FlipCounts>, Vec<&FlipCounts>) =
         sweeps.iter().partition(|sweep| sweep.file.ends_with("data.mdb"));
-    // A log that was closed, and the name of the store in force, notice each flip that matters.
+    // In a cleanly closed WAL and in `CURRENT`, a flip is harmless or prevents the start.
     for sweep in &logs {
         let sound = count(sweep, Verdict::Harmless) + count(sweep, Verdict::Rejected);
         assert_eq!(sound, sweep.flips, "{sweep:?}");
@@ -23,8 +23,8 @@ fn flipped_bits_are_found_or_harmless() {
     // The store covers most of the log, so only flips near its end prevent a start.
     let rejected: u64 = logs.iter().map(|sweep| count(sweep, Verdict::Rejected)).sum();
     assert!((1..40).contains(&rejected), "{logs:?}");
-    // LMDB has no checksums of pages, but every row carries its own, and what is missing is missed:
-    // see the docs of `storage/src/lmdb.rs` for what is not.
+    // LMDB has no page checksums, but each row has its own, and missing rows are detected too.
+    // `storage/src/lmdb.rs` lists the damage that goes unnoticed.
     assert_eq!(stores.len(), 1, "{sweeps:?}");
     for store in stores {
         let wrong = count(store, Verdict::Wrong) + count(store, Verdict::WrongLater);

@@ -3,7 +3,7 @@
 use sim::plan::{Abuse, FleetLoad, Plan};
 use sim::run::{self, Options, Report};
 
-/// Together, they have every situation. In the last one, a snapshot takes eleven minutes.
+/// These seeds cover every kind of load. In the last one, a snapshot takes eleven minutes.
 const FIXED: [u64; 14] = [0, 1, 6, 7, 10, 11, 15, 16, 17, 108, 111, 121, 128, 61];
 
 fn run(seed: u64) -> Report {

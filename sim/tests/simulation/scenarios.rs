@@ -1,4 +1,4 @@
-//! The situations written by hand, each a test of its own.
+//! Runs each hand-written scenario as a test of its own.
 
 use sim::crash_matrix::{self, Effort};
 use sim::run::Options;
@@ -104,8 +104,8 @@ fn every_scenario_is_a_test() {
     assert_eq!(all, NAMED);
 }
 
-/// Plays the first seeds of a theme. A status that is never good would keep its promise too, so
-/// that fails.
+/// Runs the first three seeds of `theme`. The archive's status must be good at some point, because
+/// one that always reports a problem would pass the other checks trivially.
 fn play_archive(theme: Theme) {
     let run = |seed| archive::run(seed, &Options::default()).unwrap_or_else(|it| panic!("{it}"));
     let tallies: Vec<_> = theme.seeds().take(3).map(run).collect();

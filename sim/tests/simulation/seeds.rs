@@ -13,10 +13,10 @@ use sim::run::shrink::Cuts;
 use sim::run::{self, Options, Report};
 use sim::runtime::recording::Recorder;
 
-/// The fixed seeds: the first ones.
+/// Seeds `0..FIXED` are run.
 const FIXED: u64 = 120;
 
-/// The most seeds that run at once. Each is a simulation on a thread of its own.
+/// The most seeds that run concurrently, each on its own thread.
 const THREADS_MAX: usize = 8;
 
 /// Runs seeds, at most until one fails. Returns the reports of those that held.
@@ -43,8 +43,8 @@ fn run_all(seeds: &[u64]) -> Vec<Report> {
     reports.into_inner().unwrap().into_values().collect()
 }
 
-/// The run went through the production path: LMDB, its syncs, HTTP/2, and TLS below it in some;
-/// probes over HTTP/1.1.
+/// Asserts that the run used the production code paths: LMDB and its fsyncs, HTTP/2 (over TLS if
+/// the seed says so), and HTTP/1.1 for the probes.
 fn ran_on_the_real_thing(report: &Report) {
     let Report { seed, disk, network, .. } = report;
     assert!(
