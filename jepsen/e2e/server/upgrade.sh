@@ -111,24 +111,36 @@ a_restore() {
     restore --format-level-max=3
     start 1 $old
     same "a backup goes back to the old release" hello "$(c get greeting --print-value-only)"
+    stop 1
+    restore
+    start 1 $old
+    stop 1
+    start 1
+    like "only the operator finalizes an upgrade" '^3 ' "$(levels)"
 }
 
 # Before level 3, the WAL was in member/log, and no file recorded a level.
 an_older_directory() {
-    start 1 $old
+    local before
+    files() { find m1.etcd -name lock.mdb -o -type f -exec cksum {} + -o -print | sort; }
+    # The third member never starts, so the cluster gets no level.
+    initial_cluster 1 2 3
+    launch 1 $old
+    launch 2 $old
+    await 1 2
     c put greeting hello >/dev/null
     stop 1
     mv m1.etcd/member/{raft,log}
     mv m1.etcd/member/level-3 .
-    before=$(find m1.etcd -type f -exec cksum {} + -o -print | sort)
+    before=$(files)
     launch 1
     ended 1
     like "the error names the way" 'Upgrade through Mainstay 0.3.0' "$(cat m1.log)"
-    same "nothing changes" "$before" "$(find m1.etcd -type f -exec cksum {} + -o -print | sort)"
-    # With the marker, it looks like a member of 0.3.0 whose peers have not all started yet.
+    same "nothing changes" "$before" "$(files)"
+    # With the marker, it is a member that 0.3.0 has created.
     mv level-3 m1.etcd/member
     start 1
-    same "level 3 starts from the old folder" hello "$(c get greeting --print-value-only)"
+    soon "level 3 starts from the old folder" hello c get greeting --print-value-only
 }
 
 cases an_older_directory an_upgrade a_new_cluster a_late_member a_restore

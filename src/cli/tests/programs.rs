@@ -1,5 +1,5 @@
-//! The programs run. These tests also make `cargo test` build the programs, for tests with real
-//! processes.
+//! The programs run. These tests also make `scripts/check` build the programs, for tests with
+//! real processes.
 
 use std::process::Command;
 

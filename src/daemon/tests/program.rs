@@ -1,4 +1,4 @@
-//! The server's program starts, serves and ends. This test also makes `cargo test` build the
+//! The server's program starts, serves and ends. This test also makes `scripts/check` build the
 //! program, for tests with real processes.
 
 use std::io::{BufRead, BufReader, Read, Write};

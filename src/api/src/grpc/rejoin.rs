@@ -5,6 +5,7 @@
 
 use mainstay_member::common::{ServeError, hex};
 use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::first_level;
 use mainstay_member::transport::STORE_HEADER;
 use mainstay_member::transport::grpc::describe;
 use mainstay_proto::internal::RejoinRequest;
@@ -47,6 +48,9 @@ pub(super) async fn replace(
         return never("the cluster does not know this data directory, so it may be the only copy");
     }
     check_address(local, old, request.store_id).await?;
+    // A new cluster records no terms, and so cannot detect a fork, until it has a format level.
+    // This member may have been lost before all members agreed on one, so try without it.
+    first_level::attempt(local, Some(old.id)).await.map_err(later)?;
     let new = NodeId(local.runtime().random_u64().max(1));
     let promote = request.wants_vote && !old.is_started();
     let change = Change::Replace { old: old.id, new, store_id: request.store_id, promote };

@@ -2,13 +2,13 @@
 //!
 //! A new cluster creates its stores at the newest level, so that a large restore needs no
 //! conversion. Its log must still begin without a level, because the initial members may run
-//! different releases. If most members have such a store, the cluster cannot go back to an older
-//! release anyway. So they propose its level as soon as all members support it.
+//! different releases. If most members were created at one level, they propose it as soon as all
+//! members support it.
 
 use std::time::Duration;
 
 use mainstay_command::Op;
-use mainstay_types::FormatLevel;
+use mainstay_types::{FormatLevel, NodeId};
 
 use super::Periodic;
 use crate::common::ServeError;
@@ -17,7 +17,7 @@ use crate::frontend::{Levels, LocalMember, UpgradeStatus};
 /// The pause between two attempts: the first value, and the maximum.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
 
-/// Tries until the cluster has the level of this member's store.
+/// Tries until the cluster has a level.
 pub async fn run(mut member: Periodic) {
     let mut pause = PAUSE.0;
     while let Some(local) = member.after(pause).await
@@ -28,18 +28,21 @@ pub async fn run(mut member: Periodic) {
         // level.
         if local.status().leader == Some(local.id()) || pause == PAUSE.1 {
             // Ignore errors. The loop retries, and `upgrade status` shows the obstacle.
-            let _ = attempt(&local).await;
+            let _ = attempt(&local, None).await;
         }
         pause = (pause * 2).min(PAUSE.1);
     }
 }
 
 /// Raises a new cluster to the format level of this member's store, if all members support it.
-pub async fn attempt(local: &LocalMember) -> Result<(), ServeError> {
+/// `lost` is a member that has lost its data. It is not checked, because it can only rejoin with a
+/// release that supports the level.
+pub async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), ServeError> {
     let Some(level) = due(local) else { return Ok(()) };
     // Catch up first, because a lagging member may not know all members.
     local.read_barrier().await?;
-    let status = UpgradeStatus::ask(local).await;
+    let mut status = UpgradeStatus::ask(local).await;
+    status.members.retain(|member| Some(member.id) != lost);
     status.check(level)?;
     if is_new(&status, level) {
         local.propose(Op::FormatLevelSet { level }).await?;
@@ -47,24 +50,24 @@ pub async fn attempt(local: &LocalMember) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Tells whether the cluster is new: it is below `level`, although most members' stores have that
+/// Tells whether the cluster is new: it has no level, although most members' stores have that
 /// level. One such store is not enough, because it may belong to an initial member that joined an
 /// older cluster late.
 fn is_new(status: &UpgradeStatus, level: FormatLevel) -> bool {
     let ahead =
         status.members.iter().filter(|it| it.levels.as_ref().is_ok_and(|it| it.store >= level));
-    level > status.level && ahead.count() > status.members.len() / 2
+    status.level == FormatLevel::UNSET && ahead.count() > status.members.len() / 2
 }
 
-/// Returns the format level of this member's store, if it is higher than the cluster's.
+/// Returns the format level of this member's store, unless the cluster has a level already. From
+/// then on, only the operator may raise it, because that ends the chance of a rollback.
 fn due(local: &LocalMember) -> Option<FormatLevel> {
-    Some(Levels::of(local).store).filter(|store| *store > local.reader().members().level())
+    let is_unset = local.reader().members().level() == FormatLevel::UNSET;
+    Some(Levels::of(local).store).filter(|store| is_unset && *store > FormatLevel::UNSET)
 }
 
 #[cfg(test)]
 mod tests {
-    use mainstay_types::NodeId;
-
     use super::*;
     use crate::frontend::MemberLevels;
 
@@ -78,7 +81,7 @@ mod tests {
         };
         for (stores, expected) in [([3, 3, 4], false), ([3, 4, 4], true)] {
             let status =
-                UpgradeStatus { level: FormatLevel::OLDEST, members: stores.map(member).into() };
+                UpgradeStatus { level: FormatLevel::UNSET, members: stores.map(member).into() };
             assert_eq!(is_new(&status, FormatLevel::NEWEST), expected, "{stores:?}");
         }
     }

@@ -15,9 +15,10 @@ pub(super) fn version(supported: FormatLevel) -> String {
     format!("3.7.{supported}")
 }
 
-/// Returns the oldest version that the members accept in a cluster of this level.
+/// Returns the `min_version` of a hello in a cluster of this level. NB: Receivers take it for the
+/// level of their cluster, and stop if they don't support it, so never round it up.
 pub(super) fn version_min(cluster: FormatLevel) -> String {
-    version(cluster.max(FormatLevel::OLDEST))
+    if cluster == FormatLevel::UNSET { "3.7.0".to_owned() } else { version(cluster) }
 }
 
 /// Returns the cluster's format level according to the sender of `hello`. It is the patch number of
@@ -37,7 +38,7 @@ pub(super) fn check(
     supported: FormatLevel,
     cluster: FormatLevel,
 ) -> Result<(), String> {
-    let (own, own_min) = (version(supported), version_min(cluster));
+    let (own, own_min) = (version(supported), version(cluster.max(FormatLevel::OLDEST)));
     let reaches = |version, least| parse(version).zip(parse(least)).is_some_and(|(a, b)| a >= b);
     if reaches(&hello.version, &own_min) && reaches(&own, &hello.min_version) {
         return Ok(());

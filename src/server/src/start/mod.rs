@@ -481,7 +481,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             if local.reader().members().members().count() == 1 {
                 // A single member has no peers to ask, so raise the format level before serving.
                 // After an error, the "first-level" task below retries.
-                let _ = first_level::attempt(&local).await;
+                let _ = first_level::attempt(&local, None).await;
             }
             recovery::finish(&local).await;
             Ok::<(), StartError>(())

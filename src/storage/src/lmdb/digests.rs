@@ -28,7 +28,7 @@ pub(super) struct Digests([u64; Table::COUNT]);
 
 impl Digests {
     /// Tells whether a row counts towards its table's digest. `Rows` and `Keys` are left out,
-    /// because they can be checked against each other. The exception is a packed store's summary
+    /// because they can be checked against each other. The exception is the packed format's summary
     /// record, which holds the bounds of the journal.
     pub(crate) fn covers(table: Table, key: &[u8]) -> bool {
         match table {

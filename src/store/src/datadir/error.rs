@@ -27,6 +27,12 @@ pub enum BootError {
     /// The machine's tables are damaged.
     #[error(transparent)]
     Machine(#[from] MachineError),
+    /// The WAL could not be moved out of the folder in which release 0.3.0 has left it.
+    #[error(
+        "cannot rename {path} to member/raft: {error}. To keep the WAL there, give --wal-dir \
+         {path}", path = path.display()
+    )]
+    OldLog { path: PathBuf, error: std::io::Error },
     #[error(
         "the data directory {} belongs to member {id:x} (\"{name}\" at {}), and the flags are \
          those of member {other:x} of the same cluster, at {}: every member has a data directory \

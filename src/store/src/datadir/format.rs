@@ -5,14 +5,16 @@
 //! level yet. Empty marker files record it: a member created at level 4 has `level-3` and
 //! `level-4`, because release 0.3.0 looks only for the first.
 
+use std::io;
 use std::path::PathBuf;
 
 use mainstay_runtime::{Disk, OpenMode};
-use mainstay_storage::StorageError;
+use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::FormatLevel;
 use mainstay_wal as wal;
 
-use super::{BootError, DataDirPaths, LOG, io};
+use super::{BootError, DataDirPaths, LOG, takeover};
+use crate::machine::{Machine, MachineOptions};
 
 /// The folder in which release 0.3.0 keeps the WAL until its cluster has reached level 3.
 pub(super) const OLD_LOG: &str = "log";
@@ -40,57 +42,76 @@ pub(super) fn set_first_level(
 ) -> Result<(), BootError> {
     for (level, path) in markers(paths) {
         match (level <= first, disk.exists(&path)) {
-            (true, false) => drop(disk.open(&path, OpenMode::Create).map_err(io(&path))?),
-            (false, true) => disk.remove_file(&path).map_err(io(&path))?,
+            (true, false) => drop(disk.open(&path, OpenMode::Create).map_err(super::io(&path))?),
+            (false, true) => disk.remove_file(&path).map_err(super::io(&path))?,
             _ => {}
         }
     }
-    disk.sync_dir(&paths.member).map_err(io(&paths.member))
+    disk.sync_dir(&paths.member).map_err(super::io(&paths.member))
 }
 
-/// Fails unless the member was created at a supported level, or `cluster` is one.
-pub(super) fn check(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    cluster: FormatLevel,
-) -> Result<(), BootError> {
-    let is_supported = cluster.max(first_level(disk, paths)) >= FormatLevel::OLDEST;
-    if is_supported { Ok(()) } else { Err(StorageError::TooOld(paths.member.clone()).into()) }
-}
-
-/// Returns `true` if release 0.3.0 would take the WAL from `OLD_LOG`, and there is data in it.
-/// Without this check, the WAL would seem lost, and the member would repair itself.
-pub(super) fn has_old_log(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+/// Returns the names in `OLD_LOG` if release 0.3.0 would take the WAL from there, or else none.
+fn old_log(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<Vec<String>> {
     let old = paths.member.join(OLD_LOG);
-    let has_data = |names: Vec<String>| !names.iter().all(|name| wal::is_without_data(name));
-    paths.log == paths.member.join(LOG)
-        && disk.exists(&old)
-        && !disk.exists(&paths.log)
-        && !disk.exists(&old.join(BARRIER))
-        && disk.list(&old).map_or(true, has_data)
+    // NB: Don't use `Disk::exists`, which says yes after an I/O error. If an error could hide the
+    // old folder, its WAL would seem lost, and the member would rejoin.
+    let is_moved = disk.list(&paths.log).is_ok_and(|names| !names.is_empty())
+        || disk.file_id(&old.join(BARRIER)).is_ok();
+    let is_unused = paths.log != paths.member.join(LOG) || is_moved || !disk.exists(&old);
+    if is_unused { Ok(Vec::new()) } else { disk.list(&old) }
 }
 
-/// Moves the WAL out of `OLD_LOG`, where release 0.3.0 leaves it in a member that it has created or
-/// restored, until all members have run. The caller must hold the lock.
+/// Returns `true` if the WAL is still in `OLD_LOG`.
+pub(super) fn has_old_log(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    old_log(disk, paths).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
+}
+
+/// Reads the cluster's level from the store. Returns `None` if the store is missing or damaged.
+fn stored_level(disk: &dyn Disk, paths: &DataDirPaths) -> Option<FormatLevel> {
+    let dir = generations::current(disk, &paths.stores).ok()?;
+    let storage = match Storage::open(&dir, StorageOptions::default()) {
+        Err(StorageError::TooOld(_)) => return Some(FormatLevel::UNSET),
+        opened => opened.ok()?,
+    };
+    let machine = Machine::open(storage.clone(), MachineOptions::default());
+    let level = machine.ok().map(|machine| machine.reader().members().level());
+    storage.close().wait();
+    level
+}
+
+/// Checks the directory's level before anything changes or repairs it, and moves the WAL out of
+/// `OLD_LOG`. Release 0.3.0 leaves it there in a member that it has created, restored or imported,
+/// until all members have run. The caller must hold the lock.
 ///
 /// # Errors
 /// If the directory is too old. It stays unchanged then.
-pub(super) fn adopt_old_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    if !has_old_log(disk, paths) {
-        return Ok(());
-    }
-    check(disk, paths, FormatLevel::UNSET)?;
+pub(super) fn adopt(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let old = paths.member.join(OLD_LOG);
-    disk.rename(&old, &paths.log).and_then(|()| disk.sync_dir(&paths.member)).map_err(io(&old))
+    let names = old_log(disk, paths).map_err(super::io(&old))?;
+    let has_old_log = names.iter().any(|name| wal::is_segment(name));
+    // No release puts a WAL into `LOG` below level 3.
+    let is_proven = first_level(disk, paths) >= FormatLevel::OLDEST
+        || (paths.log == paths.member.join(LOG) && !has_old_log && super::exists(disk, paths));
+    if !is_proven && stored_level(disk, paths).map_or(has_old_log, |it| it < FormatLevel::OLDEST) {
+        return Err(StorageError::TooOld(paths.member.clone()).into());
+    }
+    if has_old_log || names.iter().any(|name| paths.log.join(name) == takeover::aside(paths)) {
+        let moved = disk.rename(&old, &paths.log).and_then(|()| disk.sync_dir(&paths.member));
+        moved.map_err(|error| BootError::OldLog { path: old, error })?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use std::path::Path;
 
+    use mainstay_runtime::files::Files;
     use mainstay_runtime::mem_disk::MemDisk;
+    use mainstay_storage::Write;
 
     use super::*;
+    use crate::cluster::Membership;
     use crate::datadir::{exists, take};
 
     const SEGMENT: &str = "log/0000000000000001.raft";
@@ -99,6 +120,17 @@ mod tests {
         let (disk, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
         files.iter().for_each(|file| disk.put(&paths.member.join(file), vec![1]));
         (disk, paths)
+    }
+
+    /// `MemDisk` can neither rename a folder nor hold LMDB's files.
+    fn real_directory(files: &[&str]) -> (tempfile::TempDir, DataDirPaths) {
+        let dir = tempfile::tempdir().expect("a directory");
+        let paths = DataDirPaths::new(dir.path(), None);
+        for path in files.iter().map(|file| paths.member.join(file)) {
+            std::fs::create_dir_all(path.parent().expect("a folder")).expect("created");
+            std::fs::write(path, "").expect("written");
+        }
+        (dir, paths)
     }
 
     #[test]
@@ -113,15 +145,39 @@ mod tests {
 
     #[test]
     fn a_log_that_was_created_at_level_3_moves_to_the_new_folder() {
-        // `MemDisk` cannot rename a folder.
-        let dir = tempfile::tempdir().expect("a directory");
-        let paths = DataDirPaths::new(dir.path(), None);
-        std::fs::create_dir_all(paths.member.join(OLD_LOG)).expect("created");
-        for file in [SEGMENT, "level-3"] {
-            std::fs::write(paths.member.join(file), "").expect("written");
-        }
-        take(&mainstay_runtime::files::Files, &paths).expect("it is supported");
+        let (_dir, paths) = real_directory(&[SEGMENT, "level-3"]);
+        take(&Files, &paths).expect("it is supported");
         assert!(paths.log.join("0000000000000001.raft").exists());
+    }
+
+    #[test]
+    fn an_unfinished_import_is_no_member_and_keeps_its_staged_log() {
+        let (_dir, paths) = real_directory(&["log/takeover/0000000000000001.raft"]);
+        assert!(!exists(&Files, &paths), "etcd may still run here");
+        take(&Files, &paths).expect("the import can continue");
+        assert!(takeover::aside(&paths).join("0000000000000001.raft").exists());
+    }
+
+    #[test]
+    fn without_a_marker_the_store_decides_wherever_the_log_is() {
+        for (files, wal_dir) in [(&[SEGMENT][..], None), (&[], None), (&[], Some("wal"))] {
+            for level in [2, 3] {
+                let (dir, _) = real_directory(files);
+                let wal_dir = wal_dir.map(|name| dir.path().join(name));
+                let paths = DataDirPaths::new(dir.path(), wal_dir.as_deref());
+                std::fs::create_dir_all(&paths.stores).expect("created");
+                let generation = generations::fresh(&Files, &paths.stores).expect("created");
+                let storage = Storage::create(&generation, Default::default()).expect("created");
+                let mut rows = Vec::new();
+                Membership::default().raise_level(FormatLevel::new(level), &mut rows);
+                let Write { table, key, value: Some(value) } = &rows[0] else { panic!("a put") };
+                storage.maintenance(|txn| txn.put(*table, key, value)).expect("written");
+                storage.close().wait();
+                generations::switch(&Files, &paths.stores, &generation).expect("switched");
+                assert_eq!(take(&Files, &paths).is_ok(), level == 3, "{paths:?}");
+                assert_eq!(paths.log.exists(), level == 3);
+            }
+        }
     }
 
     #[test]

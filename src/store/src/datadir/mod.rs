@@ -160,7 +160,7 @@ pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
 pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
     disk.create_dir_all(&paths.member).map_err(io(&paths.member))?;
     let lock = lock(disk, paths)?;
-    format::adopt_old_log(disk, paths)?;
+    format::adopt(disk, paths)?;
     for dir in [&paths.log, &paths.stores] {
         disk.create_dir_all(dir).map_err(io(dir))?;
     }
@@ -211,7 +211,6 @@ pub fn boot(
     let options = MachineOptions { cluster_id: ClusterId(recovered.metadata.cluster) };
     let loaded = storage.loaded();
     let machine = Machine::open(storage, options)?;
-    format::check(disk, paths, machine.reader().members().level())?;
     crate::machine::verify::at_start(&machine.reader()).map_err(StorageError::from)?;
     let applied = machine.applied();
     info!(index = applied.index.0, term = applied.term.0, "restore consistentIndex");

@@ -198,7 +198,7 @@ pub fn keep_etcd_out(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
 
 /// The directory in which the log is prepared. It is on the same file system as the log directory,
 /// so a rename can move the log.
-fn aside(paths: &DataDirPaths) -> PathBuf {
+pub(super) fn aside(paths: &DataDirPaths) -> PathBuf {
     paths.log.join("takeover")
 }
 

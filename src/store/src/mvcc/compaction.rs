@@ -11,7 +11,7 @@
 //!    row that it replaces, which is deleted. A tombstone is deleted too, together with its entry
 //!    in `Keys`, unless the key was written again. So the work depends on the number of rows
 //!    between the two compactions, not on the size of the store.
-//! 3. *Repack*: in a packed store, rewrite the blocks that have lost many rows.
+//! 3. *Repack*: rewrite the blocks that have lost many rows.
 //!
 //! Invariants
 //! - Only durable compactions are carried out physically. The compaction is read from LMDB itself,

@@ -354,8 +354,8 @@ impl StoreWriter {
         self.busy = true;
         let store = reader.store();
         self.compacting_since.get_or_insert(now);
-        let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
-        let rows = rows.saturating_mul(COMPACTION_STEP_FACTOR);
+        let rows = self.compaction_rows.saturating_mul(COMPACTION_STEP_FACTOR);
+        let rows = buggify!("compaction_takes_one_row", 1, rows);
         let fit_space = self.fit_space.clone();
         let (events, clock) = (self.events.clone(), self.clock.clone());
         let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());

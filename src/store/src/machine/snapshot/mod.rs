@@ -49,7 +49,7 @@ pub enum Chunk {
     Header(Header),
     /// Rows of small tables.
     Tables(Vec<TableRow>),
-    /// Rows of table `Rows`: key and value as stored, ascending. From format level 2 on, a pair may
+    /// Rows of table `Rows`: key and value as stored, ascending. A pair may also
     /// be a compressed block of rows ([`SentBlock`](mainstay_storage::SentBlock)), which the
     /// receiver stores as it is.
     Rows(Vec<(Bytes, Bytes)>),

@@ -44,7 +44,7 @@ use crate::mvcc::{Budget, CompactionProgress};
 const KEYS: u32 = 600;
 const SEEDS_PER_STORE: u64 = 40;
 
-/// With this size, the index of a packed store is large enough for a journal.
+/// With this size, the index is large enough for a journal.
 const BLOCK_BYTES: usize = 512;
 
 #[test]

@@ -1,4 +1,4 @@
-//! The size of a packed store with values that do not compress.
+//! The size of a store with values that do not compress.
 
 use bytes::Bytes;
 use mainstay_command::{Op, Put};
