@@ -183,7 +183,7 @@ impl Handle {
     /// retries. A JWT has a fixed auth revision, so its user has to authenticate again.
     ///
     /// # Errors
-    /// As for [`LocalMember::propose`], and when the caller has no permission.
+    /// As for `LocalMember::propose`, and when the caller has no permission.
     pub async fn propose(&self, caller: &Caller, mut op: Op) -> Result<Outcome, ServeError> {
         let identify = |auth: &Auth| -> Result<_, ServeError> {
             let who = self.identify(caller, auth)?;
