@@ -64,6 +64,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("full-disk", disks::full_disk::run),
     ("filling-disk", disks::full_disk::filling),
     ("filling-disk-of-one", disks::full_disk::filling_one_of_three),
+    ("full-disk-reconnects", disks::full_disk::reconnecting),
     ("removed-while-away", membership::removed::run),
     ("removed-leader-thrown-away", membership::removed_leader::run),
     ("removed-leader-restarts", membership::removed_leader::restarts),

@@ -37,6 +37,7 @@ scenarios! {
     a_full_disk_stops_nobody_else = "full-disk",
     a_filling_disk_rejects_writes_before_one_fails = "filling-disk",
     a_filling_disk_alarms_only_where_it_is_needed = "filling-disk-of-one",
+    a_full_member_that_has_not_reached_its_peers_raises_no_alarm = "full-disk-reconnects",
     a_member_that_was_removed_while_it_was_away_ends = "removed-while-away",
     a_leader_that_removed_itself_responds_once_it_is_not_needed = "removed-leader-thrown-away",
     a_removed_member_stays_for_the_campaign_of_the_last_voter = "removed-leader-restarts",

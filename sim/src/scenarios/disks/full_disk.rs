@@ -210,3 +210,37 @@ pub(crate) fn filling_one_of_three(options: &Options) -> Held {
         Ok(())
     })
 }
+
+/// A follower with a nearly full disk restarts, and is later partitioned for a while. It lacks
+/// connections both times, but the other two members are a quorum, so no put may be rejected.
+pub(crate) fn reconnecting(options: &Options) -> Held {
+    play(calm(3, 10), options, async |scene| {
+        scene.start_all().await?;
+        let leader = scene.leader().await?;
+        let short = (scene.at(&leader) + 1) % 3;
+        let world = scene.world.clone();
+        let accepts_puts = async |scene: &mut Scene, when: &str| -> Act {
+            for _ in 0..200 {
+                let done = scene.put_padded(&leader, "k", 0).await;
+                must(done.is_ok(), format!("a put fails {when}: {done:?}"))?;
+                sleep(Duration::from_millis(50)).await;
+            }
+            Ok(())
+        };
+        world.stop(short, Duration::from_secs(20)).await;
+        world.slots[short].disk.set_room(Some(90 << 20));
+        world.start(short).await;
+        accepts_puts(scene, "after the restart").await?;
+        for other in [1, 2].map(|offset| world.slots[(short + offset) % 3].host) {
+            world.network.cut(other, world.slots[short].host);
+            world.network.cut(world.slots[short].host, other);
+        }
+        for _ in 0..3 {
+            accepts_puts(scene, "during the partition").await?;
+        }
+        world.network.heal_all();
+        accepts_puts(scene, "after the partition").await?;
+        world.slots[short].disk.set_room(None);
+        Ok(())
+    })
+}

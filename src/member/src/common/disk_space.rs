@@ -21,8 +21,9 @@
 //! than the log's part of the reserve, and accepts writes again.
 //!
 //! The alarm stops writes at every member. So a short member raises it only if the cluster *needs*
-//! this member. That is the case if the other voters that it is connected to do not form a quorum,
-//! and always in a cluster of one.
+//! this member. That is always the case with one or two voters. Otherwise, the member must have had
+//! a leader for a few seconds, without connections to a quorum of other voters. Missing connections
+//! alone prove nothing, because a member that starts or is partitioned has none either.
 //!
 //! If the others form a quorum, the cluster can still accept writes, so the member does not raise
 //! the alarm. It still receives the entries. In the worst case, it stops, as etcd's member does. If
@@ -39,7 +40,7 @@
 //! etcd's alarm stays until an operator runs `alarm disarm`. Here, a member clears the alarm that
 //! it raised for its disk or its quota, so that no cluster rejects writes without need. Two
 //! conditions must hold:
-//! - The disk is not short, or the cluster does not need this member.
+//! - The disk is not short, or a quorum of other voters has been connected for five seconds.
 //! - The store is below its quota by a tenth or 64 MiB, whichever is less.
 //!
 //! The distance between the two limits prevents the alarm from being raised and cleared again and
@@ -162,7 +163,11 @@ impl DiskSpace {
     /// Tells whether this member must not write any entry, not even one that frees space. The write
     /// could fail and stop this member, and then it could not serve reads either.
     pub(crate) fn is_out(&self) -> bool {
-        self.rejects() && self.free.load(Ordering::Relaxed) < OUT_BYTES
+        self.rejects() && self.is_exhausted()
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.free.load(Ordering::Relaxed) < OUT_BYTES
     }
 
     /// Tells whether the free space has fallen below the reserve and not recovered yet.

@@ -1,13 +1,14 @@
 //! Checks the free disk space, and raises and clears the NOSPACE alarm. `common/disk_space.rs` has
 //! the rules.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_command::{AlarmAction, Op};
 use mainstay_raft::Role;
-use mainstay_runtime::{Disk, Runtime, Worker};
+use mainstay_runtime::{Disk, Instant, Runtime, Worker};
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
 use mainstay_types::NodeId;
 use tracing::{error, info, warn};
@@ -17,6 +18,12 @@ use crate::frontend::quota::quota;
 use crate::frontend::{LocalMember, WeakMember};
 
 const INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long the other voters must lack a quorum before this member counts as needed, in election
+/// timeouts and at least. That is enough to dial every peer after a start, and to lose the leader
+/// if this member is the one that is partitioned.
+const ABSENCE_ELECTIONS: u32 = 3;
+const ABSENCE_MIN: Duration = Duration::from_secs(3);
 
 /// The alarm is cleared when the store is below the quota by `quota / QUOTA_MARGIN_PART` or by
 /// `QUOTA_MARGIN_BYTES`, whichever is less.
@@ -33,7 +40,7 @@ fn clear_below(quota: u64) -> u64 {
 pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], clears: bool) {
     let disk_space = local.disk_space().clone();
     let mut status = local.watch_status();
-    let member = Watched { member: local.downgrade(), clears };
+    let mut member = Watched { member: local.downgrade(), clears, absent_since: None };
     drop(local);
     let worker = runtime.worker("disk-space");
     let (mut is_failing, mut has_warned) = (false, false);
@@ -83,6 +90,18 @@ async fn ask(
 struct Watched {
     member: WeakMember,
     clears: bool,
+    /// Since when this member has had a leader, but no connections to a quorum of other voters.
+    absent_since: Option<Instant>,
+}
+
+/// Whether the cluster needs this member for its quorum.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    Needed,
+    Spare,
+    /// The member has just started, is partitioned, or has just gained or lost a peer. Its
+    /// connections say nothing about the others then, so it neither raises nor clears the alarm.
+    Unknown,
 }
 
 impl Watched {
@@ -113,16 +132,22 @@ impl Watched {
 
     /// Raises or clears NOSPACE alarms after a check of the disk. `has_changed` tells whether
     /// `is_short` has just changed, which is logged. Returns `None` once the member is gone.
-    async fn act(&self, disk_space: &DiskSpace, has_changed: bool) -> Option<()> {
+    async fn act(&mut self, disk_space: &DiskSpace, has_changed: bool) -> Option<()> {
         let local = self.member.upgrade()?;
         let own = local.id();
         let alarms = local.reader().alarms();
         let on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
-        let (needed, free) = (needed(&local, disk_space.rejects()), disk_space.free_bytes());
-        let rejects = disk_space.is_short() && needed;
+        let (need, free) = (self.need(&local), disk_space.free_bytes());
+        let rejects = match need {
+            Need::Needed => disk_space.is_short(),
+            Need::Spare => false,
+            // The next write could stop a member that turns out to be needed. Rejecting it affects
+            // only our own clients, because a member that is out of space raises no alarm.
+            Need::Unknown => disk_space.is_exhausted(),
+        };
         disk_space.set_rejects(rejects);
         match (has_changed, disk_space.is_short()) {
-            (true, true) if needed => {
+            (true, true) if rejects => {
                 error!(free, "the disk is nearly full; writes are rejected until there is room");
             }
             (true, true) => error!(
@@ -137,9 +162,13 @@ impl Watched {
             return Some(());
         }
         let is_automatic = || local.reader().is_automatic(Alarm { kind: NOSPACE, member: own.0 });
+        let is_harmless = !disk_space.is_short() || need == Need::Spare;
         if rejects && !on {
-            set(&local, AlarmAction::ActivateAutomatic, own.0).await;
-        } else if !rejects && self.clears && is_automatic() {
+            // Catch up first. After a restart, this member may not know all voters.
+            if local.read_barrier().await.is_ok() && self.need(&local) == Need::Needed {
+                set(&local, AlarmAction::ActivateAutomatic, own.0).await;
+            }
+        } else if is_harmless && self.clears && is_automatic() {
             let used = local.reader().store().storage().quota_bytes();
             // Check `is_automatic` again behind a read barrier. After a restart, unapplied entries
             // may contain an operator's alarm, which must stay.
@@ -161,27 +190,31 @@ impl Watched {
         }
         Some(())
     }
+
+    /// Judges by this member's connections whether the other voters form a quorum without it. Call
+    /// it at every check, so that a peer's absence is already established when the disk gets short.
+    fn need(&mut self, local: &LocalMember) -> Need {
+        let (members, reachable) = (local.reader().members(), local.cluster().reachable());
+        let voters: BTreeSet<NodeId> = members.voters().collect();
+        let is_quorum = |peers| voters.intersection(peers).count() > voters.len() / 2;
+        let now = local.runtime().now();
+        let are_absent = !is_quorum(&reachable.connected) && local.status().leader.is_some();
+        self.absent_since = are_absent.then(|| self.absent_since.unwrap_or(now));
+        let limit = (local.limits().election_timeout * ABSENCE_ELECTIONS).max(ABSENCE_MIN);
+        if !voters.contains(&local.id()) || is_quorum(&reachable.settled) {
+            Need::Spare
+        } else if voters.len() <= 2 || self.absent_since.is_some_and(|since| now - since >= limit) {
+            Need::Needed
+        } else {
+            Need::Unknown
+        }
+    }
 }
 
 /// Raises or clears the NOSPACE alarm of `member`, and returns whether that succeeded. After a
 /// failure, the next check tries again.
 async fn set(local: &LocalMember, action: AlarmAction, member: u64) -> bool {
     local.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
-}
-
-/// Tells whether the other reachable voters lack a quorum without this member.
-///
-/// `was` is true if this member already rejects writes. Peers then count only after they have been
-/// connected for a while, so that the result does not flap.
-fn needed(local: &LocalMember, was: bool) -> bool {
-    let (members, reachable) = (local.reader().members(), local.cluster().reachable());
-    if !members.voters().any(|id| id == local.id()) {
-        return false;
-    }
-    let others = if was { &reachable.settled } else { &reachable.connected };
-    let voters = members.voters().count();
-    let reached = members.voters().filter(|id| others.contains(id)).count();
-    reached < voters / 2 + 1
 }
 
 #[cfg(test)]
