@@ -71,6 +71,8 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("removed-leader-waits", membership::removed_leader::waits),
     ("follower-removes-itself", membership::leaving::run),
     ("promoted-too-soon", membership::learner::promoted_too_soon),
+    ("stored-id", membership::stored_id::run),
+    ("stored-id-at-lagging-member", membership::stored_id::at_lagging_member),
     ("damaged-store", disks::damaged_store::run),
     ("damaged-stores", disks::damaged_store::everywhere),
     ("repair-grown-cluster", self_repair::grown_cluster),

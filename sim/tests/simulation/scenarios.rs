@@ -44,6 +44,8 @@ scenarios! {
     a_removed_member_waits_until_the_last_voter_confirms = "removed-leader-waits",
     a_follower_that_removes_itself_reports_the_success = "follower-removes-itself",
     a_learner_is_not_in_sync_at_once = "promoted-too-soon",
+    a_replaced_id_stands_for_its_successor = "stored-id",
+    a_lagging_member_removes_the_successor_of_a_replaced_id = "stored-id-at-lagging-member",
     a_member_with_a_damaged_store_is_rebuilt = "damaged-store",
     damage_in_every_store_stops_no_member = "damaged-stores",
     each_member_of_a_grown_cluster_rejoins_with_its_stale_flags = "repair-grown-cluster",

@@ -5,3 +5,4 @@ pub(super) mod leaving;
 pub(super) mod removed;
 pub(super) mod removed_leader;
 pub(super) mod replaced;
+pub(super) mod stored_id;

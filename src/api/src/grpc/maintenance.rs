@@ -45,10 +45,12 @@ impl Maintenance for Api {
             }
         };
         let (member, kind) = (request.member_id, request.alarm);
-        let outcome = if action == AlarmAction::Activate {
-            self.handle.raise_alarm(&caller, Alarm { kind, member }).await
-        } else {
-            self.handle.propose(&caller, Op::Alarm { action, member, alarm: kind }).await
+        let outcome = match action {
+            AlarmAction::Activate => self.handle.raise_alarm(&caller, Alarm { kind, member }).await,
+            AlarmAction::Deactivate => {
+                self.handle.clear_alarm(&caller, Alarm { kind, member }).await
+            }
+            _ => self.handle.propose(&caller, Op::Alarm { action, member, alarm: kind }).await,
         };
         match outcome.map_err(fail)? {
             Outcome::Alarm { alarms, revision } => Ok(Response::new(pb::AlarmResponse {

@@ -6,10 +6,15 @@
 //! Each operation is also authorised in log order, because this member may lag. The machine checks
 //! a replicated operation when it applies the entry. A local operation is checked behind a read
 //! barrier (`Handle::permit_local_admin`).
+//!
+//! Operators store member ids, because an etcd member never changes its own. Ours gets a new one
+//! when it rejoins, so in a request, a replaced id stands for its successor.
 
 use mainstay_command::{Fence, FenceChange, Op, Rejection};
 use mainstay_store::auth::{Auth, Principal};
-use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, Version};
+use mainstay_store::cluster::{
+    self, Change, DowngradeError, Member, Membership, UnsafeChange, Version,
+};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
 use mainstay_types::{FormatLevel, NodeId, Origin};
@@ -104,7 +109,7 @@ impl<'a> Admin<'a> {
     /// When this member does not lead, or when the other member does not take over in time.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        self.local.driver().transfer_leader(to).await
+        self.local.driver().transfer_leader(self.local.reader().members().current_id(to)).await
     }
 
     /// Adds a member. Returns the new member and the updated member list.
@@ -134,9 +139,13 @@ impl<'a> Admin<'a> {
     /// As for [`Admin::member_add`].
     pub async fn member_remove(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         let local = self.local;
-        let check =
-            |members: &Membership| cluster::may_remove(members, id, &local.cluster().reachable());
-        local.cluster().change_members(&Change::Remove(id), Some(&self.by), check).await
+        let remove = |id| async move {
+            let check = |members: &Membership| {
+                cluster::may_remove(members, id, &local.cluster().reachable())
+            };
+            local.cluster().change_members(&Change::Remove(id), Some(&self.by), check).await
+        };
+        self.with_current_id(id, remove).await
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -148,10 +157,12 @@ impl<'a> Admin<'a> {
         id: NodeId,
         peer_urls: Vec<String>,
     ) -> Result<Vec<Member>, ServeError> {
-        self.local
-            .cluster()
-            .change_members(&Change::Update { id, peer_urls }, Some(&self.by), |_| Ok(()))
-            .await
+        let peer_urls = &peer_urls;
+        let update = |id| async move {
+            let change = Change::Update { id, peer_urls: peer_urls.clone() };
+            self.local.cluster().change_members(&change, Some(&self.by), |_| Ok(())).await
+        };
+        self.with_current_id(id, update).await
     }
 
     /// Promotes a learner to a voter. Returns all members.
@@ -159,11 +170,41 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
     pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
-        self.local.cluster().promote(id, &self.by).await?;
+        self.with_current_id(id, |id| self.local.cluster().promote(id, &self.by)).await?;
         // The response lists this member's view of the membership, so wait until the promotion is
         // applied here.
         self.local.read_barrier().await?;
         Ok(self.local.reader().members().members().cloned().collect())
+    }
+
+    /// Runs `request` for the member that once had `id`.
+    ///
+    /// This member may not have applied the latest rejoin yet. The request then fails with "member
+    /// not found", which an operator takes for a finished removal. So we catch up and look again.
+    async fn with_current_id<T, F>(
+        &self,
+        id: NodeId,
+        request: impl Fn(NodeId) -> F,
+    ) -> Result<T, ServeError>
+    where
+        F: Future<Output = Result<T, ServeError>>,
+    {
+        let current = || self.local.reader().members().current_id(id);
+        loop {
+            let tried = current();
+            match request(tried).await {
+                Err(
+                    error @ (ServeError::Rejected(Rejection::MemberNotFound, _)
+                    | ServeError::UnsafeChange(UnsafeChange::Unknown)),
+                ) => {
+                    self.local.read_barrier().await?;
+                    if current() == tried {
+                        return Err(error);
+                    }
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Checks that the cluster can be downgraded to version `target`. If `start` is set, also

@@ -15,7 +15,7 @@
 //! | level | first release | change |
 //! |---|---|---|
 //! | 3 | 0.3.0 | the oldest level that this release supports |
-//! | 4 | 0.4.0 | no stored or sent format differs yet |
+//! | 4 | 0.4.0 | the rows `successor/ID` link a replaced member id to its new one |
 
 use mainstay_types::FormatLevel;
 

@@ -32,6 +32,7 @@ const ROW_LEVEL: &[u8] = b"formatLevel";
 const ROW_FENCE: &[u8] = b"fence";
 const ROW_STORE: &[u8] = b"store/";
 const ROW_REJOINING: &[u8] = b"rejoining/";
+const ROW_SUCCESSOR: &[u8] = b"successor/";
 const VALUE_REMOVED: &[u8] = b"removed";
 
 /// The replicated cluster metadata: members, removed ids, cluster id, version and format level.
@@ -52,6 +53,8 @@ pub struct Membership {
     stores: BTreeMap<NodeId, u64>,
     /// The learners that have replaced voters or joined with `--join`. The leader promotes them.
     rejoining: BTreeSet<NodeId>,
+    /// The id that took the place of each replaced one. It is recorded from format level 4 on.
+    successors: BTreeMap<NodeId, NodeId>,
 }
 
 /// Why an entry must not change the membership. The decision only depends on the log.
@@ -126,6 +129,9 @@ impl Membership {
             }
             Table::Cluster if key.starts_with(ROW_REJOINING) => {
                 self.rejoining.insert(read_hex(&key[ROW_REJOINING.len()..])?);
+            }
+            Table::Cluster if key.starts_with(ROW_SUCCESSOR) => {
+                self.successors.insert(read_hex(&key[ROW_SUCCESSOR.len()..])?, read_hex(value)?);
             }
             Table::Cluster if key == ROW_FENCE => self.fence = Some(Fence::decode(value).ok()?),
             // These rows belong to the state machine, which loads them itself.
@@ -206,6 +212,14 @@ impl Membership {
         self.stores.iter().map(|(id, store)| (*id, *store)).filter(|(id, _)| self.is_removed(*id))
     }
 
+    /// Returns the newest id of the member that once had `id`, or `id` itself if it was never
+    /// replaced. An operator may have removed that member since.
+    pub fn current_id(&self, id: NodeId) -> NodeId {
+        // Ids are never reused, so the chain has no cycle. The limit is for rows from a bad peer.
+        let chain = std::iter::successors(Some(id), |id| self.successors.get(id).copied());
+        chain.take(self.successors.len() + 1).last().unwrap_or(id)
+    }
+
     /// Returns the learners that the leader promotes without an operator.
     pub fn rejoining(&self) -> &BTreeSet<NodeId> {
         &self.rejoining
@@ -276,6 +290,11 @@ impl Membership {
             Change::Replace { old, store_id, promote, .. } => {
                 let was_rejoining = self.rejoining.contains(old);
                 let member = self.remove(*old, writes);
+                if self.level >= FormatLevel::new(4) {
+                    self.successors.insert(*old, id);
+                    let key = [ROW_SUCCESSOR, &hex(*old)].concat();
+                    writes.push(Write::put(Table::Cluster, key, hex(id)));
+                }
                 if *promote || was_rejoining || !member.learner {
                     self.rejoining.insert(id);
                     writes.push(Write::put(Table::Cluster, rejoining_row(id), Bytes::new()));

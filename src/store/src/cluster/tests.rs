@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_storage::{Table, Write};
-use mainstay_types::{ClusterId, Index, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, Index, NodeId};
 
 use super::reconfig::{self, Reachable};
 use super::{Alarm, Alarms, Change, Member, Membership, downgrade_target, membership};
@@ -138,6 +138,12 @@ impl Interpreter for World {
                 {
                     let _ = writeln!(out, "rejected: {error}");
                 }
+                self.store(writes, &mut out);
+            }
+            "current" => out = self.membership.current_id(id()).0.to_string(),
+            "level" => {
+                let (level, mut writes) = (line.arg(0).parse().expect("a level"), Vec::new());
+                self.membership.raise_level(FormatLevel::new(level), &mut writes);
                 self.store(writes, &mut out);
             }
             "version" => {

@@ -189,6 +189,7 @@ impl Handle {
         // Raise one alarm at a time, or concurrent requests could all pass the `ALARMS_MAX` check.
         let _exclusive = self.local.resources().raising_alarms().lock().await;
         let reader = self.local.reader();
+        let alarm = Alarm { member: reader.members().current_id(NodeId(alarm.member)).0, ..alarm };
         let is_real = matches!(alarm.kind, NOSPACE | CORRUPT)
             && (alarm.member == 0 || reader.members().member(NodeId(alarm.member)).is_some());
         let alarms = reader.alarms();
@@ -197,6 +198,20 @@ impl Handle {
         }
         let Alarm { member, kind } = alarm;
         self.propose(caller, Op::Alarm { action: AlarmAction::Activate, member, alarm: kind }).await
+    }
+
+    /// Clears an alarm for a client. If the alarm is not on and its member has rejoined under a new
+    /// id, clears that member's alarm instead.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`].
+    pub async fn clear_alarm(&self, caller: &Caller, alarm: Alarm) -> Result<Outcome, ServeError> {
+        let action = AlarmAction::Deactivate;
+        let clear = |member| self.propose(caller, Op::Alarm { action, member, alarm: alarm.kind });
+        let outcome = clear(alarm.member).await?;
+        let current = self.local.reader().members().current_id(NodeId(alarm.member)).0;
+        let was_off = matches!(&outcome, Outcome::Alarm { alarms, .. } if alarms.is_empty());
+        if was_off && current != alarm.member { clear(current).await } else { Ok(outcome) }
     }
 
     /// Waits for a read barrier, and returns the current users and roles if the caller passes
