@@ -13,6 +13,7 @@ mod forwarded_reads;
 pub mod from_etcd;
 mod hanging_log;
 mod idle_connections;
+mod json_client;
 mod lagging_authority;
 mod leader_kill;
 mod locks;
@@ -102,6 +103,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("interrupted-snapshot", slow_links::interrupted_snapshot),
     ("long-entry", long_entry::run),
     ("idle-connections", idle_connections::run),
+    ("json-client", json_client::run),
     ("hanging-log", hanging_log::run),
     ("hanging-receiver", sick_member::hanging_receiver),
     ("hanging-machine", sick_member::hanging_machine),

@@ -106,8 +106,10 @@ impl Prober {
 /// Returns `Err` with the status and body if they don't match `form`.
 fn judge(target: &str, form: Form, status: u16, body: &str) -> Result<(), String> {
     let right = match (form, status) {
-        // During a repair most endpoints are unavailable, but `/livez` must still succeed.
-        (_, 503) if body.contains("REPAIR IN PROGRESS") => !target.starts_with("/livez"),
+        // During a start or a repair most endpoints are unavailable, but `/livez` must still
+        // succeed, and a JSON client must get the code that sends it to another member.
+        (Form::Json(_), 503) if body.contains(" IN PROGRESS") => body.contains(r#""code":14,"#),
+        (_, 503) if body.contains(" IN PROGRESS") => !target.starts_with("/livez"),
         (Form::Metrics, 200) if body.starts_with("# HELP mainstay_repairs_total") => true,
         (Form::Health, 200) => body == r#"{"health":"true","reason":""}"#,
         (Form::Health, 503) => has_valid_reason(target, body),

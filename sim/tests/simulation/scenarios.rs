@@ -75,6 +75,7 @@ scenarios! {
     a_long_snapshot_continues_after_broken_connections = "interrupted-snapshot",
     an_entry_that_takes_long_causes_no_election = "long-entry",
     idle_connections_leave_descriptors_for_the_log = "idle-connections",
+    a_rejoining_member_is_unavailable_to_json_clients = "json-client",
     a_hanging_log_delays_no_read_and_holds_back_the_store = "hanging-log",
     a_snapshot_that_never_arrives_does_not_fill_the_leader = "hanging-receiver",
     a_leader_that_applies_nothing_gives_way_to_a_healthy_voter = "hanging-machine",

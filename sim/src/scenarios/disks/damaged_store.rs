@@ -76,6 +76,10 @@ async fn serves_the_rest(scene: &mut Scene, count: usize) -> Act {
         let rejected =
             read.as_ref().is_err_and(|text| text.contains("etcdserver: corrupt cluster"));
         must(rejected, format!("a damaged value was not rejected: {read:?}"))?;
+        let client = scene.world.endpoint("json-client");
+        let read = client.post(name, "/v3/kv/range", r#"{"key":"Y29ycnVwdA=="}"#).await;
+        let moves_on = read.as_ref().is_ok_and(|(_, body)| body.starts_with(r#"{"code":14,"#));
+        must(moves_on, format!("a JSON client would stay with the damaged member: {read:?}"))?;
         must(scene.put(name, "after").await, "damage has stopped the writes")?;
         must(scene.record(i).finding == Some(Finding::Damaged), "the damage is not recorded")?;
     }

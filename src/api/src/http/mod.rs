@@ -46,22 +46,31 @@ pub fn routes(local: LocalMember) -> Router {
         .with_state(local)
 }
 
-/// Builds the routes of a member that is being repaired or imported. Liveness probes succeed, and
-/// readiness probes fail.
+/// Builds the routes of a member that is starting, importing or being repaired. Liveness probes
+/// succeed. Everything else fails with 503, in the format that the path's clients parse.
 pub fn repair_routes(repairs: Arc<Repairs>) -> Router {
-    Router::new().fallback(move |uri: Uri| {
+    let respond = move |uri: Uri| {
         let is_serializable = uri.query().is_some_and(|it| it.contains("serializable=true"));
+        let reason = match (repairs.import(), repairs.progress()) {
+            (Some(_), _) => "IMPORT IN PROGRESS",
+            (None, Some(_)) => "REPAIR IN PROGRESS",
+            (None, None) => "START IN PROGRESS",
+        };
+        let failed = |body: String| (StatusCode::SERVICE_UNAVAILABLE, body).into_response();
         std::future::ready(match uri.path() {
             "/metrics" => metrics::repair_metrics::text(&repairs).into_response(),
             "/livez" | "/livez/serializable_read" => "ok\n".into_response(),
             "/health" if is_serializable => r#"{"health":"true","reason":""}"#.into_response(),
-            _ => {
-                let work = if repairs.import().is_some() { "IMPORT" } else { "REPAIR" };
-                let body = format!(r#"{{"health":"false","reason":"{work} IN PROGRESS"}}"#);
-                (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+            "/health" => failed(format!(r#"{{"health":"false","reason":"{reason}"}}"#)),
+            path if path.starts_with("/readyz") => {
+                failed(format!("[-]linearizable_read failed: {reason}\n\n"))
             }
+            // This includes `/version`. etcd responds there only once it serves, so scripts and
+            // load balancers take a success for readiness.
+            path => gateway::unavailable(path, &format!("mainstay: not serving yet: {reason}")),
         })
-    })
+    };
+    short_bodies::read_first(Router::new().fallback(respond))
 }
 
 /// Builds the HTTP routes of a peer port, which also serves the peer protocol.

@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use self::request::Offload;
 use axum::Router;
@@ -34,7 +34,7 @@ use mainstay_member::frontend::LocalMember;
 use mainstay_net::grpc::parse_timeout;
 use mainstay_runtime::BoxFuture;
 use prost_reflect::MethodDescriptor;
-use tonic::Status;
+use tonic::{Code, Status};
 use tower_service::Service;
 
 use self::request::Requests;
@@ -61,11 +61,12 @@ const HEAD_BYTES: usize = 5;
 /// The prefix of HTTP headers that are passed to the service as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
+static METHODS: LazyLock<BTreeMap<&str, MethodDescriptor>> = LazyLock::new(paths::methods);
+
 /// Passes calls to gRPC services.
 #[derive(Clone)]
 struct JsonGateway<G> {
     grpc: G,
-    methods: Arc<BTreeMap<&'static str, MethodDescriptor>>,
     text_bytes_max: usize,
     local: LocalMember,
 }
@@ -83,12 +84,7 @@ where
     // Allow twice the gRPC limit for JSON: base64 adds a third, and the rest is for field names and
     // white space.
     let text_bytes_max = message_bytes_max.saturating_mul(2);
-    let gateway = JsonGateway {
-        grpc,
-        methods: Arc::new(paths::methods()),
-        text_bytes_max,
-        local: local.clone(),
-    };
+    let gateway = JsonGateway { grpc, text_bytes_max, local: local.clone() };
     let mut routes = Router::new();
     for prefix in PREFIXES {
         for path in [prefix.to_owned(), format!("{prefix}{{*path}}")] {
@@ -110,6 +106,16 @@ where
     routes
 }
 
+/// Returns the response of a member that cannot serve a request to `path`, although others may.
+/// Clients such as Patroni try another member only after an error with the code Unavailable.
+pub(super) fn unavailable(path: &str, message: &str) -> Response {
+    response::unavailable(message, method(path).is_some_and(MethodDescriptor::is_server_streaming))
+}
+
+fn method(path: &str) -> Option<&'static MethodDescriptor> {
+    METHODS.get(PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?)
+}
+
 impl<G, B> JsonGateway<G>
 where
     G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
@@ -117,10 +123,8 @@ where
     B::Error: Into<axum::BoxError>,
 {
     /// Serves one HTTP request by calling the gRPC method that its path maps to.
-    async fn respond(self, request: Request) -> Response {
-        let path = request.uri().path();
-        let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
-        let Some(method) = path.and_then(|path| self.methods.get(path)).cloned() else {
+    async fn respond(mut self, request: Request) -> Response {
+        let Some(method) = method(request.uri().path()) else {
             return error(&Status::not_found("Not Found"), /* streams */ false);
         };
         if request.method() != Method::POST {
@@ -128,20 +132,29 @@ where
         }
         let mut headers = HeaderMap::new();
         let streams = method.is_server_streaming();
-        match self.call(&method, request, &mut headers).await {
+        match self.call(method, request, &mut headers).await {
             Ok(mut response) => {
                 copy_headers(&headers, response.headers_mut());
                 response
+            }
+            // An etcd with a damaged store crashes, which makes its clients use another member.
+            // We keep running, so we have to send them there.
+            Err(status) if status.code() == Code::DataLoss && self.has_damaged_store() => {
+                response::unavailable(status.message(), streams)
             }
             // Copy no headers: in a failed gRPC response, they only carry the status.
             Err(status) => error(&status, streams),
         }
     }
 
+    fn has_damaged_store(&self) -> bool {
+        self.local.reader().store().storage().damage().is_some()
+    }
+
     /// Calls the gRPC `method` in this process, translating the request from JSON and the response
     /// to JSON. Stores the gRPC response's headers in `headers`.
     async fn call(
-        mut self,
+        &mut self,
         method: &MethodDescriptor,
         request: Request,
         headers: &mut HeaderMap,

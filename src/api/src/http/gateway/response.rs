@@ -201,6 +201,17 @@ pub(super) fn error(status: &Status, streams: bool) -> Response {
     response
 }
 
+/// Like [`error`], for the code Unavailable. A stream's error also has the code as `grpc_code`,
+/// which is where clients that were written for etcd 3.5 look for it.
+pub(super) fn unavailable(message: &str, streams: bool) -> Response {
+    if !streams {
+        return error(&Status::unavailable(message), streams);
+    }
+    let code = Code::Unavailable as i32;
+    let error = serde_json::json!({ "code": code, "grpc_code": code, "message": message });
+    (StatusCode::SERVICE_UNAVAILABLE, json(format!("{{\"error\":{error}}}\n"))).into_response()
+}
+
 /// Returns a successful response with this body.
 pub(super) fn json(body: impl IntoResponse) -> Response {
     let mut response = body.into_response();
