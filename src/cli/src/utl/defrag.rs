@@ -120,9 +120,10 @@ pub(super) fn run_migration(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Ve
     }
     Storage::close(member_store(disk, dir)?).wait();
     Ok(format!(
-        "Nothing to migrate: the files of Mainstay are the same for every version of the cluster, \
-         and a newer release converts them when it starts. To move this data to etcd {target}, \
-         save a backup (mainstayctl snapshot save) and restore it with etcdutl.\n"
+        "Nothing to migrate: the files of Mainstay are the same for every version of the cluster. \
+         To change the release of Mainstay, follow the manual's page on upgrades. To move this \
+         data to etcd {target}, save a backup (mainstayctl snapshot save) and restore it with \
+         etcdutl.\n"
     )
     .into_bytes())
 }
