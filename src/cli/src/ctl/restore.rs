@@ -1,14 +1,17 @@
 //! Makes the data directory of a new cluster's member from a backup, for `snapshot restore` and
 //! `archive restore`.
 
+mod bump;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
-use mainstay_etcdfile::Image;
-use mainstay_runtime::{Disk, Runtime, timestamp};
+use mainstay_etcdfile::rows::MetaBucket;
+use mainstay_etcdfile::{Image, status};
+use mainstay_runtime::{Disk, Lock, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::import::Import;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, takeover};
@@ -18,6 +21,7 @@ use mainstay_types::FormatLevel;
 use mainstay_wal::{WalOptions, is_without_data};
 use serde_json::Value;
 
+use self::bump::Seen;
 use super::cli::{Args, integer, switch, text};
 use super::failure::{Failure, Outcome, failed};
 use super::owner::KeepOwner;
@@ -87,15 +91,16 @@ enum MakeError {
 /// each member its own name, directory and URLs.
 pub(crate) type Overrides = BTreeMap<&'static str, String>;
 
-/// The default `--bump-revision` with `--config-file`. It covers more than a week at 1,500 writes
-/// per second, so that the restored revision is higher than any that clients have seen.
-const DEFAULT_BUMP: i64 = 1_000_000_000;
-
 /// A planned restore. Its flags are validated, and its target directories were found usable.
 pub(crate) struct Restore {
     config: Config,
-    member: NewMember,
-    bump_revision: u64,
+    level: FormatLevel,
+    /// `--bump-revision`, or `None` if the restore chooses.
+    requested_bump: Option<u64>,
+    /// Identifies the restored data; see [`Restore::tied_to`].
+    digest: Option<String>,
+    /// What the source knows of revisions after the restored one.
+    seen: Option<Seen>,
     /// Whether `--replace` was given, so that existing data is moved aside.
     replaces: bool,
     /// Whether the settings come from the configuration file of a server.
@@ -111,18 +116,20 @@ impl Restore {
     ) -> Outcome<Self> {
         let is_configured = matches.contains_id("config-file");
         let is_default = is_configured && !is_given(matches, "bump-revision");
-        let bump = if is_default { DEFAULT_BUMP } else { matches.number("bump-revision") };
-        let bump_revision = u64::try_from(bump)
+        let given = u64::try_from(matches.number("bump-revision"))
             .map_err(|_| Failure::bad_args("--bump-revision must not be negative"))?;
+        let requested_bump = (!is_default).then_some(given);
         // A revision bump and `--mark-compacted` must go together. With `--config-file`, the latter
         // flag may be omitted.
-        if (bump_revision > 0) != matches.flag("mark-compacted")
+        if (requested_bump != Some(0)) != matches.flag("mark-compacted")
             && (!is_configured || is_given(matches, "mark-compacted"))
         {
             return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
         }
         let config = member_config(matches, overrides)?;
-        let member = new_member(&config, level(matches)?.min(config.supported_level()))?;
+        let level = level(matches)?.min(config.supported_level());
+        // The token is not final yet, but mistakes in the list of members should show now.
+        new_member(&config, level)?;
         let (disk, wal_dir, replaces) =
             (&*runtime.disk(), config.wal_dir.as_deref(), matches.flag("replace"));
         let paths = DataDirPaths::new(&config.data_dir, wal_dir);
@@ -132,15 +139,46 @@ impl Restore {
                 false => failure,
             }
         })?;
-        Ok(Self { config, member, bump_revision, replaces, is_configured })
+        Ok(Self {
+            config,
+            level,
+            requested_bump,
+            digest: None,
+            seen: None,
+            replaces,
+            is_configured,
+        })
     }
 
-    /// Appends `digest`, which identifies the restored data, to the cluster token. That changes the
-    /// cluster id, so neither an old member nor one restored from other data can join.
-    pub(crate) fn tied_to(mut self, digest: &str) -> Outcome<Self> {
-        self.config.initial_cluster_token += &format!("-{digest}-{}", self.bump_revision);
-        self.member = new_member(&self.config, self.member.level)?;
-        Ok(self)
+    /// Makes `digest`, which identifies the restored data, and the bump part of the cluster token.
+    /// That changes the cluster id, so neither an old member nor one restored from other data can
+    /// join.
+    pub(crate) fn tied_to(self, digest: String) -> Self {
+        Self { digest: Some(digest), ..self }
+    }
+
+    /// Notes that the cluster went on to `revision` after the restored state, as `source` shows.
+    /// Without a bump, the operator has asked for an earlier revision, and needs no warning.
+    pub(crate) fn beyond(self, revision: u64, source: &str) -> Self {
+        let seen = Seen { revision, source: source.to_owned() };
+        Self { seen: (self.requested_bump != Some(0)).then_some(seen), ..self }
+    }
+
+    /// Returns how far to move the revision of `image`, given the old data in the data directory.
+    /// With `--replace`, the caller must have locked the old member.
+    fn choose_bump(&mut self, runtime: &Runtime, image: &Image) -> Outcome<u64> {
+        let data_dir = &self.config.data_dir;
+        let names = runtime.disk().list(data_dir).unwrap_or_default();
+        let is_old =
+            |name: &&String| name.starts_with(OLD_MEMBER) || (self.replaces && *name == "member");
+        let old = names.iter().filter(is_old);
+        let old = old.filter_map(|name| Seen::in_folder(runtime, &data_dir.join(name))).max();
+        let Some(seen) = old.max(self.seen.take()) else {
+            return Ok(self.requested_bump.unwrap_or(bump::DEFAULT));
+        };
+        let compact = MetaBucket::read(image).map_err(failed)?.compact().unwrap_or_default();
+        let base = status(image).map_err(failed)?.revision.max(compact.0).max(1);
+        seen.bump(runtime, base.unsigned_abs(), self.requested_bump, self.is_alone())
     }
 
     /// Tells whether the new cluster has only this member.
@@ -151,14 +189,13 @@ impl Restore {
     /// Makes the data directory, and reports the steps on standard error. The directory stays
     /// locked as long as `unfinished` exists.
     pub(crate) fn run(
-        self,
+        mut self,
         runtime: &Runtime,
         image: &Image,
         skips_hash: bool,
         unfinished: &Unfinished,
     ) -> Outcome {
-        let Self { config, member, bump_revision, replaces, is_configured } = self;
-        let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
+        let (data_dir, wal_dir) = (self.config.data_dir.clone(), self.config.wal_dir.clone());
         let paths = DataDirPaths::new(&data_dir, wal_dir.as_deref());
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
@@ -174,8 +211,15 @@ impl Restore {
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
         check_hash(image, skips_hash)?;
         let _owner =
-            if is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
-        if replaces {
+            if self.is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
+        let old_lock = if self.replaces { lock_old(&*runtime.disk(), &paths)? } else { None };
+        let bump_revision = self.choose_bump(runtime, image)?;
+        let Self { mut config, level, digest, .. } = self;
+        if let Some(digest) = digest {
+            config.initial_cluster_token += &format!("-{digest}-{bump_revision}");
+        }
+        let member = new_member(&config, level)?;
+        if let Some(_lock) = old_lock {
             move_aside(runtime, &paths, &mut unfinished.hold())?;
         }
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
@@ -314,16 +358,20 @@ fn check_room(
     Ok(())
 }
 
-/// Renames `member` to `member.old.TIME`. The rename is undone if the restore does not finish.
-fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) -> Outcome {
-    let (disk, member) = (runtime.disk(), paths.member.clone());
-    if !disk.exists(&member) {
-        return Ok(());
-    } else if takeover::progress(&*disk, paths).is_ok_and(|it| it == takeover::Progress::Pending) {
+/// Locks the member that `--replace` replaces, if there is one.
+fn lock_old(disk: &dyn Disk, paths: &DataDirPaths) -> Outcome<Option<Lock>> {
+    if !disk.exists(&paths.member) {
+        return Ok(None);
+    } else if takeover::progress(disk, paths).is_ok_and(|it| it == takeover::Progress::Pending) {
         // etcd does not take the lock used below, so that lock cannot prove that etcd has stopped.
         return Err(failed("the data directory is one of etcd: stop etcd, and move it away"));
     }
-    let _lock = datadir::lock(&*disk, paths).map_err(failed)?;
+    datadir::lock(disk, paths).map(Some).map_err(failed)
+}
+
+/// Renames `member` to `member.old.TIME`. The rename is undone if the restore does not finish.
+fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) -> Outcome {
+    let (disk, member) = (runtime.disk(), paths.member.clone());
     let old = member.with_file_name(format!("{OLD_MEMBER}{}", timestamp(runtime.wall())));
     disk.rename(&member, &old).map_err(|error| failed(format!("{}: {error}", old.display())))?;
     let fields = serde_json::json!({ "path": old.display().to_string() });

@@ -122,15 +122,15 @@ pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Ve
     match Source::find(disk, path, wal_dir).map_err(|error| unsalvaged(path, error))? {
         Some(source) => {
             if needs_token {
-                restore = restore.tied_to(&runtime.random_u64().to_string())?;
+                restore = restore.tied_to(runtime.random_u64().to_string());
             }
-            salvage(runtime, restore, &source, path, &unfinished)?
+            salvage(runtime, restore, source, path, &unfinished)?
         }
         None => {
             let image = open(disk, path)?;
             if needs_token {
                 let FileStatus { hash, revision, .. } = status(&image).map_err(failed)?;
-                restore = restore.tied_to(&format!("{hash:x}-{revision}"))?;
+                restore = restore.tied_to(format!("{hash:x}-{revision}"));
             }
             restore.run(runtime, &image, matches.flag("skip-hash-check"), &unfinished)?
         }
@@ -144,7 +144,7 @@ pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Ve
 fn salvage(
     runtime: &Runtime,
     restore: Restore,
-    source: &Source,
+    source: Source,
     path: &Path,
     unfinished: &Unfinished,
 ) -> Outcome {
@@ -164,6 +164,8 @@ fn salvage(
     let backup = scratch.path().join("backup");
     let salvaged =
         source.save(&*disk, scratch.path(), &backup).map_err(|error| unsalvaged(path, error))?;
+    // Release the source's lock, because `--replace` may be about to move that very directory.
+    drop(source);
     let file = disk.open(&backup, OpenMode::Read).map_err(failed)?;
     restore.run(
         runtime,

@@ -76,7 +76,11 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let Written { hash, guessed_ttls } = match output {
         Some(path) => save(&state, path, &unfinished)
             .map_err(|error| failed(format!("{}: {error}", path.display())))?,
-        None => make_directories(shell, matches, &state, members, &unfinished)?,
+        None => {
+            // An unreadable end must not prevent the restore of an earlier point.
+            let end = archive.end().await.map_or(state.revision, |(revision, _)| revision);
+            make_directories(shell, matches, &state, end, members, &unfinished)?
+        }
     };
     unfinished.keep();
     if guessed_ttls > 0 {
@@ -164,11 +168,13 @@ fn members(matches: &ArgMatches) -> Outcome<Vec<Overrides>> {
     Ok(urls.into_iter().map(flags).collect())
 }
 
-/// Writes `state` to a temporary backup, and restores each member's data directory from it.
+/// Writes `state` to a temporary backup, and restores each member's data directory from it. `end`
+/// is the archive's last revision.
 fn make_directories(
     shell: &Shell,
     matches: &ArgMatches,
     state: &State,
+    end: i64,
     members: Vec<Overrides>,
     unfinished: &Unfinished,
 ) -> Outcome<Written> {
@@ -178,12 +184,10 @@ fn make_directories(
     // `tied_to` mixes the data's hash into the cluster token, so that members restored with
     // different data cannot form a cluster.
     for member in members {
-        Restore::plan(&shell.runtime, matches, &member)?.tied_to(&digits(&written.hash))?.run(
-            &shell.runtime,
-            &image,
-            /* skips_hash */ false,
-            unfinished,
-        )?;
+        Restore::plan(&shell.runtime, matches, &member)?
+            .tied_to(digits(&written.hash))
+            .beyond(end.unsigned_abs(), "the archive")
+            .run(&shell.runtime, &image, /* skips_hash */ false, unfinished)?;
     }
     Ok(written)
 }
