@@ -14,7 +14,7 @@ pub struct Extension {
     /// The proposer. Entries of etcd and of earlier releases have neither field.
     #[prost(oneof = "extension::Sender", tags = "3, 4")]
     pub sender: ::core::option::Option<extension::Sender>,
-    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16, 17, 18")]
+    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16, 17, 18, 19, 20")]
     pub command: ::core::option::Option<extension::Command>,
 }
 /// Nested message and enum types in `Extension`.
@@ -45,6 +45,11 @@ pub mod extension {
         FormatLevelSet(super::FormatLevelSet),
         #[prost(message, tag = "18")]
         FenceChange(super::FenceChange),
+        /// These two need format level 4.
+        #[prost(message, tag = "19")]
+        HistoryNamed(super::HistoryNamed),
+        #[prost(message, tag = "20")]
+        MemberPlaceSet(super::MemberPlaceSet),
     }
 }
 /// Identifies a proposal of a member, even after restarts. Without the number of the start, an entry that is
@@ -113,6 +118,20 @@ pub struct MemberStoreSet {
     #[prost(uint64, tag = "2")]
     pub store_id: u64,
 }
+/// A leader's first entry. The random name tells its log from that of another leader with the same term.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryNamed {
+    #[prost(fixed64, tag = "1")]
+    pub name: u64,
+}
+/// Records the paths and the volumes of a member's data, so that a missing volume is not taken for a lost one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberPlaceSet {
+    #[prost(uint64, tag = "1")]
+    pub member: u64,
+    #[prost(string, tag = "2")]
+    pub place: ::prost::alloc::string::String,
+}
 /// Names the member whose state all members use, after their data was imported from etcd. The first such entry
 /// counts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -153,7 +172,482 @@ pub struct Fence {
     #[prost(bool, tag = "3")]
     pub is_released: bool,
 }
-/// All messages that waited for the same peer. They are written to the socket together.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportRequest {
+    /// The peer URLs of a caller that is starting. The receiver asks it for its report in return.
+    #[prost(string, repeated, tag = "1")]
+    pub caller_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberReport {
+    #[prost(enumeration = "member_report::Holds", tag = "1")]
+    pub holds: i32,
+    #[prost(fixed64, tag = "2")]
+    pub process: u64,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "4")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "5")]
+    pub place: ::prost::alloc::string::String,
+    #[prost(fixed64, tag = "6")]
+    pub token_hash: u64,
+    #[prost(fixed64, tag = "7")]
+    pub cluster_id: u64,
+    #[prost(fixed64, tag = "8")]
+    pub origin: u64,
+    #[prost(fixed64, tag = "9")]
+    pub member_id: u64,
+    #[prost(fixed64, tag = "10")]
+    pub store_id: u64,
+    #[prost(bool, tag = "11")]
+    pub has_served: bool,
+    #[prost(bool, tag = "12")]
+    pub is_running: bool,
+    #[prost(bool, tag = "13")]
+    pub is_settled: bool,
+    #[prost(fixed64, tag = "14")]
+    pub leader_id: u64,
+    #[prost(message, repeated, tag = "15")]
+    pub seats: ::prost::alloc::vec::Vec<Seat>,
+    /// These have only `id` and `store_id`.
+    #[prost(message, repeated, tag = "16")]
+    pub replaced: ::prost::alloc::vec::Vec<Seat>,
+    #[prost(fixed64, repeated, tag = "17")]
+    pub removed: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, optional, tag = "18")]
+    pub history: ::core::option::Option<LogHistory>,
+    #[prost(message, repeated, tag = "19")]
+    pub watermarks: ::prost::alloc::vec::Vec<Watermark>,
+    #[prost(int64, tag = "20")]
+    pub revision: i64,
+    #[prost(uint32, tag = "21")]
+    pub cluster_level: u32,
+    #[prost(uint32, tag = "22")]
+    pub store_level: u32,
+    #[prost(message, optional, tag = "23")]
+    pub order: ::core::option::Option<RecoveryOrder>,
+    #[prost(string, tag = "24")]
+    pub obstacle: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `MemberReport`.
+pub mod member_report {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Holds {
+        Unknown = 0,
+        Nothing = 1,
+        Lost = 2,
+        Absent = 3,
+        Everything = 4,
+        Log = 5,
+        OldCopy = 6,
+        Fragments = 7,
+        Fork = 8,
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Seat {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "4")]
+    pub is_learner: bool,
+    #[prost(bool, tag = "5")]
+    pub has_served: bool,
+    #[prost(fixed64, tag = "6")]
+    pub store_id: u64,
+    #[prost(string, tag = "7")]
+    pub place: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogHistory {
+    #[prost(message, repeated, tag = "1")]
+    pub spans: ::prost::alloc::vec::Vec<HistorySpan>,
+    #[prost(uint64, tag = "2")]
+    pub last: u64,
+    #[prost(uint64, tag = "3")]
+    pub committed: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_write: u64,
+    #[prost(uint64, tag = "5")]
+    pub writes: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistorySpan {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(fixed64, tag = "3")]
+    pub name: u64,
+    #[prost(uint64, optional, tag = "4")]
+    pub writes_before: ::core::option::Option<u64>,
+}
+/// The WAL in this data directory was durable and committed up to this index.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Watermark {
+    #[prost(fixed64, tag = "1")]
+    pub store_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoveryOrder {
+    /// Otherwise, the member follows.
+    #[prost(bool, tag = "1")]
+    pub leads: bool,
+    #[prost(fixed64, tag = "2")]
+    pub origin: u64,
+    /// Only for a member that follows.
+    #[prost(fixed64, tag = "3")]
+    pub cluster_id: u64,
+    /// Only for the member that leads.
+    #[prost(int64, tag = "4")]
+    pub revision: i64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrderRequest {
+    /// From the report on which the order is based. Another process rejects the order.
+    #[prost(fixed64, tag = "1")]
+    pub process: u64,
+    #[prost(message, optional, tag = "2")]
+    pub order: ::core::option::Option<RecoveryOrder>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OrderResponse {}
+/// Generated client implementations.
+pub mod identity_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    #[derive(Debug, Clone)]
+    pub struct IdentityClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> IdentityClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn report(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportRequest>,
+        ) -> std::result::Result<tonic::Response<super::MemberReport>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.internal.Identity/Report",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.internal.Identity", "Report"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Responds when the order is durable. A running member then restarts to carry it out.
+        pub async fn order(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OrderRequest>,
+        ) -> std::result::Result<tonic::Response<super::OrderResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.internal.Identity/Order",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.internal.Identity", "Order"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod identity_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with IdentityServer.
+    #[async_trait]
+    pub trait Identity: std::marker::Send + std::marker::Sync + 'static {
+        async fn report(
+            &self,
+            request: tonic::Request<super::ReportRequest>,
+        ) -> std::result::Result<tonic::Response<super::MemberReport>, tonic::Status>;
+        /// Responds when the order is durable. A running member then restarts to carry it out.
+        async fn order(
+            &self,
+            request: tonic::Request<super::OrderRequest>,
+        ) -> std::result::Result<tonic::Response<super::OrderResponse>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct IdentityServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> IdentityServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for IdentityServer<T>
+    where
+        T: Identity,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/mainstay.internal.Identity/Report" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportSvc<T: Identity>(pub Arc<T>);
+                    impl<T: Identity> tonic::server::UnaryService<super::ReportRequest>
+                    for ReportSvc<T> {
+                        type Response = super::MemberReport;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Identity>::report(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.internal.Identity/Order" => {
+                    #[allow(non_camel_case_types)]
+                    struct OrderSvc<T: Identity>(pub Arc<T>);
+                    impl<T: Identity> tonic::server::UnaryService<super::OrderRequest>
+                    for OrderSvc<T> {
+                        type Response = super::OrderResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::OrderRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Identity>::order(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = OrderSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for IdentityServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "mainstay.internal.Identity";
+    impl<T> tonic::server::NamedService for IdentityServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// All messages that waited for the same peer. They are written to the socket together. The hello is
+/// repeated whenever the sender's log has begun a new term.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerBatch {
     #[prost(message, optional, tag = "1")]
@@ -163,9 +657,12 @@ pub struct PeerBatch {
     /// The sender's WAL is durable and committed up to this index, so it can never become shorter.
     #[prost(uint64, tag = "3")]
     pub durable_index: u64,
+    /// The highest `durable_index` that the sender knows of each member. It is sent only after a change.
+    #[prost(message, repeated, tag = "4")]
+    pub watermarks: ::prost::alloc::vec::Vec<Watermark>,
 }
 /// Identifies the sender.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerHello {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
@@ -198,6 +695,11 @@ pub struct PeerHello {
     /// The highest `durable_index` that the sender has had from that directory.
     #[prost(uint64, tag = "12")]
     pub to_durable_index: u64,
+    /// As in MemberReport. Release 0.3.0 sends neither.
+    #[prost(fixed64, tag = "13")]
+    pub origin: u64,
+    #[prost(message, optional, tag = "14")]
+    pub history: ::core::option::Option<LogHistory>,
 }
 /// A Raft message. Each kind is a separate message, so that it only has the fields that it needs.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -641,12 +1143,16 @@ pub struct RejoinRequest {
     /// call with UNAVAILABLE and with this id in the header `mainstay-store`.
     #[prost(uint64, tag = "4")]
     pub store_id: u64,
-    /// The data directory that the sender gives up, or 0. The cluster must know it.
+    /// The data directory that the sender gives up, or 0. The cluster must know it. Only release 0.3.0
+    /// sends it, because later ones compare the histories before they ask.
     #[prost(uint64, tag = "5")]
     pub old_store_id: u64,
     /// Asks for a promotion if the sender takes the place of a learner that has never started.
     #[prost(bool, tag = "6")]
     pub wants_vote: bool,
+    /// Whether `mainstayctl recover` has sent the member. The leader then adds it if it is not listed.
+    #[prost(bool, tag = "7")]
+    pub is_ordered: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RejoinResponse {

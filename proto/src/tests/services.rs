@@ -65,6 +65,7 @@ const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
     ("v3electionpb.Election", &["Campaign", "Proclaim", "Leader", "Resign"], &["Observe"], &[]),
     ("v3lockpb.Lock", &["Lock", "Unlock"], &[], &[]),
     ("grpc.health.v1.Health", &["Check", "List"], &["Watch"], &[]),
+    ("mainstay.internal.Identity", &["Report", "Order"], &[], &[]),
     (
         "mainstay.internal.Peer",
         &[

@@ -421,6 +421,7 @@ fn peer_batches_and_snapshot_chunks() {
     let batch = internal::PeerBatch {
         hello: None,
         durable_index: 0,
+        watermarks: Vec::new(),
         messages: vec![internal::RaftEnvelope {
             from: 1,
             to: 2,

@@ -61,6 +61,7 @@ mod dns;
 mod endpoint;
 mod error;
 mod lease;
+pub mod recover;
 mod silence;
 mod snapshot;
 mod watch;

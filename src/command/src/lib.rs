@@ -40,7 +40,7 @@ pub use codec::DecodeError;
 pub use etcd_compat::from_etcd;
 pub use long_range::{Later, LaterOf, LongRange, RangeChunk};
 pub use mainstay_proto::internal::{Fence, FenceChange};
-use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
+use mainstay_types::{FormatLevel, HistoryName, LeaseId, NodeId, Term};
 pub use outcome::{
     Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
 };
@@ -194,6 +194,17 @@ pub enum Op {
         member: NodeId,
         /// The random id that the data directory got when it was created.
         store_id: u64,
+    },
+    /// Records where a member's data directory lies. It needs format level 4.
+    MemberPlaceSet {
+        member: NodeId,
+        /// The paths and their volumes, in words for an operator.
+        place: String,
+    },
+    /// Names the history up to here, and the further entries of this leader. From format level 4,
+    /// it is each leader's first entry.
+    HistoryNamed {
+        name: HistoryName,
     },
     /// After an import from etcd, chooses the member whose state all others adopt. Only the first
     /// such entry takes effect.

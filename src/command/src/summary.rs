@@ -102,6 +102,8 @@ impl Op {
                 AuthOp::RoleRevokePermission { .. } => "AuthRoleRevokePermission",
             },
             Self::MemberStoreSet { .. }
+            | Self::MemberPlaceSet { .. }
+            | Self::HistoryNamed { .. }
             | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
             | Self::FenceChange(_)
@@ -127,6 +129,8 @@ impl Op {
             Self::DowngradeSet { .. } => "downgrade_info_set".to_owned(),
             Self::MemberAttributes { .. } => "cluster_member_attr_set".to_owned(),
             Self::MemberStoreSet { .. } => "member_store_set".to_owned(),
+            Self::MemberPlaceSet { .. } => "member_place_set".to_owned(),
+            Self::HistoryNamed { .. } => "history_named".to_owned(),
             Self::FormatLevelSet { level } => format!("format_level_set:<level:{level} >"),
             Self::FenceChange(_) => "fence_change".to_owned(),
             Self::Auth(_) => "auth".to_owned(),

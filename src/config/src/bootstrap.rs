@@ -61,7 +61,7 @@ impl Config {
             let place = "in the initial cluster configuration";
             return Err(format!("couldn't find local name {} {place}", quote(name)));
         };
-        if self.initial_cluster_state == ClusterState::New {
+        if self.initial_cluster_state != ClusterState::Existing {
             self.check_advertised(listed, resolved)?;
         }
         let mut seen = BTreeSet::new();

@@ -367,9 +367,10 @@ pub(super) const FLAGS: &[Flag] = &[
         "The name of the one member that ignores --join, and creates or restores the cluster \
          alone. Remove the flag when the cluster runs."),
     flag("initial-cluster-state", CLUSTERING,
-        Choice(|r| &mut r.initial_cluster_state, &["new", "existing"]),
+        Choice(|r| &mut r.initial_cluster_state, &["new", "existing", "unanimous"]),
         Fills("initial_cluster_state"),
-        "'new' to create a cluster, 'existing' to join one."),
+        "'new' to create a cluster, 'existing' to join one. 'unanimous' creates one only if all \
+         listed members are blank, and otherwise acts like --join."),
     flag("initial-cluster-token", CLUSTERING, Text(|r| &mut r.initial_cluster_token),
         Fills("initial_cluster_token"),
         "A string that makes the ids of this cluster differ from those of others."),

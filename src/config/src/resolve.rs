@@ -253,6 +253,7 @@ fn assemble(
         initial_cluster_follows: follows,
         initial_cluster_state: match raw.initial_cluster_state.as_str() {
             "existing" => ClusterState::Existing,
+            "unanimous" => ClusterState::Unanimous,
             _ => ClusterState::New,
         },
         initial_cluster_token: match &discovery {

@@ -207,6 +207,8 @@ pub enum ClusterState {
     New,
     /// The member joins a cluster that is already running.
     Existing,
+    /// Bootstrap only if all listed members are blank, and otherwise act as with `--join`.
+    Unanimous,
 }
 
 /// How to reach the discovery service: an existing cluster through which the members of a new

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use mainstay_types::{Index, LogPosition, NodeId};
 
 use super::entry::{Entry, Payload, SnapshotMeta};
@@ -66,6 +67,13 @@ pub enum Input {
     /// The driver keeps the entries from this index onwards on disk, so a lagging peer can get them
     /// instead of a snapshot. `None` means that it keeps none for peers.
     Retained(Option<Index>),
+    /// From now on, this node begins each of its terms with this command instead of an empty entry.
+    /// If it leads already, it appends the command at once.
+    Opening(Bytes),
+    /// Another member has committed the log up to this position. This node supports no candidate
+    /// that lacks it, including itself. Such a candidate could win only if voters have lost entries,
+    /// as they do when their disks are reverted.
+    CommittedElsewhere(LogPosition),
     /// The result of a read from `Ready::log_reads`. The first entry only supplies the term of
     /// `prev`. So with fewer than two entries there is nothing to send, and the peer gets a
     /// snapshot.

@@ -24,7 +24,7 @@ use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use self::transfer::Transfer;
 use super::config::{Config, RestoreError, Restored};
-use super::entry::{Entry, HardState, SnapshotMeta};
+use super::entry::{Entry, HardState, Payload, SnapshotMeta};
 use super::input::Input;
 use super::log::Log;
 use super::membership::ConfState;
@@ -84,6 +84,10 @@ pub struct Node {
     /// Ticks until an early campaign, after the connection to the leader broke.
     early: Option<u32>,
     votes: BTreeMap<NodeId, bool>,
+    /// The last value of [`Input::CommittedElsewhere`].
+    committed_elsewhere: LogPosition,
+    /// The first entry of each term in which this node leads.
+    opening: Payload,
 
     heartbeat_elapsed: u32,
     peers: BTreeMap<NodeId, Progress>,
@@ -139,6 +143,8 @@ impl Node {
             silent: 0,
             early: None,
             votes: BTreeMap::new(),
+            committed_elsewhere: LogPosition::default(),
+            opening: Payload::Empty,
             heartbeat_elapsed: 0,
             peers: BTreeMap::new(),
             conf_pending: Index(0),
@@ -181,6 +187,13 @@ impl Node {
             Input::SnapshotInstalled(meta) => self.on_snapshot_installed(meta),
             Input::StateReplaced(meta) => self.on_state_replaced(meta),
             Input::Retained(from) => self.retained = from,
+            Input::Opening(command) => {
+                self.opening = Payload::Command(command);
+                if self.role == Role::Leader {
+                    self.append_own(self.opening.clone());
+                }
+            }
+            Input::CommittedElsewhere(position) => self.committed_elsewhere = position,
             Input::LogRead(read, entries) => self.on_log_read(read, entries),
             Input::Trim(index) => self.log.trim(index.min(self.applied).min(self.durable())),
         }

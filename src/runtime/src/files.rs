@@ -116,6 +116,28 @@ impl Disk for Files {
     fn size_bytes(&self, dir: &Path) -> io::Result<u64> {
         space(dir, |stat| stat.f_blocks)
     }
+
+    fn place(&self, dir: &Path) -> String {
+        let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        place_in(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()), &mounts)
+    }
+}
+
+/// Finds the mount that holds `dir` in the text of `/proc/self/mountinfo`, and describes both.
+///
+/// In a container, a missing volume is often replaced with a folder of the host at the same mount
+/// point. So the text also says whether a whole file system is mounted, or only a folder of one.
+fn place_in(dir: &Path, mounts: &str) -> String {
+    let mounts = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        Some((fields.next()? == "/", fields.next()?.replace("\\040", " ")))
+    });
+    // Of several mounts at one point, the last one hides the others, and `max_by_key` returns it.
+    match mounts.filter(|(_, at)| dir.starts_with(at)).max_by_key(|(_, at)| at.len()) {
+        Some((true, at)) => format!("{} on the volume at {at}", dir.display()),
+        Some((false, at)) => format!("{} in the folder mounted at {at}", dir.display()),
+        None => dir.display().to_string(),
+    }
 }
 
 /// Returns the `statvfs` block count that `blocks` selects, in bytes. Returns `u64::MAX` for a file

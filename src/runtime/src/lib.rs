@@ -559,6 +559,12 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Returns the size of the disk that a directory is on, in bytes.
     fn size_bytes(&self, dir: &Path) -> io::Result<u64>;
+
+    /// Says where an existing directory lies, as in "/data/etcd on the volume at /data". The text
+    /// changes if that volume is not mounted. It stays the same if another volume takes its place.
+    fn place(&self, _dir: &Path) -> String {
+        String::new()
+    }
 }
 
 /// An open file. Reads and writes specify their offset.

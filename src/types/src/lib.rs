@@ -92,6 +92,28 @@ number!(
     /// The number of a client's connection since the start of the member.
     ConnectionId(u64), "conn");
 
+number!(
+    /// The random id of a data directory. It tells a member from one with the same flags and other
+    /// data. It is never 0.
+    StoreId(u64), "s");
+number!(
+    /// A random number that identifies a state and the history that leads to it. It is never 0.
+    HistoryName(u64), "h");
+
+impl StoreId {
+    /// Reads a stored or sent id, in which 0 stands for none.
+    pub fn new(number: u64) -> Option<Self> {
+        (number != 0).then_some(Self(number))
+    }
+}
+
+impl HistoryName {
+    /// Reads a stored or sent name, in which 0 stands for none.
+    pub fn new(number: u64) -> Option<Self> {
+        (number != 0).then_some(Self(number))
+    }
+}
+
 /// A generation of the formats that members store and send to each other. A release supports its
 /// own level and that of the previous release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -104,6 +126,9 @@ impl FormatLevel {
 
     /// The lowest level that this release supports: that of release 0.3.0.
     pub const OLDEST: Self = Self(3);
+
+    /// The level from which the log names its histories and records where directories lie.
+    pub const NAMED_HISTORIES: Self = Self(4);
 
     /// The highest level that this release supports.
     pub const NEWEST: Self = Self(4);

@@ -19,6 +19,7 @@ pub mod convert;
 pub(crate) mod election;
 pub mod forward;
 pub(crate) mod health;
+pub mod identity;
 pub(crate) mod kv;
 mod large_response;
 pub(crate) mod lease;

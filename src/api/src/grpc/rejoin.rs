@@ -3,15 +3,15 @@
 //! The replacement must be committed by a quorum that excludes the rejoining member. So no
 //! committed entry is lost, and to Raft, the old member has merely stopped for ever.
 
+use mainstay_identity::{Address, Application, Grant, grant};
 use mainstay_member::common::{ServeError, hex};
 use mainstay_member::frontend::LocalMember;
-use mainstay_member::maintenance::first_level;
+use mainstay_member::maintenance::{first_level, identity};
 use mainstay_member::transport::STORE_HEADER;
 use mainstay_member::transport::grpc::describe;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::datadir::find_self;
-use mainstay_types::NodeId;
+use mainstay_types::{NodeId, StoreId};
 use tonic::Status;
 use tracing::warn;
 
@@ -26,58 +26,63 @@ pub(super) async fn replace(
     request: &RejoinRequest,
 ) -> Result<NodeId, Status> {
     let later = |error: ServeError| Status::unavailable(error.to_string());
-    let never = |why: &str| Err(Status::failed_precondition(why));
-    local.read_barrier().await.map_err(later)?;
-    let membership = local.reader().members();
-    let members: Vec<Member> = membership.members().cloned().collect();
-    let old = find_self(&members, &request.peer_urls).and_then(|id| membership.member(id));
-    let Some(old) = old.filter(|old| old.name == request.name || !old.is_started()) else {
-        return never("the cluster has no member with this name and these peer URLs");
+    let random_id = || NodeId(local.runtime().random_u64().max(1));
+    let change = async |change| {
+        local.cluster().change_members(&change, None, |_| Ok(())).await.map_err(later)
     };
-    let bound = membership.store_of(old.id);
-    // An earlier attempt of this request has already replaced the member.
-    if bound == Some(request.store_id) {
-        return Ok(old.id);
+    let address = call_back(local, request).await;
+    local.read_barrier().await.map_err(later)?;
+    let (own, connected) = (identity::report(local), local.cluster().connected());
+    let seat = own.seat_at(&request.peer_urls);
+    let is_connected = |id| id == local.id() || connected.contains_key(&id);
+    let others = own.seats.iter().filter(|it| !it.is_learner && Some(*it) != seat);
+    let application = Application {
+        name: &request.name,
+        seat,
+        store: StoreId(request.store_id),
+        old_store: StoreId::new(request.old_store_id),
+        is_ordered: request.is_ordered,
+        address,
+        is_heard: seat.is_some_and(|it| is_connected(it.id)),
+        other_voters: others.filter(|it| is_connected(it.id)).count(),
+    };
+    let old = seat.map_or_else(random_id, |it| it.id);
+    match grant(&own, &application) {
+        Grant::Never(why) => return Err(Status::failed_precondition(why)),
+        Grant::Later(why) => return Err(Status::unavailable(why)),
+        Grant::Repeat => return Ok(old),
+        Grant::Add => {
+            let member = Member { learner: true, ..Member::new(old, request.peer_urls.clone()) };
+            change(Change::Add { member, learners_max: Some(u32::MAX) }).await?;
+        }
+        Grant::Replace => {}
     }
-
-    // The member is about to give up its old data directory, if it has one. Allow that only if the
-    // directory belongs to this member or to one that was already replaced.
-    let owner = membership.owner_of(request.old_store_id);
-    let is_own = owner.is_some_and(|owner| owner == old.id || membership.is_replaced(owner));
-    if request.old_store_id != 0 && bound.is_some() && !is_own {
-        return never("the cluster does not know this data directory, so it may be the only copy");
-    }
-    check_address(local, old, request.store_id).await?;
     // A new cluster records no terms, and so cannot detect a fork, until it has a format level.
     // This member may have been lost before all members agreed on one, so try without it.
-    first_level::attempt(local, Some(old.id)).await.map_err(later)?;
-    let new = NodeId(local.runtime().random_u64().max(1));
-    let promote = request.wants_vote && !old.is_started();
-    let change = Change::Replace { old: old.id, new, store_id: request.store_id, promote };
-    local.cluster().change_members(&change, None, |_| Ok(())).await.map_err(later)?;
-    let (old_member_id, new_member_id) = (hex(old.id), hex(new));
-    if old.is_started() {
-        warn!(
-            name = old.name,
-            old_member_id, new_member_id, "a member has lost its data and rejoins"
-        );
+    first_level::attempt(local, Some(old)).await.map_err(later)?;
+    let (new, has_started) = (random_id(), seat.is_some_and(|it| !it.name.is_empty()));
+    let promote = request.wants_vote && !has_started;
+    change(Change::Replace { old, new, store_id: request.store_id, promote }).await?;
+    if has_started {
+        let (name, old_member_id, new_member_id) = (&request.name, hex(old), hex(new));
+        warn!(name, old_member_id, new_member_id, "a member has lost its data and rejoins");
     }
     Ok(new)
 }
 
-/// Checks that the rejoin request came from the process that listens at `member`'s peer URLs. That
-/// process is still starting, so it rejects our call, with its `store_id` in a header.
-///
-/// Without this check, two clones of a member could evict each other for ever.
-async fn check_address(local: &LocalMember, member: &Member, store_id: u64) -> Result<(), Status> {
-    for url in &member.peer_urls {
+/// Finds out who listens at the applicant's peer URLs. The applicant is still starting, so it
+/// rejects the call, with its new store id in a header.
+async fn call_back(local: &LocalMember, request: &RejoinRequest) -> Address {
+    for url in &request.peer_urls {
         match describe(local.runtime(), url, local.repairs().tls.as_ref(), None).await {
-            Ok(_) => return Err(Status::failed_precondition(format!("a member runs at {url}"))),
-            Err(status) if status.metadata().get(STORE_HEADER) == Some(&store_id.into()) => {
-                return Ok(());
+            Ok(_) => return Address::RunningMember,
+            Err(status)
+                if status.metadata().get(STORE_HEADER) == Some(&request.store_id.into()) =>
+            {
+                return Address::Applicant;
             }
             Err(_) => {}
         }
     }
-    Err(Status::unavailable("the leader does not reach this process at its peer URLs"))
+    Address::Nobody
 }

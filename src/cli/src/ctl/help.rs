@@ -6,7 +6,7 @@ use clap::Command;
 const GROUPS: [(&str, &str); 8] = [
     ("Keys", "get put del txn watch lease lock elect"),
     ("History", "history diff undelete du"),
-    ("Health", "doctor top endpoint alarm check"),
+    ("Health", "doctor recover top endpoint alarm check"),
     ("Cluster", "setup member move-leader upgrade downgrade compaction defrag"),
     ("Backup", "snapshot archive make-mirror"),
     ("Access", "auth user role"),

@@ -262,7 +262,7 @@ fn is_given(matches: &ArgMatches, flag: &str) -> bool {
 }
 
 /// Parses `flags` with the server's own parser, ignoring the environment.
-fn parse(flags: impl IntoIterator<Item = String>) -> Outcome<Config> {
+pub(crate) fn parse(flags: impl IntoIterator<Item = String>) -> Outcome<Config> {
     let args = Vec::from_iter(["mainstay".to_owned()].into_iter().chain(flags));
     let parsed = config::parse(&args, &BTreeMap::new()).map_err(|exit| {
         let logged = exit.log.last().map(|line| line.render(LogFormat::Text, ""));

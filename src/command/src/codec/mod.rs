@@ -21,7 +21,7 @@ mod kv;
 use bytes::Bytes;
 use mainstay_proto::internal::{self, extension};
 use mainstay_proto::{etcdserverpb as pb, membershippb, unknown_field};
-use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
+use mainstay_types::{FormatLevel, HistoryName, LeaseId, NodeId, Term};
 use prost::Message;
 
 use super::{
@@ -242,6 +242,8 @@ impl Op {
             Self::LeaseExpire { .. }
             | Self::LeaseCheckpoint { .. }
             | Self::MemberStoreSet { .. }
+            | Self::MemberPlaceSet { .. }
+            | Self::HistoryNamed { .. }
             | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
             | Self::FenceChange(_)
@@ -286,6 +288,13 @@ impl Op {
             Self::MemberStoreSet { member, store_id } => {
                 let (member, store_id) = (member.0, *store_id);
                 Ours::MemberStoreSet(internal::MemberStoreSet { member, store_id })
+            }
+            Self::MemberPlaceSet { member, place } => {
+                let (member, place) = (member.0, place.clone());
+                Ours::MemberPlaceSet(internal::MemberPlaceSet { member, place })
+            }
+            Self::HistoryNamed { name } => {
+                Ours::HistoryNamed(internal::HistoryNamed { name: name.0 })
             }
             Self::StateOffer { member } => {
                 Ours::StateOffer(internal::StateOffer { member: member.0 })
@@ -389,6 +398,10 @@ impl Op {
             Ours::MemberStoreSet(internal::MemberStoreSet { member, store_id }) => {
                 Self::MemberStoreSet { member: NodeId(member), store_id }
             }
+            Ours::MemberPlaceSet(internal::MemberPlaceSet { member, place }) => {
+                Self::MemberPlaceSet { member: NodeId(member), place }
+            }
+            Ours::HistoryNamed(named) => Self::HistoryNamed { name: HistoryName(named.name) },
             Ours::FormatLevelSet(set) => {
                 Self::FormatLevelSet { level: FormatLevel::new(set.level) }
             }
@@ -411,6 +424,8 @@ fn command_number(command: &extension::Command) -> u32 {
         Ours::StateWanted(_) => 16,
         Ours::FormatLevelSet(_) => 17,
         Ours::FenceChange(_) => 18,
+        Ours::HistoryNamed(_) => 19,
+        Ours::MemberPlaceSet(_) => 20,
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod authentication;
 pub mod disk_space;
 pub(crate) mod error;
 pub(crate) mod fair_queue;
+mod lineage;
 mod repair_state;
 pub(crate) mod request_ids;
 pub(crate) mod status;
@@ -16,6 +17,7 @@ pub(crate) mod worker_pool;
 pub use authentication::{Authentication, Credentials, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
+pub use lineage::Lineage;
 pub use repair_state::{ImportStage, Repairs};
 pub use status::NodeStatus;
 
@@ -23,13 +25,6 @@ pub use status::NodeStatus;
 pub const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and \
                                   start it with empty directories and the settings that this \
                                   command prints";
-
-/// The remedy for a directory with writes that its cluster lacks.
-pub const CHOOSE_HISTORY: &str = "There are two histories, and this directory may have \
-    the only copy of some writes, so it is \
-     never replaced automatically. To keep the history of the other members, move this data \
-     directory away and start again. To keep this one, stop the other members, move their data \
-     away, and start once with --force-new-cluster";
 
 /// Formats an id as etcd does in logs and metrics.
 pub fn hex(id: mainstay_types::NodeId) -> String {

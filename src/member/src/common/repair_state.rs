@@ -1,17 +1,23 @@
 //! The state of this member's repairs, which the start, the driver and the periodic tasks share.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
+use mainstay_identity::{Order, Permit, Report, Wait};
 use mainstay_net::tls::ClientTls;
-use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_runtime::{Instant, LogLimit, Runtime};
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
 use mainstay_store::machine::snapshot::Chunk;
-use tracing::{error, info};
+use mainstay_types::HistoryName;
+use tokio::sync::Notify;
+use tracing::{error, info, warn};
+
+use super::Lineage;
 
 /// How often the log repeats the progress of a repair, or why it waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(15);
@@ -20,7 +26,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(15);
 /// supply URLs, so the set must be bounded.
 const CALLERS_MAX: usize = 32;
 
-/// The repair record of the data directory, and the progress of the current repair or import.
+/// How long a conflict of histories counts after the other side was last seen. That side calls
+/// every second while it runs.
+const CONFLICT_TIME: Duration = Duration::from_secs(30);
+
+/// The repair record of the data directory, the member's report, and the progress of the current
+/// repair or import.
 pub struct Repairs {
     runtime: Runtime,
     pub paths: DataDirPaths,
@@ -31,6 +42,12 @@ pub struct Repairs {
     /// Tells peers that this member is about to stop for a rebuild, so that they do not count on it
     /// for a quorum. It is already set while the member checks whether stopping is safe.
     pub is_leaving: AtomicBool,
+    pub lineage: Lineage,
+    /// The random number that stands for this process in its reports.
+    process: u64,
+    /// The flags with which `mainstayctl recover` gets a member's certificate.
+    recover_flags: String,
+    order_arrived: Notify,
     /// Held while the record is written.
     writing: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -43,6 +60,12 @@ struct State {
     progress: Option<Progress>,
     callers: BTreeSet<String>,
     import: Option<ImportStage>,
+    /// What the start has found in the directory.
+    report: Report,
+    /// When a peer with another history was last seen.
+    conflict: Option<Instant>,
+    /// The quarantined folders that only an operator may delete.
+    kept: Vec<PathBuf>,
 }
 
 /// The progress of a member that is taking over etcd's data directory and does not serve yet.
@@ -74,6 +97,7 @@ impl Repairs {
         paths: &DataDirPaths,
         is_automatic: bool,
         tls: Option<Arc<ClientTls>>,
+        recover_flags: String,
     ) -> Self {
         Self {
             runtime: runtime.clone(),
@@ -81,6 +105,10 @@ impl Repairs {
             is_automatic,
             tls,
             is_leaving: AtomicBool::new(false),
+            lineage: Lineage::default(),
+            process: runtime.random_u64().max(1),
+            recover_flags,
+            order_arrived: Notify::new(),
             writing: tokio::sync::Mutex::default(),
             state: Mutex::default(),
             log: LogLimit::new(runtime, LOG_INTERVAL),
@@ -126,13 +154,118 @@ impl Repairs {
         }
     }
 
+    /// Tells whether this member may begin a repair by itself.
+    pub fn permit(&self) -> Permit {
+        match self.state().record.is_exhausted(self.runtime.wall().as_secs()) {
+            _ if !self.is_automatic => Permit::Off,
+            true => Permit::Exhausted,
+            false => Permit::Allowed,
+        }
+    }
+
     /// Returns the reason why this member must not begin a repair by itself, if there is one.
     pub fn refusal(&self) -> Option<&'static str> {
-        if !self.is_automatic {
-            return Some("--auto-repair is off");
+        match self.permit() {
+            Permit::Allowed => None,
+            Permit::Exhausted => Some(Wait::Exhausted.reason()),
+            Permit::Off => Some("--auto-repair is off"),
         }
-        let text = "this member was repaired three times in a day, so check its disk and memory";
-        self.state().record.is_exhausted(self.runtime.wall().as_secs()).then_some(text)
+    }
+
+    pub fn set_report(&self, report: Report) {
+        self.state().report = report;
+    }
+
+    /// Returns the report of the member as it has started. A running member has a newer one.
+    pub fn report(&self) -> Report {
+        let State { report, record, progress, .. } = &*self.state();
+        let is_blank = report.holds.is_blank();
+        Report {
+            process: self.process,
+            origin: HistoryName::new(record.origin).filter(|_| !is_blank),
+            has_served: record.has_served && !is_blank,
+            order: record.order,
+            obstacle: progress.as_ref().and_then(|it| it.obstacle.clone()).unwrap_or_default(),
+            ..report.clone()
+        }
+    }
+
+    /// Returns `Report::origin` without the rest of the report.
+    pub(crate) fn origin(&self) -> Option<HistoryName> {
+        HistoryName::new(self.state().record.origin)
+    }
+
+    /// Stores an order of `mainstayctl recover`.
+    pub async fn set_order(&self, order: Order) -> io::Result<()> {
+        let stored = self.update(|record| record.order = Some(order)).await;
+        if stored.is_err() {
+            // A restart would forget the order, so this process must not act on it either.
+            self.state().record.order = None;
+        }
+        self.order_arrived.notify_one();
+        stored
+    }
+
+    /// Completes when an order has arrived.
+    pub(crate) async fn ordered(&self) {
+        self.order_arrived.notified().await;
+    }
+
+    /// Returns this member's order. If it has none, it orders itself to lead, which is for the case
+    /// that all voters are present and `own` has the longest log.
+    pub async fn take_the_lead(&self, peers: &[Report], own: &Report) -> io::Result<Order> {
+        if let Some(order) = self.record().order {
+            return Ok(order);
+        }
+        error!(
+            revision = own.revision.0,
+            "all voters are present, and too many have old copies of their data. The cluster goes \
+             on with this member's log, which is the longest. Any later writes are lost"
+        );
+        let origin = HistoryName(self.runtime.random_u64().max(1));
+        let order = Order::lead(origin, peers.iter().chain([own]));
+        self.set_order(order).await.map(|()| order)
+    }
+
+    /// Returns the command that recovers this member together with the peers at `urls`.
+    pub fn recover_command(&self, urls: impl IntoIterator<Item = String>) -> String {
+        let own = self.state().report.peer_urls.first().cloned();
+        let urls = Vec::from_iter(BTreeSet::from_iter(urls.into_iter().chain(own))).join(",");
+        format!("mainstayctl recover --peer-urls={urls}{}", self.recover_flags)
+    }
+
+    /// Publishes and logs that a peer has another history, or notes that none has. `urls` are the
+    /// peers that were asked.
+    pub fn show_conflict(&self, conflict: Option<&str>, urls: impl IntoIterator<Item = String>) {
+        self.state().conflict = conflict.map(|_| self.runtime.now());
+        let Some(conflict) = conflict else { return };
+        let command = self.recover_command(urls);
+        self.log.log("conflict", "", |since, left_out| {
+            let remedy = format!("Unless that member is about to be corrected, run `{command}`");
+            error!(conflict, remedy, since, left_out, "there are two histories");
+        });
+    }
+
+    /// Tells whether a peer with another history was seen recently.
+    pub fn has_conflict(&self) -> bool {
+        self.state().conflict.is_some_and(|seen| self.runtime.now() - seen < CONFLICT_TIME)
+    }
+
+    /// Publishes the quarantined folders that may have the only copy of some writes.
+    pub(crate) fn show_kept(&self, kept: Vec<PathBuf>) {
+        for path in kept.iter().filter(|path| !self.state().kept.contains(path)) {
+            warn!(
+                path = %path.display(),
+                "keeping old files, because nothing proves that the cluster has their data; delete \
+                 them when you have checked that"
+            );
+        }
+        self.state().kept = kept;
+    }
+
+    /// Returns how many such folders there are.
+    pub fn kept(&self) -> usize {
+        self.state().kept.len()
     }
 
     pub fn progress(&self) -> Option<Progress> {
@@ -166,11 +299,11 @@ impl Repairs {
         self.wait_for(repair, obstacle);
     }
 
-    /// Like [`Repairs::show_obstacle`], for a blank member with `--join`. It is normal that such a
-    /// member starts before its cluster, so this is no error.
-    pub fn show_join_obstacle(&self, obstacle: &str) {
+    /// Like [`Repairs::show_obstacle`], for a member that has never had data. It is normal that such
+    /// a member starts before its cluster, so this is no error.
+    pub fn show_join_obstacle(&self, obstacle: &str, advice: &str) {
         self.log.log("obstacle", obstacle, |since, left_out| {
-            tracing::warn!(obstacle, since, left_out, "this member has no data, and waits to join");
+            warn!(obstacle, advice, since, left_out, "this member has no data, and waits to join");
         });
         self.wait_for(Repair::Rejoin, obstacle);
     }
@@ -202,8 +335,8 @@ impl Repairs {
         });
     }
 
-    /// Remembers the URLs of a peer that expects a different member or data directory at this
-    /// address, so that the peer can be queried later.
+    /// Remembers the URLs of a peer that is starting, or that disagrees with this member about
+    /// identity or history, so that the peer can be asked for its report.
     pub fn note_caller(&self, urls: impl IntoIterator<Item = String>) {
         let callers = &mut self.state().callers;
         let room = CALLERS_MAX - callers.len();

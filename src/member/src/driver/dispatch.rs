@@ -81,6 +81,8 @@ impl Driver {
             Event::WalJob(job) => self.consensus.wal().run(job),
             Event::FilesGone(reason) => self.fail(&reason),
             Event::Found(finding, reason) => self.member.found(finding, reason),
+            Event::Restart(reason) => self.member.restart(reason),
+            Event::CommittedElsewhere => self.consensus.heed_commits(self.member.members()),
             Event::ApplyFinished(back) => {
                 let Some((entries, applied, took)) = self.applier.take_back(*back) else { return };
                 self.finish(&entries, applied, took);

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use mainstay_command::{Command, Op};
-use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Instant, timeout};
 use mainstay_store::datadir::findings::Finding;
-use mainstay_types::{Index, NodeId};
+use mainstay_types::NodeId;
 use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::consensus::wal_writer::WalReport;
 use super::{Driver, Event};
-use crate::common::{CHOOSE_HISTORY, StopReason};
+use crate::common::StopReason;
 
 /// How long a member that stops waits until its last changes are in the store's file.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,16 +59,6 @@ impl Driver {
         let storage = reader.store().storage().clone();
         let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
         let finding = match (&reason, self.member.finding()) {
-            // A superseded directory counts as disowned if it has writes. That is checked only
-            // here, after the main loop, when no more writes can be acknowledged.
-            (_, Some(Finding::Superseded)) if self.has_writes() => Finding::Disowned,
-            // A rolled-back member that believes it is the only voter commits alone, so it may have
-            // writes that its cluster lacks.
-            (_, Some(Finding::LostPromises))
-                if self.has_writes() && reader.members().voters().eq([self.settings.id]) =>
-            {
-                Finding::Forked
-            }
             (_, Some(finding)) => finding,
             (StopReason::Failed(_), _) if is_damaged => Finding::Unusable,
             (StopReason::Failed(text), _)
@@ -92,21 +80,12 @@ impl Driver {
         let text = reason.to_string();
         let recording = repairs.update(|record| record.note(finding, &text));
         match timeout(&self.runtime, STORE_TIMEOUT, recording).await {
-            _ if finding >= Finding::Disowned => {
-                StopReason::Failed(format!("{text}. {CHOOSE_HISTORY}"))
+            // A fork needs no repair, but the member must run to take an order of `recover`.
+            Ok(Ok(())) if repairs.is_automatic || finding == Finding::Forked => {
+                StopReason::Repair(text)
             }
-            Ok(Ok(())) if repairs.is_automatic => StopReason::Repair(text),
             _ => StopReason::Failed(text),
         }
-    }
-
-    /// Tells whether this member may have an acknowledged write. A write in the log counts too,
-    /// because the member may not know, or may have forgotten in a crash, that it is committed.
-    fn has_writes(&self) -> bool {
-        let node = self.consensus.node();
-        let unapplied = node.applied().0 + 1..=node.last().index.0;
-        self.applier.reader().has_writes()
-            || unapplied.filter_map(|index| node.entry_at(Index(index))).any(is_write)
     }
 
     /// Writes everything that this member has applied to the store's file. So the tools that read
@@ -162,14 +141,4 @@ impl Driver {
         self.transfers.stop();
         self.member.stopped(reason);
     }
-}
-
-/// Tells whether an entry may create a key, a lease, a user or a role. A command that cannot be
-/// decoded counts as a write.
-fn is_write(entry: &Entry) -> bool {
-    let Payload::Command(bytes) = &entry.payload else { return false };
-    matches!(
-        Command::decode(bytes).map(|command| command.op),
-        Ok(Op::Put(_) | Op::Txn(_) | Op::LeaseGrant { .. } | Op::Auth(_)) | Err(_)
-    )
 }

@@ -89,6 +89,10 @@ pub enum Event {
     /// A fault was found in this member's data, so the member must stop. The string describes the
     /// fault.
     Found(Finding, String),
+    /// The member must stop and start again, for this reason.
+    Restart(String),
+    /// A peer has said what it has committed (`Lineage::note_commit`).
+    CommittedElsewhere,
     /// Applying an entry hit damaged data. The worker does not return the machine.
     ApplyFailed(String),
     /// The WAL writer reports what is durable, or an error.

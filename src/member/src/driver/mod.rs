@@ -223,6 +223,8 @@ impl Driver {
     pub async fn run(mut self) -> StopReason {
         self.alarms_changed();
         self.end_if_removed();
+        self.consensus.name_terms(self.member.members(), || self.runtime.random_u64());
+        self.consensus.heed_commits(self.member.members());
         let mut is_done = self.turn();
         // Creating a timer may cost a system call, so reuse this one until the deadline changes.
         let mut timer = (Instant::default(), self.runtime.sleep(Duration::ZERO));
@@ -680,6 +682,7 @@ impl Driver {
         let members = self.applier.reader().members();
         self.member.members_changed(&members);
         self.consensus.transport().set_peers(peer_addresses(&members, self.settings.id));
+        self.consensus.name_terms(&members, || self.runtime.random_u64());
         self.end_if_removed();
     }
 

@@ -186,6 +186,12 @@ impl DriverLink {
         let _ = self.events.send(Event::Found(finding, reason));
     }
 
+    /// Makes the member stop and start again, so that its start carries out an order.
+    pub(crate) fn restart(&self, reason: &str) {
+        // An error means that the driver has stopped already.
+        let _ = self.events.send(Event::Restart(reason.to_owned()));
+    }
+
     /// Returns Raft's match index for the peer `of`, if it has one, and the commit index. This
     /// member must be the leader.
     pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {

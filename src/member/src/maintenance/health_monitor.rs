@@ -100,6 +100,10 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
          hang"
             .to_owned()
     };
+    let members = local.reader().members();
+    let command =
+        local.repairs().recover_command(members.members().flat_map(|it| it.peer_urls.clone()));
+    let reason = format!("{reason}. If a majority is lost for good, run `{command}`");
     // An ordinary election takes up to two timeouts.
     let grace = local.limits().election_timeout * 2;
     Some(Found { problem: "no leader", reason, grace, waited: None })

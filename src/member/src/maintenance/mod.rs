@@ -5,6 +5,7 @@
 //! - [`corruption`] compares the keys of the members.
 //! - [`repair_triggers`] decides when the member stops for a repair, and promotes members that
 //!   rejoin.
+//! - [`identity`] checks that the member still belongs to its cluster.
 //! - [`first_level`] raises a new cluster to the format level of its stores.
 //! - [`scrub`] finds and repairs damage on the disk.
 //! - [`health_monitor`] logs why the member cannot do its work.
@@ -15,6 +16,7 @@ pub mod corruption;
 pub mod disk_monitor;
 pub mod first_level;
 pub mod health_monitor;
+pub mod identity;
 mod periodic;
 pub mod repair_triggers;
 pub mod scrub;

@@ -1,10 +1,8 @@
 //! The part of a repair that a running member does. It decides when to stop, and its next start
 //! does the repair (`start/recovery.rs`).
 //!
-//! Invariants:
-//! - A member that can still serve leaves only if a peer has an undamaged store, and the others
-//!   keep a quorum without it.
-//! - A peer that merely rejects a directory with writes never makes the member give it up.
+//! A member that can still serve leaves only if a peer has an undamaged store, and the others keep
+//! a quorum without it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -35,75 +33,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(600);
 
 /// The shortest pause between two comparisons of the keys that a repair causes.
 const COMPARE_AFTER: Duration = Duration::from_secs(10);
-
-/// Detects that the cluster has replaced this data directory, and then stops the member. It queries
-/// each peer whose handshake expected a different member or directory at this address. `is_new`
-/// tells whether this process has just created the member.
-pub async fn check_identity(mut member: Periodic, store_id: u64, is_new: bool) {
-    while let Some(local) = member.after(INTERVAL / 2).await {
-        let (local, repairs) = (&local, local.repairs());
-        let asked = repairs.take_callers().into_iter().map(|url| async move {
-            let peer =
-                describe(local.runtime(), &url, repairs.tls.as_ref(), Some(local.id())).await;
-            if let Some(finding) = peer.ok().and_then(|it| judge(local, store_id, is_new, &it)) {
-                let text = format!("the cluster at {url} has gone on without this data directory");
-                local.driver().stop_for(finding, text);
-            }
-        });
-        join_all(asked).await;
-    }
-}
-
-/// Decides from a peer's description of its cluster whether this member's data directory
-/// (`store_id`) is obsolete. Returns the fault to record, or `None` if the member may go on.
-/// `is_new` tells whether this process has just created the member.
-fn judge(
-    local: &LocalMember,
-    store_id: u64,
-    is_new: bool,
-    peer: &DescribeResponse,
-) -> Option<Finding> {
-    let (members, has_writes) = (local.reader().members(), local.reader().has_writes());
-    // Ignore a peer that an operator has removed, for example with --force-new-cluster.
-    if members.is_removed(NodeId(peer.member_id)) {
-        return None;
-    }
-    if peer.replaced.iter().any(|it| it.store_id == store_id) {
-        return Some(Finding::LostPromises);
-    }
-    let own = members.member(local.id())?;
-    let is_foreign = |id, store_id| {
-        store_id != 0 && members.store_of(NodeId(id)).is_some_and(|known| known != store_id)
-    };
-    let foreign = peer.members.iter().filter(|it| is_foreign(it.id, it.store_id)).count();
-    if peer.cluster_id == local.cluster_id().0
-        && peer.leader_id != 0
-        && foreign > members.voters().count() / 2
-    {
-        // Most members now run with other data directories, so the cluster that this member
-        // remembers can never have a quorum again.
-        return Some(Finding::Superseded);
-    }
-    // Look for a member that has this member's id, or its name and URLs, but another store.
-    let rival = peer.members.iter().find(|it| {
-        let has_place = it.id == own.id.0 || (it.name == own.name && it.peer_urls == own.peer_urls);
-        has_place
-            && it.store_id != 0
-            && it.store_id != store_id
-            && !members.is_removed(NodeId(it.id))
-    })?;
-    // A peer without a quorum may be left over from a cluster that an operator has abandoned. So
-    // believe it only if this member is alone, and has just bootstrapped or has no writes.
-    let is_unproven = members.members().count() == 1 && (is_new || !has_writes);
-    let is_same_cluster = peer.cluster_id == local.cluster_id().0
-        && (rival.id == own.id.0 || peer.is_subject_removed);
-    // A member publishes its store id once it has a quorum, so without one it has never served. If
-    // it has writes nevertheless, they come from a restore. Such a member is not stopped, so that
-    // it can wait for the other restored members.
-    let has_served = members.store_of(own.id).is_some();
-    let is_rejected = peer.leader_id != 0 && if has_served { is_same_cluster } else { !has_writes };
-    (is_unproven || is_rejected).then_some(Finding::Superseded)
-}
 
 /// Records damage in the store, and stops this member for its rebuild as soon as that is safe.
 pub async fn watch_damage(mut member: Periodic) {
@@ -268,19 +197,21 @@ pub async fn promote_rejoined(mut member: Periodic) {
     }
 }
 
-/// Deletes the files that the last repair has quarantined, once the disk gets too full for a
-/// defragmentation. Start this task only after the member has caught up.
+/// Deletes the quarantined files whose history the cluster has, and watches the others until an
+/// operator has deleted them. Start this task only after the member has caught up.
 pub async fn release_quarantine(mut member: Periodic) {
-    let worker = member.runtime().worker("quarantine");
-    while let Some(local) = member.after(2 * INTERVAL).await {
-        let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
-        let needed =
-            2 * local.disk_space().reserve_bytes() + local.reader().store().storage().used_bytes();
+    let (worker, mut pause) = (member.runtime().worker("quarantine"), Duration::ZERO);
+    while let Some(local) = member.after(std::mem::replace(&mut pause, 10 * INTERVAL)).await {
+        let (disk, repairs) = (local.runtime().disk(), local.repairs().clone());
+        let paths = repairs.paths.clone();
         drop(local);
-        match worker.ask(move || findings::release(&*disk, &paths, needed)).await {
-            Some(Ok(true)) => {}
+        match worker.ask(move || findings::release(&*disk, &paths)).await {
+            Some(Ok(kept)) => repairs.show_kept(kept),
             Some(Err(error)) => return warn!(%error, "the quarantine cannot be deleted"),
-            Some(Ok(false)) | None => return,
+            None => return,
+        }
+        if repairs.kept() == 0 {
+            return;
         }
     }
 }

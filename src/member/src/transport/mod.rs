@@ -24,13 +24,13 @@ pub mod grpc;
 mod protocol;
 mod queue;
 pub(crate) mod snapshot;
-mod watermarks;
 
 use std::time::Duration;
 
 pub use grpc::Transport;
+use mainstay_identity::History;
 use mainstay_raft::Envelope;
-use mainstay_types::{ClusterId, FormatLevel, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, HistoryName, NodeId};
 
 /// A snapshot transfer fails if it makes no progress for this long. The limit is needed because the
 /// sender cannot delete compacted rows during a transfer.
@@ -91,6 +91,9 @@ pub struct Hello {
     pub store_id: u64,
     /// The number of starts of the sender.
     pub boot: u64,
+    /// `Report::origin` of the sender. Release 0.3.0 sends neither this nor the history.
+    pub origin: Option<HistoryName>,
+    pub history: Option<History>,
 }
 
 /// The receiver of messages and events from a transport.
@@ -130,12 +133,15 @@ pub trait Inbox: Send + Sync + 'static {
 
     /// A peer proves that this member's WAL has lost entries. The member must stop.
     fn rolled_back(&self, proof: String);
+
+    /// The lineage has a new value for what a peer has committed.
+    fn committed_elsewhere(&self);
 }
 
 /// The message with which a removed member is rejected.
 pub(crate) const REMOVED: &str = "removed member";
 
 /// The rejection message for a member whose id now belongs to another data directory, or was
-/// replaced. The receiver matches on this text, and release 0.2.0 sends it too.
+/// replaced. The receiver matches on this text, so it must stay the same in every release.
 pub(crate) const OTHER_STORE: &str =
     "the member lost its data directory and must be replaced: remove it, then add it anew";

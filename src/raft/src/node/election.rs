@@ -37,7 +37,6 @@
 use mainstay_types::{LogPosition, NodeId, Term};
 
 use super::Node;
-use crate::entry::Payload;
 use crate::message::Message;
 use crate::progress::Progress;
 use crate::quorum::{self, Tally};
@@ -263,8 +262,8 @@ impl Node {
         // follow before it is applied.
         self.conf_pending = self.log.last_conf().unwrap_or_default();
         self.uncommitted_bytes = self.log.payload_bytes(self.commit, last);
-        // Replicating this empty entry announces the new leader, so no heartbeat is needed.
-        self.append_own(Payload::Empty);
+        // Replicating this entry announces the new leader, so no heartbeat is needed.
+        self.append_own(self.opening.clone());
     }
 
     /// Handles a message from the leader of this term. Returns `false` if the sender cannot be the
@@ -287,7 +286,16 @@ impl Node {
         true
     }
 
+    /// Tells whether this node knows that it must not win. It still campaigns, because its requests
+    /// tell the others what is committed.
+    fn lacks_committed_entries(&self) -> bool {
+        self.log.last() < self.committed_elsewhere
+    }
+
     fn is_up_to_date(&self, candidate: LogPosition) -> bool {
+        if candidate < self.committed_elsewhere {
+            return false;
+        }
         // Positions are ordered by term first, then by index.
         candidate >= self.log.last()
     }
@@ -324,6 +332,7 @@ impl Node {
 
     fn tally_pre_votes(&mut self) {
         match quorum::tally(&self.conf, |id| self.votes.get(&id).copied()) {
+            Tally::Won if self.lacks_committed_entries() => {}
             Tally::Won => self.become_candidate(/* transfer */ false),
             Tally::Lost => self.become_follower(self.term, None),
             Tally::Pending => {}
@@ -368,6 +377,7 @@ impl Node {
 
     fn tally_votes(&mut self) {
         match quorum::tally(&self.conf, |id| self.votes.get(&id).copied()) {
+            Tally::Won if self.lacks_committed_entries() => {}
             Tally::Won => self.become_leader(),
             Tally::Lost => self.become_follower(self.term, None),
             Tally::Pending => {}

@@ -29,7 +29,7 @@ use mainstay_types::Revision;
 use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::{Certificates, StartError};
+use super::StartError;
 
 /// The number of random bits appended to the boot number, which distinguishes the request ids of
 /// different starts. Every log entry carries that number, so more bits would make the log larger.
@@ -56,12 +56,12 @@ pub(super) fn assemble(
     config: &Config,
     runtime: &Runtime,
     booted: Booted,
-    tls: &Certificates,
     repairs: &Arc<Repairs>,
     tokens: TokenKind,
 ) -> Result<(Assembled, Driver), StartError> {
     let paths = &repairs.paths;
     let stores = paths.stores.clone();
+    repairs.lineage.restore(datadir::report::of_member(&booted).history.unwrap_or_default());
     let Booted { id, cluster_id, boot, store_id, log, machine, restored, lock, .. } = booted;
     // Append random bits, so that request ids stay unique even if a rolled-back data directory
     // repeats a boot number.
@@ -78,6 +78,8 @@ pub(super) fn assemble(
         peer_urls: texts(&config.initial_advertise_peer_urls),
         store_id,
         boot,
+        origin: None,
+        history: None,
     };
     let inbox: Arc<dyn Inbox> = Arc::new(PeerInbox::new(
         runtime,
@@ -92,15 +94,12 @@ pub(super) fn assemble(
     let transport = Transport::new(
         runtime.for_peers(),
         own,
-        tls.dial.clone(),
+        repairs.clone(),
         silence(config),
         metrics.clone(),
         budget.clone(),
         inbox.clone(),
     );
-    transport
-        .watermarks()
-        .restore(restored.entries.last().map_or(restored.base.index, |it| it.index));
     transport.set_peers(mainstay_member::driver::peer_addresses(&reader.members(), id));
     let unsynced = Arc::new(Notify::new());
     let mut hub = Hub::with_budget(reader.store().revision(), &budget, unsynced.clone());

@@ -1,8 +1,9 @@
 //! Temporary servers for a member's ports while it is starting.
 //!
-//! - The peer ports reject each call, and note who has called. So a member without data learns
-//!   where its cluster is, even if its flags name nobody.
-//! - During a repair or an import, the other ports answer probes, or a supervisor would kill the
+//! - The peer ports report what the member holds, and take the orders of `mainstayctl recover`.
+//!   They reject other calls, and note who has called. So a member without data learns where its
+//!   cluster is, even if its flags name nobody.
+//! - During a wait, a repair or an import, the other ports answer probes, or a supervisor would kill the
 //!   member. They speak only HTTP/1, so gRPC clients fail to connect and use another member.
 
 use std::io;
@@ -13,19 +14,21 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use http::{Response, StatusCode};
+use mainstay_api::grpc::identity::IdentityApi;
 use mainstay_member::common::{ImportStage, Repairs};
 use mainstay_member::transport::{IMPORT_HEADER, STORE_HEADER};
 use mainstay_net::grpc::{Grpc, Split};
 use mainstay_net::{Options, Protocols, Serving, serve};
 use mainstay_proto::internal::PeerBatch;
+use mainstay_proto::internal::identity_server::IdentityServer;
 use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Stream};
 use tonic::codec::Codec as _;
 use tonic::{Status, Streaming};
 
-use super::services::http_service;
+use super::services::{PEER_SERVICES, http_service};
 
 /// The size limit for the first message of a peer's stream, which carries its `Hello`.
-const HELLO_BYTES_MAX: usize = 16 << 10;
+const HELLO_BYTES_MAX: usize = 32 << 10;
 
 /// A listening socket, and the temporary server that uses it while the member starts.
 pub(super) struct Port {
@@ -40,19 +43,15 @@ impl Port {
         Self { socket, options, early: None }
     }
 
-    /// Starts a temporary server that rejects all peer calls. Its responses carry `store_id`, the
-    /// id that a new data directory would get, so that the leader can verify a rejoin request.
-    pub(super) fn reject_peers(
-        &mut self,
-        runtime: &Runtime,
-        repairs: &Arc<Repairs>,
-        store_id: u64,
-    ) {
+    /// Starts a temporary server for peers.
+    pub(super) fn answer_peers(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>) {
+        let identity = IdentityServer::new(IdentityApi { repairs: repairs.clone(), local: None });
         let repairs = repairs.clone();
-        let calls =
-            Router::new().fallback(move |call: Request| reject(call, repairs.clone(), store_id));
+        let calls = tonic::service::Routes::new(identity)
+            .into_axum_router()
+            .fallback(move |call: Request| reject(call, repairs.clone()));
         let pages = Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE);
-        let service = Split::new(Grpc::new(runtime, &["mainstay.internal.Peer"], calls), pages);
+        let service = Split::new(Grpc::new(runtime, &PEER_SERVICES, calls), pages);
         self.early =
             Some(serve(runtime, Box::new(self.socket.clone()), self.options.clone(), service));
     }
@@ -77,8 +76,9 @@ impl Port {
 }
 
 /// Rejects a peer's call, and records the peer's URLs if it opens a Raft stream. The response's
-/// headers give this process's store id, and say whether it waits to complete an import.
-async fn reject(call: Request, repairs: Arc<Repairs>, store_id: u64) -> Response<Body> {
+/// headers give the store id of the directory to create, so that the leader can verify a request to
+/// rejoin. They also say whether the member waits to complete an import.
+async fn reject(call: Request, repairs: Arc<Repairs>) -> Response<Body> {
     if call.uri().path().ends_with("/Exchange") {
         let decoder = mainstay_proto::Codec::<(), PeerBatch>::default().decoder();
         let mut batches =
@@ -89,7 +89,7 @@ async fn reject(call: Request, repairs: Arc<Repairs>, store_id: u64) -> Response
     }
     let state = if repairs.progress().is_some() { "being repaired" } else { "starting" };
     let mut status = Status::unavailable(format!("the member is {state}"));
-    status.metadata_mut().insert(STORE_HEADER, store_id.into());
+    status.metadata_mut().insert(STORE_HEADER, repairs.record().new_store.into());
     if let Some(ImportStage::Waiting(badge)) = repairs.import() {
         status.metadata_mut().insert(IMPORT_HEADER, badge.parse().expect("it is ASCII"));
     }

@@ -50,10 +50,8 @@ impl Recovery<'_> {
             // An earlier start was interrupted after it had locked etcd out.
             Progress::BarrierStands => takeover::finish(disk, paths)?,
             Progress::Pending => {
-                let (import, mut store_id) = (self.convert().await?, Some(self.store_id));
-                // The first "random" number becomes the store id, which was chosen in advance.
-                let random = || store_id.take().unwrap_or_else(|| self.runtime.random_u64());
-                import.prepare(self.log_options, random)?;
+                let import = self.convert().await?;
+                import.prepare(self.log_options, || self.runtime.random_u64())?;
                 if !self.config.force_new_cluster {
                     self.wait_for_majority(import.member()).await;
                 }
@@ -85,7 +83,8 @@ impl Recovery<'_> {
         let mut import = opened.await.ok_or_else(stopped)??;
         let EtcdMember { id, membership, .. } = import.member();
         let urls = texts(&config.initial_advertise_peer_urls);
-        datadir::check_owner(&self.repairs.paths, membership, *id, (&config.name, &urls))?;
+        let seats = datadir::report::seats(membership);
+        datadir::check_owner(&self.repairs.paths, &seats, *id, (&config.name, &urls))?;
         let (log, file_bytes) = (LogLimit::new(runtime, PROGRESS_INTERVAL), import.source_bytes());
         loop {
             let &Pass { converted_bytes, reused_bytes, .. } = import.pass();

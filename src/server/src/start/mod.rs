@@ -20,14 +20,15 @@ use std::time::Duration;
 use mainstay_api::grpc::Api;
 use mainstay_api::http;
 use mainstay_config::{AutoCompaction, Config, ETCD_VERSION, Feature, Url, texts};
-use mainstay_member::common::{CHOOSE_HISTORY, NodeStatus, Repairs, StopReason};
+use mainstay_identity::Settings;
+use mainstay_member::common::{NodeStatus, Repairs, StopReason};
 use mainstay_member::driver::{Event, log_changes};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::auto_compaction::{self, Retention};
 use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
-    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, repair_triggers,
+    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, identity, repair_triggers,
 };
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
@@ -51,7 +52,6 @@ use self::assemble::{Assembled, assemble, silence};
 use self::certificates::Certificates;
 use self::client_ports::{Traffic, client_ports};
 use self::corrupt_check::corrupt_check;
-use self::duplicate_member::check_not_running;
 use self::early_ports::Port;
 use self::publish::publish;
 use self::recovery::Recovery;
@@ -64,19 +64,19 @@ mod certificates;
 mod client_ports;
 mod corrupt_check;
 mod discovery;
-mod duplicate_member;
 mod early_ports;
 mod expiry;
 mod import;
+mod inspect;
 mod new_member;
 mod publish;
 mod rebuild;
 mod recovery;
-mod rejoin;
 mod remedy;
 mod services;
 mod srv;
 mod startup_log;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -132,10 +132,6 @@ pub enum StartError {
     /// request. The fields say which part, and why.
     #[error("{1}")]
     Recorded(Loss, String),
-    /// The data directory has writes that the running cluster lacks, so their histories have
-    /// forked.
-    #[error("{0}. {CHOOSE_HISTORY}")]
-    Forked(String),
     /// A part of the data directory is lost or damaged.
     #[error("{error}. {remedy}")]
     DataLost {
@@ -177,13 +173,6 @@ impl StartError {
             Self::Recorded(loss, _) => Some(*loss),
             _ => None,
         }
-    }
-
-    /// Returns the error for an outdated data directory, whose member has since rejoined with a new
-    /// one.
-    fn replaced() -> Self {
-        let text = "this member has rejoined with another data directory, so this one is outdated";
-        Self::Recorded(Loss::Promises, text.to_owned())
     }
 
     /// Returns the message of the log line that reports this error. `None` means that the log
@@ -384,8 +373,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let add_remedy =
         |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
     let (for_clients, for_peers) = connection_limits(runtime.descriptors_max());
-    let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, tls.dial.clone()));
-    let new_store_id = runtime.random_u64();
+    let (dial, flags) = (tls.dial.clone(), remedy::recover_flags(&config));
+    let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags));
     let (mut peer_sockets, mut metrics_sockets, mut client_sockets) =
         (Vec::new(), Vec::new(), Vec::new());
     for (url, listener) in config.listen_peer_urls.iter().zip(peer_listeners) {
@@ -393,7 +382,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         silence(&config).limit(&mut options.http2);
         options.connections = for_peers.clone();
         let mut socket = Port::new(listener, options);
-        socket.reject_peers(&runtime.for_peers(), &repairs, new_store_id);
+        socket.answer_peers(&runtime.for_peers(), &repairs);
         peer_sockets.push(socket);
     }
     for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
@@ -407,11 +396,10 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         client_sockets.push(Port::new(listener, options));
     }
     let probed = metrics_sockets.iter_mut().chain(&mut client_sockets).collect();
-    let recovery =
-        Recovery::new(&config, &runtime, &repairs, new_store_id, probed).map_err(add_remedy)?;
-    let (booted, origin) = boot(recovery, &tls).await.map_err(add_remedy)?;
-    // Rejected calls from peers are recorded. So far, every call was rejected, so discard those
-    // records. From now on, a record means that a peer disagrees about this member's identity.
+    let recovery = Recovery::new(&config, &runtime, &repairs, probed).map_err(add_remedy)?;
+    let (booted, settings) = boot(recovery).await.map_err(add_remedy)?;
+    // Every peer that has called so far was rejected because this member was starting. From now
+    // on, a call is only noted if the peer is starting itself, or disagrees with this member.
     repairs.take_callers();
     info!("bootstrap successfully");
     info!(current_rev = booted.machine.reader().revision().0, "kvstore restored");
@@ -424,11 +412,11 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         "starting etcd server"
     );
     let store_id = booted.store_id;
-    let checks = origin != Origin::New
+    let checks = !settings.is_new
         && booted.machine.imported_from().is_none()
         && config.feature_gates.enabled(Feature::InitialCorruptCheck);
     let (member, driver) =
-        assemble(&config, &runtime, booted, &tls, &repairs, tokens).map_err(add_remedy)?;
+        assemble(&config, &runtime, booted, &repairs, tokens).map_err(add_remedy)?;
     let local = member.local[0].clone();
     drop(runtime.spawn(Executor::Engine, "driver", async move {
         driver.run().await;
@@ -437,7 +425,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     expiry::monitor(&config, &tls, &local);
     start_corruption_checks(&config, &runtime, &local);
 
-    start_repair_tasks(&local, store_id, origin);
+    start_repair_tasks(&local, settings);
 
     let mut peers = Vec::new();
     for (url, socket) in config.listen_peer_urls.iter().zip(peer_sockets) {
@@ -488,12 +476,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         } => checked?,
     }
     drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
-    // Start the task that deletes quarantined files. They can exist only if this member uses
-    // `--join` or was ever repaired (`times[0]` is the time of the last repair).
-    if repairs.record().times[0] != 0 || config.join {
-        let task = repair_triggers::release_quarantine(Periodic::new(&local));
-        drop(runtime.spawn(Executor::Serve, "quarantine", task));
-    }
+    let task = repair_triggers::release_quarantine(Periodic::new(&local));
+    drop(runtime.spawn(Executor::Serve, "quarantine", task));
     let rejections = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
     let services = member.local.iter().map(|local| {
         let grpc = client_grpc(&config, local, tracer.clone(), rejections.clone());
@@ -595,10 +579,11 @@ fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>)
 
 /// Starts the tasks that detect when this member needs a repair, and the one that promotes rejoined
 /// learners.
-fn start_repair_tasks(local: &LocalMember, store_id: u64, origin: Origin) {
+fn start_repair_tasks(local: &LocalMember, settings: Settings) {
     let (runtime, member) = (local.runtime(), || Periodic::new(local));
-    let identity = repair_triggers::check_identity(member(), store_id, origin == Origin::New);
-    drop(runtime.spawn(Executor::Serve, "identity", identity));
+    drop(runtime.spawn(Executor::Serve, "identity", identity::check(member(), settings)));
+    let place = identity::publish_place(member(), local.repairs().report().place);
+    drop(runtime.spawn(Executor::Serve, "place", place));
     drop(runtime.spawn(Executor::Serve, "damage", repair_triggers::watch_damage(member())));
     drop(runtime.spawn(Executor::Serve, "divergence", repair_triggers::watch_divergence(member())));
     drop(runtime.spawn(Executor::Serve, "promotion", repair_triggers::promote_rejoined(member())));
@@ -681,8 +666,8 @@ fn defragment(config: &Config, disk: &dyn Disk, paths: &DataDirPaths, storage: &
 }
 
 /// Reports the state of a restarted member, or the initial members of a new cluster.
-fn log_members(booted: &Booted, origin: Origin) {
-    if origin == Origin::New {
+fn log_members(booted: &Booted, is_new: bool) {
+    if is_new {
         let members = booted.machine.reader().members();
         log_changes(&Membership::new(booted.cluster_id), &members, booted.id);
         return;
@@ -711,17 +696,9 @@ fn log_members(booted: &Booted, origin: Origin) {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
-    /// The member was created just now.
-    New,
-    /// It existed before.
-    Restarted,
-}
-
 /// Opens the data directory, creating or repairing it if necessary, and applies
-/// `--force-new-cluster`. Fails if the member was removed or is already running elsewhere.
-async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Origin), StartError> {
+/// `--force-new-cluster`. Fails if the member's own data says that it was removed.
+async fn boot(recovery: Recovery<'_>) -> Result<(Booted, Settings), StartError> {
     let Recovery { config, runtime, repairs, .. } = recovery;
     let (disk, paths) = (&*runtime.disk(), &repairs.paths);
     if config.unsafe_no_fsync {
@@ -730,11 +707,11 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
              machine loses acknowledged writes or the whole data directory"
         );
     }
-    let (mut booted, origin) = recovery.run().await?;
-    log_members(&booted, origin);
-    if origin != Origin::New && config.force_new_cluster {
+    let (mut booted, settings) = recovery.run().await?;
+    log_members(&booted, settings.is_new);
+    if !settings.is_new && config.force_new_cluster {
         let before = booted.machine.reader().members();
-        stand_alone(&mut booted)?;
+        stand_alone(&mut booted, || runtime.random_u64())?;
         let after = booted.machine.reader().members();
         let mut removed = before.voters().filter(|id| after.is_removed(*id));
         let abandoned = std::array::from_fn(|_| removed.next().map_or(0, |id| id.0));
@@ -753,16 +730,11 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
     if membership.is_removed(booted.id) && !is_needed {
         return Err(StartError::Removed(booted.id.0));
     }
-    let given = texts(&config.initial_advertise_peer_urls);
-    datadir::check_owner(paths, &membership, booted.id, (&config.name, &given))?;
-    if origin != Origin::New && !config.force_new_cluster {
-        check_not_running(config, runtime, tls, &membership, booted.id, booted.store_id).await?;
-    }
     let storage = booted.machine.storage();
     defragment(config, disk, paths, &storage);
     let most = storage.bytes_max();
     if let Some(quota) = config.quota_backend_bytes.filter(|quota| *quota > most) {
         warn!(quota, most, "the address space is limited, so the store has a lower quota");
     }
-    Ok((booted, origin))
+    Ok((booted, settings))
 }

@@ -9,26 +9,29 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mainstay_identity::Comparison::Forked;
+use mainstay_identity::{History, Report};
 use mainstay_member::common::Shares;
 use mainstay_member::driver::{Destination, Incoming, Label};
 use mainstay_member::transport::grpc::{client_at, show_life};
 use mainstay_member::transport::{PARTS_HEADER, STALL_MAX, TRANSFER_HEADER, number_in};
 use mainstay_proto::etcdserverpb::AlarmType;
-use mainstay_proto::internal::{CopyStateRequest, PeerMember};
+use mainstay_proto::internal::CopyStateRequest;
 use mainstay_runtime::timeout;
 use mainstay_storage::{Storage, generations};
 use mainstay_store::codec::chunks::decode_chunk;
-use mainstay_store::datadir::findings::{Finding, Repair};
-use mainstay_store::datadir::read_store_id;
+use mainstay_store::datadir::BootError;
+use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::rebuild::{self, Identity};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::terms;
+use mainstay_types::Index;
 use tonic::{Request, Status};
 use tracing::{info, warn};
 
 use super::assemble::budget_bytes;
+use super::hex;
 use super::recovery::{Obstacle, Recovery};
-use super::{StartError, hex};
 
 /// How long to wait for the beginning of a copy.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +41,7 @@ type Copied = Result<Storage, Box<dyn std::error::Error + Send + Sync>>;
 /// A partly received copy of a peer's state, kept across reconnections.
 #[derive(Default)]
 struct Partial {
-    /// The transfer id that the sender assigned. Releases up to 0.2.0 send none, and cannot resume.
+    /// The transfer id that the sender assigned. Without one, the copy cannot be resumed.
     id: Option<u64>,
     incoming: Option<Incoming>,
 }
@@ -58,26 +61,54 @@ impl Partial {
 }
 
 impl Recovery<'_> {
-    /// Makes one attempt to replace the store with a peer's copy, or failing that, with one built
-    /// from this member's own rows. `reason` is saved in the repair record.
-    pub(super) async fn rebuild(&mut self, reason: &str) -> Result<(), Obstacle> {
+    /// Makes one attempt to replace the store with the copy of one of the `sources`, or failing
+    /// that, with one built from this member's own rows. `reason` is saved in the repair record.
+    pub(super) async fn rebuild(
+        &mut self,
+        own: &Report,
+        sources: &[&Report],
+        reason: &str,
+    ) -> Result<(), Obstacle> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        // A rebuild needs an intact WAL and store id, so read them first. Their errors never count
-        // as a lost store, so they cannot make the caller loop on rebuilds.
-        let store_id = read_store_id(disk, paths)?;
         let identity = self.identity()?;
-        let storage = match self.copy_from_peers(&identity, store_id).await {
-            Ok(storage) => storage,
-            Err(other @ Obstacle::Other(_)) => return Err(other),
-            Err(obstacle) => self.copy_own_rows(&identity).await.ok_or(obstacle)?,
+        let (storage, is_from_peer) = match self.copy_from(sources, &identity).await {
+            Ok(storage) => (storage, true),
+            Err(obstacle) => (self.copy_own_rows(&identity).await.ok_or(obstacle)?, false),
         };
-        let dir = storage.dir();
+        let (dir, copied) = (storage.dir(), terms::stored(&storage));
         storage.close().wait();
+        // Release 0.3.0 does not report its history, so only its copy can reveal a fork.
+        if own.history.as_ref().is_some_and(|it| matches!(it.compare(&copied), Forked { .. })) {
+            disk.remove_dir_all(&dir)?;
+            let text = "the copy of a peer lacks entries that this member has committed";
+            return Ok(self.repairs.update(|record| record.note(Finding::Forked, text)).await?);
+        }
         self.runtime.crash_point("copy_complete");
-        rebuild::switch(disk, paths, &dir, self.runtime.random_u64())?;
+        // The log stays, so only applied entries are at stake. Diverged keys have the same history
+        // as the majority's, so that history proves nothing about them.
+        let is_contained = self.repairs.finding() != Some(Finding::Diverged)
+            && is_from_peer
+            && own
+                .history
+                .clone()
+                .is_some_and(|own| copied.contains(&History { last_write: Index(0), ..own }));
+        rebuild::switch(
+            disk,
+            paths,
+            &dir,
+            &findings::tag(self.runtime.random_u64(), is_contained),
+        )?;
         self.runtime.crash_point("store_rebuilt");
         info!("rebuilt the store");
-        Ok(self.repaired(Repair::Rebuild, reason).await?)
+        // The repair counts as unfinished until the member has caught up (`finish`).
+        let now = self.runtime.wall().as_secs();
+        let repaired = |record: &mut Record| {
+            (record.finding, record.unfinished) = (None, Some(Repair::Rebuild));
+            (record.confirmed, record.write_failed) = (0, 0);
+            record.count(Repair::Rebuild, reason, now);
+        };
+        self.repairs.update(repaired).await?;
+        Ok(rebuild::end_request(disk, paths)?)
     }
 
     /// Builds a new store from this member's own rows, which repairs a damaged index. Does nothing
@@ -106,50 +137,24 @@ impl Recovery<'_> {
         copied.inspect_err(|error| warn!(%error, "the index was not rebuilt")).ok()
     }
 
-    /// Asks each peer in turn for a copy of its state, and returns the first usable one. Fails at
-    /// once if a peer shows that this member was removed or replaced, or that their histories have
-    /// forked.
-    async fn copy_from_peers(
-        &mut self,
+    /// Asks each of the `sources` in turn for a copy of its state, and returns the first usable one.
+    async fn copy_from(
+        &self,
+        sources: &[&Report],
         identity: &Identity,
-        store_id: u64,
     ) -> Result<Storage, Obstacle> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        let mut peers = self.survey(Some(identity.id)).await?;
-        peers.retain(|(_, peer)| peer.cluster_id == identity.cluster_id.0);
-        let mut interrupted = Label::find(disk, &paths.stores);
-        let source = interrupted.as_ref().map(|(_, label)| label.envelope.from.0);
+        if !self.settings.knows_peers {
+            return Err(Obstacle::Permanent("no other member is known".to_owned()));
+        }
+        let mut interrupted = Label::find(&*self.runtime.disk(), &self.repairs.paths.stores);
+        let sender = interrupted.as_ref().map(|(_, label)| label.envelope.from);
         // Try the sender of an interrupted copy first (`false` sorts first), so that it can resume.
-        peers.sort_by_key(|(_, peer)| Some(peer.member_id) != source);
-        let mut obstacle = "no other member responds".to_owned();
-        for (url, peer) in peers {
-            // Detect files that are left over from before a rejoin. Check both the member id (from
-            // the WAL) and the store id, because the WAL and the store may be on two volumes, of
-            // which only one is outdated.
-            let is_replaced = peer.replaced.iter().any(|it| it.id == identity.id.0);
-            let is_own = |it: &PeerMember| it.store_id == store_id;
-            if peer.replaced.iter().any(is_own) || (is_replaced && peer.members.iter().any(is_own))
-            {
-                return Err(Obstacle::Other(StartError::replaced()));
-            }
-            let own = peer.members.iter().find(|member| member.id == identity.id.0);
-            if peer.is_subject_removed && !is_replaced {
-                return Err(Obstacle::Other(StartError::Removed(identity.id.0)));
-            }
-            if own.is_none_or(|own| own.store_id != 0 && own.store_id != store_id) {
-                obstacle = format!("the member at {url} does not know this data directory");
-                continue;
-            }
-            let interrupted = interrupted.take_if(|_| Some(peer.member_id) == source);
-            match self.copy(identity, &url, interrupted).await {
-                Ok(storage) if terms::contradicts(&storage, identity.committed) => {
-                    let (dir, index) = (storage.dir(), identity.committed.index.0);
-                    storage.close().wait();
-                    disk.remove_dir_all(&dir)?;
-                    let text = format!("the member at {url} lacks the committed entry {index}");
-                    self.repairs.update(|record| record.note(Finding::Forked, &text)).await?;
-                    return Err(Obstacle::Other(StartError::Forked(text)));
-                }
+        let mut sources = sources.to_vec();
+        sources.sort_by_key(|it| Some(it.member) != sender);
+        let mut obstacle = "no other member responds with this history".to_owned();
+        for Report { url, member, .. } in sources {
+            let interrupted = interrupted.take_if(|_| Some(*member) == sender);
+            match self.copy(identity, url, interrupted).await {
                 Ok(storage) => return Ok(storage),
                 Err(error) => {
                     obstacle = format!("the member at {url} sent no usable state: {error}")
@@ -160,7 +165,7 @@ impl Recovery<'_> {
     }
 
     /// Reads the member's identity from the WAL. That is slow, so the result is cached.
-    pub(super) fn identity(&mut self) -> Result<Identity, Obstacle> {
+    pub(super) fn identity(&mut self) -> Result<Identity, BootError> {
         if let Some(identity) = self.identity {
             return Ok(identity);
         }

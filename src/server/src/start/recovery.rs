@@ -1,58 +1,56 @@
 //! Opens the data directory, and first creates or repairs it if that is necessary.
 //!
-//! There are two repairs. If the WAL is intact, the member [rebuilds](super::rebuild) its store and
-//! keeps its id. If votes or entries may be lost, it [rejoins](super::rejoin) under a new id.
+//! The start repeats three things until the member may run:
+//! 1. It gathers the facts: what the directory holds ([`inspect`](super::inspect)), and what the
+//!    peers hold ([`survey`](super::survey)).
+//! 2. The crate `identity` decides on a step. Nothing here makes such a decision.
+//! 3. It carries that step out.
 //!
 //! Invariants:
-//! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted before
-//!   the member serves again.
+//! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted without
+//!   a proof that the cluster has it.
 //! - A start that is killed at any point leaves a directory from which the next one goes on.
-//! - While a repair waits, the member retries its own data. So a transient error, such as a volume
-//!   outage on all members, needs no operator.
+//! - While a member waits, it retries its own data. So a transient error, such as a volume outage
+//!   on all members, needs no operator.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use mainstay_config::{Config, texts};
-use mainstay_member::common::{ImportStage, Repairs, Shares};
+use mainstay_config::{ClusterState, Config, texts};
+use mainstay_identity::{
+    Clock, Decision, Holds, Intent, Order, Peer, Permit, Refusal, Report, Settings, Step, Wait,
+    decide,
+};
+use mainstay_member::common::{ImportStage, Repairs, Shares, StopReason};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_member::transport::grpc::{REDIAL, describe};
-use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Lock, Runtime};
 use mainstay_storage::generations;
+use mainstay_store::cluster::identity::token_hash;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
+use mainstay_store::datadir::force_new_cluster::{lead, restart_log};
 use mainstay_store::datadir::salvage::{Loss, has_store};
-use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild};
-use mainstay_store::machine::Reader;
-use mainstay_store::machine::verify::Verification;
-use mainstay_types::NodeId;
+use mainstay_store::datadir::{self, BootError, Booted, rebuild};
+use mainstay_types::{NodeId, StoreId};
 use mainstay_wal::WalOptions;
 use tracing::{info, warn};
 
 use super::early_ports::Port;
-use super::new_member::new_member;
+use super::inspect::Found;
+use super::new_member::{Initial, founding, initial_members};
 use super::remedy::remedy;
-use super::{Origin, StartError, hex};
+use super::survey::{DEFAULT_URL, Peers};
+use super::{StartError, hex};
 
-/// The default of `--initial-advertise-peer-urls`.
-const DEFAULT_URL: &str = "http://localhost:2380";
+/// The default of `--initial-cluster-token`.
+const DEFAULT_TOKEN: &str = "etcd-cluster";
 
-/// The pause between two attempts of a repair.
+/// The pause between two decisions of a member that waits.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The maximum number of repair attempts in a row, before the member retries opening its own data.
-const ATTEMPTS_MAX: u32 = 64;
-
-/// How many times `is_known_again` asks the peers, which may still be starting themselves.
-const APPEALS: u32 = 4;
-/// The limit on peer URLs learned during a start. Anybody who reaches the peer port can add some.
-const HEARD_MAX: usize = 128;
-/// The time limit for verifying a store that may still be usable. A supervisor would repeatedly
-/// kill a start that took much longer. The scrubber verifies the rest while the member serves.
-const VERIFY_TIME: Duration = Duration::from_secs(5);
+/// How many times a member decides in a row, at most, before it reads its damaged data again.
+const ROUNDS_MAX: u32 = 64;
 
 /// The state of a starting member while it imports, creates, repairs or opens its data directory.
 pub(super) struct Recovery<'a> {
@@ -60,35 +58,41 @@ pub(super) struct Recovery<'a> {
     pub(super) runtime: &'a Runtime,
     pub(super) repairs: &'a Arc<Repairs>,
     pub(super) log_options: WalOptions,
-    /// The store id that a new data directory gets. The peer ports send it when they reject a call.
-    pub(super) store_id: u64,
-    /// The peer URLs from the flags and from discovery.
-    pub(super) named: BTreeSet<String>,
-    /// The URLs of the peers that have called, or that another peer has listed.
-    heard: BTreeSet<String>,
+    pub(super) settings: Settings,
+    /// The members of a new cluster. Empty while a discovery service has not named them.
+    pub(super) initial: Initial,
+    /// The URLs of the peers that have called, or that the directory or another peer has listed.
+    pub(super) heard: BTreeSet<String>,
     /// Caches the result of `Recovery::identity`, which has to read the WAL.
     pub(super) identity: Option<rebuild::Identity>,
     pub(super) has_tried_own_rows: bool,
-    began: Instant,
-    /// The client and metrics ports, which answer health probes during a repair or an import.
+    pub(super) has_read_twice: bool,
+    pub(super) began: Instant,
+    pub(super) lock: Arc<Lock>,
+    /// Where the directory lay when it was locked.
+    place: String,
+    /// Whether the cluster has said that this member's data was in another place.
+    is_misplaced: bool,
+    /// The client and metrics ports, which answer health probes while the member waits.
     probe_ports: Vec<&'a mut Port>,
-    lock: Arc<Lock>,
-    origin: Origin,
 }
 
-/// Why a repair has not happened.
+/// Why a step has not happened.
 pub(super) enum Obstacle {
     /// A later attempt may succeed.
     Temporary(String),
-    /// Only an operator can help.
+    /// Only an operator can help with the repair.
     Permanent(String),
-    /// The repair has revealed a different problem, which replaces the original error.
+    /// The start fails with this error.
     Other(StartError),
 }
 
 impl From<std::io::Error> for Obstacle {
     fn from(error: std::io::Error) -> Self {
-        Self::Permanent(error.to_string())
+        match error.kind() {
+            std::io::ErrorKind::StorageFull => Self::Temporary(error.to_string()),
+            _ => Self::Permanent(error.to_string()),
+        }
     }
 }
 
@@ -98,84 +102,113 @@ impl From<BootError> for Obstacle {
     }
 }
 
+impl From<StartError> for Obstacle {
+    fn from(error: StartError) -> Self {
+        Self::Other(error)
+    }
+}
+
 impl<'a> Recovery<'a> {
     /// Locks the data directory, and loads its repair record.
     pub(super) fn new(
         config: &'a Config,
         runtime: &'a Runtime,
         repairs: &'a Arc<Repairs>,
-        store_id: u64,
         probe_ports: Vec<&'a mut Port>,
     ) -> Result<Self, StartError> {
         let (disk, paths) = (&*runtime.disk(), &repairs.paths);
-
         let lock = Arc::new(datadir::take(disk, paths)?);
-
         repairs.load();
         let segment_bytes =
             config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, paths).segment_bytes);
+        let listed = initial_members(config);
+        let initial = if config.discovery.is_some() { Vec::new() } else { listed.clone() };
+        let settings = Settings {
+            intent: match config.initial_cluster_state {
+                _ if config.join => Intent::Join,
+                ClusterState::New => Intent::New,
+                ClusterState::Unanimous => Intent::Unanimous,
+                ClusterState::Existing => Intent::Existing,
+            },
+            listed: listed.into_iter().map(|(_, urls)| urls).collect(),
+            founding: founding(config, &initial).filter(|_| !initial.is_empty()),
+            has_default_token: config.initial_cluster_token == DEFAULT_TOKEN,
+            is_forced: config.force_new_cluster,
+            ..Settings::default()
+        };
         Ok(Self {
             config,
             runtime,
             repairs,
             log_options: WalOptions { segment_bytes, unsynced: config.unsafe_no_fsync },
-            store_id,
+            settings,
+            initial,
             heard: BTreeSet::new(),
-            named: config.initial_cluster.iter().flat_map(|(_, urls)| texts(urls)).collect(),
             identity: None,
             has_tried_own_rows: false,
+            has_read_twice: false,
             began: runtime.now(),
-            probe_ports,
             lock,
-            origin: Origin::Restarted,
+            place: place(config, runtime),
+            is_misplaced: false,
+            probe_ports,
         })
     }
 
-    /// Opens the data directory, after any import or repair that it needs. Keeps retrying while a
-    /// repair faces only temporary obstacles.
-    pub(super) async fn run(mut self) -> Result<(Booted, Origin), StartError> {
+    /// Opens the data directory, after any import or repair that it needs. Also returns the
+    /// settings with which the running member checks its identity.
+    pub(super) async fn run(mut self) -> Result<(Booted, Settings), StartError> {
         self.import().await?;
         self.review_record().await;
-        if self.repairs.finding() == Some(Finding::Disowned) && self.is_known_again().await {
-            let _ = self.repairs.update(|record| record.finding = None).await;
-        }
-        let Record { finding, reason, unfinished, .. } = self.repairs.record();
+        let Record { finding, unfinished, .. } = self.repairs.record();
         if unfinished.is_some() {
             self.show(unfinished);
         }
-        if let Some(Finding::Damaged | Finding::Unusable) = finding {
-            // Try once to rebuild the store. If that fails, the loop below tries to open it as it
-            // is.
-            if let Err(error) = self.repair(StartError::Recorded(Loss::Store, reason), 1).await {
-                warn!(%error, "the store was not rebuilt");
+        // A member with recorded damage tries one rebuild, and otherwise serves what it can read.
+        let mut distrusts_store = matches!(finding, Some(Finding::Damaged | Finding::Unusable));
+        let mut found = self.inspect(distrusts_store).await?;
+        let (mut clock, mut rounds) = (Clock::default(), 0_u32);
+        loop {
+            let own = self.publish(&found);
+            // The peers have just been asked, so a new member need not ask them again.
+            let is_just_made = self.settings.is_new && own.holds == Holds::Everything;
+            let peers = if is_just_made { Peers::default() } else { self.survey(&own).await };
+            // An order may have arrived during the survey.
+            let own = self.publish(&found);
+            clock.now = self.runtime.now().0;
+            let decision = decide(&own, &self.settings, &peers.reports, &mut clock);
+            self.remember(&decision).await;
+            if decision.case.step == Step::Open
+                && let Some(booted) = found.booted.take()
+            {
+                return Ok(self.leave(booted, &own, &decision).await);
             }
-        }
-        let mut attempts = 0;
-        let booted = loop {
-            match self.open().await {
-                Ok(booted) => break booted,
-                // The read error may be transient, so retry once before starting a repair.
-                Err(StartError::Boot(error)) if attempts == 0 && error.loss().is_some() => {
-                    warn!(%error, "reading the data directory once more");
-                    self.runtime.sleep(PAUSE / 10).await;
+            let done = self.carry_out(&decision, &own, &mut found, &peers).await;
+            let is_optional = std::mem::take(&mut distrusts_store) && own.holds == Holds::Log;
+            match done {
+                Ok(()) => rounds = 0,
+                Err(Obstacle::Temporary(why) | Obstacle::Permanent(why)) if is_optional => {
+                    warn!(error = why, "the store was not rebuilt");
                 }
-                // The second argument is the number of repair attempts before `open` is retried.
-                // Opening a blank directory (`Known`) is cheap, so retry after each attempt. In the
-                // other cases, opening reads all data, so back off exponentially.
-                Err(error @ StartError::Known(_)) => self.repair(error, 1).await?,
-                Err(error) => self.repair(error, attempts.max(1)).await?,
+                Err(Obstacle::Temporary(why)) => {
+                    self.wait(&decision, &own, found.loss.as_ref(), &why).await?;
+                    rounds += 1;
+                    // Reading damaged data is slow, so back off exponentially.
+                    let is_due = rounds.is_power_of_two() || rounds % ROUNDS_MAX == 0;
+                    let is_waiting = matches!(decision.case.step, Step::Wait(_) | Step::Rebuild);
+                    if is_waiting && (found.booted.is_some() || (found.loss.is_some() && !is_due)) {
+                        continue;
+                    }
+                }
+                Err(Obstacle::Permanent(why)) => return Err(self.give_up(found, &decision, &why)),
+                Err(Obstacle::Other(error)) => return Err(error),
             }
-            attempts = (attempts * 2).clamp(1, ATTEMPTS_MAX);
-        };
-        self.repairs.show(self.repairs.record().unfinished);
-        if booted.machine.imported_from().is_some() {
-            self.show_import(ImportStage::Joining);
+            drop(found);
+            found = self.inspect(/* distrusts_store */ false).await?;
         }
-        Ok((booted, self.origin))
     }
 
-    /// Clears a recorded fault (finding) that an operator has resolved, by restoring the data or
-    /// with `--force-new-cluster`. Also creates the repair record's file if it is missing.
+    /// Brings the repair record up to date with the directory, and creates its file if necessary.
     async fn review_record(&self) {
         let (disk, paths) = (self.runtime.disk(), &self.repairs.paths);
         if !datadir::exists(&*disk, paths) {
@@ -187,181 +220,293 @@ impl<'a> Recovery<'a> {
                 "discovery token is ignored since cluster already initialized; valid logs are found"
             );
         }
-        if self.repairs.finding().is_some() || !disk.exists(&findings::path(paths)) {
-            // `Blank` is obsolete, because the directory now has data. The findings above
-            // `Unusable` are conflicts with the old cluster, which `--force-new-cluster` leaves.
-            let is_settled = |finding: &mut Finding| {
-                *finding == Finding::Blank
-                    || (self.config.force_new_cluster && *finding > Finding::Unusable)
-            };
+        if self.repairs.finding() == Some(Finding::Blank) || !disk.exists(&findings::path(paths)) {
             // Ignore write errors, because a member must be able to start on a full disk.
-            let _ = self
-                .repairs
-                .update(|record| {
-                    record.finding.take_if(is_settled);
-                })
-                .await;
+            let _ = self.repairs.update(|record| record.finding = None).await;
         }
     }
 
-    /// Tells whether some peer now lists this directory's store id. That overturns
-    /// `Finding::Disowned`: the peers that rejected this directory may have been running on the
-    /// wrong data themselves.
-    async fn is_known_again(&mut self) -> bool {
-        let own = datadir::read_store_id(&*self.runtime.disk(), &self.repairs.paths).ok();
-        for _ in 0..APPEALS {
-            let Ok(peers) = self.survey(None).await else { break };
-            if peers.iter().flat_map(|(_, it)| &it.members).any(|it| Some(it.store_id) == own) {
-                return true;
+    /// Completes the member's report and its settings, and lets the peer port respond with it.
+    fn publish(&mut self, found: &Found) -> Report {
+        let (config, disk, record) = (self.config, self.runtime.disk(), self.repairs.record());
+        let mut holds = found.report.holds;
+        if holds.is_blank() && !config.force_new_cluster {
+            // A restore may have been killed just after it has moved the old data aside.
+            let names = disk.list(&config.data_dir).unwrap_or_default();
+            if record.finding.is_some()
+                || names.iter().any(|it| it.starts_with(datadir::OLD_MEMBER))
+            {
+                holds = if self.is_misplaced { Holds::Absent } else { Holds::Lost };
             }
-            self.runtime.sleep(PAUSE).await;
         }
-        false
+        self.settings.permit = match self.repairs.permit() {
+            // A repair that an operator has requested, or that has begun, needs no permit.
+            _ if holds == Holds::Log && rebuild::is_requested(&*disk, &self.repairs.paths) => {
+                Permit::Allowed
+            }
+            _ if config.force_new_cluster => Permit::Off,
+            permit => permit,
+        };
+        let abandoned = record.abandoned.into_iter().filter(|id| *id != 0);
+        self.settings.abandoned = abandoned.map(NodeId).collect();
+        let mut peer_urls = [self.own_urls(), texts(&config.initial_advertise_peer_urls)].concat();
+        peer_urls.dedup();
+        self.repairs.set_report(Report {
+            holds,
+            name: config.name.clone(),
+            peer_urls,
+            place: self.place.clone(),
+            token: token_hash(&config.initial_cluster_token),
+            ..found.report.clone()
+        });
+        self.repairs.report()
     }
 
-    /// Opens the data directory, and first creates a member in it if it is blank. Fails if a
-    /// recorded fault forbids using the data. The caller then attempts a repair.
-    async fn open(&mut self) -> Result<Booted, StartError> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        let Record { finding, reason, .. } = self.repairs.record();
-        match finding {
-            Some(Finding::Disowned | Finding::Forked) => return Err(StartError::Forked(reason)),
-            _ if !datadir::exists(disk, paths) => {
-                datadir::check_fresh(disk, paths)?;
-                if self.config.join {
-                    let reason = "the member has no data, and with --join it creates no cluster";
-                    return Err(StartError::Recorded(Loss::Promises, reason.to_owned()));
-                }
-                let member = new_member(self).await?;
-                self.repairs
-                    .update(|record| record.finding = None)
+    /// Records that a blank member has had data, so that no later start bootstraps for lack of
+    /// peers.
+    async fn remember(&mut self, decision: &Decision<'_>) {
+        let peer = decision.facts.peer;
+        if !matches!(peer, Peer::Successor | Peer::Elsewhere | Peer::Doubtful) {
+            return;
+        }
+        self.is_misplaced = peer == Peer::Elsewhere;
+        if decision.facts.holds == Holds::Nothing {
+            // A write error can be ignored here, because a rejoin then fails too.
+            let reason = self.lost(decision).to_string();
+            let _ = self.repairs.update(|record| record.note(Finding::Blank, &reason)).await;
+        }
+    }
+
+    /// Returns the error for a blank member that has had data.
+    fn lost(&self, decision: &Decision<'_>) -> StartError {
+        let seat = decision.peer.and_then(|it| it.seat_at(&self.repairs.report().peer_urls));
+        let flags = self.settings.founding.as_ref().map(|it| it.own);
+        StartError::Known(seat.map(|it| it.id).or(flags).unwrap_or_default().0)
+    }
+
+    /// Carries out one step. After `Ok`, the directory must be read again.
+    async fn carry_out(
+        &mut self,
+        decision: &Decision<'_>,
+        own: &Report,
+        found: &mut Found,
+        peers: &Peers,
+    ) -> Result<(), Obstacle> {
+        let (step, detail) = (decision.case.step, &decision.detail);
+        let peer = || decision.peer.expect("the table names this step only with a peer");
+        let cause = match (&found.loss, own.order) {
+            (Some(loss), _) => loss.to_string(),
+            (None, Some(_)) => "`mainstayctl recover` has chosen another history".to_owned(),
+            (None, None) => self.lost(decision).to_string(),
+        };
+        let is_repair = match step {
+            Step::Rejoin => decision.facts.peer != Peer::Invited,
+            Step::Wait(Wait::NoQuorum) => decision.facts.peer != Peer::Invited,
+            Step::Rebuild | Step::Wait(Wait::Misplaced | Wait::Exhausted) => true,
+            _ => false,
+        };
+        let repair = repair_of(own);
+        if is_repair && self.repairs.progress().is_none_or(|it| it.repair != repair) {
+            warn!(repair = repair.name(), reason = cause, "this member needs a repair");
+            self.show(Some(repair));
+        }
+        if !matches!(step, Step::Wait(_)) {
+            // Close the files, which the step may move.
+            found.booted = None;
+        }
+        let note = async |finding| {
+            warn!(?finding, reason = detail, "this member must not go on with its data directory");
+            Ok(self.repairs.update(|record| record.note(finding, detail)).await?)
+        };
+        match step {
+            // A fork has ended, but the store is damaged, so its rebuild comes first.
+            Step::Open => Ok(self.repairs.update(|record| record.finding = None).await?),
+            Step::Bootstrap => {
+                self.bootstrap(own, decision.peer.filter(|_| decision.facts.peer == Peer::Founding))
                     .await
-                    .map_err(|error| BootError::Io { path: findings::path(paths), error })?;
-                self.create(&member)?;
             }
-            Some(Finding::LostPromises | Finding::Superseded) => {
-                return Err(StartError::Recorded(Loss::Promises, reason));
+            Step::Join => self.join(own, peer()).await,
+            Step::Rebuild => self.rebuild(own, &decision.sources, &cause).await,
+            Step::Rejoin => self.rejoin(own, peer(), is_repair.then_some(&cause)).await,
+            Step::Retire => note(Finding::LostPromises).await,
+            Step::Halt => note(Finding::Forked).await,
+            Step::Lead => self.lead(own, &peers.reports).await,
+            Step::Wait(wait) => Err(Obstacle::Temporary(self.explain(wait, detail, peers))),
+            Step::Refuse(Refusal::NoRepair) => {
+                let forced = self.config.force_new_cluster.then_some("--force-new-cluster is set");
+                let why = self.repairs.refusal().or(forced).unwrap_or("no other member is known");
+                Err(Obstacle::Permanent(why.to_owned()))
             }
-            Some(Finding::Diverged) => return Err(StartError::Recorded(Loss::Store, reason)),
-            _ if rebuild::is_requested(disk, paths) => {
-                let reason = "the file member/rebuild asks for a rebuild; delete it to cancel that";
-                return Err(StartError::Recorded(Loss::Store, reason.to_owned()));
+            Step::Refuse(Refusal::Twin) => Err(Obstacle::Other(StartError::DuplicateMember {
+                id: own.member.0,
+                url: detail.clone(),
+                data_dir: self.config.data_dir.clone(),
+            })),
+            Step::Refuse(Refusal::Removed) => {
+                let flags = self.settings.founding.as_ref().map(|it| it.own);
+                let id = Some(own.member).filter(|id| id.0 != 0).or(flags).unwrap_or_default();
+                Err(StartError::Removed(id.0).into())
             }
-            _ => {}
+            Step::Refuse(Refusal::Incompatible) => {
+                Err(StartError::Bootstrap(detail.clone()).into())
+            }
+            Step::Refuse(Refusal::Unreachable) => {
+                for (address, error) in &peers.silent {
+                    warn!(address, error, "failed to get cluster response");
+                }
+                let text = "cannot fetch cluster info from peer urls: could not retrieve cluster \
+                            information from the given URLs";
+                Err(StartError::Bootstrap(text.to_owned()).into())
+            }
         }
-        let lock = Lock::new(self.lock.clone());
-        let (seed, skips_damage) = (self.runtime.random_u64(), self.repairs.refusal().is_none());
-        let mut booted = datadir::boot(disk, paths, lock, self.log_options, seed, skips_damage)?;
-        if let Some(damage) = &booted.skipped_damage {
-            let now = self.runtime.wall().as_secs();
-            self.identity = None;
-            // Count the skipped WAL damage as a repair. It is already logged, so ignore write
-            // errors.
-            let _ = self.repairs.update(|record| record.count(Repair::WalSkip, damage, now)).await;
-        }
-        booted.machine.support_only(self.config.supported_level()).map_err(BootError::from)?;
-        if booted.machine.reader().members().is_replaced(booted.id) {
-            return Err(StartError::replaced());
-        }
-        if self.config.join && self.origin != Origin::New && !self.config.force_new_cluster {
-            self.check_not_added_again(booted.id).await?;
-        }
-        if self.repairs.finding().is_some() {
-            self.verify(booted.machine.reader()).await?;
-        }
-        Ok(booted)
     }
 
-    /// Verifies the store because a fault (finding) is recorded for it. Fails if the store is
-    /// unusable.
+    /// Says what the member waits for.
+    fn explain(&self, wait: Wait, detail: &str, peers: &Peers) -> String {
+        let silent = Vec::from_iter(peers.silent.iter().map(|(url, _)| url.as_str())).join(", ");
+        match (wait, wait.reason()) {
+            (Wait::ToBeAdded, reason) => format!(
+                "{reason}; to add it, run `mainstayctl member add {} --learner --peer-urls={}`",
+                self.config.name,
+                self.own_urls().join(",")
+            ),
+            (Wait::ForPeers, reason) if detail.is_empty() && !silent.is_empty() => {
+                format!("{reason}: {silent}")
+            }
+            (Wait::NoQuorum | Wait::Exhausted | Wait::Recovery, reason) => reason.to_owned(),
+            (_, reason) if detail.is_empty() => reason.to_owned(),
+            (_, reason) => format!("{reason}: {detail}"),
+        }
+    }
+
+    /// Publishes and logs `obstacle` with the command that ends it, and pauses.
     ///
-    /// The finding stays if the verification times out or confirms `Finding::Damaged`. Otherwise,
-    /// it is cleared.
-    async fn verify(&mut self, reader: Reader) -> Result<(), StartError> {
-        info!(reason = self.repairs.record().reason, "verifying the store");
-        self.show(None);
-        let mut verification = Verification::new(&reader);
-        let (finding, deadline) = (self.repairs.finding(), self.runtime.now() + VERIFY_TIME);
-        let damage = loop {
-            match verification.step() {
-                // `false` means not finished. A store recorded as `Unusable` gets no time limit.
-                Ok(false) if finding < Some(Finding::Unusable) && self.runtime.now() > deadline => {
-                    return Ok(());
-                }
-                Ok(false) => mainstay_runtime::yield_now().await,
-                Ok(true) => break None,
-                Err(damage) => break Some(format!("the store is damaged: {damage}")),
+    /// # Errors
+    /// If a volume was mounted in the meantime, so that the member must start again to lock it.
+    async fn wait(
+        &mut self,
+        decision: &Decision<'_>,
+        own: &Report,
+        loss: Option<&StartError>,
+        obstacle: &str,
+    ) -> Result<(), StartError> {
+        let step = decision.case.step;
+        // Members that start together wait for each other briefly, which is not worth a message.
+        if step == Step::Wait(Wait::ForPeers) && self.runtime.now() < self.began + PAUSE {
+            self.runtime.sleep(PAUSE / 20).await;
+            return Ok(());
+        }
+        self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
+        let mut advice = "The member goes on by itself when the obstacle is gone".to_owned();
+        if matches!(step, Step::Wait(wait) if wait.ends_with_recover())
+            || (step == Step::Rebuild && decision.sources.is_empty())
+        {
+            let command = self.repairs.recover_command(self.peer_urls());
+            advice += &format!(". If it is permanent, run `{command}`");
+        }
+        match loss {
+            Some(loss) => {
+                self.repairs.show_obstacle(repair_of(own), obstacle, &format!("{loss}. {advice}"));
+            }
+            None if own.holds == Holds::Nothing => {
+                self.repairs.show_join_obstacle(obstacle, &advice)
+            }
+            None if own.holds.is_blank() => {
+                let error = format!("{}. {advice}", self.lost(decision));
+                self.repairs.show_obstacle(Repair::Rejoin, obstacle, &error);
+            }
+            None => self.repairs.show_obstacle(Repair::Rejoin, obstacle, &advice),
+        }
+        self.runtime.sleep(PAUSE).await;
+        if place(self.config, self.runtime) != self.place {
+            let text = "a volume was mounted or unmounted at the data directory".to_owned();
+            return Err(StartError::Stopped(StopReason::Repair(text)));
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a repair that only an operator can make.
+    fn give_up(&self, found: Found, decision: &Decision<'_>, why: &str) -> StartError {
+        let error = match found.loss {
+            Some(error) => error,
+            None if self.repairs.finding().is_some() || decision.facts.holds == Holds::Lost => {
+                self.lost(decision)
+            }
+            None => return StartError::Bootstrap(why.to_owned()),
+        };
+        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let loss = error.loss().unwrap_or(Loss::Promises);
+        let remedy = remedy(loss, self.config, has_store(disk, paths));
+        let remedy = format!("There is no automatic repair: {why}. {remedy}");
+        StartError::DataLost { error: Box::new(error), remedy }
+    }
+
+    /// Makes this member the only voter, with a new origin and a higher revision. The others keep
+    /// their seats as learners, so they rejoin by themselves.
+    async fn lead(&mut self, own: &Report, peers: &[Report]) -> Result<(), Obstacle> {
+        let Order::Lead { origin, revision } = self.repairs.take_the_lead(peers, own).await? else {
+            return Ok(());
+        };
+        let Some(seat) = own.seat(own.member) else {
+            return self.bootstrap_alone(own, origin).await;
+        };
+        // From here on, the member must not run as before, whatever fails.
+        let reason = "this member has begun to go on alone";
+        self.repairs.update(|record| record.note(Finding::LostPromises, reason)).await?;
+        let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
+        let urls = self.own_urls();
+        let has_moved = !seat.is_at(&own.peer_urls) && urls != [DEFAULT_URL];
+        let led = async {
+            if own.holds == Holds::Fragments {
+                let store =
+                    seat.store.or(own.store).unwrap_or(StoreId(runtime.random_u64().max(1)));
+                restart_log(disk, paths, self.log_options, (seat.id, store), || {
+                    runtime.random_u64()
+                })?;
+            }
+            let booted = self.boot().await?;
+            Ok::<_, StartError>(lead(booted, revision, has_moved.then_some(urls), || {
+                runtime.random_u64()
+            })?)
+        };
+        let led = led.await;
+        // After an error, drop the order too, so that the operator can choose another member.
+        let end = |record: &mut Record| {
+            record.order = None;
+            if led.is_ok() {
+                (record.origin, record.finding, record.unfinished) = (origin.0, None, None);
             }
         };
-        let is_unusable = reader.store().storage().poisoned().is_some();
-        match (damage, finding) {
-            (Some(reason), finding) if is_unusable || finding == Some(Finding::Unusable) => {
-                return Err(StartError::Recorded(Loss::Store, reason));
-            }
-            (Some(_), Some(Finding::Damaged)) => {}
-            // Clear the finding. Newly found damage stays noted in the store, and the running
-            // member stops for a repair when that is safe. If this write fails, the next start
-            // verifies again.
-            _ => drop(self.repairs.update(|record| record.finding = None).await),
-        }
-        Ok(())
+        self.repairs.update(end).await?;
+        self.identity = None;
+        Ok(led?)
     }
 
-    /// Makes up to `attempts` attempts to repair the data loss that `error` reports. `Ok` means
-    /// that the caller should try to open the directory again, not that the repair has succeeded.
-    async fn repair(&mut self, mut error: StartError, mut attempts: u32) -> Result<(), StartError> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        let is_joining = self.config.join && !has_store(disk, paths);
-        while attempts > 0 {
-            let Some(loss) = error.loss() else { return Err(error) };
-            // A member that may have lost votes or acknowledged entries needs a new id.
-            let repair = if loss == Loss::Promises { Repair::Rejoin } else { Repair::Rebuild };
-            let (reason, is_requested) = (error.to_string(), rebuild::is_requested(disk, paths));
-            let forced = self.config.force_new_cluster.then_some("--force-new-cluster is set");
-            // A rebuild that an operator has requested overrides any reason to refuse.
-            let refusal = self
-                .repairs
-                .refusal()
-                .or(forced)
-                .filter(|_| !(is_requested && repair == Repair::Rebuild));
-            if refusal.is_none() && self.repairs.progress().is_none_or(|it| it.repair != repair) {
-                if !is_joining {
-                    warn!(repair = repair.name(), reason, "this member needs a repair");
-                }
-                self.show(Some(repair));
-            }
-            let result = match refusal {
-                Some(refusal) => Err(Obstacle::Permanent(refusal.to_owned())),
-                None if repair == Repair::Rejoin => self.rejoin(&error).await,
-                None => self.rebuild(&reason).await,
-            };
-            let remedy = remedy(loss, self.config, has_store(disk, paths));
-            match result {
-                Ok(()) => break,
-                Err(Obstacle::Other(other)) => error = other,
-                Err(Obstacle::Permanent(why)) => {
-                    let remedy = format!("There is no automatic repair: {why}. {remedy}");
-                    return Err(StartError::DataLost { error: Box::new(error), remedy });
-                }
-                Err(Obstacle::Temporary(why)) => {
-                    let error = format!(
-                        "{reason}. Remove the obstacle, and the repair goes on by itself. \
-                         The following is only for an obstacle that is permanent. {remedy}"
-                    );
-                    match is_joining {
-                        true => self.repairs.show_join_obstacle(&why),
-                        false => self.repairs.show_obstacle(repair, &why, &error),
-                    }
-                    self.runtime.sleep(PAUSE).await;
-                    attempts -= 1;
-                }
-            }
+    /// Prepares the state that the running member takes over from its start.
+    async fn leave(
+        mut self,
+        booted: Booted,
+        own: &Report,
+        decision: &Decision<'_>,
+    ) -> (Booted, Settings) {
+        if self.repairs.finding() > Some(Finding::Unusable) {
+            // Ignore a write error: the next start then just decides again.
+            let _ = self.repairs.update(|record| record.finding = None).await;
         }
-        Ok(())
+        for (peer, position) in &decision.commits {
+            self.repairs.lineage.note_commit(peer.member, *position);
+        }
+        self.repairs.show_conflict(decision.conflict.as_deref(), self.heard.clone());
+        self.repairs.show(self.repairs.record().unfinished);
+        if booted.machine.imported_from().is_some() {
+            self.show_import(ImportStage::Joining);
+        }
+        debug_assert_eq!(own.member, booted.id);
+        (booted, Settings { is_forced: false, ..self.settings })
     }
 
     /// Starts answering health probes, and publishes `repair` as the one in progress.
-    fn show(&mut self, repair: Option<Repair>) {
+    pub(super) fn show(&mut self, repair: Option<Repair>) {
         self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
         self.repairs.show(repair);
     }
@@ -374,127 +519,48 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Writes the initial files of `member` into a blank data directory.
-    pub(super) fn create(&mut self, member: &NewMember) -> Result<(), BootError> {
-        let (runtime, mut store_id) = (self.runtime, Some(self.store_id));
-        info!(data_dir = %self.config.data_dir.display(), "Initialize and start etcd server");
-        // The first "random" number becomes the store id, which was chosen in advance.
-        let random = || store_id.take().unwrap_or_else(|| runtime.random_u64());
-        let crash_point = |name| runtime.crash_point(name);
-        datadir::create(
-            &*runtime.disk(),
-            &self.repairs.paths,
-            member,
-            self.log_options,
-            random,
-            crash_point,
-        )?;
-        let (cluster_id, local_member_id) = (hex(member.cluster_id.0), hex(member.id.0));
-        info!(cluster_id, local_member_id, "starting local member");
-        (self.origin, self.identity) = (Origin::New, None);
-        Ok(())
-    }
-
-    /// Frees disk space by deleting the files that an earlier repair has quarantined. Does nothing
-    /// unless the member has served clients since that repair.
+    /// Frees disk space by deleting the files of an earlier repair whose history the cluster has.
+    /// Does nothing unless the member has served clients since that repair.
     pub(super) fn make_room(&self) -> std::io::Result<()> {
         if self.repairs.record().unfinished.is_none() {
-            findings::release(&*self.runtime.disk(), &self.repairs.paths, u64::MAX)?;
+            findings::release(&*self.runtime.disk(), &self.repairs.paths)?;
         }
         Ok(())
     }
+}
 
-    /// Records that `repair` has made the directory usable again. The repair counts as unfinished
-    /// until the member has caught up (`finish`).
-    pub(super) async fn repaired(&self, repair: Repair, reason: &str) -> std::io::Result<()> {
-        let now = self.runtime.wall().as_secs();
-        let change = |record: &mut Record| {
-            (record.finding, record.unfinished, record.confirmed) = (None, Some(repair), 0);
-            record.write_failed = 0;
-            record.count(repair, reason, now);
-        };
-        self.repairs.update(change).await?;
-        rebuild::end_request(&*self.runtime.disk(), &self.repairs.paths)
-    }
+/// Returns the repair that a member needs if it cannot run.
+fn repair_of(own: &Report) -> Repair {
+    if own.holds == Holds::Log && own.order.is_none() { Repair::Rebuild } else { Repair::Rejoin }
+}
 
-    /// Returns the URLs of all known peers: from the flags, from discovery, from incoming calls,
-    /// and from the member lists of other peers.
-    pub(super) fn peer_urls(&mut self) -> Vec<String> {
-        if self.heard.len() > HEARD_MAX {
-            // Forgetting all URLs is safe, because real peers keep calling.
-            self.heard.clear();
-        }
-        self.heard.extend(self.repairs.take_callers());
-        let own = [self.own_urls(), texts(self.config.initial_self().unwrap_or_default())].concat();
-        self.named.union(&self.heard).filter(|url| !own.contains(url)).cloned().collect()
-    }
-
-    /// Returns this member's peer URLs as `--initial-cluster` spells them, which may differ from
-    /// the advertised ones. Falls back to the advertised URLs if that entry is missing or the
-    /// default.
-    pub(super) fn own_urls(&self) -> Vec<String> {
-        let listed = self.config.initial_self().map(texts).filter(|urls| *urls != [DEFAULT_URL]);
-        listed.unwrap_or_else(|| texts(&self.config.initial_advertise_peer_urls))
-    }
-
-    /// Waits for a call from a peer that is not known yet, in order to learn its URL. Gives up once
-    /// every running peer has had time to redial. A member with the default URL does not wait,
-    /// because no other machine dials `localhost`.
-    pub(super) async fn listen(&mut self) {
-        let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL.1);
-        while self.own_urls() != [DEFAULT_URL]
-            && self.runtime.now() < until
-            && self.peer_urls().len() == known
-        {
-            self.runtime.sleep(REDIAL.0).await;
-        }
-    }
-
-    /// Asks all known peers about their cluster, and whether the member `subject` was removed.
-    /// Returns each response with the peer's URL: the leader first, then by descending applied
-    /// index.
-    pub(super) async fn survey(
-        &mut self,
-        subject: Option<NodeId>,
-    ) -> Result<Vec<(String, DescribeResponse)>, Obstacle> {
-        if self.peer_urls().is_empty() {
-            self.listen().await;
-        }
-        let (urls, tls) = (self.peer_urls(), self.repairs.tls.as_ref());
-        if urls.is_empty() {
-            return Err(Obstacle::Permanent("no other member is known".to_owned()));
-        }
-        let responses =
-            join_all(urls.iter().map(|url| describe(self.runtime, url, tls, subject))).await;
-        let mut peers: Vec<_> =
-            urls.into_iter().zip(responses).filter_map(|(url, it)| Some((url, it.ok()?))).collect();
-        // Ignore the cluster that this member left with `--force-new-cluster`.
-        let abandoned = self.repairs.record().abandoned;
-        peers.retain(|(_, peer)| !peer.members.iter().any(|it| abandoned.contains(&it.id)));
-        peers.sort_by_key(|(_, it)| (it.leader_id != it.member_id, u64::MAX - it.applied_index));
-        let members = peers.iter().flat_map(|(_, peer)| &peer.members);
-        self.heard.extend(members.flat_map(|member| member.peer_urls.clone()));
-        Ok(peers)
-    }
+/// Says where the member's directories lie.
+fn place(config: &Config, runtime: &Runtime) -> String {
+    let dirs = [&config.data_dir].into_iter().chain(&config.wal_dir);
+    Vec::from_iter(dirs.map(|dir| runtime.disk().place(dir))).join(" and ")
 }
 
 /// Marks a repair as finished once the member has caught up, and clears its CORRUPT alarm. After a
 /// rejoin, first waits until the member is promoted, because a learner would reject client
 /// requests.
 pub(super) async fn finish(local: &LocalMember) {
-    let Some(repair) = local.repairs().record().unfinished else {
-        return remove_unfinished_stores(local).await;
-    };
-    while clear_alarm(local, local.id()).await.is_err()
-        || local.reader().members().rejoining().contains(&local.id())
+    let Record { unfinished, has_served, .. } = local.repairs().record();
+    while unfinished.is_some()
+        && (clear_alarm(local, local.id()).await.is_err()
+            || local.reader().members().rejoining().contains(&local.id()))
     {
         local.runtime().sleep(PAUSE / 10).await;
     }
-    // Ignore write errors: the next start then finishes the repair again.
-    let _ = local.repairs().update(|record| record.unfinished = None).await;
-    local.repairs().show(None);
+    if unfinished.is_some() || !has_served {
+        // Ignore write errors: the next start then finishes the repair again.
+        let finish = |record: &mut Record| (record.unfinished, record.has_served) = (None, true);
+        let _ = local.repairs().update(finish).await;
+    }
     remove_unfinished_stores(local).await;
-    info!(repair = repair.name(), local_member_id = hex(local.id().0), "repaired this member");
+    if let Some(repair) = unfinished {
+        local.repairs().show(None);
+        info!(repair = repair.name(), local_member_id = hex(local.id().0), "repaired this member");
+    }
 }
 
 /// Deletes the partial stores of interrupted transfers, which a member that has caught up no longer

@@ -49,6 +49,22 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     )
 }
 
+/// Returns the flags with which `mainstayctl recover` can call the peer ports, each after a space.
+pub(super) fn recover_flags(config: &Config) -> String {
+    let tls = &config.peer_tls;
+    let dial = tls.dial_cert_and_key_files.as_ref();
+    let files = [
+        ("peer-trusted-ca-file", tls.trusted_ca_file.as_ref()),
+        ("peer-cert-file", dial.map(|it| &it.0).or(tls.cert_file.as_ref())),
+        ("peer-key-file", dial.map(|it| &it.1).or(tls.key_file.as_ref())),
+    ];
+    let absolute = |file: &PathBuf| std::path::absolute(file).unwrap_or_else(|_| file.clone());
+    files
+        .into_iter()
+        .filter_map(|(flag, it)| Some(format!(" --{flag}={}", path(&absolute(it?)))))
+        .collect()
+}
+
 fn path(path: &Path) -> String {
     word(&path.display().to_string())
 }

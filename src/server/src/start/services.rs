@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_api::grpc::Api;
+use mainstay_api::grpc::identity::IdentityApi;
 use mainstay_api::grpc::peer::PeerApi;
 use mainstay_api::grpc::txn::KvService;
 use mainstay_api::http;
@@ -16,6 +17,7 @@ use mainstay_proto::admin::upgrade_server::UpgradeServer;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::KvServer;
 use mainstay_proto::health::health_server::HealthServer;
+use mainstay_proto::internal::identity_server::IdentityServer;
 use mainstay_proto::internal::peer_server::PeerServer;
 use mainstay_proto::v3electionpb::election_server::ElectionServer;
 use mainstay_proto::v3lockpb::lock_server::LockServer;
@@ -129,6 +131,10 @@ pub(super) fn http_service(
     Split::new(Grpc::new(runtime, &[], axum::Router::new()), routes)
 }
 
+/// The gRPC services on the peer ports.
+pub(super) const PEER_SERVICES: [&str; 2] =
+    ["mainstay.internal.Identity", "mainstay.internal.Peer"];
+
 pub(super) fn peer_service(
     runtime: &Runtime,
     local: &LocalMember,
@@ -144,9 +150,8 @@ pub(super) fn peer_service(
     let peer = PeerServer::new(service)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let routes = tonic::service::Routes::new(peer).prepare().into_axum_router();
-    Split::new(
-        Grpc::new(runtime, &["mainstay.internal.Peer"], routes),
-        http::peer_routes(local.clone()),
-    )
+    let identity = IdentityApi { repairs: local.repairs().clone(), local: Some(local.clone()) };
+    let routes = tonic::service::Routes::new(peer).add_service(IdentityServer::new(identity));
+    let routes = routes.prepare().into_axum_router();
+    Split::new(Grpc::new(runtime, &PEER_SERVICES, routes), http::peer_routes(local.clone()))
 }

@@ -25,6 +25,7 @@ pub(super) fn log_startup(config: &Config, initialized: bool) {
     };
     let state = match config.initial_cluster_state {
         ClusterState::New => "new",
+        ClusterState::Unanimous => "unanimous",
         ClusterState::Existing => "existing",
     };
     info!(

@@ -319,6 +319,8 @@ impl Auth {
             | Op::FormatLevelSet { .. }
             | Op::MemberAttributes { .. }
             | Op::MemberStoreSet { .. }
+            | Op::MemberPlaceSet { .. }
+            | Op::HistoryNamed { .. }
             | Op::StateOffer { .. }
             | Op::StateWanted { .. } => Ok(()),
         }

@@ -15,7 +15,7 @@
 //! | level | first release | change |
 //! |---|---|---|
 //! | 3 | 0.3.0 | the oldest level that this release supports |
-//! | 4 | 0.4.0 | the rows `successor/ID` link a replaced member id to its new one |
+//! | 4 | 0.4.0 | leaders name their histories; rows for the places of members and for replaced ids |
 
 use mainstay_types::FormatLevel;
 

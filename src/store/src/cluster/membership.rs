@@ -33,6 +33,7 @@ const ROW_FENCE: &[u8] = b"fence";
 const ROW_STORE: &[u8] = b"store/";
 const ROW_REJOINING: &[u8] = b"rejoining/";
 const ROW_SUCCESSOR: &[u8] = b"successor/";
+const ROW_PLACE: &[u8] = b"place/";
 const VALUE_REMOVED: &[u8] = b"removed";
 
 /// The replicated cluster metadata: members, removed ids, cluster id, version and format level.
@@ -55,6 +56,8 @@ pub struct Membership {
     rejoining: BTreeSet<NodeId>,
     /// The id that took the place of each replaced one. It is recorded from format level 4 on.
     successors: BTreeMap<NodeId, NodeId>,
+    /// Where each member's data directory lies. A member that rejoins inherits its place.
+    places: BTreeMap<NodeId, String>,
 }
 
 /// Why an entry must not change the membership. The decision only depends on the log.
@@ -133,10 +136,14 @@ impl Membership {
             Table::Cluster if key.starts_with(ROW_SUCCESSOR) => {
                 self.successors.insert(read_hex(&key[ROW_SUCCESSOR.len()..])?, read_hex(value)?);
             }
+            Table::Cluster if key.starts_with(ROW_PLACE) => {
+                let place = std::str::from_utf8(value).ok()?.to_owned();
+                self.places.insert(read_hex(&key[ROW_PLACE.len()..])?, place);
+            }
             Table::Cluster if key == ROW_FENCE => self.fence = Some(Fence::decode(value).ok()?),
             // These rows belong to the state machine, which loads them itself.
-            Table::Cluster
-                if matches!(key, b"confState" | b"imported" | b"placeholder" | b"terms") => {}
+            Table::Cluster if matches!(key, b"confState" | b"imported" | b"placeholder") => {}
+            Table::Cluster if matches!(key, b"terms" | b"names") => {}
             // An unknown row may come from a newer release, and other members may act on it. So
             // fail instead of ignoring it.
             _ => return None,
@@ -225,6 +232,26 @@ impl Membership {
         &self.rejoining
     }
 
+    /// Returns where a member's data directory lies, or an empty string if that is not known.
+    pub fn place_of(&self, id: NodeId) -> &str {
+        self.places.get(&id).map_or("", String::as_str)
+    }
+
+    /// Records where a member's data directory lies. An empty `place` deletes the record.
+    pub fn set_place(&mut self, id: NodeId, place: &str, writes: &mut Vec<Write>) {
+        if self.place_of(id) == place || !self.members.contains_key(&id) {
+            return;
+        }
+        let key = Bytes::from([ROW_PLACE, &hex(id)].concat());
+        if place.is_empty() {
+            self.places.remove(&id);
+            writes.push(Write::delete(Table::Cluster, key));
+        } else {
+            self.places.insert(id, place.to_owned());
+            writes.push(Write::put(Table::Cluster, key, place.to_owned()));
+        }
+    }
+
     /// Checks whether an entry may make this change.
     pub fn validate(&self, change: &Change) -> Result<(), MembershipError> {
         if self.removed.contains(&change.id()) {
@@ -289,6 +316,7 @@ impl Membership {
             }
             Change::Replace { old, store_id, promote, .. } => {
                 let was_rejoining = self.rejoining.contains(old);
+                let place = self.place_of(*old).to_owned();
                 let member = self.remove(*old, writes);
                 if self.level >= FormatLevel::new(4) {
                     self.successors.insert(*old, id);
@@ -301,6 +329,7 @@ impl Membership {
                 }
                 self.members.insert(id, Member { id, learner: true, ..member });
                 self.tie_store(id, *store_id, writes).expect("the id is new");
+                self.set_place(id, &place, writes);
             }
             Change::Update { peer_urls, .. } => {
                 let member = self.known(id);
@@ -471,6 +500,7 @@ impl Membership {
         writes.push(Write::delete(Table::Members, hex(id)));
         writes.push(Write::put(Table::MembersRemoved, hex(id), VALUE_REMOVED));
         self.end_rejoin(id, writes);
+        self.set_place(id, "", writes);
         self.members.remove(&id).expect("the change was validated")
     }
 

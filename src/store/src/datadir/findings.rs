@@ -10,6 +10,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mainstay_identity::Order;
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_wal as wal;
 use serde::{Deserialize, Serialize};
@@ -29,8 +30,8 @@ const RECORD_BYTES: usize = 512;
 /// the next start that the process has crashed.
 pub const CRASH_MARK_OFFSET: u64 = RECORD_BYTES as u64;
 
-/// `Record::reason` is cut to this length, so that the record always fits its sector.
-const REASON_CHARS_MAX: usize = 180;
+/// The end of the name of a folder in the quarantine whose history the cluster contains.
+const CONTAINED: &str = ".contained";
 
 /// What is wrong with a data directory, in ascending order of severity. Only the most severe
 /// finding is kept.
@@ -46,16 +47,13 @@ pub enum Finding {
     Unusable,
     /// The keys differ from those of the majority. The member never uses this store again.
     Diverged,
-    /// The WAL has lost votes or acknowledged entries. The member never votes under its id again.
-    LostPromises,
-    /// The cluster no longer uses this directory for this member, and the directory holds nothing
-    /// of value.
-    Superseded,
-    /// Like `Superseded`, but this directory has writes. The member starts on it again only if a
-    /// peer recognizes the directory after all.
-    Disowned,
     /// The directory has writes that its cluster lacks. Only an operator can choose a history.
+    #[serde(alias = "Disowned")]
     Forked,
+    /// The WAL has lost votes or acknowledged entries, or the cluster has gone on without this
+    /// directory. The member never votes under its id again.
+    #[serde(alias = "Superseded")]
+    LostPromises,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +105,20 @@ pub struct Record {
     pub abandoned: [u64; 2],
     /// When a write to the store last failed, in seconds since the Unix epoch, or 0.
     pub write_failed: u64,
+    /// The name of the state with which the cluster began (`Report::origin`), or 0. Release 0.3.0
+    /// has neither this field nor the following ones, and ignores them.
+    #[serde(default)]
+    pub origin: u64,
+    /// Whether the member has served from this directory, so that the cluster knows its store id.
+    #[serde(default)]
+    pub has_served: bool,
+    /// The store id of the member that is being created here, or 0. Each attempt uses the same one,
+    /// so the leader gives it the same member id. It is cleared before the member runs.
+    #[serde(default)]
+    pub new_store: u64,
+    /// The order of `mainstayctl recover` that is not completed yet.
+    #[serde(default)]
+    pub order: Option<Order>,
 }
 
 impl Record {
@@ -134,8 +146,9 @@ impl Record {
     /// Makes the record durable, and clears the crash mark.
     pub fn write(&self, disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
         let is_plain = |c: &char| (' '..='~').contains(c) && !"\"\\".contains(*c);
-        let reason = self.reason.chars().filter(is_plain).take(REASON_CHARS_MAX).collect();
-        let mut bytes = serde_json::to_vec(&Self { reason, ..self.clone() })?;
+        let with = |reason| serde_json::to_vec(&Self { reason, ..self.clone() });
+        let room = (RECORD_BYTES - 4).saturating_sub(with(String::new())?.len());
+        let mut bytes = with(self.reason.chars().filter(is_plain).take(room).collect())?;
         assert!(bytes.len() <= RECORD_BYTES - 4, "a record has {} bytes", bytes.len());
         bytes.resize(RECORD_BYTES - 4, b' ');
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
@@ -194,10 +207,15 @@ pub(super) fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
     disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.member)).map_err(super::io(&path))
 }
 
-/// Moves the WAL and the store into quarantine, under a `tag` that is unique to this repair.
-/// Afterwards, a new member can be created here. The caller must first record a finding that keeps
-/// the old member from starting.
-pub fn quarantine_member(disk: &dyn Disk, paths: &DataDirPaths, tag: u64) -> io::Result<()> {
+/// Returns the name of a new folder in the quarantine. `is_contained` says whether the cluster has
+/// proved that it has the history of the files. Only then may [`release`] delete them.
+pub fn tag(random: u64, is_contained: bool) -> String {
+    format!("{random:016x}{}", if is_contained { CONTAINED } else { "" })
+}
+
+/// Moves the WAL and the store into quarantine, under a [`tag`]. Afterwards, a new member can be
+/// created here. The caller must first record a finding that keeps the old member from starting.
+pub fn quarantine_member(disk: &dyn Disk, paths: &DataDirPaths, tag: &str) -> io::Result<()> {
     quarantine(disk, &paths.log, tag, wal::is_segment)?;
     quarantine(disk, &paths.stores, tag, |_| true)
 }
@@ -206,7 +224,7 @@ pub fn quarantine_member(disk: &dyn Disk, paths: &DataDirPaths, tag: u64) -> io:
 pub(super) fn quarantine(
     disk: &dyn Disk,
     dir: &Path,
-    tag: u64,
+    tag: &str,
     is_chosen: impl Fn(&str) -> bool,
 ) -> io::Result<()> {
     let mut names = disk.list(dir)?;
@@ -214,7 +232,7 @@ pub(super) fn quarantine(
     if names.is_empty() {
         return Ok(());
     }
-    let target = dir.join(QUARANTINE).join(format!("{tag:016x}"));
+    let target = dir.join(QUARANTINE).join(tag);
     disk.create_dir_all(&target)?;
     disk.sync_dir(&dir.join(QUARANTINE))?;
     disk.sync_dir(dir)?;
@@ -225,18 +243,24 @@ pub(super) fn quarantine(
     disk.sync_dir(dir)
 }
 
-/// Deletes the quarantine on each disk that has at most `free_bytes_min` free. Returns whether any
-/// quarantine is left.
-pub fn release(disk: &dyn Disk, paths: &DataDirPaths, free_bytes_min: u64) -> io::Result<bool> {
-    let mut is_left = false;
+/// Deletes the quarantined files whose history the cluster contains. Returns the folders that stay,
+/// which only an operator may delete.
+pub fn release(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<Vec<PathBuf>> {
+    let mut kept = Vec::new();
     for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
-        if disk.exists(&dir) && disk.free_bytes(&dir)? <= free_bytes_min {
-            tracing::info!(path = %dir.display(), "deleting the data from before the last repair");
+        let names = if disk.exists(&dir) { disk.list(&dir)? } else { continue };
+        let (contained, others): (Vec<_>, _) = names.iter().partition(|it| it.ends_with(CONTAINED));
+        for name in contained {
+            let path = dir.join(name);
+            tracing::info!(path = %path.display(), "deleting old files whose data the cluster has");
+            disk.remove_dir_all(&path)?;
+        }
+        if others.is_empty() {
             disk.remove_dir_all(&dir)?;
         }
-        is_left |= disk.exists(&dir);
+        kept.extend(others.into_iter().map(|name| dir.join(name)));
     }
-    Ok(is_left)
+    Ok(kept)
 }
 
 #[cfg(test)]
@@ -264,10 +288,38 @@ mod tests {
             confirmed: u64::MAX,
             abandoned: [u64::MAX; 2],
             write_failed: u64::MAX,
+            origin: u64::MAX,
+            has_served: false,
+            new_store: u64::MAX,
+            order: Some(Order::Lead { origin: u64::MAX.into(), revision: i64::MAX.into() }),
         };
         record.write(&disk, &paths).expect("written");
-        let reason = "x".repeat(REASON_CHARS_MAX);
-        assert_eq!(Record::read(&disk, &paths), Record { reason, ..record });
+        let read = Record::read(&disk, &paths);
+        assert!(read.reason.starts_with("xxx"), "{read:?}");
+        assert_eq!(read, Record { reason: read.reason.clone(), ..record });
+    }
+
+    #[test]
+    fn a_record_of_release_0_3_0_keeps_its_meaning() {
+        for (old, new) in [("Superseded", Finding::LostPromises), ("Disowned", Finding::Forked)] {
+            let json = format!(
+                r#"{{"finding":"{old}","reason":"","unfinished":null,"counts":[0,1,0,0],
+                "times":[7,0,0],"confirmed":0,"abandoned":[0,0],"write_failed":0}}"#
+            );
+            let record: Record = serde_json::from_str(&json).expect("it is read");
+            assert_eq!((record.finding, record.times[0], record.order), (Some(new), 7, None));
+        }
+    }
+
+    #[test]
+    fn only_files_with_a_proof_are_deleted() {
+        let (disk, paths) = directory();
+        let folder = |is_contained| paths.stores.join(QUARANTINE).join(tag(1, is_contained));
+        for is_contained in [false, true] {
+            disk.put(&folder(is_contained).join("data.mdb"), vec![1]);
+        }
+        assert_eq!(release(&disk, &paths).expect("deleted"), [folder(false)]);
+        assert!(disk.exists(&folder(false).join("data.mdb")) && !disk.exists(&folder(true)));
     }
 
     #[test]

@@ -1,10 +1,10 @@
-//! Makes a member the only member of its cluster (`--force-new-cluster`). An operator needs this if
-//! the majority of a cluster is lost for ever.
+//! Makes a member the only voter of its cluster, for `--force-new-cluster` and `mainstayctl
+//! recover`. An operator needs this if the majority of a cluster is lost for ever.
 //!
 //! The member keeps its whole log. Some entries at its end may not be committed, but the member
 //! cannot know this, and other entries at the end are committed. So it keeps all of them. Then it
-//! adds entries that remove all other members. They count as committed, because there is nobody
-//! left to ask.
+//! adds entries that remove or replace all other members. They count as committed, because there is
+//! nobody left to ask.
 //!
 //! The log is written before the store. After a crash in between, the next start applies the
 //! entries again.
@@ -13,78 +13,158 @@ use std::collections::BTreeSet;
 
 use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload};
-use mainstay_wal::WalBatch;
+use mainstay_runtime::Disk;
+use mainstay_types::{FormatLevel, NodeId, Revision, StoreId};
+use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
 
-use super::{BootError, Booted};
-use crate::cluster::Change;
+use super::{BootError, Booted, DataDirPaths, LOG_MARK, findings, io, report};
+use crate::cluster::{Change, Member};
 use crate::codec::records;
-use crate::machine::ApplyError;
-use crate::machine::conf_change;
+use crate::machine::{ApplyError, Machine, conf_change, terms};
 
 /// Removes all other members. Does nothing if the member is alone already, or if it is not a member
-/// itself.
+/// itself. `random` comes from the runtime.
 ///
 /// # Errors
 /// If the disk returns an error, or if the log has an entry of a newer release.
-pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
+pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), BootError> {
+    let is_alone = booted.restored.conf_state.members() == BTreeSet::from([booted.id]);
+    if is_alone && booted.machine.imported_from().is_none() {
+        return Ok(());
+    }
+    take_over(booted, random(), |other| Change::Remove(other.id), None)?;
+    flush(&booted.machine)
+}
+
+/// Gives each other member a new id as a learner, so that it can rejoin without an operator. Then
+/// raises the revision to at least `revision`. `peer_urls` replace the member's stored ones. The
+/// caller must open the directory again before it runs the member.
+///
+/// # Errors
+/// As [`stand_alone`].
+pub fn lead(
+    mut booted: Booted,
+    revision: Revision,
+    peer_urls: Option<Vec<String>>,
+    random: impl Fn() -> u64,
+) -> Result<(), BootError> {
+    // No directory has the random store id, so nobody can run as the learner before a rejoin.
+    let replace = |other: &Member| Change::Replace {
+        old: other.id,
+        new: NodeId(random().max(1)),
+        store_id: random().max(1),
+        promote: false,
+    };
+    let update = peer_urls.map(|peer_urls| Change::Update { id: booted.id, peer_urls });
+    take_over(&mut booted, random(), replace, update)?;
+    let (store, last) = (booted.machine.reader().store(), booted.machine.applied());
+    if revision > store.revision() {
+        let entry = Entry { term: last.term, index: last.index.next(), payload: Payload::Empty };
+        append(&mut booted, std::slice::from_ref(&entry))?;
+        store.jump(entry.position(), revision);
+    }
+    flush(&booted.machine)?;
+    Ok(booted.log.close()?)
+}
+
+/// Applies the whole log. Then begins a term called `name`, in which this member becomes a voter,
+/// `dismiss` changes each other member, and `last` follows.
+fn take_over(
+    booted: &mut Booted,
+    name: u64,
+    dismiss: impl Fn(&Member) -> Change,
+    last: Option<Change>,
+) -> Result<(), BootError> {
     if booted.machine.is_placeholder() {
         return Err(BootError::Placeholder);
     }
-    let own = booted.id;
-    let restored = &mut booted.restored;
-    let is_alone = restored.conf_state.members() == BTreeSet::from([own]);
-    let imported = booted.machine.imported_from();
-    if is_alone && imported.is_none() {
-        return Ok(());
-    }
-    for entry in &restored.entries {
+    let (own, imported) = (booted.id, booted.machine.imported_from());
+    for entry in &booted.restored.entries {
         booted.machine.try_apply(entry)?;
     }
     let members = booted.machine.reader().members();
     let Some(member) = members.member(own) else { return Ok(()) };
     let promotes = member.learner.then_some(Change::Promote(own));
     let others = members.members().filter(|other| other.id != own);
-    let changes = promotes.into_iter().chain(others.map(|other| Change::Remove(other.id)));
+    let changes = promotes.into_iter().chain(others.map(dismiss)).chain(last);
     // After an import from etcd, all members adopt the state that one of them offers. If this
     // member still waits for that offer, it must make the offer itself, as no other remains.
     let offer = imported.map(|member| {
         let (id, op) = (RequestId::anonymous(0), Op::StateOffer { member });
-        let command = Command::own(id, op);
-        Payload::Command(command.encode())
+        Payload::Command(Command::own(id, op).encode())
     });
-    let payloads = changes.map(|change| Payload::ConfChange(conf_change(&change, None)));
-    let last = restored.entries.last().map_or(restored.base, Entry::position);
-    let term = restored.hard_state.term.max(last.term).next();
-    let mut index = last.index;
-    let mut added = Vec::new();
-    for payload in offer.into_iter().chain(payloads) {
-        index = index.next();
-        added.push(Entry { term, index, payload });
-    }
-    warn!(
-        removed = members.members().count() - 1,
-        index = index.0,
-        "forcing a new cluster with this member only"
-    );
-    restored.hard_state = HardState { term, vote: None, commit: index };
-    let records: Vec<_> = added.iter().map(records::record).collect();
-    booted.log.append(WalBatch {
-        hard_state: Some(records::stored(restored.hard_state)),
-        truncate_from: None,
-        entries: &records,
-    })?;
-    booted.log.sync()?;
+    let opening = match members.level() >= FormatLevel::NAMED_HISTORIES {
+        true => Payload::Command(terms::opening(name)),
+        false => Payload::Empty,
+    };
+    let changes = changes.map(|change| Payload::ConfChange(conf_change(&change, None)));
+    let last = booted.restored.entries.last().map_or(booted.restored.base, Entry::position);
+    let term = booted.restored.hard_state.term.max(last.term).next();
+    let payloads = [opening].into_iter().chain(offer).chain(changes);
+    let entry = |(index, payload): (u64, _)| Entry { term, index: index.into(), payload };
+    let added = Vec::from_iter((last.index.0 + 1..).zip(payloads).map(entry));
+    append(booted, &added)?;
     booted.machine.apply(&added);
-    while let Some(job) = booted.machine.storage().begin_flush() {
-        job.run()?;
-    }
+    let restored = &mut booted.restored;
     restored.entries.extend(added);
     restored.conf_state = booted.machine.conf_state();
-    restored.applied = index;
+    restored.applied = booted.machine.applied().index;
+    warn!(
+        removed = members.members().count() - 1,
+        index = restored.applied.0,
+        "forcing a new cluster with this member only"
+    );
     let voters = &restored.conf_state.voters;
     assert!(voters.iter().eq([&own]), "{voters:?} are left where only {own} should be");
     Ok(())
+}
+
+/// Makes entries durable and committed.
+fn append(booted: &mut Booted, entries: &[Entry]) -> Result<(), BootError> {
+    let last = entries.last().expect("the callers add an entry");
+    booted.restored.hard_state = HardState { term: last.term, vote: None, commit: last.index };
+    booted.log.append(WalBatch {
+        hard_state: Some(records::stored(booted.restored.hard_state)),
+        truncate_from: None,
+        entries: &Vec::from_iter(entries.iter().map(records::record)),
+    })?;
+    Ok(booted.log.sync()?)
+}
+
+fn flush(machine: &Machine) -> Result<(), BootError> {
+    while let Some(job) = machine.storage().begin_flush() {
+        job.run()?;
+    }
+    Ok(())
+}
+
+/// Gives a directory with a readable store and a damaged log a new log, so that it can [`lead`].
+/// The store first gets the entries up to the damage, and the old log stays in quarantine.
+///
+/// NB: The member forgets its votes. So the caller must have recorded that it may only lead.
+pub fn restart_log(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    options: WalOptions,
+    (member, store_id): (NodeId, StoreId),
+    random: impl Fn() -> u64,
+) -> Result<(), BootError> {
+    let mut machine = report::open_store(disk, paths)?;
+    let cluster = machine.reader().members().cluster_id();
+    for entry in report::salvaged_entries(disk, paths, &machine) {
+        machine.try_apply(&entry)?;
+    }
+    flush(&machine)?;
+    let (last, storage) = (machine.applied(), machine.storage());
+    drop(machine);
+    storage.close().wait();
+    let tag = findings::tag(random(), /* is_contained */ false);
+    findings::quarantine(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
+    super::write_store_id(disk, paths, store_id.0, LOG_MARK)?;
+    let hard_state = HardState { term: last.term, vote: None, commit: last.index };
+    let begin = Some((last, records::stored(hard_state)));
+    Ok(Wal::create(disk, &paths.log, options, (cluster.0, member.0), random(), begin)?.close()?)
 }
 
 impl From<ApplyError> for BootError {

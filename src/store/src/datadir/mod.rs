@@ -7,6 +7,7 @@
 //! - [`salvage`] saves the data of a member that cannot start.
 //! - [`presence`] notices that files of a running member are gone.
 //! - [`force_new_cluster`] makes a member the only one of its cluster.
+//! - [`report`] says what a directory holds, even if it is damaged.
 //!
 //! # Start
 //!
@@ -75,12 +76,14 @@ mod markers;
 mod open_log;
 pub mod presence;
 pub mod rebuild;
+pub mod report;
 pub mod salvage;
 pub mod takeover;
 
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mainstay_identity::Seat;
 use mainstay_raft::{self as raft, Restored};
 use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, Lock, OpenMode};
@@ -95,7 +98,6 @@ pub use self::creation::{
 };
 pub use self::error::BootError;
 pub use self::format::first_level;
-use crate::cluster::{Member, Membership};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
 
@@ -383,29 +385,23 @@ fn sorted(urls: &[String]) -> Vec<String> {
     urls
 }
 
-/// Finds the joining member in the list of members by its peer URLs.
-pub fn find_self(members: &[Member], own_urls: &[String]) -> Option<NodeId> {
-    let own = sorted(own_urls);
-    members.iter().find(|member| sorted(&member.peer_urls) == own).map(|member| member.id)
-}
-
 /// Refuses to start a member on the directory of another one. `own` is the id in the directory, and
 /// `name` and `peer_urls` come from the flags. It fails if both differ from those stored for `own`,
 /// and the URLs belong to another member. The module docs explain why.
 pub fn check_owner(
     paths: &DataDirPaths,
-    membership: &Membership,
+    seats: &[Seat],
     own: NodeId,
     (name, peer_urls): (&str, &[String]),
 ) -> Result<(), BootError> {
     // A member that has just joined does not know any member yet, not even itself.
-    let Some(member) = membership.member(own) else { return Ok(()) };
+    let Some(member) = seats.iter().find(|it| it.id == own) else { return Ok(()) };
     let given = sorted(peer_urls);
     if member.name == name || sorted(&member.peer_urls) == given {
         return Ok(());
     }
     let path = paths.member.parent().unwrap_or(&paths.member);
-    match membership.members().find(|other| sorted(&other.peer_urls) == given) {
+    match seats.iter().find(|other| sorted(&other.peer_urls) == given) {
         Some(other) => Err(BootError::OtherMember {
             path: path.to_path_buf(),
             id: own.0,
@@ -435,7 +431,7 @@ mod tests {
     use mainstay_runtime::mem_disk::{MemDisk, Survives};
 
     use super::*;
-    use crate::cluster::Change;
+    use crate::cluster::{Change, Member, Membership};
 
     /// Checks the directory of member `own` against a name and peer URLs. The cluster has the
     /// members 1 (`m1` at `a`) and 2 (`m2` at `b`). Member 3 was added at `c` and `d` and has not
@@ -453,7 +449,7 @@ mod tests {
         let urls: Vec<String> = urls.iter().map(|&url| url.to_owned()).collect();
         check_owner(
             &DataDirPaths::new(Path::new("/d"), None),
-            &membership,
+            &report::seats(&membership),
             NodeId(own),
             (name, &urls),
         )

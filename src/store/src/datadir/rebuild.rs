@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_types::{ClusterId, Index, LogPosition, NodeId};
+use mainstay_types::{ClusterId, Index, NodeId};
 use mainstay_wal::{Wal, WalOptions};
 
 use super::{BootError, DataDirPaths, findings};
@@ -35,8 +35,6 @@ pub struct Identity {
     pub cluster_id: ClusterId,
     /// The index before the first entry of the log.
     pub base: Index,
-    /// The last entry that the log knows to be committed.
-    pub committed: LogPosition,
 }
 
 fn request_path(paths: &DataDirPaths) -> PathBuf {
@@ -82,9 +80,7 @@ pub fn identity(
     log.close()?;
     let (id, cluster_id) = (recovered.metadata.member, recovered.metadata.cluster);
     let base = recovered.mark.map(|mark| mark.position).unwrap_or_default();
-    let last = recovered.entries.iter().rfind(|it| it.index <= recovered.hard_state.commit);
-    let committed = last.map_or(base, |it| LogPosition { term: it.term, index: it.index });
-    Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base: base.index, committed })
+    Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base: base.index })
 }
 
 /// Returns the member's own state as the source for a rebuild, if its key index is unreadable. The
@@ -99,7 +95,7 @@ pub fn own_source(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) 
 
 /// Switches to the complete and closed store in `dir`, and moves the old one into quarantine. `tag`
 /// names this repair's folder in the quarantine.
-pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: u64) -> io::Result<()> {
+pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: &str) -> io::Result<()> {
     generations::switch(disk, &paths.stores, dir)?;
     let is_old = |name: &str| !dir.ends_with(name) && u64::from_str_radix(name, 16).is_ok();
     findings::quarantine(disk, &paths.stores, tag, is_old)

@@ -78,11 +78,17 @@ impl Reader {
         self.shared.read().auth_bytes
     }
 
-    /// Tells whether any client has ever changed a key or a user, or holds a lease.
-    pub fn has_writes(&self) -> bool {
-        self.revision() > Revision(1)
-            || self.auth().revision() > 1
-            || self.with_leases(Leases::len) > 0
+    /// Returns a counter that grows whenever a client changes a key or a user. It is 0 only if no
+    /// client has ever done that, and there is no lease.
+    pub fn writes(&self) -> u64 {
+        let changes =
+            self.revision().0.unsigned_abs() - 1 + self.auth().revision().saturating_sub(1);
+        changes.max((self.with_leases(Leases::len) > 0).into())
+    }
+
+    /// Tells whether this state comes from etcd, and the members have not chosen one state yet.
+    pub(crate) fn is_imported(&self) -> bool {
+        self.shared.read().imported.is_some()
     }
 
     /// Estimates the memory of the leases, including the deadlines that a leader tracks for them.

@@ -121,6 +121,19 @@ impl Store {
         self.deferring_writer(position, &|_| None)
     }
 
+    /// Applies the entry at `position` as a jump to the higher `revision`, and compacts everything
+    /// before it. So each watcher that resumes learns that it must read everything again.
+    ///
+    /// NB: No entry asks for this, so the other members must copy this store afterwards.
+    pub fn jump(&self, position: LogPosition, revision: Revision) {
+        let Finished { mut set, mut publish, .. } = self.writer(position).finish();
+        let previous = self.compact_revision();
+        set.writes.extend([META_REVISION, META_COMPACT].map(|key| revision_write(key, revision)));
+        set.writes.push(super::compaction::compaction_write(revision, previous));
+        (publish.revision, publish.compact) = (Some(revision), Some((revision, previous)));
+        self.commit(set, publish);
+    }
+
     /// Like [`Store::writer`], but if the entry's only change is a range deletion, `defer` decides
     /// whether its per-key work is postponed.
     pub fn deferring_writer<'s>(&'s self, position: LogPosition, defer: Defer<'s>) -> Writer<'s> {

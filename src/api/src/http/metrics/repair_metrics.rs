@@ -15,6 +15,10 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     page.gauge("mainstay_repair_last_timestamp_seconds", help, record.times[0]);
     let help = "1 while this member is being repaired, or waits for its repair.";
     page.gauge("mainstay_repair_in_progress", help, u8::from(progress.is_some()));
+    let help = "1 while this member sees a peer with another history.";
+    page.gauge("mainstay_history_conflict", help, u8::from(repairs.has_conflict()));
+    let help = "The folders with old files that may have the only copy of some writes.";
+    page.gauge("mainstay_quarantine_kept", help, repairs.kept() as u64);
     let Some(progress) = progress else { return };
     let obstacle = progress.obstacle.as_deref().unwrap_or_default();
     page.family(

@@ -13,6 +13,7 @@ mod history;
 mod kv;
 mod lease;
 mod mirror;
+mod recover;
 mod rehearse;
 mod replace;
 mod replace_etcd;
@@ -67,6 +68,7 @@ pub(crate) fn all() -> Vec<Command> {
         cluster::move_leader(),
         basic::options(),
         kv::put(),
+        recover::definition(),
         rehearse::definition(),
         replace_etcd::definition(),
         return_to_etcd::definition(),
@@ -94,6 +96,7 @@ pub(crate) async fn dispatch(
     match name {
         "version" => return print(super::text::version("etcdctl", args).as_bytes()).map(|()| 0),
         "setup" => return setup::run(&runtime, below),
+        "recover" => return recover::run(&runtime, below).await,
         "completion" => {
             print(&completion::script(below, root())?)?;
             return Ok(0);

@@ -24,13 +24,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_command::Rejection;
+use mainstay_identity::History;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{
     ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta,
     Ticket,
 };
 use mainstay_runtime::{Instant, Worker, buggify};
-use mainstay_types::{Index, NodeId};
+use mainstay_store::cluster::Membership;
+use mainstay_store::machine::terms;
+use mainstay_types::{FormatLevel, Index, NodeId};
 use mainstay_wal::Mark;
 use tracing::{info, warn};
 
@@ -56,7 +59,9 @@ pub(super) struct Consensus {
     retention: Retention,
     /// The snapshot being installed. It is set from the moment the state machine switches to it
     /// until the WAL is durably reset to its position.
-    installing: Option<SnapshotMeta>,
+    installing: Option<(SnapshotMeta, History)>,
+    /// Whether the node has got the entry with which it names its terms.
+    names_terms: bool,
     /// The applied index at the time when the log in memory was last trimmed.
     trimmed_at: Index,
     memory: LogMemory,
@@ -81,6 +86,7 @@ impl Consensus {
             held: BTreeMap::new(),
             retention: Retention::default(),
             installing: None,
+            names_terms: false,
             trimmed_at: Index(0),
         }
     }
@@ -136,6 +142,21 @@ impl Consensus {
         }
     }
 
+    /// Lets the node name the history in each of its terms, once the format level allows that. One
+    /// name is enough for a process, because it never leads the same term twice.
+    pub(super) fn name_terms(&mut self, members: &Membership, random: impl FnOnce() -> u64) {
+        if members.level() >= FormatLevel::NAMED_HISTORIES && !self.names_terms {
+            self.names_terms = true;
+            self.node.step(Input::Opening(terms::opening(random())));
+        }
+    }
+
+    /// Tells the node the last entry that another member is known to have committed.
+    pub(super) fn heed_commits(&mut self, members: &Membership) {
+        let position = self.transport.lineage().committed_by(|id| !members.is_removed(id));
+        self.node.step(Input::CommittedElsewhere(position));
+    }
+
     /// Asks for the index that a read must wait for.
     pub(super) fn ask_for_read(&mut self, id: ReadId) {
         self.node.step(Input::ReadIndex(id));
@@ -165,7 +186,7 @@ impl Consensus {
     /// Sends the messages of a [`Ready`], queues its writes, and holds back
     /// `messages_after_persist` until the writes are durable.
     pub(super) fn send_and_write(&mut self, ready: &mut Ready) {
-        self.transport.watermarks().raise(self.node.commit().min(self.node.persisted()));
+        self.transport.lineage().follow(&self.node, &ready.entries);
         if !ready.messages_now.is_empty() {
             self.send(std::mem::take(&mut ready.messages_now));
         }
@@ -192,10 +213,11 @@ impl Consensus {
     /// that waited for them. `marked` is true if the writes included the WAL's reset after a
     /// snapshot.
     pub(super) fn written(&mut self, tickets: Vec<Ticket>, marked: bool) {
-        if marked && let Some(meta) = self.installing.take() {
+        if marked && let Some((meta, history)) = self.installing.take() {
             info!(index = meta.position.index.0, "installed a snapshot");
             self.metrics.snapshot_install.set(0);
             self.node.step(Input::SnapshotInstalled(meta));
+            self.transport.lineage().restore(history);
         }
         for ticket in tickets {
             assert!(ticket.number > self.durable, "{ticket:?} comes after {}", self.durable);
@@ -276,10 +298,10 @@ impl Consensus {
     }
 
     /// Resets the WAL to the position of an installed snapshot. The node gets `SnapshotInstalled`
-    /// once the reset is durable.
-    pub(super) fn restart_wal(&mut self, meta: SnapshotMeta) {
+    /// once the reset is durable. `history` is that of the snapshot.
+    pub(super) fn restart_wal(&mut self, meta: SnapshotMeta, history: History) {
         let mark = Mark { position: meta.position, conf: Bytes::new(), installed: true };
-        let before = self.installing.replace(meta);
+        let before = self.installing.replace((meta, history));
         assert!(before.is_none(), "the log starts again after {before:?}, and again");
         self.wal.submit(HandOver { mark: Some(mark), ..HandOver::default() });
     }
@@ -360,7 +382,7 @@ impl Consensus {
         assert!(early.is_none(), "ticket {} is durable, and {early:?} still waits", self.durable);
         let late = self.held.last_key_value().filter(|(ticket, _)| **ticket > self.submitted);
         assert!(late.is_none(), "{late:?} waits for a ticket that nobody writes");
-        if let Some(meta) = &self.installing {
+        if let Some((meta, _)) = &self.installing {
             let installing = self.node.status().installing;
             assert_eq!(installing, Some(meta.position), "the node does not wait for the log");
         }

@@ -71,10 +71,23 @@ impl PeerInbox {
             return Some(REMOVED);
         }
         let known = members.store_of(hello.member_id);
-        known.filter(|known| *known != hello.store_id).map(|_| {
-            self.repairs.note_caller(hello.peer_urls.iter().cloned());
+        // Members that know each other's directories have met, so their origins no longer matter.
+        let origins = hello
+            .origin
+            .zip(self.repairs.origin())
+            .filter(|_| known.or(hello.to_store_id).is_none());
+        let has_forked = |history| self.repairs.lineage.has_forked_from(history);
+        let rejection = if known.is_some_and(|known| known != hello.store_id) {
             OTHER_STORE
-        })
+        } else if origins.is_some_and(|(theirs, own)| theirs != own) {
+            "the two members began with different data, such as different backups"
+        } else if hello.history.as_ref().is_some_and(has_forked) {
+            "the two members have different histories"
+        } else {
+            return None;
+        };
+        self.repairs.note_caller(hello.peer_urls.iter().cloned());
+        Some(rejection)
     }
 }
 
@@ -132,6 +145,10 @@ impl Inbox for PeerInbox {
 
     fn rolled_back(&self, proof: String) {
         let _ = self.events.send(Event::Found(Finding::LostPromises, proof));
+    }
+
+    fn committed_elsewhere(&self) {
+        let _ = self.events.send(Event::CommittedElsewhere);
     }
 
     fn removed(&self, peer: NodeId) {

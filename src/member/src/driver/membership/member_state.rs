@@ -175,6 +175,12 @@ impl MemberState {
         }
     }
 
+    /// Stops this member, so that it starts again.
+    pub(in crate::driver) fn restart(&mut self, reason: String) {
+        warn!(reason, "restarting");
+        self.failed.get_or_insert(StopReason::Repair(reason));
+    }
+
     /// Returns the fault in this member's data that makes it stop, if any.
     pub(in crate::driver) fn finding(&self) -> Option<Finding> {
         self.finding

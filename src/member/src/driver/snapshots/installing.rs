@@ -20,7 +20,7 @@ impl Driver {
         }
         let applied = self.applier.applied();
         if envelope.term >= self.consensus.node().term()
-            && terms::contradicts(&state.storage, applied)
+            && self.settings.repairs.lineage.has_forked_from(&terms::stored(&state.storage))
         {
             let text = format!(
                 "leader {:x} lacks the committed entry {}",
@@ -81,7 +81,7 @@ impl Driver {
         if let Some(useless) = before.and_then(Imported::into_arrived) {
             self.snapshots.remove(useless.storage);
         }
-        self.consensus.restart_wal(meta);
+        self.consensus.restart_wal(meta, terms::stored(self.applier.reader().store().storage()));
         self.members_changed();
         self.alarms_changed();
     }

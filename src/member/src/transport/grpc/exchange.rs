@@ -9,8 +9,8 @@ use mainstay_metrics::PeerMetrics;
 use mainstay_net::Channel;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
-use mainstay_runtime::{BoxFuture, Executor, LogLimit, Runtime, buggify, timeout};
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_runtime::{BoxFuture, Executor, Instant, LogLimit, Runtime, buggify, timeout};
+use mainstay_types::{ClusterId, Index, NodeId, StoreId};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::Stream;
@@ -36,6 +36,19 @@ const BACK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the round-trip time to a peer is measured.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The shortest time between two lists of watermarks on one stream.
+const WATERMARKS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What the current stream has already told the peer about this member's lineage.
+#[derive(Default)]
+pub(super) struct Told {
+    /// The version of the history in the last hello.
+    version: u64,
+    watermarks: Vec<(StoreId, Index)>,
+    /// When to look for changed watermarks again.
+    next_look: Instant,
+}
+
 /// Maintains one outgoing connection.
 pub(super) struct Dialer {
     pub(super) inner: Arc<Inner>,
@@ -48,6 +61,7 @@ pub(super) struct Dialer {
     /// bulk stream would otherwise notice the peer's restart only by losing a message.
     pub(super) control_lost: Arc<Notify>,
     pub(super) messages: queue::Receiver,
+    pub(super) told: Told,
     /// Limits the rate of log lines about failed connections.
     pub(super) problems: LogLimit,
 }
@@ -121,6 +135,26 @@ impl Dialer {
         });
     }
 
+    /// Adds to a batch what the peer does not know yet about this member's lineage.
+    fn complete(&mut self, batch: &mut wire::PeerBatch) {
+        let (lineage, now) = (&self.inner.repairs.lineage, self.inner.runtime.now());
+        let version = lineage.version();
+        if std::mem::replace(&mut self.told.version, version) != version {
+            batch.hello = Some(self.inner.hello(self.id));
+        }
+        batch.durable_index = lineage.watermark().0;
+        if self.lane == Lane::Control && now >= self.told.next_look {
+            self.told.next_look = now + WATERMARKS_INTERVAL;
+            let known = lineage.watermarks();
+            let news = known.iter().filter(|it| !self.told.watermarks.contains(it));
+            let watermark =
+                |it: &(StoreId, Index)| wire::Watermark { store_id: it.0.0, index: it.1.0 };
+            batch.watermarks = news.map(watermark).collect();
+            self.told.watermarks = known;
+        }
+        self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
+    }
+
     /// Awaits `work`, which is a dial or the pause before one. In the meantime, sends queued
     /// messages on the stream that the peer has opened, if there is one.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
@@ -139,8 +173,7 @@ impl Dialer {
                 next = next_batch(&mut self.messages, &back) => match next {
                     Some((place, mut batch)) => {
                         batch.hello = Some(self.inner.hello(self.id));
-                        batch.durable_index = self.inner.watermarks.own();
-                        self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
+                        self.complete(&mut batch);
                         place.send(Ok(batch));
                     }
                     None if back.is_closed() => {}
@@ -157,12 +190,13 @@ impl Dialer {
         let channel = dial(
             &runtime,
             url,
-            self.inner.tls.as_ref(),
+            self.inner.repairs.tls.as_ref(),
             self.inner.silence,
             self.inner.queues.window_bytes(),
         )?;
         let room = buggify!("transport_waits_for_each_batch", 1, CONNECTION_BATCHES_MAX);
         let (batches, stream) = mpsc::channel(room);
+        let version = self.inner.repairs.lineage.version();
         let hello =
             wire::PeerBatch { hello: Some(self.inner.hello(self.id)), ..Default::default() };
         batches.try_send(hello).expect("the channel is new");
@@ -176,6 +210,7 @@ impl Dialer {
             .map_err(|_| Status::unavailable("the stream was not opened in time"))??
             .into_inner();
         self.problems.clear();
+        self.told = Told { version, ..Told::default() };
         let is_control = self.lane == Lane::Control;
         if is_control {
             self.peer_metrics.dialled.set(1);
@@ -208,8 +243,7 @@ impl Dialer {
                 next = next_batch(&mut self.messages, &batches) => {
                     let next = next.filter(|_| !buggify!("transport_hangs_up"));
                     let Some((place, mut batch)) = next else { return Ok(()) };
-                    batch.durable_index = self.inner.watermarks.own();
-                    self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
+                    self.complete(&mut batch);
                     place.send(batch);
                 }
                 () = &mut sign_of_life, if !is_control => {
@@ -305,7 +339,7 @@ pub async fn serve_exchange(
     let mut batches = request.into_inner();
     let first = batches.message().await?;
     let hello = first.and_then(|batch| batch.hello);
-    let hello =
+    let mut hello =
         hello.ok_or_else(|| Status::invalid_argument("the stream begins without a hello"))?;
     let from = transport.inner.admit(&hello)?;
     transport.introduce(from, hello.peer_urls.clone());
@@ -330,7 +364,7 @@ pub async fn serve_exchange(
                 }
                 batch = batches.message() => batch,
             };
-            let batch = match batch {
+            let mut batch = match batch {
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
                 Err(_) => {
@@ -345,7 +379,10 @@ pub async fn serve_exchange(
             // existing stream. End this stream, because the member is only told about its removal
             // when it dials again (scenario removed-while-away).
             let now = inner.changes.load(Ordering::Acquire);
-            if std::mem::replace(&mut changes, now) != now && inner.admit(&hello).is_err() {
+            let renewed = batch.hello.take().filter(|it| it.member_id == hello.member_id);
+            let is_due = std::mem::replace(&mut changes, now) != now || renewed.is_some();
+            hello = renewed.unwrap_or(hello);
+            if is_due && inner.admit(&hello).is_err() {
                 break;
             }
             inner.deliver(&hello, &peer_metrics, batch);

@@ -14,7 +14,7 @@
 //!   message is lost, and the inbox is notified.
 //! - Before the hello of a stream was accepted ([`Inbox::admit`]), nothing else is read from the
 //!   stream, in either direction. The hello is checked again when the members or the level have
-//!   changed. Its version must fit too ([`protocol`]).
+//!   changed, and the sender repeats it before any message about a new term of its log. Its version must fit too ([`protocol`]).
 //! - Both sides close a connection after a time without data from the other side ([`Silence`]).
 //!   Otherwise, the kernel could deliver a request long after its caller was told that it failed.
 //! - Each side reports a broken stream to its inbox once. Only the control lane suggests that the
@@ -28,6 +28,7 @@
 //! work if this member can dial the peer.
 
 mod exchange;
+mod reports;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,26 +48,26 @@ use mainstay_runtime::{
 };
 use mainstay_store::cluster::level;
 use mainstay_store::codec::messages::{self, CodecError};
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
 use tonic::{Response, Status};
 use tracing::warn;
 
 pub(super) use self::exchange::Batches;
-use self::exchange::Dialer;
 pub use self::exchange::{Back, serve_exchange};
+use self::exchange::{Dialer, Told};
+pub use self::reports::survey;
 use super::queue::{self, Lane, Queues, WINDOW_BYTES_MAX};
-use super::watermarks::Watermarks;
 use super::{Hello, Inbox, PeerAddress, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol};
-use crate::common::hex;
+use crate::common::{Lineage, Repairs, hex};
 
 /// The pause before a lost connection is dialled again: the first value, and the maximum.
 pub const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for the DNS lookup in `describe`.
+/// The time limit for the DNS lookup in `resolve`.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often the log repeats a problem with a peer.
@@ -107,7 +108,7 @@ pub struct Transport {
 struct Inner {
     runtime: Runtime,
     own: Hello,
-    tls: Option<Arc<ClientTls>>,
+    repairs: Arc<Repairs>,
     silence: Silence,
     metrics: Arc<Metrics>,
     /// Limits the rate of log lines about peers that do not follow the protocol.
@@ -117,7 +118,6 @@ struct Inner {
     changes: AtomicU64,
     inbox: Arc<dyn Inbox>,
     queues: Arc<Queues>,
-    watermarks: Watermarks,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// Members that have connected but are not yet in a configuration that this member knows.
     introduced: Mutex<BTreeMap<NodeId, PeerAddress>>,
@@ -149,9 +149,12 @@ impl Inner {
     /// Builds the handshake message that identifies this member to the peer `to`.
     fn hello(&self, to: NodeId) -> wire::PeerHello {
         let (own, to_store_id) = (&self.own, self.inbox.store_of(to));
+        let lineage = &self.repairs.lineage;
         wire::PeerHello {
             to_store_id: to_store_id.unwrap_or(0),
-            to_durable_index: to_store_id.map_or(0, |id| self.watermarks.of_peer(to, id)),
+            to_durable_index: to_store_id.map_or(0, |id| lineage.watermark_of(StoreId(id)).0),
+            origin: self.repairs.origin().unwrap_or_default().0,
+            history: Some((&lineage.history()).into()),
             cluster_id: own.cluster_id.0,
             member_id: own.member_id.0,
             to_member_id: to.0,
@@ -170,10 +173,7 @@ impl Inner {
     fn admit(&self, wire: &wire::PeerHello) -> Result<NodeId, Status> {
         let hello = read_hello(wire);
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
-        if let Err(proof) = self.watermarks.check(wire.to_durable_index) {
-            self.inbox.rolled_back(proof.clone());
-            return Err(Status::failed_precondition(proof));
-        }
+        self.check_watermark(wire.to_durable_index).map_err(Status::failed_precondition)?;
         let supported = self.inbox.supported_level();
         if let Err(error) = level::check("cluster", protocol::cluster_level(wire), supported) {
             self.inbox.unreadable(error.to_string());
@@ -186,7 +186,17 @@ impl Inner {
             Status::failed_precondition(error)
         })?;
         self.metrics.peer(hello.member_id).set_release(&wire.release);
+        let committed = hello.history.map(|it| it.position(it.committed)).unwrap_or_default();
+        if self.repairs.lineage.note_commit(hello.member_id, committed) {
+            self.inbox.committed_elsewhere();
+        }
         Ok(hello.member_id)
+    }
+
+    /// Stops this member if a peer remembers a higher watermark than its WAL has reached.
+    fn check_watermark(&self, remembered: u64) -> Result<(), String> {
+        let checked = self.repairs.lineage.check_watermark(Index(remembered));
+        checked.inspect_err(|proof| self.inbox.rolled_back(proof.clone()))
     }
 
     /// Reports a broken stream to the driver. Only a broken control lane suggests that the peer has
@@ -214,7 +224,14 @@ impl Inner {
     /// Passes a peer's batch on to the inbox.
     fn deliver(&self, hello: &wire::PeerHello, peer_metrics: &PeerMetrics, batch: wire::PeerBatch) {
         let from = NodeId(hello.member_id);
-        self.watermarks.note_peer(from, hello.store_id, batch.durable_index);
+        self.repairs.lineage.note_watermark(StoreId(hello.store_id), Index(batch.durable_index));
+        for &wire::Watermark { store_id, index } in &batch.watermarks {
+            if store_id != self.own.store_id {
+                self.repairs.lineage.note_watermark(StoreId(store_id), Index(index));
+            } else if self.check_watermark(index).is_err() {
+                return;
+            }
+        }
         peer_metrics.received_bytes.add_len(batch.encoded_len());
         let mut messages = Vec::with_capacity(batch.messages.len());
         for message in batch.messages {
@@ -263,6 +280,8 @@ fn read_hello(hello: &wire::PeerHello) -> Hello {
         peer_urls: hello.peer_urls.clone(),
         store_id: hello.store_id,
         boot: hello.boot,
+        origin: HistoryName::new(hello.origin),
+        history: hello.history.as_ref().map(Into::into),
     }
 }
 
@@ -301,7 +320,7 @@ impl Transport {
     pub fn new(
         runtime: Runtime,
         own: Hello,
-        tls: Option<Arc<ClientTls>>,
+        repairs: Arc<Repairs>,
         silence: Silence,
         metrics: Arc<Metrics>,
         budget: Budget,
@@ -314,13 +333,12 @@ impl Transport {
                 problems: LogLimit::new(&runtime, WARN_INTERVAL),
                 runtime,
                 own,
-                tls,
+                repairs,
                 silence,
                 metrics,
                 changes: AtomicU64::new(0),
                 inbox,
                 queues: Queues::new(budget),
-                watermarks: Watermarks::default(),
                 peers,
                 introduced,
                 backs,
@@ -354,6 +372,7 @@ impl Transport {
                 control_lost: control_lost.clone(),
                 peer_metrics: peer_metrics.clone(),
                 messages,
+                told: Told::default(),
                 problems: LogLimit::new(&self.inner.runtime, WARN_INTERVAL),
             };
             (queue, self.inner.runtime.spawn(Executor::Serve, "peer", dialer.run()))
@@ -371,7 +390,7 @@ impl Transport {
     /// Returns a client for the peer `id` on a new connection, separate from those for Raft
     /// messages.
     pub fn dial_again(&self, id: NodeId) -> Result<Client, Status> {
-        let Inner { runtime, tls, silence, peers, .. } = &*self.inner;
+        let Inner { runtime, repairs, silence, peers, .. } = &*self.inner;
         // Prefer the URL that the control lane is connected to. Without a connection, use the
         // peer's first URL.
         let url = lock(peers).get(&id).and_then(|peer| {
@@ -383,7 +402,7 @@ impl Transport {
         Ok(limited(PeerClient::new(dial(
             runtime,
             &url,
-            tls.as_ref(),
+            repairs.tls.as_ref(),
             *silence,
             self.window_bytes(),
         )?)))
@@ -404,9 +423,8 @@ impl Transport {
         if id == own.member_id { Some(own.store_id) } else { self.inner.inbox.store_of(id) }
     }
 
-    /// Returns the durable indexes that members exchange to detect a rolled-back data directory.
-    pub fn watermarks(&self) -> &Watermarks {
-        &self.inner.watermarks
+    pub fn lineage(&self) -> &Lineage {
+        &self.inner.repairs.lineage
     }
 
     pub fn runtime(&self) -> &Runtime {
@@ -476,6 +494,15 @@ fn limited(client: Client) -> Client {
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
 }
 
+/// Resolves the name in `url` with a longer timeout than a call has, so that slow DNS does not make
+/// a running member look absent. The next call reuses the result.
+async fn resolve(runtime: &Runtime, url: &str, tls: Option<&Arc<ClientTls>>) -> Result<(), Status> {
+    if let (Address::Tcp { host, .. }, _) = target(url, tls)? {
+        drop(timeout(runtime, LOOKUP_TIMEOUT, runtime.resolve(&host)).await);
+    }
+    Ok(())
+}
+
 /// Asks the member at `url` to describe its cluster. If `subject` is given, the response also tells
 /// whether that member was removed.
 pub async fn describe(
@@ -484,11 +511,7 @@ pub async fn describe(
     tls: Option<&Arc<ClientTls>>,
     subject: Option<NodeId>,
 ) -> Result<wire::DescribeResponse, Status> {
-    // Resolve the name first, with a longer timeout, so that slow DNS does not make a running
-    // member look absent. The call below reuses the result.
-    if let (Address::Tcp { host, .. }, _) = target(url, tls)? {
-        drop(timeout(runtime, LOOKUP_TIMEOUT, runtime.resolve(&host)).await);
-    }
+    resolve(runtime, url, tls).await?;
     let call = async {
         let mut client = client_at(runtime, url, tls)?;
         let request =

@@ -12,7 +12,7 @@ use mainstay_command::{
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::buggify;
 use mainstay_storage::{Damage, Write};
-use mainstay_types::{FormatLevel, LeaseId, LogPosition};
+use mainstay_types::{FormatLevel, HistoryName, LeaseId, LogPosition};
 
 use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables, terms};
@@ -254,7 +254,7 @@ impl Step<'_> {
             return Ok(false);
         }
         match payload {
-            Payload::Empty => self.begin_term(),
+            Payload::Empty => self.begin_term(None),
             Payload::ConfChange(change) => {
                 let read = match conf::read(change) {
                     Ok(read) => Ok(read),
@@ -291,15 +291,17 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Applies the empty entry of a new leader. This records where the term began, which is used to
-    /// detect diverged histories (`terms.rs`). Release 0.3.0 records nothing until the log has set
-    /// a format level, so neither may we, or the members' states would differ.
-    fn begin_term(&mut self) {
-        let before = self.machine.applied;
+    /// Applies the first entry of a new leader, and records where its term began and how it is
+    /// named (`terms.rs`). Release 0.3.0 records nothing until the log has set a format level, so
+    /// neither may we, or the members' states would differ.
+    fn begin_term(&mut self, name: Option<HistoryName>) {
+        let (before, storage) = (self.machine.applied, self.store.storage());
         let is_recorded = before.term < self.position.term
             && self.machine.shared.read().membership.level() >= FormatLevel::OLDEST;
-        let write = is_recorded.then(|| terms::add(self.store.storage(), [before, self.position]));
-        self.commit_tables(Vec::from_iter(or_halt(self.store, write.transpose())));
+        let term = is_recorded.then(|| terms::add(storage, [before, self.position]));
+        let writes = self.machine.reader().writes();
+        let name = name.map(|name| terms::add_name(storage, self.position, name, writes));
+        self.commit_tables(or_halt(self.store, term.into_iter().chain(name).collect()));
     }
 
     fn is_halted(&self) -> bool {
@@ -403,6 +405,19 @@ impl Step<'_> {
                     Err(MembershipError::IdExists) => self.rejected(Rejection::MemberIdExists),
                     Err(_) => self.rejected(Rejection::MemberNotFound),
                 }
+            }
+            Op::MemberPlaceSet { member, place } => {
+                let mut writes = Vec::new();
+                let mut state = self.machine.shared.write();
+                Arc::make_mut(&mut state.membership).set_place(*member, place, &mut writes);
+                drop(state);
+                self.out.membership_changed |= !writes.is_empty();
+                self.commit_tables(writes);
+                self.done()
+            }
+            Op::HistoryNamed { name } => {
+                self.begin_term(Some(*name));
+                self.done()
             }
             Op::StateOffer { .. } => {
                 assert!(!self.machine.is_placeholder(), "a state without keys is chosen");

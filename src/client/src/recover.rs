@@ -1,0 +1,198 @@
+//! Carries out a recovery: asks the members for their reports at their peer ports, and gives them
+//! the orders of a [`Plan`].
+//!
+//! Each order is durable. So an interrupted recovery leaves members that wait, and can be repeated.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mainstay_identity::{Holds, NoPlan, Order, Plan, Report, plan};
+use mainstay_net::tls::ClientTls;
+use mainstay_net::{Channel, ChannelOptions};
+use mainstay_proto::internal::identity_client::IdentityClient;
+use mainstay_proto::internal::{OrderRequest, ReportRequest};
+use mainstay_runtime::{Runtime, timeout};
+use mainstay_types::{ClusterId, HistoryName};
+use tonic::{Code, Status};
+
+use crate::Endpoint;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How long a survey waits for members that are still reading their directories.
+const START_TIME: Duration = Duration::from_secs(20);
+
+/// How long the members get to stop after their orders.
+const STOP_TIME: Duration = Duration::from_secs(60);
+
+/// Why a recovery has not finished.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// The members' reports allow no recovery.
+    #[error(transparent)]
+    NoPlan(#[from] NoPlan),
+    /// The member at this URL has not taken its order, for this reason.
+    #[error("the member at {0} has not taken its order: {1}. Run this command again")]
+    Order(String, String),
+}
+
+/// What the members have responded.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// One report for each process.
+    pub reports: Vec<Report>,
+    /// The URLs without a response, each with the reason.
+    pub silent: Vec<(String, String)>,
+}
+
+/// The access to the peer ports of a cluster.
+pub struct Members {
+    /// The runtime for calls and pauses.
+    pub runtime: Runtime,
+    /// A member's certificate, for URLs with TLS.
+    pub tls: Option<Arc<ClientTls>>,
+}
+
+impl Members {
+    /// Asks the members at `urls`, and all members that those list. It waits a while for members
+    /// that are starting.
+    pub async fn survey(&self, urls: &[String]) -> Survey {
+        let until = self.runtime.now() + START_TIME;
+        loop {
+            let survey = self.survey_once(urls).await;
+            let is_starting = |it: &Report| it.holds == Holds::Unknown && it.process != 0;
+            if !survey.reports.iter().any(is_starting) || self.runtime.now() > until {
+                return survey;
+            }
+            self.runtime.sleep(PAUSE).await;
+        }
+    }
+
+    async fn survey_once(&self, given: &[String]) -> Survey {
+        let (mut survey, mut asked) = (Survey::default(), BTreeSet::new());
+        let mut next = BTreeSet::from_iter(given.iter().cloned());
+        while !next.is_empty() {
+            asked.extend(next.iter().cloned());
+            let responses = join_all(next.iter().map(|url| self.report(url, Vec::new()))).await;
+            for (url, response) in next.into_iter().zip(responses) {
+                // A listed machine may serve another cluster by now, which must be left alone.
+                let belongs = |it: &Report| {
+                    given.contains(&url)
+                        || it.cluster.0 == 0
+                        || it.seat_at(given).is_some()
+                        || survey.reports.iter().any(|known| known.cluster == it.cluster)
+                };
+                match response {
+                    Ok(report) if !belongs(&report) => {
+                        survey.silent.push((url, "it belongs to another cluster".to_owned()));
+                    }
+                    Ok(report) if survey.reports.iter().all(|it| it.process != report.process) => {
+                        survey.reports.push(report);
+                    }
+                    Ok(_) => {}
+                    Err(status) => survey.silent.push((url, status.message().to_owned())),
+                }
+            }
+            // A seat whose member has responded elsewhere may have the URL of an unrelated server.
+            let has_responded = |id| survey.reports.iter().any(|it| it.member == id);
+            let seats = survey.reports.iter().flat_map(|it| &it.seats);
+            let listed = seats.filter(|it| !has_responded(it.id)).flat_map(|it| &it.peer_urls);
+            next = listed.filter(|url| !asked.contains(*url)).cloned().collect();
+        }
+        survey
+    }
+
+    /// Gives the orders of `plan`, and returns when the chosen member has its own.
+    ///
+    /// # Errors
+    /// If a member does not take its order, or no longer has readable data.
+    pub async fn order(&self, first: &Plan<'_>) -> Result<Report, RecoverError> {
+        let origin = HistoryName(self.runtime.random_u64().max(1));
+        let follow = match first.restarts {
+            true => Order::Follow { cluster: ClusterId(0), origin },
+            false => Order::Follow { cluster: first.chosen.cluster, origin: HistoryName(0) },
+        };
+        let sent = join_all(first.followers.iter().map(|it| self.send(it, follow))).await;
+        sent.into_iter().collect::<Result<(), _>>()?;
+        if !first.restarts {
+            return Ok(first.chosen.clone());
+        }
+        // The logs may have grown since the survey, so choose again among the stopped members.
+        let stopped = join_all(first.followers.iter().map(|it| self.stopped(&it.url))).await;
+        let stopped = stopped.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let keep = (!first.is_empty).then_some(first.chosen.url.as_str());
+        let chosen = plan(&stopped, keep, first.is_empty)?.chosen;
+        self.send(chosen, Order::lead(origin, &stopped)).await?;
+        Ok(chosen.clone())
+    }
+
+    /// Returns the members of `plan` that do not serve with `chosen` yet, each with its state.
+    pub async fn pending(&self, plan: &Plan<'_>, chosen: &Report) -> Vec<(String, String)> {
+        // Pose as a call of the chosen member, because the others may not know its URL.
+        let ask = |it: &&Report| {
+            let (url, name) = (it.url.clone(), it.name.clone());
+            async move { (name, self.report(&url, vec![chosen.url.clone()]).await) }
+        };
+        let responses = join_all(plan.followers.iter().map(ask)).await.into_iter();
+        let state = |response: Result<Report, Status>| match response {
+            Ok(it) if it.is_settled && it.order.is_none() => None,
+            Ok(it) if !it.obstacle.is_empty() => Some(format!("waits: {}", it.obstacle)),
+            Ok(it) if it.is_running => Some("catches up".to_owned()),
+            Ok(_) => Some("is starting".to_owned()),
+            Err(status) => Some(format!("does not respond: {}", status.message())),
+        };
+        responses.filter_map(|(name, response)| Some((name, state(response)?))).collect()
+    }
+
+    /// Waits until the member at `url` has stopped its Raft node, and has read its directory again.
+    async fn stopped(&self, url: &str) -> Result<Report, RecoverError> {
+        let until = self.runtime.now() + STOP_TIME;
+        while self.runtime.now() < until {
+            if let Ok(report) = self.report(url, Vec::new()).await
+                && !report.is_running
+                && report.holds != Holds::Unknown
+                && !report.obstacle.is_empty()
+            {
+                return Ok(report);
+            }
+            self.runtime.sleep(PAUSE).await;
+        }
+        Err(RecoverError::Order(url.to_owned(), "it has not come back from its restart".to_owned()))
+    }
+
+    async fn send(&self, to: &Report, order: Order) -> Result<(), RecoverError> {
+        let request = OrderRequest { process: to.process, order: Some(order.into()) };
+        let sent = self.call(async { self.client(&to.url)?.order(request).await }).await;
+        sent.map(drop).map_err(|it| RecoverError::Order(to.url.clone(), it.message().to_owned()))
+    }
+
+    async fn report(&self, url: &str, caller_urls: Vec<String>) -> Result<Report, Status> {
+        let request = ReportRequest { caller_urls };
+        match self.call(async { self.client(url)?.report(request).await }).await {
+            Ok(report) => Ok(Report::from_wire(url, report.into_inner())),
+            // A report without a process makes `plan` refuse.
+            Err(status) if status.code() == Code::Unimplemented => {
+                Ok(Report { url: url.to_owned(), ..Report::default() })
+            }
+            Err(status) => Err(status),
+        }
+    }
+
+    async fn call<T>(&self, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let response = timeout(&self.runtime, CALL_TIMEOUT, call).await;
+        response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")))
+    }
+
+    fn client(&self, url: &str) -> Result<IdentityClient<Channel>, Status> {
+        let endpoint = url.parse::<Endpoint>();
+        let Endpoint { address, tls } =
+            endpoint.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let missing = || Status::failed_precondition("the URL needs a member's certificate");
+        let tls = (tls == Some(true)).then(|| self.tls.clone().ok_or_else(missing)).transpose()?;
+        let options = ChannelOptions { tls, ..ChannelOptions::new(address) };
+        Ok(IdentityClient::new(Channel::new(&self.runtime, options)))
+    }
+}

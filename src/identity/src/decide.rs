@@ -1,0 +1,174 @@
+//! Sums up the peers' reports as [`Facts`], and looks up their case.
+
+use std::time::Duration;
+
+use mainstay_types::LogPosition;
+
+use crate::classify::classify;
+use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Report, Settings};
+
+/// How long another cluster must be silent before it counts as stopped. A shorter silence could be
+/// just a restart.
+const SILENCE: Duration = Duration::from_secs(30);
+
+/// How long all voters must be present and stuck before the longest log goes on. An operator who
+/// reverts one machine after another gets this much time for the next one.
+const STUCK: Duration = Duration::from_secs(5);
+
+/// The times that one process remembers between its decisions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Clock {
+    /// The caller sets this before each decision. Any monotonic clock will do.
+    pub now: Duration,
+    foreign: Option<(Duration, String)>,
+    heir_since: Option<Duration>,
+}
+
+/// The result of [`decide`].
+#[derive(Clone, Debug)]
+pub struct Decision<'a> {
+    pub case: &'a Case,
+    pub facts: Facts,
+    /// The peer that `facts.peer` describes. `Join` and `Rejoin` always have one.
+    pub peer: Option<&'a Report>,
+    /// What that peer has revealed, for an operator. It may be empty.
+    pub detail: String,
+    /// The running peers with this member's history, best first. A rebuild copies from them.
+    pub sources: Vec<&'a Report>,
+    /// What each peer with this member's history has committed. A candidate that lacks one of these
+    /// entries must not get this member's vote.
+    pub commits: Vec<(&'a Report, LogPosition)>,
+    /// Describes a peer with another history, if there is one. Operators must hear of it even if
+    /// this member goes on.
+    pub conflict: Option<String>,
+}
+
+/// Decides what the member `own` does next. `peers` are the reports of all peers that have
+/// responded. They must not be newer than `own`, or a member that has made progress in the meantime
+/// would look like an old copy.
+///
+/// # Panics
+/// If `own.holds` is `Unknown`.
+pub fn decide<'a>(
+    own: &Report,
+    settings: &Settings,
+    peers: &'a [Report],
+    clock: &mut Clock,
+) -> Decision<'a> {
+    decide_with(CASES, own, settings, peers, clock)
+}
+
+/// Like [`decide`], with another table. The model checker uses it to show that each row matters.
+pub fn decide_with<'a>(
+    cases: &'a [Case],
+    own: &Report,
+    settings: &Settings,
+    peers: &'a [Report],
+    clock: &mut Clock,
+) -> Decision<'a> {
+    assert_ne!(own.holds, Holds::Unknown, "a member decides before it has read its directory");
+    // A member that has an id accepts proof from any peer. One that needs an id must not rely on an
+    // outdated member list.
+    let counts = |it: &&Report| own.holds.keeps_promises() || speaks_for_its_cluster(it, peers);
+    let classify = |it| (classify(own, settings, it), it);
+    let mut classes = Vec::from_iter(peers.iter().filter(counts).map(classify));
+    classes.retain(|((class, _), _)| *class != Peer::Silent);
+    classes.sort_by_key(|((class, _), it)| (*class, it.leads(), it.committed()));
+    classes.reverse();
+    let silent = if settings.knows_peers { Peer::Silent } else { Peer::Alone };
+    let (mut class, mut detail) =
+        classes.first().map_or((silent, String::new()), |it| it.0.clone());
+    let mut peer = classes.first().map(|(_, report)| *report);
+
+    let now = clock.now;
+    if class == Peer::Foreign {
+        clock.foreign = Some((now, detail.clone()));
+    } else if let Some((seen, text)) = &clock.foreign
+        && class < Peer::Foreign
+        && now - *seen < SILENCE
+    {
+        (class, detail, peer) = (Peer::Foreign, text.clone(), None);
+    }
+    clock.heir_since = is_heir(own, peers).then(|| clock.heir_since.unwrap_or(now));
+
+    let facts = Facts {
+        command: match own.order {
+            Some(Order::Lead { .. }) => Some(Command::Lead),
+            Some(Order::Follow { .. }) => Some(Command::Follow),
+            None => (settings.is_forced && own.holds.is_whole()).then_some(Command::Force),
+        },
+        holds: own.holds,
+        intent: settings.intent,
+        permit: settings.permit,
+        peer: class,
+        has_quorum: peer.is_some_and(Report::leads),
+        is_everyone_here: match own.holds.is_blank() {
+            true => is_everyone_blank(own, settings, peers),
+            false => clock.heir_since.is_some_and(|since| now - since >= STUCK),
+        },
+    };
+    let case = cases.iter().find(|it| (it.applies)(&facts)).expect("the table is complete");
+    let of = |wanted: &'static [Peer]| classes.iter().filter(|it| wanted.contains(&it.0.0));
+    let fellows = || of(&[Peer::Fellow, Peer::Ahead]).map(|(_, report)| *report);
+    let commit = |it: &'a Report| Some((it, it.history.as_ref()?.position(it.committed())));
+    Decision {
+        case,
+        facts,
+        peer,
+        detail,
+        sources: fellows().filter(|it| it.is_running).collect(),
+        commits: fellows().filter(|it| it.holds.keeps_promises()).filter_map(commit).collect(),
+        conflict: of(&[Peer::Bystander, Peer::Rival]).map(|((_, text), _)| text.clone()).next(),
+    }
+}
+
+/// Tells whether no other peer of the same history has a more recent member list. A leader that the
+/// best informed peer follows is always recent enough.
+fn speaks_for_its_cluster(peer: &Report, peers: &[Report]) -> bool {
+    if peer.seats.is_empty() {
+        return true;
+    }
+    let is_kin = |it: &&Report| !it.seats.is_empty() && !it.has_forked_from(peer);
+    let kin = || peers.iter().filter(is_kin);
+    let rank = |it: &&Report| (!it.is_etcd, it.leader.is_some(), it.committed(), it.leads());
+    let best = kin().max_by_key(rank).unwrap_or(peer);
+    let leader = kin().find(|it| it.leads() && it.leader == best.leader);
+    std::ptr::eq(leader.unwrap_or(best), peer)
+}
+
+/// Tells whether every other listed member has said that it has no data.
+fn is_everyone_blank(own: &Report, settings: &Settings, peers: &[Report]) -> bool {
+    let is_empty = |it: &Report| match it.holds {
+        Holds::Nothing | Holds::Lost => true,
+        Holds::Everything => it.writes() == 0,
+        _ => false,
+    };
+    settings.listed.iter().all(|urls| {
+        urls.iter().any(|url| own.peer_urls.contains(url))
+            || peers.iter().any(|it| urls.contains(&it.url) && is_empty(it))
+    })
+}
+
+/// Tells whether nothing more can come back, and `own` has the best that is left.
+///
+/// Every voter must respond from the place where its directory belongs, with a complete copy of
+/// that directory. A blank or damaged directory does not count, because the real one may return.
+fn is_heir(own: &Report, peers: &[Report]) -> bool {
+    let is_kin = |it: &&Report| it.holds.is_whole() && !it.is_stranger_to(own);
+    let others = Vec::from_iter(peers.iter().filter(is_kin));
+    let present = || others.iter().copied().chain([own]);
+    let (voters, mut able) = (own.voters().count(), 0);
+    for seat in own.voters() {
+        let is_here = |it: &&Report| seat.is_at(&it.peer_urls) && !seat.is_elsewhere(&it.place);
+        let Some(found) = present().find(is_here) else { return false };
+        let votes = found.holds == Holds::Everything && found.member == seat.id;
+        able += usize::from(votes && !found.has_forked_from(own));
+    }
+    // A sole voter learns from a peer that it is an old copy, so its list is not complete.
+    voters > 1
+        && able <= voters / 2
+        && own.holds.is_whole()
+        && own.seat(own.member).is_some()
+        && present().all(|it| it.leader.is_none() && it.order.is_none() && it.history.is_some())
+        && others.iter().all(|it| !it.has_writes_beyond(own) && own.outranks(it))
+}

@@ -1,0 +1,114 @@
+//! Checks that a running member still belongs to its cluster. The crate `identity` decides, and if
+//! the member may not go on, it restarts. Its start then does the rest (`start/recovery.rs`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use mainstay_command::Op;
+use mainstay_identity::{Clock, Holds, Report, Settings, Step, decide};
+use mainstay_store::datadir::findings::Finding;
+use mainstay_store::datadir::report::of_state;
+use mainstay_types::FormatLevel;
+
+use super::Periodic;
+use crate::frontend::{Levels, LocalMember};
+use crate::transport::grpc::survey;
+
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the report of a running member.
+pub fn report(local: &LocalMember) -> Report {
+    let (repairs, state) = (local.repairs(), of_state(local.reader()));
+    let (stored, mut history) = (state.history.unwrap_or_default(), repairs.lineage.history());
+    // Only the store counts writes, and only the log has the newest terms.
+    (history.writes, history.last_write) = (stored.writes, history.last);
+    for span in &mut history.spans {
+        let applied = stored.spans.iter().find(|it| (it.first, it.name) == (span.first, span.name));
+        span.writes_before = applied.and_then(|it| it.writes_before);
+    }
+    let (leader, members) = (local.status().leader, local.reader().members());
+    let has_seat =
+        members.member(local.id()).is_some() && !members.rejoining().contains(&local.id());
+    Report {
+        holds: Holds::Everything,
+        is_running: true,
+        is_settled: leader.is_some() && has_seat && repairs.record().unfinished.is_none(),
+        leader,
+        seats: state.seats,
+        replaced: state.replaced,
+        removed: state.removed,
+        history: Some(history),
+        watermarks: repairs.lineage.watermarks(),
+        revision: state.revision,
+        cluster_level: state.cluster_level,
+        store_level: Levels::of(local).store,
+        ..repairs.report()
+    }
+}
+
+/// Asks the peers for their reports whenever one of them is starting or waiting, or has disagreed
+/// with this member in a handshake. Restarts the member if it may not go on, or has got an order.
+pub async fn check(mut member: Periodic, settings: Settings) {
+    let mut clock = Clock::default();
+    while let Some(local) = member.after(INTERVAL).await {
+        let (runtime, repairs) = (local.runtime().clone(), local.repairs().clone());
+        let mut urls = repairs.take_callers();
+        if !urls.is_empty() {
+            let members = local.reader().members();
+            let others = members.members().filter(|it| it.id != local.id());
+            urls.extend(others.flat_map(|it| it.peer_urls.clone()));
+        }
+        drop(local);
+        let asked = survey(&runtime, &repairs, urls, &[]).filter_map(async |(_, it)| it.ok());
+        let asked = async {
+            tokio::select! {
+                biased;
+                () = repairs.ordered() => Vec::new(),
+                peers = asked.collect() => peers,
+            }
+        };
+        let Some((peers, local)) = member.unless_stopped(asked).await.zip(member.now()) else {
+            return;
+        };
+        if repairs.record().order.is_some() {
+            return local.driver().restart("`mainstayctl recover` has stopped this member");
+        }
+        if peers.is_empty() {
+            continue;
+        }
+        let own = report(&local);
+        clock.now = runtime.now().0;
+        let decision = decide(&own, &settings, &peers, &mut clock);
+        let urls: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();
+        repairs.show_conflict(decision.conflict.as_deref(), urls);
+        match decision.case.step {
+            Step::Retire => return local.driver().stop_for(Finding::LostPromises, decision.detail),
+            Step::Halt => return local.driver().stop_for(Finding::Forked, decision.detail),
+            Step::Lead => {
+                // After a write error, the next check tries again.
+                if repairs.take_the_lead(&peers, &own).await.is_ok() {
+                    return local.driver().restart("this member goes on with the longest log");
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Tells the cluster where this member's data lies, as soon as the format level allows that.
+pub async fn publish_place(mut member: Periodic, place: String) {
+    let mut pause = INTERVAL / 5;
+    while let Some(local) = member.after(pause).await {
+        let members = local.reader().members();
+        if members.place_of(local.id()) == place {
+            return;
+        }
+        if members.level() >= FormatLevel::NAMED_HISTORIES {
+            let op = Op::MemberPlaceSet { member: local.id(), place: place.clone() };
+            // After an error, the loop tries again.
+            let _ = local.propose(op).await;
+        }
+        pause = (pause * 2).min(INTERVAL * 4);
+    }
+}

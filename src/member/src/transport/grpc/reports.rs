@@ -1,0 +1,61 @@
+//! Asks peers for their reports.
+
+use std::sync::Arc;
+
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
+use mainstay_identity::Report;
+use mainstay_net::tls::ClientTls;
+use mainstay_proto::internal::ReportRequest;
+use mainstay_proto::internal::identity_client::IdentityClient;
+use mainstay_runtime::Runtime;
+use mainstay_types::NodeId;
+use tonic::{Code, Status};
+
+use super::{Silence, describe, dial, in_time, resolve};
+use crate::common::Repairs;
+use crate::transport::STORE_HEADER;
+use crate::transport::queue::WINDOW_BYTES_MAX;
+
+/// Asks all `urls` at once, and yields each with its result. A URL at which this very process
+/// responds counts as silent. The peers ask `caller_urls` for a report in return.
+pub fn survey<'a>(
+    runtime: &'a Runtime,
+    repairs: &'a Repairs,
+    urls: impl IntoIterator<Item = String>,
+    caller_urls: &'a [String],
+) -> impl Stream<Item = (String, Result<Report, Status>)> + Unpin + Send + 'a {
+    let Report { process, member, .. } = repairs.report();
+    let ask = |url: String| async move {
+        let report = ask(runtime, &url, repairs.tls.as_ref(), caller_urls, member).await;
+        (url, report)
+    };
+    FuturesUnordered::from_iter(urls.into_iter().map(ask)).map(move |(url, report)| match report {
+        Ok(report) if report.process == process => (url, Err(Status::already_exists("itself"))),
+        report => (url, report),
+    })
+}
+
+async fn ask(
+    runtime: &Runtime,
+    url: &str,
+    tls: Option<&Arc<ClientTls>>,
+    caller_urls: &[String],
+    own: NodeId,
+) -> Result<Report, Status> {
+    resolve(runtime, url, tls).await?;
+    let channel = dial(runtime, url, tls, Silence::default(), WINDOW_BYTES_MAX)?;
+    let (mut client, caller_urls) = (IdentityClient::new(channel), caller_urls.to_vec());
+    let error = match in_time(runtime, client.report(ReportRequest { caller_urls })).await {
+        Ok(report) => return Ok(Report::from_wire(url, report)),
+        // Release 0.3.0 can only describe its cluster, and only while it runs.
+        Err(status) if status.code() == Code::Unimplemented => {
+            match describe(runtime, url, tls, Some(own)).await {
+                Ok(description) => return Ok(Report::from_description(url, description, own)),
+                Err(status) => status,
+            }
+        }
+        Err(status) => status,
+    };
+    let is_starting = error.metadata().contains_key(STORE_HEADER);
+    is_starting.then(|| Report { url: url.to_owned(), ..Report::default() }).ok_or(error)
+}

@@ -1,0 +1,203 @@
+//! Collects the reports of a starting member's peers. They can be members of Mainstay or of etcd.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use mainstay_config::{PROGRAM, texts};
+use mainstay_identity::{Holds, Intent, Report, Seat};
+use mainstay_member::transport::grpc::{REDIAL, survey, target};
+use mainstay_net::fetch;
+use mainstay_runtime::timeout;
+use mainstay_store::cluster::Member;
+use mainstay_types::ClusterId;
+use tonic::Code;
+
+use super::recovery::Recovery;
+
+/// The default of `--initial-advertise-peer-urls`.
+pub(super) const DEFAULT_URL: &str = "http://localhost:2380";
+
+/// The limit on peer URLs learned during a start. Anybody who reaches the peer port can add some.
+const HEARD_MAX: usize = 128;
+
+/// How long a member with intact data waits for reports. An unreachable peer delays each restart by
+/// this much, unless a leader has responded. The handshakes repeat the important checks.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long to wait for the response of a member of etcd.
+const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The responses of one round.
+#[derive(Default)]
+pub(super) struct Peers {
+    pub(super) reports: Vec<Report>,
+    /// The URLs that have not responded, each with the reason.
+    pub(super) silent: Vec<(String, String)>,
+}
+
+impl Recovery<'_> {
+    /// Asks every peer that the flags or the directory name, that has called, or that another peer
+    /// has listed.
+    pub(super) async fn survey(&mut self, own: &Report) -> Peers {
+        let others = own.seats.iter().filter(|it| it.id != own.member);
+        self.heard.extend(others.flat_map(|it| it.peer_urls.clone()));
+        // The first node of kubeadm keeps flags that name nobody else when its cluster grows.
+        if own.holds != Holds::Everything && self.peer_urls().is_empty() {
+            self.listen().await;
+        }
+        let mut peers = self.ask(own).await;
+        if peers.reports.is_empty()
+            && own.holds.is_blank()
+            && self.settings.intent == Intent::Existing
+        {
+            // The members in the flags may have left long ago, so wait for a current one to call.
+            self.listen().await;
+            peers = self.ask(own).await;
+        }
+        let seats = peers.reports.iter().flat_map(|it| &it.seats);
+        self.heard.extend(seats.flat_map(|it| it.peer_urls.clone()));
+        self.settings.knows_peers = !self.peer_urls().is_empty();
+        peers
+    }
+
+    async fn ask(&mut self, own: &Report) -> Peers {
+        // The lock of a directory does not keep a copy of it from running, because each copy has
+        // its own lock. But the original responds at one of the member's URLs.
+        let mut own_urls = BTreeSet::new();
+        if own.holds.is_whole() {
+            own_urls.extend(own.seat(own.member).into_iter().flat_map(|it| it.peer_urls.clone()));
+            own_urls.extend(texts(&self.config.initial_advertise_peer_urls));
+        }
+        let urls = &BTreeSet::from_iter(self.peer_urls()) | &own_urls;
+        // A forced member may be a copy for inspection, which the real cluster must not hear of.
+        let caller_urls = match self.config.force_new_cluster {
+            true => Vec::new(),
+            false => self.own_urls(),
+        };
+        let mut responses = survey(self.runtime, self.repairs, urls, &caller_urls);
+        let (mut peers, is_intact) = (Peers::default(), own.holds == Holds::Everything);
+        let collect = async {
+            while let Some((url, response)) = responses.next().await {
+                let is_own = own_urls.remove(&url);
+                match response {
+                    Ok(report) => peers.reports.push(report),
+                    Err(status) if is_own || status.code() == Code::AlreadyExists => {}
+                    Err(status) => peers.silent.push((url, status.message().to_owned())),
+                }
+                if is_intact && own_urls.is_empty() && peers.reports.iter().any(Report::leads) {
+                    break;
+                }
+            }
+        };
+        match is_intact {
+            true => timeout(self.runtime, RESTART_TIMEOUT, collect).await.unwrap_or_default(),
+            false => collect.await,
+        }
+        if own.holds.is_blank() {
+            let ask = |(url, _): &(String, _)| {
+                timeout(self.runtime, ETCD_TIMEOUT, self.ask_etcd(url.clone()))
+            };
+            let found = join_all(peers.silent.iter().map(ask)).await;
+            peers.reports.extend(found.into_iter().flatten().flatten());
+        }
+        // Sort, so that no decision depends on the order of the responses.
+        peers.reports.sort_by(|a, b| a.url.cmp(&b.url));
+        peers.silent.sort();
+        peers
+    }
+
+    /// Asks a member of etcd for the members of its cluster.
+    async fn ask_etcd(&self, url: String) -> Option<Report> {
+        let (address, tls) = target(&url, self.repairs.tls.as_ref()).ok()?;
+        let (head, body) = fetch(self.runtime, &address, tls.as_ref(), "/members").await.ok()?;
+        read_etcd(&url, &head, &body)
+    }
+
+    /// Returns the URLs of all known peers.
+    pub(super) fn peer_urls(&mut self) -> Vec<String> {
+        if self.heard.len() > HEARD_MAX {
+            // Forgetting all URLs is safe, because real peers keep calling.
+            self.heard.clear();
+        }
+        self.heard.extend(self.repairs.take_callers());
+        let (advertised, listed) =
+            (&self.config.initial_advertise_peer_urls, self.config.initial_self());
+        let own = [texts(advertised), texts(listed.unwrap_or_default())].concat();
+        let all = self.settings.listed.iter().flatten().chain(&self.heard);
+        BTreeSet::from_iter(all.filter(|url| !own.contains(url)).cloned()).into_iter().collect()
+    }
+
+    /// Returns this member's peer URLs as `--initial-cluster` spells them, which may differ from
+    /// the advertised ones. Falls back to the advertised URLs if that entry is missing or the
+    /// default.
+    pub(super) fn own_urls(&self) -> Vec<String> {
+        let listed = self.config.initial_self().map(texts).filter(|urls| *urls != [DEFAULT_URL]);
+        listed.unwrap_or_else(|| texts(&self.config.initial_advertise_peer_urls))
+    }
+
+    /// Waits for a call from a peer that is not known yet, in order to learn its URL. Gives up once
+    /// every running peer has had time to redial. A member with the default URL does not wait,
+    /// because no other machine dials `localhost`.
+    async fn listen(&mut self) {
+        let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL.1);
+        while self.own_urls() != [DEFAULT_URL]
+            && self.runtime.now() < until
+            && self.peer_urls().len() == known
+        {
+            self.runtime.sleep(REDIAL.0).await;
+        }
+    }
+}
+
+/// Parses etcd's response to `/members`, whose headers carry the cluster id. Returns `None` if the
+/// response is from Mainstay, which may have begun to serve just after the gRPC call failed.
+fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<Report> {
+    let field = |wanted: &str| {
+        let mut fields = head.lines().filter_map(|line| line.split_once(':'));
+        fields.find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim())
+    };
+    if field("server") == Some(PROGRAM) {
+        return None;
+    }
+    let seat = |it: Member| Seat {
+        id: it.id,
+        name: it.name,
+        peer_urls: it.peer_urls,
+        is_learner: it.learner,
+        has_served: !it.client_urls.is_empty(),
+        ..Seat::default()
+    };
+    Some(Report {
+        url: url.to_owned(),
+        holds: Holds::Everything,
+        is_running: true,
+        is_etcd: true,
+        cluster: ClusterId(u64::from_str_radix(field("x-etcd-cluster-id")?, 16).ok()?),
+        seats: serde_json::from_slice::<Vec<Member>>(body).ok()?.into_iter().map(seat).collect(),
+        ..Report::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEAD: &str =
+        "HTTP/1.0 200 OK\r\nContent-Type: application/json\r\nX-Etcd-Cluster-Id: ce2a822cea30bfca";
+    const BODY: &[u8] =
+        br#"[{"id":7,"peerURLs":["http://a:2380"],"name":"a","clientURLs":["http://a:2379"]},
+        {"id":8,"peerURLs":["http://b:2380"]}]
+    "#;
+
+    #[test]
+    fn only_etcds_list_of_members_is_a_report() {
+        let report = read_etcd("http://a:2380", HEAD, BODY).expect("etcd's page");
+        assert_eq!(report.cluster, ClusterId(0xce2a_822c_ea30_bfca));
+        assert_eq!(Vec::from_iter(report.seats.iter().map(|it| it.has_served)), [true, false]);
+        assert!(read_etcd("", "HTTP/1.0 200 OK", BODY).is_none());
+        assert!(read_etcd("", HEAD, b"<html>").is_none());
+        assert!(read_etcd("", &format!("{HEAD}\r\nserver: {PROGRAM}"), BODY).is_none());
+    }
+}

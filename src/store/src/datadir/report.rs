@@ -1,0 +1,144 @@
+//! Fills in the part of a [`Report`] that comes from the data directory.
+
+use std::hash::Hasher as _;
+
+use mainstay_identity::{EMPTY_ORIGIN, History, Report, Seat, Span};
+use mainstay_raft::Entry;
+use mainstay_runtime::Disk;
+use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
+use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
+use mainstay_wal::{self as wal, Wal, WalOptions};
+
+use super::{BootError, Booted, DataDirPaths, io};
+use crate::cluster::{Member, Membership};
+use crate::codec::records;
+use crate::machine::{Machine, MachineOptions, Reader, terms};
+
+/// Returns the member list.
+pub fn seats(members: &Membership) -> Vec<Seat> {
+    let seat = |it: &Member| Seat {
+        id: it.id,
+        name: it.name.clone(),
+        peer_urls: it.peer_urls.clone(),
+        is_learner: it.learner,
+        has_served: !it.client_urls.is_empty(),
+        store: members.store_of(it.id).map(StoreId),
+        place: members.place_of(it.id).to_owned(),
+    };
+    members.members().map(seat).collect()
+}
+
+/// Describes the applied state: the members, the revision and the history.
+pub fn of_state(reader: &Reader) -> Report {
+    let members = reader.members();
+    // An imported state may be a placeholder without keys, which must not pass for an empty one.
+    let writes = if reader.is_imported() { u64::MAX } else { reader.writes() };
+    Report {
+        cluster: members.cluster_id(),
+        seats: seats(&members),
+        replaced: members.replaced().map(|(id, store)| (id, StoreId(store))).collect(),
+        removed: members.removed().collect(),
+        history: Some(History { writes, ..terms::stored(reader.store().storage()) }),
+        revision: reader.revision(),
+        cluster_level: members.level(),
+        ..Report::default()
+    }
+}
+
+/// Describes a member that has been read completely.
+pub fn of_member(booted: &Booted) -> Report {
+    let (state, log) = (of_state(&booted.machine.reader()), &booted.restored);
+    let extend = |stored| terms::with_log(stored, log.base, &log.entries, log.hard_state.commit);
+    Report {
+        cluster: booted.cluster_id,
+        member: booted.id,
+        store: Some(StoreId(booted.store_id)),
+        history: state.history.clone().map(extend),
+        ..state
+    }
+}
+
+/// Describes whatever is readable in a directory that cannot run. Also tells whether both the store
+/// and the log have opened. Without `opens_store`, it leaves alone a store that may crash the
+/// process.
+pub fn of_remains(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    options: WalOptions,
+    opens_store: bool,
+) -> (Report, bool) {
+    let machine = opens_store.then(|| open_store(disk, paths).ok()).flatten();
+    let mut report = machine.as_ref().map(|it| of_state(&it.reader())).unwrap_or_default();
+    report.store = super::read_store_id(disk, paths).ok().map(StoreId);
+    let log = Wal::open(disk, &paths.log, options).ok().map(|(_, recovered)| recovered);
+    let log = log.filter(|it| [0, it.metadata.cluster].contains(&report.cluster.0));
+    let is_whole = machine.is_some() && log.is_some() && report.store.is_some();
+    if let Some(log) = log {
+        (report.cluster, report.member) =
+            (ClusterId(log.metadata.cluster), NodeId(log.metadata.member));
+        let (base, commit) =
+            (log.mark.map(|it| it.position).unwrap_or_default(), log.hard_state.commit);
+        let entries =
+            Vec::from_iter(log.entries.into_iter().map_while(|it| records::entry(it).ok()));
+        // A store that ends before the log begins is an old one, so only the log counts.
+        let stored =
+            report.history.take().filter(|it| it.last >= base.index).unwrap_or_else(|| {
+                let spans = Vec::from_iter((base.index.0 > 0).then_some(Span::unnamed(base)));
+                let writes = if base.term > Term(0) { u64::MAX } else { 0 };
+                History {
+                    spans,
+                    last: base.index,
+                    committed: base.index,
+                    last_write: Index(0),
+                    writes,
+                }
+            });
+        report.history = Some(terms::with_log(stored, base, &entries, commit));
+    } else if let Some(machine) = &machine {
+        let (entries, applied) = (salvaged_entries(disk, paths, machine), machine.applied());
+        let extend = |stored| terms::with_log(stored, applied, &entries, applied.index);
+        report.history = report.history.map(extend);
+        let own = report.seats.iter().find(|it| it.store.is_some() && it.store == report.store);
+        report.member = own.map(|it| it.id).unwrap_or_default();
+    }
+    if let Some(storage) = machine.map(|it| it.storage()) {
+        storage.close().wait();
+    }
+    (report, is_whole)
+}
+
+/// Derives the origin of a member from its data, if no leader has changed that data yet. So members
+/// that were restored from the same backup agree, and others almost certainly do not.
+pub fn origin(machine: &Machine) -> Option<HistoryName> {
+    let reader = machine.reader();
+    // The entries of a bootstrap or a restore have term 1, and an election gives a higher one.
+    if machine.applied().term != Term(1) || reader.is_imported() {
+        return None;
+    }
+    if reader.writes() == 0 {
+        return Some(EMPTY_ORIGIN);
+    }
+    let mut hasher = twox_hash::XxHash3_64::new();
+    let leases = reader.leases().into_iter().map(|it| it.id.0.cast_unsigned());
+    let numbers = [reader.writes(), reader.auth().revision(), reader.store().live_keys()];
+    numbers.into_iter().chain(leases).for_each(|it| hasher.write(&it.to_be_bytes()));
+    HistoryName::new(hasher.finish())
+}
+
+/// Opens the current store without its log.
+pub(super) fn open_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Machine, BootError> {
+    let dir = generations::peek(disk, &paths.stores).map_err(io(&paths.stores))?;
+    let dir = dir.ok_or_else(|| StorageError::Missing(paths.stores.clone()))?;
+    Ok(Machine::open(Storage::open(&dir, StorageOptions::default())?, MachineOptions::default())?)
+}
+
+/// Returns the entries that follow the state of `machine`, up to the first damage in the log.
+pub(super) fn salvaged_entries(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    machine: &Machine,
+) -> Vec<Entry> {
+    let cluster = machine.reader().members().cluster_id();
+    let found = wal::salvage(disk, &paths.log, cluster.0, machine.applied()).unwrap_or_default();
+    found.into_iter().map_while(|record| records::entry(record).ok()).collect()
+}
