@@ -1,0 +1,197 @@
+//! Draws a sequence from a seed.
+//!
+//! This is swarm testing: each seed enables only a few families of actions. If every step were
+//! drawn from all actions, a short sequence would hardly ever contain the same mistake twice, or a
+//! mistake together with the one other fault that makes it dangerous.
+
+use crate::{Action, Address, Flag, Pace, Part, Sequence, Source, Step};
+
+/// The families of mistakes, each with its weight. An action that is listed twice is twice as
+/// likely within its family.
+const MISTAKES: [(usize, &[Action]); 13] = {
+    use Action::*;
+    [
+        (4, &[Wipe]),
+        (4, &[Unmount, Unmount, Mount, MountLate]),
+        (5, &[Revert]),
+        (1, &[Swap]),
+        (2, &[Fill, Fill, Fill, Free]),
+        (4, &[Damage(Part::Log), Damage(Part::Log), Damage(Part::Store)]),
+        (
+            2,
+            &[
+                Delete(Part::Log),
+                Delete(Part::Store),
+                RevertPart(Part::Log),
+                RevertPart(Part::Store),
+            ],
+        ),
+        (
+            3,
+            &[
+                BlankDuplicate(Address::Same),
+                BlankDuplicate(Address::Same),
+                BlankDuplicate(Address::Other),
+                ClonedDuplicate(Address::Same),
+                ClonedDuplicate(Address::Other),
+                StopDuplicate,
+            ],
+        ),
+        (2, &[StartSlowly, StartSlowly, CrashLoop]),
+        (
+            3,
+            &[
+                SetFlag(Flag::StaleCluster),
+                SetFlag(Flag::OtherState),
+                SetFlag(Flag::OtherToken),
+                SetFlag(Flag::WrongDataDir),
+                SetFlag(Flag::WrongWalDir),
+                SetFlag(Flag::ForceNewCluster),
+                FixFlags,
+            ],
+        ),
+        (2, &[Restore(Source::Newest), Restore(Source::Newest), Restore(Source::Mixed)]),
+        (2, &[SecondCluster, Reuse]),
+        (1, &[Remove, Replace]),
+    ]
+};
+
+/// The usual faults. Each family is enabled in half of the seeds.
+const FAULTS: [&[Action]; 2] = [
+    &[Action::Kill, Action::Kill, Action::Kill, Action::Start, Action::Restart],
+    &[Action::Partition, Action::Partition, Action::Heal],
+];
+
+/// Returns the sequence of `seed`: two to six mistakes and faults, the snapshots and backups that
+/// they need, and some writes and pauses between them.
+pub fn draw(seed: u64) -> Sequence {
+    let mut rng = SplitMix(seed);
+    let size = *rng.pick(&[1, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 5]);
+    let weighted: Vec<&[Action]> =
+        MISTAKES.iter().flat_map(|(weight, family)| vec![*family; *weight]).collect();
+    let mistakes = *rng.pick(&[1, 2, 2, 3]);
+    let mut families: Vec<&[Action]> = (0..mistakes).map(|_| *rng.pick(&weighted)).collect();
+    families.extend(FAULTS.into_iter().filter(|_| rng.below(2) == 0));
+    // In a hasty sequence, most steps hit a cluster that is still reacting to the previous one.
+    let pause_percent = *rng.pick(&[10, 40, 70]);
+
+    let mut steps: Vec<Step> = Vec::new();
+    let count = families.len().max(2 + rng.below(5));
+    // Every enabled family occurs at least once.
+    let mut order = families.clone();
+    order.extend((families.len()..count).map(|_| *rng.pick(&families)));
+    rng.shuffle(&mut order);
+    for family in order {
+        let useful: Vec<Action> =
+            family.iter().copied().filter(|it| has_effect(*it, &steps)).collect();
+        let action = *rng.pick(&useful);
+        let step = draw_step(action, size, &steps, &mut rng);
+        prepare(&step, size, &mut steps, &mut rng);
+        steps.push(step);
+        if rng.below(100) < pause_percent {
+            steps.push(plain(*rng.pick(&[Action::Write, Action::Write, Action::Wait]), Vec::new()));
+        }
+    }
+    if steps.last().is_some_and(|it| it.action != Action::Wait) && rng.below(3) > 0 {
+        steps.push(plain(Action::Wait, Vec::new()));
+    }
+    Sequence { members: size, steps }
+}
+
+/// Returns the last of `steps` that `action` would undo.
+fn undone_by(action: Action, steps: &[Step]) -> Option<&Step> {
+    steps.iter().rfind(|step| {
+        matches!(
+            (step.action, action),
+            (Action::Kill, Action::Start)
+                | (Action::Partition, Action::Heal)
+                | (Action::Unmount, Action::Mount)
+                | (Action::Fill, Action::Free)
+                | (Action::SetFlag(_) | Action::Reuse, Action::FixFlags)
+                | (Action::BlankDuplicate(_) | Action::ClonedDuplicate(_), Action::StopDuplicate)
+        )
+    })
+}
+
+/// Returns `false` if `action` undoes something that has not happened in `steps`.
+fn has_effect(action: Action, steps: &[Step]) -> bool {
+    use Action::{FixFlags, Free, Heal, Mount, Start, StopDuplicate};
+    !matches!(action, Start | Heal | Mount | Free | FixFlags | StopDuplicate)
+        || undone_by(action, steps).is_some()
+}
+
+fn draw_step(action: Action, size: usize, earlier: &[Step], rng: &mut SplitMix) -> Step {
+    let mut members: Vec<usize> = (0..size).collect();
+    rng.shuffle(&mut members);
+    // Mistakes interact most if they hit the same members as an earlier one, or exactly the others.
+    let previous = earlier.iter().rfind(|it| !it.members.is_empty());
+    let related = match (undone_by(action, earlier), previous, rng.below(4)) {
+        (Some(undone), _, 0..3) => Some((undone, true)),
+        (None, Some(previous), 0) => Some((previous, true)),
+        (None, Some(previous), 1) if previous.members.len() < size => Some((previous, false)),
+        _ => None,
+    };
+    match (related, action) {
+        (_, Action::Swap) => members.truncate(2),
+        (Some((step, is_same)), _) => members.retain(|it| step.members.contains(it) == is_same),
+        (None, Action::Kill | Action::Partition | Action::SecondCluster | Action::Remove) => {
+            members.truncate(*rng.pick(&[1, 1, 1, size / 2 + 1]));
+        }
+        (None, _) => members.truncate(*rng.pick(&[1, 1, size / 2 + 1, size])),
+    }
+    if matches!(action, Action::BlankDuplicate(_) | Action::ClonedDuplicate(_) | Action::Reuse) {
+        members.truncate(1);
+    }
+    if !action.has_members() {
+        members.clear();
+    }
+    let has_pace = action.restarts() && action != Action::Swap && members.len() > 1;
+    let paces = [Pace::AllAtOnce, Pace::AllAtOnce, Pace::Rolling, Pace::Staggered];
+    let pace = if has_pace { *rng.pick(&paces) } else { Pace::AllAtOnce };
+    Step { action, members, pace }
+}
+
+/// Inserts the snapshot or the backups that `step` needs at random places in `steps`, each followed
+/// by writes that it lacks.
+fn prepare(step: &Step, size: usize, steps: &mut Vec<Step>, rng: &mut SplitMix) {
+    let (action, needed) = match step.action {
+        Action::Revert | Action::RevertPart(_) => (Action::Snapshot, 1),
+        Action::Restore(Source::Newest) => (Action::Backup, 1),
+        Action::Restore(Source::Mixed) => (Action::Backup, 2),
+        _ => return,
+    };
+    for _ in steps.iter().filter(|it| it.action == action).count()..needed {
+        let members =
+            if action == Action::Snapshot { (0..size).collect() } else { vec![rng.below(size)] };
+        let at = rng.below(steps.len() + 1) * rng.below(2);
+        steps.insert(at, plain(action, members));
+        steps.insert(at + 1, plain(Action::Write, Vec::new()));
+    }
+}
+
+fn plain(action: Action, members: Vec<usize>) -> Step {
+    Step { action, members, pace: Pace::AllAtOnce }
+}
+
+/// The generator SplitMix64. With a library's generator, an update could change what seeds mean.
+struct SplitMix(u64);
+
+impl SplitMix {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = self.0;
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        usize::try_from((bits ^ (bits >> 31)) >> 32).expect("32 bits fit") % bound
+    }
+
+    fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
+    }
+
+    fn shuffle<T>(&mut self, items: &mut [T]) {
+        for i in 1..items.len() {
+            items.swap(i, self.below(i + 1));
+        }
+    }
+}
