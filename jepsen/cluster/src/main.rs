@@ -15,14 +15,17 @@
 //! replace its members one by one with the server under test. Finally we roll back by restoring
 //! etcd from a backup of that server.
 //!
-//! The program has three more subcommands:
+//! The program has four more subcommands:
 //! - [`abuse`] attacks memory-limited members with many concurrent abusive clients.
+//! - [`careless`] (`operator`) makes the same operator mistakes on Mainstay and on etcd, and
+//!   compares how they end.
 //! - [`differential`] sends one random stream of requests to Mainstay and to etcd, and compares the
 //!   responses.
 //! - `corrupt` changes a value in a stopped member's store, for the end-to-end test of corruption
 //!   checks.
 
 mod abuse;
+mod careless;
 mod client;
 mod differential;
 mod failover_time;
@@ -69,6 +72,9 @@ enum Command {
     Differential(differential::Options),
     /// Run real clusters under load and faults, and check the histories.
     Cluster(run::Options),
+    /// Make the same random operator mistakes on Mainstay and on etcd. Wherever etcd ends up
+    /// serving all acknowledged writes, Mainstay must too. Needs root.
+    Operator(careless::Options),
 
     /// Silently change a value in a stopped member's store, so that only a comparison with other
     /// members can detect it.
@@ -99,6 +105,7 @@ fn main() -> ExitCode {
         Command::Abuse(options) => harness::block_on(abuse::run(options)),
         Command::Differential(options) => harness::block_on(differential::run(options)),
         Command::Cluster(options) => harness::block_on(run::run(options)),
+        Command::Operator(options) => harness::block_on(careless::run(options)),
 
         Command::Corrupt { data_dir } => corrupt(&data_dir),
     })

@@ -28,14 +28,8 @@ pub(crate) struct Hosts {
 impl Hosts {
     /// Creates the hosts. Fails outside a sandbox.
     pub(crate) fn create(count: usize) -> Result<Self> {
-        let parent = std::os::unix::process::parent_id();
-        for kind in ["mnt", "net"] {
-            let of = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/{kind}"));
-            ensure!(of("self")? != of(&parent.to_string())?, "hosts need a sandbox");
-        }
-        // `ip netns` and libfaketime leave files in these directories.
-        run("mount -t tmpfs tmpfs /run")?;
-        run("mount -t tmpfs tmpfs /dev/shm")?;
+        prepare_sandbox()?;
+        let disk = |host| disk(Path::new(&format!("/run/disk{host}")));
         let clock = |host| Clock::create(Path::new(&format!("/run/clock{host}")));
         Ok(Self {
             network: Network::create(count)?,
@@ -46,21 +40,33 @@ impl Hosts {
 
     /// Returns the command prefix that runs a program on `host`.
     pub(crate) fn launcher(&self, host: usize) -> Vec<String> {
-        let enter = ["nsenter".into(), format!("--net=/run/netns/host{host}"), "env".into()];
-        enter.into_iter().chain(self.clocks[host].environment()).collect()
+        let enter = Network::launcher(host).into_iter().chain(["env".into()]);
+        enter.chain(self.clocks[host].environment()).collect()
     }
 }
 
-/// Creates a host's disk, whose image is in memory.
-fn disk(host: usize) -> Result<Disk> {
+/// Gives this process its own `/run` and `/dev/shm`. Fails outside a sandbox.
+pub(crate) fn prepare_sandbox() -> Result<()> {
+    let parent = std::os::unix::process::parent_id();
+    for kind in ["mnt", "net"] {
+        let of = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/{kind}"));
+        ensure!(of("self")? != of(&parent.to_string())?, "hosts need a sandbox");
+    }
+    // `ip netns` and libfaketime leave files in these directories.
+    run("mount -t tmpfs tmpfs /run")?;
+    run("mount -t tmpfs tmpfs /dev/shm")
+}
+
+/// Creates a disk and mounts it at `root`, which should be under `/run` to keep the image in
+/// memory.
+pub(crate) fn disk(root: &Path) -> Result<Disk> {
     // Must fit the two 64 MB WAL segments that etcd preallocates at startup.
     const BYTES: u64 = 400 << 20;
-    let root = Path::new("/run").join(format!("disk{host}"));
-    Disk::with_options(&root.with_extension("img"), &root, BYTES, &["-m0", "-b4096", "-N2048"])
+    Disk::with_options(&root.with_extension("img"), root, BYTES, &["-m0", "-b4096", "-N2048"])
 }
 
 /// Runs a short command whose arguments contain no blanks.
-fn run(line: &str) -> Result<()> {
+pub(crate) fn run(line: &str) -> Result<()> {
     let mut words = line.split(' ');
     harness::run(Command::new(words.next().unwrap_or_default()).args(words))
 }

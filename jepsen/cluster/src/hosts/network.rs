@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -39,6 +39,39 @@ pub(crate) struct Network {
     devices: Arc<[File]>,
     faulty: Arc<Mutex<BTreeMap<(usize, usize), Link>>>,
     disturbed: Arc<AtomicU64>,
+    balancer: Arc<Mutex<Balancer>>,
+}
+
+/// Sends TCP connections to another host than the one that they dial.
+#[derive(Default)]
+struct Balancer {
+    /// The dialled address, and the host that gets new connections to it.
+    rule: Option<(SocketAddrV4, usize)>,
+    /// The host that got each diverted connection, by the connection's source and destination.
+    connections: BTreeMap<(SocketAddrV4, SocketAddrV4), usize>,
+}
+
+impl Balancer {
+    /// Returns the host that gets `packet`, if it belongs to a diverted connection.
+    fn route(&mut self, packet: &[u8]) -> Option<usize> {
+        const TCP: u8 = 6;
+        const SYN: u8 = 0x02;
+        const ACK: u8 = 0x10;
+        let ip = packet.get(..20).filter(|ip| ip[0] >> 4 == 4 && ip[9] == TCP)?;
+        let tcp = packet.get(usize::from(ip[0] & 0xf) * 4..)?.get(..20)?;
+        let socket = |ip: &[u8], port: &[u8]| {
+            let port = u16::from_be_bytes([port[0], port[1]]);
+            SocketAddrV4::new(Ipv4Addr::new(ip[0], ip[1], ip[2], ip[3]), port)
+        };
+        let (source, destination) = (socket(&ip[12..], tcp), socket(&ip[16..], &tcp[2..]));
+        if tcp[13] & (SYN | ACK) == SYN {
+            match self.rule.filter(|(dialled, _)| *dialled == destination) {
+                Some((_, host)) => self.connections.insert((source, destination), host),
+                None => self.connections.remove(&(source, destination)),
+            };
+        }
+        self.connections.get(&(source, destination)).copied()
+    }
 }
 
 /// Returns the address of a host.
@@ -47,7 +80,7 @@ pub(crate) fn address(host: usize) -> Ipv4Addr {
 }
 
 impl Network {
-    pub(super) fn create(hosts: usize) -> Result<Self> {
+    pub(crate) fn create(hosts: usize) -> Result<Self> {
         let mut devices = Vec::new();
         for host in 0..=hosts {
             devices.push(open_device(&format!("tun{host}")).context("/dev/net/tun")?);
@@ -55,19 +88,49 @@ impl Network {
             if host < hosts {
                 run(&format!("ip netns add host{host}"))?;
                 run(&format!("ip link set tun{host} netns host{host}"))?;
-                ip = format!("nsenter --net=/run/netns/host{host} ip");
+                ip = format!("{} ip", Self::launcher(host).join(" "));
             }
             run(&format!("{ip} address add {}/24 dev tun{host}", address(host)))?;
             run(&format!("{ip} link set tun{host} mtu 9000 up"))?;
             run(&format!("{ip} link set lo up"))?;
         }
-        let network =
-            Self { devices: devices.into(), faulty: Arc::default(), disturbed: Arc::default() };
+        let network = Self {
+            devices: devices.into(),
+            faulty: Arc::default(),
+            disturbed: Arc::default(),
+            balancer: Arc::default(),
+        };
         for from in 0..=hosts {
             let network = network.clone();
             tokio::task::spawn_blocking(move || network.forward(from));
         }
         Ok(network)
+    }
+
+    /// Returns the command prefix that runs a program in the network namespace of `host`.
+    pub(crate) fn launcher(host: usize) -> [String; 2] {
+        ["nsenter".into(), format!("--net=/run/netns/host{host}")]
+    }
+
+    /// Sends new connections to `dialled` to `host`, as a load balancer would, while open ones stay
+    /// where they are. Packets are not rewritten, so `host` gets the address as its second one.
+    pub(crate) fn divert(&self, dialled: SocketAddrV4, host: usize) -> Result<()> {
+        self.balancer().rule = Some((dialled, host));
+        run(&format!(
+            "{} ip address add {}/32 dev lo",
+            Self::launcher(host).join(" "),
+            dialled.ip()
+        ))
+    }
+
+    /// Undoes [`Self::divert`], if it is in effect.
+    pub(crate) fn end_diversion(&self) -> Result<()> {
+        let Some((dialled, host)) = self.balancer().rule.take() else { return Ok(()) };
+        run(&format!(
+            "{} ip address del {}/32 dev lo",
+            Self::launcher(host).join(" "),
+            dialled.ip()
+        ))
     }
 
     /// Applies `link` to each `(from, to)` in `directions`, and heals all other links.
@@ -88,13 +151,18 @@ impl Network {
         self.faulty.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn balancer(&self) -> MutexGuard<'_, Balancer> {
+        self.balancer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Forwards the packets sent by host `from`. Blocks until reading its device fails.
     fn forward(&self, from: usize) {
         let mut buffer = vec![0; 1 << 16];
         while let Ok(length) = (&self.devices[from]).read(&mut buffer) {
             let packet = &buffer[..length];
             let is_for = |host: &usize| packet.get(16..20) == Some(&address(*host).octets());
-            let Some(to) = (0..self.devices.len()).find(is_for) else { continue };
+            let diverted = self.balancer().route(packet);
+            let Some(to) = diverted.or((0..self.devices.len()).find(is_for)) else { continue };
             let link = self.faulty().get(&(from, to)).copied().unwrap_or_default();
             let lost = rand::random_bool(link.loss);
             if !lost && link.delay.is_zero() {
