@@ -56,6 +56,11 @@ evidence *arguments:
 jepsen *arguments:
     scripts/long/jepsen "$@"
 
+# Make an operator's mistakes on Mainstay and on etcd, and compare the outcomes (needs root)
+[group("long checks")]
+operator *arguments:
+    scripts/long/operator "$@"
+
 # Check traces of the Raft core against the TLA+ spec of etcd's Raft library
 [group("long checks")]
 tla *arguments:
@@ -105,11 +110,6 @@ capacity *arguments:
 [group("measurements")]
 migration-pause *arguments:
     scripts/long/migration-pause "$@"
-
-# Damage one of three members 200 times, and count the recoveries (needs root)
-[group("measurements")]
-repair-trials *arguments:
-    scripts/long/repair-trials "$@"
 
 # Build the Debian package, the image and the tarball
 [group("release")]
