@@ -93,12 +93,12 @@ pub enum Action {
     SecondCluster,
     /// Takes the machine for a scratch server without `member remove`: wipes the data directory,
     /// and sets `--initial-cluster` to this member alone, with the token `scratch`. It gets no
-    /// writes from [`Action::Write`]. [`Action::FixFlags`] and the end of the sequence wipe it again
-    /// as they give it back.
+    /// writes from [`Action::Write`]. [`Action::FixFlags`] and the end of the sequence wipe it
+    /// again as they give it back.
     Reuse,
     /// Runs `member remove` through another member, with the ID that this member had when the
-    /// cluster formed or [`Action::Replace`] last added it. At the end of the sequence, the operator
-    /// adds a removed member back: `member add`, a wipe, and a start with `existing`.
+    /// cluster formed or [`Action::Replace`] last added it. At the end of the sequence, the
+    /// operator adds a removed member back: `member add`, a wipe, and a start with `existing`.
     Remove,
     /// [`Action::Remove`], and if the member is then removed, `member add`, a wipe and a restart,
     /// for one member after the other. The correct flags of this member say `existing` from now on,

@@ -2,20 +2,21 @@
 //!
 //! This is swarm testing: each seed enables only a few families of actions. If every step were
 //! drawn from all actions, a short sequence would hardly ever contain the same mistake twice, or a
-//! mistake together with the one other fault that makes it dangerous.
+//! mistake together with the one other fault that makes it dangerous. Likewise, each seed splits
+//! the members into a minority and a majority, and each family prefers one of these *camps*,
+//! because mistakes interact most if they hit the same members, or exactly the others.
 
 use crate::{Action, Address, Flag, Pace, Part, Sequence, Source, Step};
 
 /// The families of mistakes, each with its weight. An action that is listed twice is twice as
 /// likely within its family.
-const MISTAKES: [(usize, &[Action]); 13] = {
+const MISTAKES: [(usize, &[Action]); 11] = {
     use Action::*;
     [
         (4, &[Wipe]),
         (4, &[Unmount, Unmount, Mount, MountLate]),
         (5, &[Revert]),
         (1, &[Swap]),
-        (2, &[Fill, Fill, Fill, Free]),
         (4, &[Damage(Part::Log), Damage(Part::Log), Damage(Part::Store)]),
         (
             2,
@@ -37,7 +38,6 @@ const MISTAKES: [(usize, &[Action]); 13] = {
                 StopDuplicate,
             ],
         ),
-        (2, &[StartSlowly, StartSlowly, CrashLoop]),
         (
             3,
             &[
@@ -56,36 +56,66 @@ const MISTAKES: [(usize, &[Action]); 13] = {
     ]
 };
 
-/// The usual faults. Each family is enabled in half of the seeds.
-const FAULTS: [&[Action]; 2] = [
-    &[Action::Kill, Action::Kill, Action::Kill, Action::Start, Action::Restart],
-    &[Action::Partition, Action::Partition, Action::Heal],
-];
+/// The families of faults that make a mistake dangerous, each with the percentage of seeds that
+/// enable it.
+const FAULTS: [(usize, &[Action]); 5] = {
+    use Action::*;
+    [
+        (45, &[Kill, Kill, Start]),
+        (35, &[Partition, Partition, Heal]),
+        (25, &[Restart, Restart, CrashLoop]),
+        (15, &[Fill, Fill, Free]),
+        (15, &[StartSlowly]),
+    ]
+};
 
-/// Returns the sequence of `seed`: two to six mistakes and faults, the snapshots and backups that
+/// Some actions, and the members that they usually hit.
+#[derive(Clone, Copy)]
+struct Family<'a> {
+    actions: &'a [Action],
+    camp: &'a [usize],
+}
+
+/// Returns the sequence of `seed`: about five mistakes and faults, the snapshots and backups that
 /// they need, and some writes and pauses between them.
 pub fn draw(seed: u64) -> Sequence {
     let mut rng = SplitMix(seed);
     let size = *rng.pick(&[1, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 5]);
+    let mut everyone: Vec<usize> = (0..size).collect();
+    rng.shuffle(&mut everyone);
+    let (minority, majority) = (&everyone[..(size / 2).max(1)], &everyone[size / 2..]);
+
+    let mut families = Vec::new();
+    for (percent, actions) in FAULTS {
+        if rng.below(100) < percent {
+            let camp = *rng.pick(&[minority, minority, minority, majority]);
+            families.push(Family { actions, camp });
+        }
+    }
+    rng.shuffle(&mut families);
     let weighted: Vec<&[Action]> =
-        MISTAKES.iter().flat_map(|(weight, family)| vec![*family; *weight]).collect();
-    let mistakes = *rng.pick(&[1, 2, 2, 3]);
-    let mut families: Vec<&[Action]> = (0..mistakes).map(|_| *rng.pick(&weighted)).collect();
-    families.extend(FAULTS.into_iter().filter(|_| rng.below(2) == 0));
+        MISTAKES.iter().flat_map(|(weight, actions)| vec![*actions; *weight]).collect();
+    for _ in 0..*rng.pick(&[1, 2, 2, 2, 3]) {
+        let actions = *rng.pick(&weighted);
+        families.push(Family { actions, camp: *rng.pick(&[minority, majority]) });
+    }
+    // Every enabled family occurs at least once. Often the faults come first, so that the mistakes
+    // meet a weakened cluster.
+    let mut order = families.clone();
+    order.extend((0..rng.below(4)).map(|_| *rng.pick(&families)));
+    if rng.below(3) == 0 {
+        rng.shuffle(&mut order);
+    }
     // In a hasty sequence, most steps hit a cluster that is still reacting to the previous one.
     let pause_percent = *rng.pick(&[10, 40, 70]);
 
     let mut steps: Vec<Step> = Vec::new();
-    let count = families.len().max(2 + rng.below(5));
-    // Every enabled family occurs at least once.
-    let mut order = families.clone();
-    order.extend((families.len()..count).map(|_| *rng.pick(&families)));
-    rng.shuffle(&mut order);
     for family in order {
         let useful: Vec<Action> =
-            family.iter().copied().filter(|it| has_effect(*it, &steps)).collect();
+            family.actions.iter().copied().filter(|it| has_effect(*it, &steps)).collect();
         let action = *rng.pick(&useful);
-        let step = draw_step(action, size, &steps, &mut rng);
+        let undone = undone_by(action, &steps).map(|it| &it.members[..]);
+        let step = draw_step(action, size, undone.unwrap_or(family.camp), &mut rng);
         prepare(&step, size, &mut steps, &mut rng);
         steps.push(step);
         if rng.below(100) < pause_percent {
@@ -120,24 +150,15 @@ fn has_effect(action: Action, steps: &[Step]) -> bool {
         || undone_by(action, steps).is_some()
 }
 
-fn draw_step(action: Action, size: usize, earlier: &[Step], rng: &mut SplitMix) -> Step {
+fn draw_step(action: Action, size: usize, preferred: &[usize], rng: &mut SplitMix) -> Step {
     let mut members: Vec<usize> = (0..size).collect();
     rng.shuffle(&mut members);
-    // Mistakes interact most if they hit the same members as an earlier one, or exactly the others.
-    let previous = earlier.iter().rfind(|it| !it.members.is_empty());
-    let related = match (undone_by(action, earlier), previous, rng.below(4)) {
-        (Some(undone), _, 0..3) => Some((undone, true)),
-        (None, Some(previous), 0) => Some((previous, true)),
-        (None, Some(previous), 1) if previous.members.len() < size => Some((previous, false)),
-        _ => None,
-    };
-    match (related, action) {
-        (_, Action::Swap) => members.truncate(2),
-        (Some((step, is_same)), _) => members.retain(|it| step.members.contains(it) == is_same),
-        (None, Action::Kill | Action::Partition | Action::SecondCluster | Action::Remove) => {
-            members.truncate(*rng.pick(&[1, 1, 1, size / 2 + 1]));
-        }
-        (None, _) => members.truncate(*rng.pick(&[1, 1, size / 2 + 1, size])),
+    if action == Action::Swap {
+        members.truncate(2);
+    } else if rng.below(10) < 7 {
+        members.retain(|it| preferred.contains(it));
+    } else {
+        members.truncate(*rng.pick(&[1, 1, size / 2 + 1, size, size]));
     }
     if matches!(action, Action::BlankDuplicate(_) | Action::ClonedDuplicate(_) | Action::Reuse) {
         members.truncate(1);
