@@ -45,6 +45,8 @@
 //!
 //! # Other kinds of simulation
 //!
+//! - In a quarter of the seeds, a [`careless`] operator replaces the nemesis: volumes are wiped,
+//!   reverted or left unmounted, flags are wrong, and members run twice.
 //! - Plans with [`plan::Limits`] have no faults. Instead, memory, CPU, disk and bandwidth are
 //!   finite, and abusive clients or slow links put them under pressure.
 //! - [`scenarios`] are scripted by hand, for sequences that random faults would hardly ever
@@ -81,6 +83,7 @@
 //! | [`invariants`] | the checks that `jepsen/checker` doesn't cover, and a list of all checks |
 //! | [`workload`] | clients, and the history that they record |
 //! | [`nemesis`] | fault injection |
+//! | [`careless`] | an operator who makes mistakes, and the oracle for such runs |
 //! | [`run`] | one run from start to verdict; shrinking; the timeline page |
 //! | [`etcd`] | generates etcd data directories for migration tests |
 //! | [`scenarios`] | hand-written simulations |
@@ -88,6 +91,8 @@
 //! | [`raft_sim`] | the Raft core alone, with its own network, disks, faults and invariants |
 //! | [`mutation`] | measures how many seeds it takes to kill each mutant |
 
+#[cfg(madsim)]
+pub mod careless;
 #[cfg(madsim)]
 pub mod crash_matrix;
 #[cfg(madsim)]

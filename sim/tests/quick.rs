@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::io::Write as _;
 
-use sim::plan::Fault;
+use sim::careless::{Ending, Exit};
+use sim::plan::{Fault, Plan};
 use sim::run::{self, Options, Report};
 use sim::scenarios;
 
@@ -37,6 +38,16 @@ fn a_dozen_seeds_hold_through_partitions_leader_crashes_and_disk_loss() {
 #[test]
 fn a_seed_replays_with_the_same_events() {
     assert_eq!(hold(SEEDS[0]).hash, hold(SEEDS[0]).hash);
+}
+
+#[test]
+fn a_careless_operator_loses_writes_only_by_destroying_every_copy() {
+    for (steps, lacks_writes) in [("3 wipe:2 swap:1,3 write", false), ("3 wipe:1,2,3", true)] {
+        let plan = Plan::careless(1, steps.parse().unwrap());
+        let result = run::run_plan(plan, &Options::default());
+        let report = result.unwrap_or_else(|failure| panic!("{failure}"));
+        assert_eq!(report.ending, Some(Ending { exit: Exit::ByItself, lacks_writes }), "{steps}");
+    }
 }
 
 #[test]

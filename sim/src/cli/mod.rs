@@ -210,7 +210,7 @@ fn run_one(args: &Run) -> bool {
         timeline: recorder.clone(),
         ..run::Options::default()
     };
-    let cuts = match args.cut_options.cuts() {
+    let cuts = match args.cut_options.cuts(args.seed) {
         Ok(cuts) => cuts,
         Err(error) => {
             eprintln!("{error}");

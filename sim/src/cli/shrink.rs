@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sim::plan::{Fault, Kind};
-use sim::run::Options;
+use operator::Sequence;
+use sim::plan::{Fault, Kind, Plan};
 use sim::run::shrink::{self, Cuts};
+use sim::run::{Failure, Options};
 
 /// Options that remove parts of a seed's plan. `sim shrink` prints them in its replay command.
 #[derive(Args, Default)]
@@ -44,6 +45,24 @@ pub(crate) struct CutOptions {
     /// Fail if the liveness checks take longer than this after healing, such as `3s`.
     #[arg(long, value_parser = parse_duration)]
     max_wait: Option<Duration>,
+    #[command(flatten)]
+    careless: Careless,
+}
+
+#[derive(Args, Default)]
+struct Careless {
+    /// Use a careless operator, whatever the seed would draw.
+    #[arg(long)]
+    careless: bool,
+    /// Let a careless operator execute these steps, such as `3 wipe:1,2:rolling wait`.
+    #[arg(long)]
+    steps: Option<Sequence>,
+}
+
+impl Careless {
+    fn steps(&self, seed: u64) -> Option<Sequence> {
+        self.steps.clone().or_else(|| self.careless.then(|| operator::draw(seed)))
+    }
 }
 
 #[derive(Args)]
@@ -57,6 +76,8 @@ pub(crate) struct Shrink {
     /// Stop shrinking after this many seconds of wall time.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    #[command(flatten)]
+    careless: Careless,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -84,7 +105,7 @@ fn parse_names<T: Copy + ToString>(names: &[String], all: &[T]) -> Result<Vec<T>
 }
 
 impl CutOptions {
-    pub(crate) fn cuts(&self) -> Result<Cuts, String> {
+    pub(crate) fn cuts(&self, seed: u64) -> Result<Cuts, String> {
         let numbers = |names: &Vec<String>| {
             let names = names.iter().filter(|name| *name != "none");
             names.map(|n| n.parse().map_err(|_| format!("{n:?} is not a number"))).collect()
@@ -103,6 +124,7 @@ impl CutOptions {
             no_liveness_checks: self.no_liveness_checks,
             no_buggify: self.no_buggify,
             max_wait: self.max_wait,
+            steps: self.careless.steps(seed),
         })
     }
 }
@@ -113,6 +135,9 @@ pub(crate) fn run(args: &Shrink) -> bool {
     let options = Options { mutants: args.mutant.clone(), ..Options::default() };
     let began = Instant::now();
     let out_of_time = || began.elapsed() >= Duration::from_secs(args.seconds);
+    if let Some(steps) = args.careless.steps(args.seed).or(Plan::draw(args.seed).careless) {
+        return shrink_steps(args.seed, steps, &options, out_of_time);
+    }
     let failure_of = |cuts: &Cuts| {
         let failure = shrink::run(args.seed, cuts, &options).err()?;
         let failed = shrink::failure_of(args.seed, cuts, &failure);
@@ -136,5 +161,26 @@ pub(crate) fn run(args: &Shrink) -> bool {
         shrunk.after.events as f64 / shrunk.before.events.max(1) as f64 * 100.0,
         shrunk.tries,
     );
+    true
+}
+
+/// Drops the steps of a careless operator that the first failing check doesn't need.
+fn shrink_steps(
+    seed: u64,
+    steps: Sequence,
+    options: &Options,
+    out_of_time: impl Fn() -> bool,
+) -> bool {
+    let run = |steps: &Sequence| sim::run::run_plan(Plan::careless(seed, steps.clone()), options);
+    let Err(mut failure) = run(&steps) else {
+        println!("seed {seed} holds: there is nothing to shrink");
+        return false;
+    };
+    operator::shrink(steps, |steps| {
+        let is_same = |it: &Failure| it.violations[0].checker == failure.violations[0].checker;
+        let smaller = if out_of_time() { None } else { run(steps).err().filter(|it| is_same(it)) };
+        smaller.map(|smaller| failure = smaller).is_some()
+    });
+    println!("{failure}");
     true
 }

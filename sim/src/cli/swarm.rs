@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use sim::careless::Ending;
 use sim::plan::{Fault, FaultLevel, Plan};
 use sim::raft_sim;
 use sim::run::{self, Report};
@@ -41,6 +42,9 @@ pub(crate) struct Swarm {
     /// in fifty.
     #[arg(long, conflicts_with = "mtls")]
     limits: bool,
+    /// Give every whole-server seed a careless operator, instead of one in four.
+    #[arg(long, conflicts_with_all = ["mtls", "limits"])]
+    careless: bool,
 }
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -71,6 +75,8 @@ struct Totals {
     mix: BTreeMap<&'static str, OperationTotals>,
     sites: BTreeMap<&'static str, SiteTotals>,
     work: Vec<Work>,
+    /// How many seeds with a careless operator have ended in each way.
+    endings: BTreeMap<Ending, u64>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -112,6 +118,9 @@ impl Totals {
 
     fn add(&mut self, report: &Report) {
         self.seeds += 1;
+        if let Some(ending) = report.ending {
+            *self.endings.entry(ending).or_default() += 1;
+        }
         self.mtls += u64::from(report.mtls);
         self.simulated += report.simulated;
         self.operations += report.score.sent;
@@ -154,6 +163,7 @@ struct Campaign {
     keep_going: bool,
     mtls_only: bool,
     limits_only: bool,
+    careless_only: bool,
     from: u64,
 }
 
@@ -168,6 +178,7 @@ impl Campaign {
             keep_going,
             mtls_only: false,
             limits_only: false,
+            careless_only: false,
             from,
         }
     }
@@ -177,12 +188,17 @@ impl Campaign {
     }
 
     fn has_limits(&self, seed: u64) -> bool {
-        self.limits_only || seed % 50 == 49
+        self.limits_only || (seed % 50 == 49 && !self.careless_only)
     }
 
     fn whole_server(&self, seed: u64) {
-        let plan =
-            if self.has_limits(seed) { Plan::draw_with_limits(seed) } else { Plan::draw(seed) };
+        let plan = if self.careless_only {
+            Plan::careless(seed, operator::draw(seed))
+        } else if self.has_limits(seed) {
+            Plan::draw_with_limits(seed)
+        } else {
+            Plan::draw(seed)
+        };
         if self.mtls_only && !plan.mtls {
             self.totals.lock().expect("not poisoned").skipped += 1;
             return;
@@ -270,6 +286,7 @@ pub(crate) fn run(args: &Swarm) -> bool {
     let from = args.from.unwrap_or_else(default_from);
     let mut campaign = Campaign::new(from, args.keep_going);
     (campaign.mtls_only, campaign.limits_only) = (args.mtls, args.limits);
+    campaign.careless_only = args.careless;
     let (seeds, raft_seeds) = match (args.seeds, args.raft_seeds) {
         (None, None) if args.seconds.is_some() => (u64::MAX, u64::MAX),
         (None, None) => (100, 1_000),
@@ -281,9 +298,15 @@ pub(crate) fn run(args: &Swarm) -> bool {
     let totals = campaign.totals.lock().expect("not poisoned");
     let held = totals.seeds - (totals.failed.len() + totals.undecided.len()) as u64;
     println!("{held} whole-server seeds held; undecided: {:?}", totals.undecided);
+    let careless = totals.endings.values().sum();
+    for (ending, seeds) in &totals.endings {
+        let share = percent(*seeds, careless);
+        println!("{seeds} with a careless operator ({share:.1} %) ended {ending}");
+    }
     for seed in totals.failed.iter().chain(&totals.undecided) {
         let limits = if campaign.has_limits(*seed) { " --limits" } else { "" };
-        println!("failed; replay: cargo run --bin sim -- run{limits} --seed {seed}");
+        let careless = if args.careless { " --careless" } else { "" };
+        println!("failed; replay: cargo run --bin sim -- run{limits}{careless} --seed {seed}");
     }
     for seed in &totals.raft_failed {
         println!("failed; replay: cargo run --bin sim -- raft-sim --seed {seed}");

@@ -30,6 +30,7 @@ const fn check(
 
 const RAFT: &str = "Raft, figure 3";
 const ETCD: &str = "etcd's API guarantees";
+const REPAIR: &str = "the promises of repair";
 
 pub const CHECKS: &[Check] = &[
     check("L0", "one_leader_per_term", RAFT, "there is at most one leader per term"),
@@ -360,6 +361,55 @@ pub const CHECKS: &[Check] = &[
         "rejection",
         "etcd's server",
         "an impossible request is rejected with etcd's code and message",
+    ),
+    check(
+        "L1",
+        "heals-by-itself",
+        REPAIR,
+        "damage to a minority, and mistakes that destroy nothing, need no command",
+    ),
+    check(
+        "L1",
+        "last-copy-stays",
+        REPAIR,
+        "the server never deletes or gives up the last copy of an acknowledged write",
+    ),
+    check(
+        "L1",
+        "no-stale-history",
+        REPAIR,
+        "no member serves without a write that a reachable member knows of",
+    ),
+    check("L1", "one-history", REPAIR, "the voters of one cluster serve the same keys"),
+    check(
+        "L1",
+        "settings-outrank-callers",
+        REPAIR,
+        "a member never joins a cluster that its settings contradict",
+    ),
+    check(
+        "L1",
+        "quorum-stays",
+        REPAIR,
+        "a healthy quorum that the operator leaves alone keeps serving",
+    ),
+    check(
+        "L1",
+        "repairs-are-limited",
+        REPAIR,
+        "a directory uses up at most three member IDs a day",
+    ),
+    check(
+        "L1",
+        "missing-volume-waits",
+        REPAIR,
+        "a member does not repair itself onto another disk than its volume",
+    ),
+    check(
+        "L1",
+        "wait-has-exit",
+        REPAIR,
+        "once mistakes are undone, the cluster heals by itself or as its members advise",
     ),
     check("history", "history", "the recorder's rules", "the recorded history is well formed"),
     check("history", "revision-unique", ETCD, "no two writes have the same revision"),

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 pub use checker::abuse::Abuse;
 use checker::kinds;
+use operator::Sequence;
 
 pub use self::background_load::BackgroundLoad;
 pub use self::limits::{FleetLoad, Limits, Link, Trouble};
@@ -69,6 +70,8 @@ pub struct Plan {
     pub background_load: BackgroundLoad,
     /// Set only by [`Plan::draw_with_limits`], whose plans have no faults.
     pub limits: Option<Limits>,
+    /// The steps of a careless operator, who replaces the nemesis and the usual clients.
+    pub careless: Option<Sequence>,
     /// What shrinking has disabled. Empty for a freshly drawn plan.
     pub mask: Mask,
 }
@@ -335,9 +338,38 @@ fn weighted_subset<T: Copy>(rng: &mut Rng, all: &[T], per_million: u32) -> Vec<(
     chosen
 }
 
+/// Lower seeds never have a careless operator, because tests rely on the faults that they inject.
+const FIRST_CARELESS_SEED: u64 = 200;
+
 impl Plan {
-    /// Derives the plan of a run with faults from `seed`.
+    /// Derives the plan of an ordinary run from `seed`. A quarter have a careless operator.
     pub fn draw(seed: u64) -> Self {
+        if seed >= FIRST_CARELESS_SEED && Rng::new(seed, "careless").below(4) == 0 {
+            Self::careless(seed, operator::draw(seed))
+        } else {
+            Self::draw_with_faults(seed)
+        }
+    }
+
+    /// Returns a plan in which an operator executes `sequence`. The timeouts are the defaults,
+    /// because the steps take fixed times, and the network and the disks are fast enough for them.
+    pub fn careless(seed: u64, sequence: Sequence) -> Self {
+        let rng = &mut Rng::new(seed, "careless plan");
+        let plain = calm(u32::try_from(sequence.members).expect("a handful of members"), seed);
+        let Tuning { snapshot_count, catchup, batch_interval, segment, .. } =
+            Tuning::draw(rng, Duration::ZERO);
+        // The oracle reads all files at each step.
+        let segment = segment.min(256 << 10);
+        Self {
+            fault_level: FaultLevel::Fair,
+            tuning: Tuning { snapshot_count, catchup, batch_interval, segment, ..plain.tuning },
+            network: draw_network(rng, false),
+            careless: Some(sequence),
+            ..plain
+        }
+    }
+
+    fn draw_with_faults(seed: u64) -> Self {
         let rng = &mut Rng::new(seed, "plan");
         let fault_level = match rng.below(20) {
             0 => FaultLevel::Calm,
@@ -409,6 +441,7 @@ impl Plan {
             rare: Rare::draw(seed, fault_level),
             background_load: BackgroundLoad::default(),
             limits: None,
+            careless: None,
             mask: Mask::default(),
         };
         plan.background_load = BackgroundLoad::draw(seed, fault_level, plan.tuning.election);
@@ -451,6 +484,7 @@ impl Plan {
         let injects = |fault| self.faults.iter().any(|(it, _)| *it == fault);
         let sends = |kind| self.load.mix.iter().any(|(it, _)| *it == kind);
         Some(match name {
+            "careless" => self.careless.is_some(),
             "colliding-ids" => self.colliding_ids,
             "crowd" => self.rare.crowd > 0,
             "few-descriptors" => self.descriptors.is_some() && injects(Fault::IdleConnections),
@@ -539,6 +573,7 @@ pub(crate) fn calm(members: u32, seed: u64) -> Plan {
         rare: Rare::default(),
         background_load: BackgroundLoad::default(),
         limits: None,
+        careless: None,
         mask: Mask::default(),
     }
 }
@@ -643,6 +678,10 @@ impl fmt::Display for Plan {
         if let Some(limits) = &self.limits {
             return write!(f, "seed {}: {} members with limits\n{limits}", self.seed, self.members);
         }
+        if let Some(sequence) = &self.careless {
+            writeln!(f, "seed {}: a careless operator; {:?}", self.seed, self.tuning)?;
+            return write!(f, "  network {:?}\n{sequence}", self.network);
+        }
         let Tuning { heartbeat, election, snapshot_count, catchup, .. } = self.tuning;
         writeln!(
             f,
@@ -722,7 +761,7 @@ mod tests {
     #[test]
     fn in_most_plans_the_timeouts_fit_the_delays_and_the_disks() {
         let fits = |seed: &u64| {
-            let plan = Plan::draw(*seed);
+            let plan = Plan::draw_with_faults(*seed);
             let disk = plan.disks.iter().map(|(_, longest)| *longest).max().unwrap_or(0);
             let step = 2 * plan.network.delay.1 + 2 * Duration::from_micros(disk);
             Duration::from_millis(plan.tuning.election) >= 10 * step
@@ -734,11 +773,13 @@ mod tests {
     #[test]
     fn every_kind_of_fault_and_operation_is_in_at_least_a_tenth_of_the_plans() {
         for fault in Fault::ALL {
-            let with = |seed: &u64| Plan::draw(*seed).faults.iter().any(|(f, _)| f == fault);
+            let with =
+                |seed: &u64| Plan::draw_with_faults(*seed).faults.iter().any(|(f, _)| f == fault);
             assert!((0..500).filter(with).count() > 50, "{fault}");
         }
         for kind in Kind::ALL {
-            let with = |seed: &u64| Plan::draw(*seed).load.mix.iter().any(|(k, _)| k == kind);
+            let with =
+                |seed: &u64| Plan::draw_with_faults(*seed).load.mix.iter().any(|(k, _)| k == kind);
             assert!((0..500).filter(with).count() > 50, "{kind}");
         }
     }

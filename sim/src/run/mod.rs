@@ -10,8 +10,9 @@
 //!
 //! A panic anywhere in the server also counts as a violation.
 //!
-//! `faults_then_checks` drives a normal run. Scenarios and plans with limits supply a different
-//! [`Situation`], but share the setup and the safety checks in [`on_fresh_thread`].
+//! `faults_then_checks` drives a normal run. Scenarios, and plans with limits or a careless
+//! operator, supply a different [`Situation`], but share the setup and the safety checks in
+//! [`on_fresh_thread`].
 
 mod ground_truth;
 mod late_snapshot;
@@ -34,6 +35,7 @@ use madsim::runtime::Runtime;
 use self::late_snapshot::late_snapshot;
 pub(crate) use self::liveness::check_liveness;
 use self::observer::observe;
+use crate::careless::{self, Ending};
 use crate::invariants::leaders::Leaders;
 use crate::invariants::responses::late_response;
 use crate::invariants::{Found, Violation, message_of, monotonic, storage};
@@ -114,6 +116,8 @@ pub struct Report {
     pub mtls: bool,
     /// The highest heap usage of any member, in bytes. Measured only in runs with limits.
     pub heap_peak: Option<usize>,
+    /// How the run ended, if it had a careless operator and held.
+    pub ending: Option<Ending>,
 }
 
 /// A failed run, with what is needed to debug it.
@@ -144,6 +148,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Box<Failure>> {
 
 pub fn run_plan(plan: Plan, options: &Options) -> Result<Report, Box<Failure>> {
     let situation: Situation = Box::new(|world, base, plan| match plan.limits.clone() {
+        _ if plan.careless.is_some() => Box::pin(with_careless_operator(world, base.found)),
         Some(limits) => Box::pin(limits::run(world, base.found, limits)),
         None => Box::pin(faults_then_checks(world, base, plan)),
     });
@@ -209,6 +214,7 @@ fn run_and_check(
     let base = Base { max_wait: options.max_wait, ..Base::default() };
     let (text, seed) = (plan.to_string(), plan.seed);
     let has_limits = plan.limits.is_some();
+    let steps = plan.careless.as_ref().map(operator::Sequence::spec);
     let compacts = plan.tuning.auto_compaction.is_some();
     crate::runtime::crypto::begin(seed);
     crate::runtime::buggify::begin(seed, if plan.mask.no_buggify { 0 } else { plan.buggify });
@@ -238,7 +244,9 @@ fn run_and_check(
             // Without this, tasks that wait for each other would outlive the runtime and leak the
             // stores' memory maps.
             world.finish().await;
-            let on_disk = storage::check(&world.disks());
+            // If its run fails, a careless operator leaves damaged and unrelated disks behind.
+            let is_in_doubt = world.plan.careless.is_some() && outcome.report.ending.is_none();
+            let on_disk = if is_in_doubt { Vec::new() } else { storage::check(&world.disks()) };
             (outcome, on_disk)
         });
         // Drop the runtime inside `catch_unwind`, to catch panics in destructors too.
@@ -277,7 +285,9 @@ fn run_and_check(
         outcome.judgement.lease_late = None;
     }
     outcome.violations.splice(0..0, base.found.take());
-    outcome.violations.extend(logs.violation().map(|line| Violation::new("protocol", line)));
+    // A member whose directory was reverted or copied does break the protocol.
+    let broke_protocol = logs.violation().filter(|_| steps.is_none());
+    outcome.violations.extend(broke_protocol.map(|line| Violation::new("protocol", line)));
     if let Some(path) = &options.history
         && let Ok(file) = std::fs::File::create(path)
     {
@@ -290,10 +300,11 @@ fn run_and_check(
     if violations.is_empty() {
         return Ok(report);
     }
-    let what = match &options.scenario {
-        Some(name) => format!("scenario {name}"),
-        None if has_limits => format!("run --limits --seed {seed}"),
-        None => format!("run --seed {seed}"),
+    let what = match (&options.scenario, steps) {
+        (Some(name), _) => format!("scenario {name}"),
+        (None, Some(steps)) => format!("run --seed {seed} --steps '{steps}'"),
+        (None, None) if has_limits => format!("run --limits --seed {seed}"),
+        (None, None) => format!("run --seed {seed}"),
     };
     let mutants: String = options.mutants.iter().map(|id| format!(" --mutant {id}")).collect();
     // A run with limits depends on the build profile, so the same program must replay it.
@@ -417,6 +428,18 @@ const SIMULATED_MAX: Duration = Duration::from_secs(4 * 3600);
 /// How long the liveness checks may take after healing.
 pub(crate) fn liveness_timeout(plan: &Plan) -> Duration {
     Duration::from_millis(plan.tuning.election * 40) + Duration::from_secs(90)
+}
+
+/// The [`Situation`] of a plan with a careless operator.
+async fn with_careless_operator(world: Arc<World>, found: Found) -> Outcome {
+    let sequence = world.plan.careless.as_ref().expect("the caller has checked");
+    let ending = careless::run(world.clone(), sequence, found).await;
+    let mut states = Vec::new();
+    if ending.is_none() {
+        let names = world.slots.iter().take(sequence.members).map(|slot| slot.name.clone());
+        states = describe(&world, &names.collect::<Vec<_>>()).await;
+    }
+    Outcome { report: Report { ending, ..report_of(&world) }, states, ..Outcome::default() }
 }
 
 /// The [`Situation`] of a normal run: starts the cluster and the clients, runs the nemesis, heals,

@@ -46,11 +46,17 @@ pub struct Cuts {
     pub no_buggify: bool,
     /// The time limit for the liveness checks.
     pub max_wait: Option<Duration>,
+    /// Replaces the plan with one in which a careless operator executes these steps. `Display`
+    /// omits it, because the replay command of such a run always has its steps.
+    pub steps: Option<operator::Sequence>,
 }
 
 impl Cuts {
     /// Draws the plan for `seed`, and applies the cuts to it.
     pub fn apply(&self, seed: u64) -> Plan {
+        if let Some(steps) = &self.steps {
+            return Plan::careless(seed, steps.clone());
+        }
         let mut plan = Plan::draw(seed);
         plan.mask.faults.clone_from(&self.faults);
         plan.mask.injections.clone_from(&self.injections);

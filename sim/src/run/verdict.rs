@@ -28,6 +28,7 @@ impl fmt::Display for Report {
             self.hash.1,
             self.hash.0,
         )?;
+        self.ending.map_or(Ok(()), |ending| write!(f, "; ended {ending}"))?;
         self.heap_peak.map_or(Ok(()), |bytes| write!(f, "; heaps up to {} KiB", bytes >> 10))
     }
 }

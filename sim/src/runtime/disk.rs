@@ -22,7 +22,7 @@
 //! - A deleted file is really removed once the unlink is durable, so a run's disks stay about as
 //!   small as the members' data.
 //!
-//! Silent corruption and read errors are in `disk/damage.rs`.
+//! Silent corruption and read errors are in `disk/damage.rs`, and mounts in `disk/volume.rs`.
 //!
 //! We don't model an order between writes to different files. Each file's lost writes are drawn
 //! independently, which covers every possible order.
@@ -32,6 +32,7 @@ mod damage;
 mod intercept;
 mod process;
 mod undo;
+mod volume;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -149,6 +150,8 @@ struct State {
     /// Operations left until a scheduled crash.
     crash_in: Option<u64>,
     full: bool,
+    /// Whether a volume is mounted at the data directory.
+    is_mounted: bool,
     /// How many more bytes files may grow by, or `None` for no limit.
     room: Option<u64>,
     /// The capacity that the disk reports. `None` reports 1 TiB.
@@ -370,12 +373,7 @@ impl HostDisk {
     /// Removes all files, as if the disk had been replaced.
     pub fn wipe(&self) {
         self.freeze();
-        let mut state = lock(&self.state);
-        for id in std::mem::take(&mut state.files).into_keys() {
-            lock(&TRACKED).remove(&id);
-        }
-        state.names.clear();
-        let _ = std::fs::remove_dir_all(self.root.with_extension("trash"));
+        self.sync_all();
         for entry in std::fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let _ = std::fs::remove_dir_all(entry.path());
             let _ = std::fs::remove_file(entry.path());

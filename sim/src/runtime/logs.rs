@@ -3,7 +3,7 @@
 //! An ERROR line saying that a peer "broke the protocol" fails the run. We also note announcements
 //! of repairs, and keep each member's most recent lines for the failure report.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex};
 
@@ -32,6 +32,8 @@ struct State {
     violation: Option<String>,
     /// For each machine, the first repair announcement since the last [`Logs::take_repair`].
     repairs: BTreeMap<String, String>,
+    /// The machines whose current process has named `mainstayctl recover`.
+    naming_recover: BTreeSet<String>,
     lines: u64,
 }
 
@@ -67,6 +69,16 @@ impl Logs {
     /// Returns the first repair that machine `name` has announced since the last call.
     pub fn take_repair(&self, name: &str) -> Option<String> {
         lock(&self.state).repairs.remove(name)
+    }
+
+    /// Returns `true` if the current process on machine `name` has named `mainstayctl recover`.
+    pub fn names_recover(&self, name: &str) -> bool {
+        lock(&self.state).naming_recover.contains(name)
+    }
+
+    /// Notes that a new process starts on machine `name`.
+    pub fn begin_process(&self, name: &str) {
+        lock(&self.state).naming_recover.remove(name);
     }
 
     /// Returns the most recent lines of machine `name`, oldest first.
@@ -140,6 +152,9 @@ impl Subscriber for Catcher {
             && state.violation.is_none()
         {
             state.violation = Some(text.clone());
+        }
+        if text.contains("mainstayctl recover") {
+            state.naming_recover.insert(name.clone());
         }
         let announcements = ["this member needs a repair", "skipped damage in a part of the log"];
         if announcements.iter().any(|start| line.message.starts_with(start)) {

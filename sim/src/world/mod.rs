@@ -110,6 +110,8 @@ struct State {
     auto_repair: bool,
     /// `--join` for the next process.
     join: bool,
+    /// Flags and values that replace those of the plan for the next process.
+    overrides: Vec<(&'static str, String)>,
     /// The highest format level of the release that the next process runs.
     installed: FormatLevel,
     /// The same for the last process that was started.
@@ -132,7 +134,8 @@ pub struct World {
     /// The rolling hash of all events, which shows whether two runs of a seed were identical.
     pub trace: Trace,
     pub network: Network,
-    /// The initial members, then one spare, then [`World::foreign_members`].
+    /// The initial members, then one spare, then [`World::foreign_members`] or the machines for a
+    /// careless operator's second cluster.
     pub slots: Vec<Slot>,
     pub logs: Logs,
     in_process: InProcess,
@@ -166,7 +169,9 @@ impl World {
     /// if the plan has one. No process is started yet.
     pub fn new(plan: Plan, logs: Logs, in_process: InProcess) -> Arc<Self> {
         let foreign_members = if plan.rare.foreign_cluster { FOREIGN_MEMBERS } else { 0 };
-        let spares = 1 + u32::try_from(foreign_members).expect("a handful of members");
+        let second_cluster = if plan.careless.is_some() { plan.members } else { 0 };
+        let spares =
+            1 + second_cluster + u32::try_from(foreign_members).expect("a handful of members");
         let trace = Trace::new();
         let network =
             Network::new(plan.network.clone(), Rng::new(plan.seed, "network"), trace.clone());
@@ -205,6 +210,7 @@ impl World {
                 initial_state: "new",
                 auto_repair: true,
                 join: false,
+                overrides: Vec::new(),
                 stop: None,
                 installed: release,
                 running: release,
@@ -378,6 +384,11 @@ impl World {
     /// [`World::prepare_to_join`] resets it.
     pub fn set_join(&self, i: usize) {
         lock(&self.slots[i].state).join = true;
+    }
+
+    /// Gives future processes in slot `i` these flags, in place of any that have the same names.
+    pub fn override_flags(&self, i: usize, flags: Vec<(&'static str, String)>) {
+        lock(&self.slots[i].state).overrides = flags;
     }
 
     /// Sets `--auto-repair` for future processes in slot `i`.

@@ -66,6 +66,7 @@ impl World {
         };
         lock(&slot.machine).crash_at = None;
         self.trace.note("start", [u64::from(slot.host.0), starts, 0]);
+        self.logs.begin_process(&slot.name);
         self.network.power_on(slot.host);
         let port = self.network.boot(slot.host);
         let disk = slot.disk.boot();
@@ -133,7 +134,7 @@ impl World {
         let (name, tuning) = (&slot.name, &self.plan.tuning);
         let client = format!("{}://{name}:{CLIENT_PORT}", scheme(&self.plan));
         let peer = self.peer_url(name);
-        let data_dir = slot.disk.root().join("data").display().to_string();
+        let data_dir = slot.disk.data_dir().display().to_string();
         let join = lock(&slot.state).join;
         let flags = [
             ("join", join.to_string()),
@@ -192,6 +193,10 @@ impl World {
                 args.push(format!("--{side}trusted-ca-file={}", files.authority.display()));
                 args.push(format!("--{side}client-cert-auth"));
             }
+        }
+        for (flag, value) in &lock(&slot.state).overrides {
+            args.retain(|arg| !arg.starts_with(&format!("--{flag}=")));
+            args.push(format!("--{flag}={value}"));
         }
         args
     }

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sim::plan::{Fault, FaultLevel};
+use sim::careless::Exit;
+use sim::plan::{Fault, FaultLevel, Plan};
 use sim::run::shrink::Cuts;
 use sim::run::{self, Options, Report};
 use sim::runtime::recording::Recorder;
@@ -109,6 +110,16 @@ fn the_fixed_seeds_hold() {
     }
     let hours: f64 = reports.iter().map(|report| report.simulated.as_secs_f64() / 3600.0).sum();
     println!("{} of the seeds 0..{FIXED} held, in {hours:.1} simulated hours", reports.len());
+}
+
+#[test]
+fn the_first_seeds_with_a_careless_operator_hold() {
+    let seeds = (0..).filter(|seed| Plan::draw(*seed).careless.is_some());
+    let seeds: Vec<u64> = seeds.take(40).collect();
+    let reports = run_all(&seeds);
+    let exits = BTreeSet::from_iter(reports.iter().map(|report| report.ending.unwrap().exit));
+    assert!(exits.contains(&Exit::ByItself) && exits.contains(&Exit::Recover), "{exits:?}");
+    assert_eq!(run_all(&seeds[..1])[0].hash, reports[0].hash, "a seed replays");
 }
 
 #[test]

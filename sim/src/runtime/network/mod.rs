@@ -147,6 +147,8 @@ struct State {
     powered_off: BTreeSet<Host>,
     /// Hosts that refuse new connections to [`PEER_PORT`].
     refuses_peers: BTreeSet<Host>,
+    /// New connections to [`PEER_PORT`] of the first host reach the second one.
+    redirect: Option<(Host, Host)>,
     connections: BTreeMap<u64, Connection>,
     /// The pump's queue, ordered by due time and then by sequence number.
     due: BTreeMap<(Instant, u64), Due>,
@@ -483,6 +485,7 @@ impl Network {
             links: BTreeMap::new(),
             powered_off: BTreeSet::new(),
             refuses_peers: BTreeSet::new(),
+            redirect: None,
             connections: BTreeMap::new(),
             due: BTreeMap::new(),
             next: 0,
@@ -542,6 +545,12 @@ impl Network {
         } else {
             state.refuses_peers.remove(&to);
         }
+    }
+
+    /// Sends new connections to [`PEER_PORT`] of the first host to the second one, as a load
+    /// balancer would. `None` ends that.
+    pub fn redirect_peers(&self, redirect: Option<(Host, Host)>) {
+        lock(&self.state).redirect = redirect;
     }
 
     /// Counts the connections for which `host` holds a file descriptor.

@@ -52,6 +52,9 @@ impl Port {
             let host = state.names.get(name).copied().ok_or_else(|| {
                 io::Error::new(io::ErrorKind::NotFound, format!("no such host {name}"))
             })?;
+            let redirect =
+                state.redirect.filter(|(from, _)| *from == host && port == super::PEER_PORT);
+            let host = redirect.map_or(host, |(_, to)| to);
             (host, state.params.give_up, state.time.clone())
         };
         let start = time.now_instant();

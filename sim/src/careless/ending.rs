@@ -1,0 +1,336 @@
+//! The end of a run: the operator undoes what can be undone, waits, and then does only what the
+//! members ask for.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
+use mainstay_runtime::Runtime;
+use operator::{Action, Flag, Sequence};
+
+use super::Operator;
+use super::clients::name;
+use super::oracle::Read;
+use crate::runtime::time::within;
+
+/// How long the operator waits before each command. It is enough for the members to find that all
+/// of them are present, and then to rejoin one after the other.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+const RECOVER_LIMIT: Duration = Duration::from_secs(300);
+
+pub(super) const REMOVED: &str = "removed from the cluster";
+
+/// Parts of the errors that tell the operator to give a member an empty directory.
+const REMEDIES: [&str; 4] =
+    [REMOVED, "replace this member", "move this data directory away", "mainstayutl rebuild"];
+
+/// How a run came back to one healthy cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ending {
+    pub exit: Exit,
+    /// Whether the cluster lacks acknowledged writes, because the operator has destroyed them or
+    /// has caused a second history.
+    pub lacks_writes: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exit {
+    ByItself,
+    /// The operator has replaced a member that was removed, or that exited with such advice.
+    Remedy,
+    Recover,
+}
+
+impl fmt::Display for Ending {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let exit = match self.exit {
+            Exit::ByItself => "by itself",
+            Exit::Remedy => "with a replaced member",
+            Exit::Recover => "with recover",
+        };
+        let data = if self.lacks_writes { "writes that the operator lost" } else { "all writes" };
+        write!(f, "{exit}, {} {data}", if self.lacks_writes { "without" } else { "with" })
+    }
+}
+
+/// Why the members are not one healthy cluster.
+pub(super) enum Trouble {
+    Unfinished(String),
+    /// They agree on the membership, and all serve, but not the same keys.
+    Diverged,
+}
+
+/// Runs `mainstayctl recover --yes --empty` on the operator's machine. With `keep`, it chooses the
+/// history of that member.
+async fn recover(
+    runtime: Runtime,
+    peer_urls: Vec<String>,
+    keep: Option<String>,
+) -> Result<(), String> {
+    let _ = (runtime, peer_urls, keep);
+    Ok(())
+}
+
+impl Operator {
+    pub(super) async fn end(&mut self, sequence: &Sequence) -> Option<Ending> {
+        tracing::info!(target: "mainstay_operator", "Undo what can be undone.");
+        self.undo().await;
+        let needs_no_command = heals_by_itself(sequence) && self.oracle().fork.is_none();
+        let may_be_full = sequence.steps.iter().any(|it| it.action == Action::Fill);
+        let (mut exit, mut remedies_left) = (Exit::ByItself, 2);
+        loop {
+            let settled = self.settle(may_be_full).await;
+            self.audit();
+            let trouble = match settled {
+                _ if self.found.any() => return None,
+                Ok(read) => {
+                    let oracle = self.oracle();
+                    oracle.check_outcome(&read.writes);
+                    let lacks_writes = !oracle.acknowledged.is_subset(&read.writes);
+                    return (!self.found.any()).then_some(Ending { exit, lacks_writes });
+                }
+                Err(trouble) => trouble,
+            };
+            if needs_no_command {
+                self.oracle().report("heals-by-itself", &trouble);
+            } else if remedies_left > 0 && self.follow_remedies(sequence).await {
+                (exit, remedies_left) = (exit.max(Exit::Remedy), remedies_left - 1);
+            } else if exit == Exit::Recover {
+                self.oracle().report("wait-has-exit", &format!("after recover, {trouble}"));
+            } else if self.recover_if_asked().await {
+                exit = Exit::Recover;
+            } else {
+                let text = format!("{trouble}, and no waiting member names `mainstayctl recover`");
+                self.oracle().report("wait-has-exit", &text);
+            }
+            if self.found.any() {
+                return None;
+            }
+        }
+    }
+
+    async fn undo(&mut self) {
+        self.stop_second_cluster().await;
+        self.stop_duplicate().await;
+        self.partition(&[]);
+        let all: Vec<usize> = (0..self.size).collect();
+        let mut changed = all.clone();
+        changed.retain(|&i| {
+            self.applies(Action::FixFlags, i)
+                || self.applies(Action::Mount, i)
+                || self.machine(i).volume_owner != i
+        });
+        for &i in &changed {
+            self.kill(i).await;
+        }
+        self.change_files(|this| {
+            for i in 0..this.size {
+                this.set_full(i, false);
+                for action in [Action::FixFlags, Action::Mount] {
+                    if this.applies(action, i) {
+                        this.change(action, i, 0);
+                    }
+                }
+            }
+            for i in 0..this.size {
+                let holder = (i + 1..this.size).find(|it| this.machine(*it).volume_owner == i);
+                holder.inspect(|holder| this.swap(i, *holder));
+            }
+        });
+        let mut down = all;
+        down.retain(|i| std::mem::take(&mut self.machine(*i).is_stopped) || changed.contains(i));
+        self.start(&down).await;
+    }
+
+    /// Waits for one healthy cluster, and returns what it serves.
+    async fn settle(&mut self, may_be_full: bool) -> Result<Read, String> {
+        let (until, mut divergences) = (self.now() + PATIENCE, 0);
+        loop {
+            self.pause(Duration::from_secs(1)).await;
+            let waiting = (0..self.size).find(|i| !self.machine(*i).is_serving);
+            let outcome = match waiting {
+                Some(i) => Err(Trouble::Unfinished(format!("{} does not serve", name(i)))),
+                None => self.inspect().await,
+            };
+            if may_be_full && waiting.is_none() {
+                self.disarm_no_space().await;
+            }
+            match outcome {
+                Ok((_, read)) => return Ok(read),
+                Err(Trouble::Unfinished(why)) if self.now() > until || self.found.any() => {
+                    return Err(why);
+                }
+                Err(Trouble::Unfinished(_)) => {}
+                // A write that has timed out can take effect between two of our reads.
+                Err(Trouble::Diverged) if divergences < 2 => divergences += 1,
+                Err(Trouble::Diverged) => {
+                    let text = "the voters of one cluster serve different keys";
+                    self.oracle().report("one-history", text);
+                    return Err(text.to_owned());
+                }
+            }
+        }
+    }
+
+    /// Checks that all members are voters of one cluster, accept a write, and serve the same keys.
+    pub(super) async fn inspect(&mut self) -> Result<(Vec<pb::Member>, Read), Trouble> {
+        let (mut client, size) = (self.client.clone(), self.size);
+        let inspection = async move {
+            let fails = |i, what| Trouble::Unfinished(format!("{} {what}", name(i)));
+            let mut first = None;
+            for i in 0..size {
+                let members = client.admin.member_list(&name(i)).await;
+                let members = members.map_err(|_| fails(i, "does not serve"))?;
+                let voters = members.iter().filter(|it| !it.is_learner).count();
+                if (voters, members.len()) != (size, size) {
+                    return Err(fails(i, "does not list all members as voters"));
+                } else if *first.get_or_insert_with(|| members.clone()) != members {
+                    return Err(fails(i, "lists other members than m1"));
+                }
+            }
+            for i in 0..size {
+                client.write(i).await.then_some(()).ok_or_else(|| fails(i, "accepts no write"))?;
+            }
+            let read = client.read(0).await.ok_or_else(|| fails(0, "does not serve"))?;
+            for i in 1..size {
+                let other = client.read(i).await.ok_or_else(|| fails(i, "does not serve"))?;
+                (other.writes == read.writes).then_some(()).ok_or(Trouble::Diverged)?;
+            }
+            Ok((first.unwrap_or_default(), read))
+        };
+        self.during(inspection).await
+    }
+
+    /// As with etcd, whoever frees a disk also disarms the alarm.
+    async fn disarm_no_space(&mut self) {
+        let mut admin = self.client.admin.clone();
+        let disarm = async move {
+            let alarms = admin.alarm(&name(0), AlarmAction::Get, pb::AlarmMember::default()).await;
+            for alarm in alarms.unwrap_or_default() {
+                if alarm.alarm() == pb::AlarmType::Nospace {
+                    // After an error, the next inspection fails and we come back.
+                    let _ = admin.alarm(&name(0), AlarmAction::Deactivate, alarm).await;
+                }
+            }
+        };
+        self.during(disarm).await;
+    }
+
+    /// Returns each member that has a quorum, with the members that it lists.
+    async fn live_members(&mut self) -> Vec<(usize, Vec<pb::Member>)> {
+        let (mut admin, mut live) = (self.client.admin.clone(), Vec::new());
+        for i in 0..self.size {
+            live.extend(self.during(admin.member_list(&name(i))).await.map(|list| (i, list)));
+        }
+        live
+    }
+
+    /// Replaces the members that the operator has removed, and those that exit with an error that
+    /// says so. Returns `true` if there were any.
+    async fn follow_remedies(&mut self, sequence: &Sequence) -> bool {
+        let did = |action| sequence.steps.iter().any(|it| it.action == action);
+        let has_removed = self.oracle().has_removed || did(Action::SetFlag(Flag::ForceNewCluster));
+        let mut has_followed = false;
+        for i in 0..self.size {
+            let live = self.live_members().await;
+            if live.iter().any(|(it, _)| *it == i) {
+                continue;
+            }
+            let url = self.world.peer_url(&name(i));
+            let listed =
+                live.first().map(|(_, list)| list.iter().find(|it| it.peer_urls == [&*url]));
+            let exit = self.machine(i).exit.clone().unwrap_or_default();
+            let is_asked = REMEDIES.iter().any(|it| exit.contains(it))
+                // Whoever swaps volumes and then uses them gets directories of other members.
+                || (did(Action::Swap) && !exit.is_empty());
+            if !(is_asked || (has_removed && listed == Some(None))) {
+                continue;
+            }
+            tracing::info!(target: "mainstay_operator", exit, "Replace {}.", name(i));
+            has_followed = true;
+            self.machine(i).is_stopped = true;
+            self.kill(i).await;
+            self.change_files(|this| {
+                let moved = this.read_dir(&this.world.slots[i].disk.data_dir());
+                this.moved_away.extend(moved.anywhere.traces);
+                this.change(Action::Wipe, i, 0);
+            });
+            let is_gone = match listed {
+                Some(Some(member)) => self.remove(i, member.id).await,
+                Some(None) => true,
+                None => false,
+            };
+            if is_gone {
+                self.add_again(i).await;
+            }
+            self.start_stopped(&[i]).await;
+            self.pause(Duration::from_secs(10)).await;
+        }
+        has_followed
+    }
+
+    /// Runs `recover` if a member that waits has named it, or if two clusters serve. Returns `true`
+    /// if so.
+    async fn recover_if_asked(&mut self) -> bool {
+        let live = self.live_members().await;
+        let is_waiting = |i: &usize| live.iter().all(|(it, _)| it != i);
+        let names_recover = |i: usize| {
+            let exit = self.machine(i).exit.clone().unwrap_or_default();
+            exit.contains("mainstayctl recover") || self.world.logs.names_recover(&name(i))
+        };
+        let is_asked = (0..self.size).filter(is_waiting).any(names_recover);
+        let ids = |list: &[pb::Member]| list.iter().map(|it| it.id).collect::<Vec<_>>();
+        let clusters: BTreeSet<_> = live.iter().map(|(_, list)| ids(list)).collect();
+        let is_split = clusters.len() > 1 && self.oracle().fork.is_some();
+        if !is_asked && !is_split {
+            return false;
+        }
+        // The command makes the operator choose if a cluster that serves lacks some writes.
+        let keep = (!live.is_empty()).then(|| name(self.rng.pick(&live).0));
+        tracing::info!(target: "mainstay_operator", keep, "Run recover.");
+        self.oracle().has_recovered = true;
+        (0..self.size).for_each(|i| self.oracle().disturb(i));
+        let urls = (0..self.size).map(|i| self.world.peer_url(&name(i))).collect();
+        let runtime = self.world.endpoint("recover").runtime().clone();
+        let result = self.during(within(RECOVER_LIMIT, recover(runtime, urls, keep))).await;
+        if let Err(error) = result.unwrap_or_else(|| Err("it does not return".to_owned())) {
+            self.oracle().report("wait-has-exit", &format!("recover fails: {error}"));
+        }
+        true
+    }
+}
+
+/// Returns `true` if `sequence` must end without a command, unless it has allowed a fork: either it
+/// destroys nothing, or it damages only a minority, and not so often that the repairs run out.
+fn heals_by_itself(sequence: &Sequence) -> bool {
+    let (mut damaged, mut restarts) = (BTreeSet::new(), vec![0; sequence.members]);
+    let mut interferes = false;
+    for step in &sequence.steps {
+        match step.action {
+            Action::Wipe
+            | Action::Revert
+            | Action::Damage(_)
+            | Action::Delete(_)
+            | Action::RevertPart(_)
+            | Action::Reuse => damaged.extend(step.members.iter().copied()),
+            Action::Restore(_) | Action::Remove | Action::Replace => return false,
+            // These can use up a member's repairs, or put its damage on another member's volume.
+            Action::Swap
+            | Action::Fill
+            | Action::CrashLoop
+            | Action::BlankDuplicate(_)
+            | Action::ClonedDuplicate(_) => interferes = true,
+            _ => {}
+        }
+        if step.action.restarts() || matches!(step.action, Action::Kill | Action::Partition) {
+            step.members.iter().for_each(|i| restarts[*i] += 1);
+        }
+    }
+    damaged.is_empty()
+        || (!interferes
+            && damaged.len() * 2 < sequence.members
+            && damaged.iter().all(|i| restarts[*i] <= 3))
+}

@@ -1,0 +1,315 @@
+//! The careless operator: executes a [`Sequence`] of mistakes, undoes what can be undone, and
+//! checks the promises about identity, history and repair.
+//!
+//! | promise | checks |
+//! |---|---|
+//! | damage to a minority heals without a command | `heals-by-itself` |
+//! | the server never destroys the last copy of a write | `last-copy-stays` |
+//! | no member serves while a reachable one knows better | `no-stale-history`, `one-history` |
+//! | settings outrank callers | `settings-outrank-callers` |
+//! | automation never lowers availability | `quorum-stays`, `repairs-are-limited` |
+//! | automation never hides its cause | `missing-volume-waits` |
+//! | every wait has an exit | `wait-has-exit` |
+//!
+//! `jepsen/operator` defines the steps. Here, `steps` executes them, `ending` brings the cluster
+//! back, and `oracle` says what a correct server may do in between. The history checker is not
+//! used, because it assumes that there is one history.
+//!
+//! One task plays both the operator and the init system, so a process never starts while its files
+//! are being changed. Every wait of that task must therefore go through `Operator::during`.
+
+mod clients;
+mod ending;
+mod files;
+mod machine;
+mod oracle;
+mod steps;
+
+use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use operator::{Action, Flag, Sequence};
+
+use self::clients::{Client, name};
+pub use self::ending::{Ending, Exit};
+use self::files::{Holdings, Writes};
+use self::machine::{Machine, Past};
+use self::oracle::Oracle;
+use crate::invariants::Found;
+use crate::runtime::rng::Rng;
+use crate::runtime::spawn;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::{End, Phase, World};
+
+const TICK: Duration = Duration::from_millis(100);
+
+/// How long the init system waits before it restarts a process that has failed.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs `sequence` on a fresh cluster. Returns `None` after adding a violation to `found`.
+pub async fn run(world: Arc<World>, sequence: &Sequence, found: Found) -> Option<Ending> {
+    let (seed, size) = (world.plan.seed, sequence.members);
+    let oracle = Rc::new(RefCell::new(Oracle::new(world.clone(), found.clone(), size)));
+    let client = |host: &str| Client::new(&world, host, oracle.clone());
+    let mut operator = Operator {
+        world: world.clone(),
+        found: found.clone(),
+        oracle: oracle.clone(),
+        client: client("operator"),
+        rng: Rng::new(seed, "operator"),
+        size,
+        shelf: crate::temporary_dir(),
+        snapshots: BTreeMap::new(),
+        backups: Vec::new(),
+        moved_away: Writes::new(),
+        stored_ids: Vec::new(),
+        exited_at: BTreeMap::new(),
+    };
+    operator.form_cluster().await?;
+    for i in 0..size {
+        let host = format!("reader {i}");
+        world.background(client(&host).keep_reading(i, Rng::new(seed, &host)));
+    }
+    // In the other runs, the cluster is idle except for the steps that write.
+    let writer = (operator.rng.below(4) > 0)
+        .then(|| spawn(client("writer").keep_writing(size, Rng::new(seed, "writer"))));
+    operator.pause(Duration::from_secs(2)).await;
+    for step in &sequence.steps {
+        if !found.any() {
+            tracing::info!(target: "mainstay_operator", "{step}");
+            operator.execute(step).await;
+            // Some time passes between two commands.
+            let longest = *operator.rng.pick(&[10, 500, 4_000]);
+            let pause = Duration::from_millis(operator.rng.between(1, longest));
+            operator.pause(pause).await;
+        }
+    }
+    writer.inspect(|task| task.abort());
+    if found.any() { None } else { operator.end(sequence).await }
+}
+
+struct Operator {
+    world: Arc<World>,
+    found: Found,
+    oracle: Rc<RefCell<Oracle>>,
+    client: Client,
+    rng: Rng,
+    /// The number of members. Slot `size` is for a duplicate, and the later ones are for the second
+    /// cluster.
+    size: usize,
+    /// Holds the files of `snapshots` and `backups`.
+    shelf: tempfile::TempDir,
+    snapshots: BTreeMap<usize, Snapshot>,
+    /// Oldest first.
+    backups: Vec<Backup>,
+    /// The writes in directories that the operator has moved away, as an error told them to.
+    moved_away: Writes,
+    /// Each member's ID, as the operator's inventory has it.
+    stored_ids: Vec<u64>,
+    /// When the init system noticed the exits that it has not yet reacted to.
+    exited_at: BTreeMap<usize, Duration>,
+}
+
+struct Snapshot {
+    dir: PathBuf,
+    taken: Duration,
+    past: Past,
+    writes: Writes,
+}
+
+struct Backup {
+    file: PathBuf,
+    writes: Writes,
+}
+
+impl Operator {
+    fn oracle(&self) -> RefMut<'_, Oracle> {
+        self.oracle.borrow_mut()
+    }
+
+    fn machine(&self, i: usize) -> RefMut<'_, Machine> {
+        RefMut::map(self.oracle(), |oracle| &mut oracle.machines[i])
+    }
+
+    fn now(&self) -> Duration {
+        self.world.time.elapsed()
+    }
+
+    async fn form_cluster(&mut self) -> Option<()> {
+        for i in 0..self.size {
+            self.world.slots[i].disk.set_mounted(true);
+            self.world.start(i).await;
+        }
+        for _ in 0..60 {
+            self.pause(Duration::from_secs(1)).await;
+            let Ok((members, read)) = self.inspect().await else { continue };
+            let id = |i| members.iter().find(|it| it.name == name(i)).map(|it| it.id);
+            self.stored_ids = (0..self.size).filter_map(id).collect();
+            self.oracle().cluster_id = read.cluster_id;
+            return Some(());
+        }
+        self.oracle().report("heals-by-itself", "the cluster does not form");
+        None
+    }
+
+    /// Waits for `length`, or until a check has failed.
+    async fn pause(&mut self, length: Duration) {
+        if !self.found.any() {
+            self.during(sleep(length)).await;
+        }
+    }
+
+    /// Plays the init system until `future` is ready.
+    async fn during<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = std::pin::pin!(future);
+        loop {
+            self.supervise().await;
+            if let Some(result) = within(TICK, &mut future).await {
+                return result;
+            }
+        }
+    }
+
+    async fn supervise(&mut self) {
+        self.oracle().tick();
+        for i in 0..self.world.slots.len() {
+            let now = self.now();
+            if lock(&self.world.slots[i].machine).disk.stalled_until < now {
+                self.slow_down(i, Duration::ZERO);
+            }
+            let Phase::Ended(end) = self.world.phase(i) else { continue };
+            let error = match end {
+                // For a repair, the process executes itself again.
+                End::Repair(_) => None,
+                End::Failed(error) | End::Rejected(error) => Some(error),
+                End::Removed => Some(ending::REMOVED.to_owned()),
+                End::Stopped | End::Crashed => Some(format!("{end:?}")),
+            };
+            if error.is_some() && now < *self.exited_at.entry(i).or_insert(now) + RESTART_DELAY {
+                continue;
+            }
+            tracing::info!(target: "mainstay_operator", error, "restarting {}", name(i));
+            if i <= self.size && error.is_some() {
+                self.machine(i).exit = error;
+            }
+            self.exited_at.remove(&i);
+            self.world.kill(i).await;
+            self.world.start(i).await;
+        }
+    }
+
+    /// Kills the process on machine `i`, so that its files and flags can be changed.
+    async fn kill(&mut self, i: usize) {
+        self.oracle().disturb(i);
+        self.world.kill(i).await;
+        self.world.slots[i].disk.sync_all();
+        self.exited_at.remove(&i);
+        self.oracle().assess();
+    }
+
+    /// Starts the processes on these machines in the same instant, except the stopped ones.
+    async fn start(&mut self, machines: &[usize]) {
+        for &i in machines {
+            let machine = self.machine(i).clone();
+            if machine.is_stopped {
+                continue;
+            }
+            self.world.override_flags(i, self.flags(i, &machine));
+            let is_slow = std::mem::take(&mut self.machine(i).starts_slowly);
+            self.slow_down(i, if is_slow { Action::DELAY } else { Duration::ZERO });
+            self.oracle().disturb(i);
+            let is_empty = files::files_below(&self.used_dir(i, &machine)).is_empty();
+            (self.machine(i).started_empty, self.machine(i).exit) = (is_empty, None);
+            self.world.start(i).await;
+        }
+        self.oracle().assess();
+    }
+
+    /// Stalls machine `i` for `length`. Disk calls outside of workers take no simulated time, so we
+    /// also delay the calls that a starting member makes to its own peer URL.
+    fn slow_down(&self, i: usize, length: Duration) {
+        let slot = &self.world.slots[i];
+        lock(&slot.machine).disk.stalled_until = self.now() + length;
+        self.world.network.slow(slot.host, slot.host, length);
+    }
+
+    fn used_dir(&self, i: usize, machine: &Machine) -> PathBuf {
+        let disk = &self.world.slots[i].disk;
+        if machine.has(Flag::WrongDataDir) { disk.root().join("wrong") } else { disk.data_dir() }
+    }
+
+    fn flags(&self, i: usize, machine: &Machine) -> Vec<(&'static str, String)> {
+        let listing = |members: std::ops::Range<usize>| {
+            self.world.cluster_flag(&members.map(name).collect::<Vec<_>>())
+        };
+        let member = machine.member;
+        let cluster = match &machine.added_with {
+            _ if machine.is_scratch => listing(member..member + 1),
+            _ if machine.has(Flag::StaleCluster) => listing(0..member + 1),
+            Some(cluster) => cluster.clone(),
+            None => listing(0..self.size),
+        };
+        let state = if machine.says_new() { "new" } else { "existing" };
+        let mut flags = vec![
+            ("name", name(member)),
+            ("initial-advertise-peer-urls", self.world.peer_url(&name(member))),
+            ("initial-cluster", cluster),
+            ("initial-cluster-state", state.to_owned()),
+            ("data-dir", self.used_dir(i, machine).display().to_string()),
+            ("force-new-cluster", machine.has(Flag::ForceNewCluster).to_string()),
+        ];
+        if machine.has_other_token() {
+            let token = if machine.is_scratch { "scratch" } else { "other" };
+            flags.push(("initial-cluster-token", token.to_owned()));
+        }
+        if machine.has(Flag::WrongWalDir) {
+            let dir = self.world.slots[i].disk.root().join("wrong-wal");
+            flags.push(("wal-dir", dir.display().to_string()));
+        }
+        flags
+    }
+
+    /// Makes a change to files, and tells the oracle which writes it has destroyed. Any other loss
+    /// since the previous change was the server's doing.
+    fn change_files(&mut self, change: impl FnOnce(&mut Self)) {
+        self.audit();
+        change(self);
+        let (held, intact) = self.holdings();
+        self.oracle().note_holdings(held, &intact);
+    }
+
+    fn audit(&self) {
+        let mut shelved = self.moved_away.clone();
+        shelved.extend(self.snapshots.values().flat_map(|it| &it.writes));
+        shelved.extend(self.backups.iter().flat_map(|it| &it.writes));
+        let (held, _) = self.holdings();
+        self.oracle().check_holdings(held, &shelved);
+    }
+
+    /// Returns what all machines hold, and the writes on intact volumes, mounted or not.
+    fn holdings(&self) -> (Holdings, Writes) {
+        let (mut all, mut intact) = (Holdings::default(), Writes::new());
+        for (i, slot) in self.world.slots.iter().enumerate().take(self.size + 1) {
+            let mut dirs = [slot.disk.data_dir(), slot.disk.hidden_dir()];
+            if !slot.disk.is_mounted() {
+                dirs.reverse();
+            }
+            let [volume, covered] = dirs.map(|dir| self.read_dir(&dir));
+            if i < self.size && self.machine(i).volume.is_intact() {
+                intact.extend(&volume.in_use.traces);
+            }
+            let wrong = ["wrong", "wrong-wal"].map(|it| self.read_dir(&slot.disk.root().join(it)));
+            [volume, covered].iter().chain(&wrong).for_each(|it| all.add(it));
+        }
+        (all, intact)
+    }
+
+    fn read_dir(&self, dir: &std::path::Path) -> Holdings {
+        Holdings::read(dir, &self.shelf.path().join("scratch"))
+    }
+}
