@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use mainstay_client::recover::Members;
+use mainstay_identity::plan;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_runtime::Runtime;
@@ -13,7 +15,7 @@ use operator::{Action, Flag, Sequence};
 use super::Operator;
 use super::clients::name;
 use super::oracle::Read;
-use crate::runtime::time::within;
+use crate::runtime::time::{sleep, within};
 
 /// How long the operator waits before each command. It is enough for the members to find that all
 /// of them are present, and then to rejoin one after the other.
@@ -25,7 +27,7 @@ pub(super) const REMOVED: &str = "removed from the cluster";
 
 /// Parts of the errors that tell the operator to give a member an empty directory.
 const REMEDIES: [&str; 4] =
-    [REMOVED, "replace this member", "move this data directory away", "mainstayutl rebuild"];
+    [REMOVED, "replace this member", "member replace", "mainstayutl rebuild"];
 
 /// How a run came back to one healthy cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,12 +67,18 @@ pub(super) enum Trouble {
 
 /// Runs `mainstayctl recover --yes --empty` on the operator's machine. With `keep`, it chooses the
 /// history of that member.
-async fn recover(
+pub(crate) async fn recover(
     runtime: Runtime,
     peer_urls: Vec<String>,
     keep: Option<String>,
 ) -> Result<(), String> {
-    let _ = (runtime, peer_urls, keep);
+    let members = Members { runtime, tls: None };
+    let survey = members.survey(&peer_urls).await;
+    let plan = plan(&survey.reports, keep.as_deref(), true).map_err(|it| it.to_string())?;
+    let chosen = members.order(&plan).await.map_err(|it| it.to_string())?;
+    while !members.pending(&plan, &chosen).await.is_empty() {
+        sleep(Duration::from_secs(1)).await;
+    }
     Ok(())
 }
 

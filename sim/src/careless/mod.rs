@@ -35,6 +35,7 @@ use std::time::Duration;
 use operator::{Action, Flag, Sequence};
 
 use self::clients::{Client, name};
+pub(crate) use self::ending::recover;
 pub use self::ending::{Ending, Exit};
 use self::files::{Holdings, Writes};
 use self::machine::{Machine, Past};

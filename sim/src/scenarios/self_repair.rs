@@ -2,6 +2,7 @@
 //!
 //! In the descriptions, A is usually the initial leader, B and C are followers, and x is a write.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use mainstay_runtime::files::Files;
@@ -11,11 +12,12 @@ use mainstay_store::datadir::findings::{QUARANTINE, Record};
 
 use super::slow_links::limit;
 use super::{Act, Held, Scene, calm, must, play};
+use crate::careless::recover;
 use crate::invariants::Violation;
 use crate::plan::Tuning;
 use crate::run::Options;
 use crate::runtime::disk::Persistence;
-use crate::runtime::time::sleep;
+use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::{End, Phase};
 
@@ -37,7 +39,7 @@ pub(super) fn grown_cluster(options: &Options) -> Held {
 
 /// The first member is wiped and partitioned, so its flags make it bootstrap a new one-member
 /// cluster. If that has taken no writes, the member must rejoin on first contact. Otherwise it must
-/// report the fork and refuse to run.
+/// report the fork and stop serving.
 pub(super) fn unheard_first_member(options: &Options) -> Held {
     play(calm(3, 31), options, async |scene| {
         scene.grow().await?;
@@ -49,7 +51,7 @@ pub(super) fn unheard_first_member(options: &Options) -> Held {
             must(!writes || scene.admin.put("m1", "stray", "").await.is_ok(), "a put fails")?;
             scene.world.network.heal_all();
             if writes {
-                scene.expect_fork_then_wipe(0).await?;
+                scene.expect_fork_then_recover(0).await?;
             } else {
                 let end = scene.wait_for_exit(0, Duration::from_secs(10)).await;
                 must(
@@ -75,12 +77,12 @@ pub(super) fn no_quorum(options: &Options) -> Held {
         scene.world.start(c).await;
         sleep(Duration::from_secs(1)).await;
         scene.world.start(b).await;
-        scene.expect_waiting_for_quorum(b).await?;
+        scene.expect_waiting(b, "no quorum").await?;
         // Restarted with no peer running, B must still remember that it belongs to a cluster.
         scene.world.kill(c).await;
         scene.world.kill(b).await;
         scene.world.start(b).await;
-        scene.expect_waiting_for_quorum(b).await?;
+        scene.expect_waiting(b, "no quorum").await?;
         scene.world.start(c).await;
         scene.expect_recovery(a).await
     })
@@ -141,14 +143,14 @@ pub(super) fn rolled_back_leader(options: &Options) -> Held {
         scene.world.network.heal_all();
         scene.cut(b, &[a, c]);
         scene.world.start(a).await;
-        scene.expect_waiting_for_quorum(a).await?;
+        scene.expect_waiting(a, "no quorum").await?;
         scene.world.network.heal_all();
         scene.expect_recovery(a).await
     })
 }
 
 /// A and B commit x. B's disk is rolled back while A and C are down, so B and C continue without x.
-/// A now holds the only copy, and must refuse to run rather than discard it.
+/// A now holds the only copy, and must wait rather than discard it.
 pub(super) fn only_copy(options: &Options) -> Held {
     keeps_only_copy(options, false, false)
 }
@@ -189,7 +191,7 @@ fn keeps_only_copy(options: &Options, trims: bool, loses_store: bool) -> Held {
             scene.world.slots[a].disk.cut_store(3);
         }
         scene.world.start(a).await;
-        scene.expect_fork_then_wipe(a).await?;
+        scene.expect_fork_then_recover(a).await?;
         scene.expect_recovery(a).await
     })
 }
@@ -207,7 +209,7 @@ pub(super) fn wiped_majority(options: &Options) -> Held {
         scene.world.start(c).await;
         scene.write(b).await?;
         scene.world.start(a).await;
-        scene.expect_fork_then_wipe(a).await?;
+        scene.expect_fork_then_recover(a).await?;
         scene.expect_recovery(a).await
     })
 }
@@ -228,13 +230,13 @@ pub(super) fn wiped_majority_after_one_write(options: &Options) -> Held {
         scene.world.start(c).await;
         scene.write(b).await?;
         scene.world.start(a).await;
-        scene.expect_fork_then_wipe(a).await?;
+        scene.expect_fork_then_recover(a).await?;
         scene.expect_recovery(a).await
     })
 }
 
-/// A member starts without its volume mounted, and rejoins on the empty directory. When the volume
-/// comes back, it must recover again and quarantine the old store.
+/// A member gets an empty volume, and rejoins on it. When the old volume comes back, the member must
+/// rejoin again. It must delete the old store, because the cluster provably contains it.
 pub(super) fn unmounted_volume(options: &Options) -> Held {
     play(calm(3, 38), options, async |scene| {
         let [_, b, _] = scene.start_and_write().await?;
@@ -245,7 +247,8 @@ pub(super) fn unmounted_volume(options: &Options) -> Held {
         scene.world.kill(b).await;
         scene.world.slots[b].disk.roll_back(&volume);
         scene.expect_recovery(b).await?;
-        must(scene.paths(b).stores.join(QUARANTINE).exists(), "the old store was not kept")
+        scene.settle().await;
+        must(!scene.paths(b).stores.join(QUARANTINE).exists(), "the old store was kept")
     })
 }
 
@@ -261,7 +264,7 @@ pub(super) fn removed_member(options: &Options) -> Held {
         scene.world.slots[b].disk.cut_store(0);
         scene.expect_refusal(b, "permanently removed").await?;
         std::fs::remove_dir_all(scene.paths(b).log).expect("the log is there");
-        scene.expect_refusal(b, "no member with this name").await?;
+        scene.expect_refusal(b, "permanently removed").await?;
         scene.world.wipe(b).await;
         scene.expect_refusal(b, "permanently removed").await?;
         scene.names.remove(b);
@@ -269,7 +272,7 @@ pub(super) fn removed_member(options: &Options) -> Held {
     })
 }
 
-/// A store is damaged four times in a row. The fourth repair must be refused until the next day.
+/// A store is damaged four times in a row. The fourth repair must wait until the next day.
 pub(super) fn faulty_machine(options: &Options) -> Held {
     play(calm(3, 42), options, async |scene| {
         let [_, b, _] = scene.start_and_write().await?;
@@ -277,7 +280,8 @@ pub(super) fn faulty_machine(options: &Options) -> Held {
             scene.world.kill(b).await;
             scene.world.slots[b].disk.cut_store(repairs);
             if repairs == 3 {
-                scene.expect_refusal(b, "three times in a day").await?;
+                scene.world.start(b).await;
+                scene.expect_waiting(b, "three times in a day").await?;
                 scene.skip_a_day(b);
             }
             scene.expect_recovery(b).await?;
@@ -458,15 +462,15 @@ impl Scene {
         self.write(i).await
     }
 
-    /// Checks that slot `i` is still waiting for a quorum after 30 s: live, not ready, and giving
-    /// the reason in its metrics.
-    async fn expect_waiting_for_quorum(&mut self, i: usize) -> Act {
+    /// Checks that slot `i` is still waiting after 30 s: live, not ready, and giving `reason` in its
+    /// metrics.
+    async fn expect_waiting(&mut self, i: usize, reason: &str) -> Act {
         for _ in 0..30 {
             sleep(Duration::from_secs(1)).await;
             self.restart_for_repairs().await;
         }
         for (page, status, text) in
-            [("/livez", 200, "ok"), ("/readyz", 503, "REPAIR"), ("/metrics", 200, "no quorum")]
+            [("/livez", 200, "ok"), ("/readyz", 503, "REPAIR"), ("/metrics", 200, reason)]
         {
             let got = self.admin.probe(&self.name(i), page).await;
             let is_right = got.as_ref().is_ok_and(|it| it.0 == status && it.1.contains(text));
@@ -486,20 +490,31 @@ impl Scene {
         must(has_text, format!("the member does not end with {text:?}: {end:?}"))
     }
 
-    /// Checks that slot `i` reports a forked history and keeps its data, even when it is later
-    /// restarted without any peer in reach. Then wipes it, as an operator who gives up that history
-    /// would.
-    async fn expect_fork_then_wipe(&mut self, i: usize) -> Act {
-        self.expect_refusal(i, "two histories").await?;
+    /// Checks that slot `i` waits because of a forked history and keeps its data, even when it is
+    /// later restarted without any peer in reach. Then gives up that history with `recover`.
+    async fn expect_fork_then_recover(&mut self, i: usize) -> Act {
+        self.expect_waiting(i, "two histories").await?;
         self.cut(i, &[(i + 1) % 3, (i + 2) % 3]);
-        for _ in 0..2 {
-            self.expect_refusal(i, "two histories").await?;
-        }
+        self.world.kill(i).await;
+        self.world.start(i).await;
+        self.expect_waiting(i, "two histories").await?;
         must(self.record(i).counts == [0; 4], "the only copy was repaired")?;
         self.world.network.heal_all();
-        self.world.wipe(i).await;
         self.settle().await;
-        Ok(())
+        let urls = Vec::from_iter(self.names.iter().map(|name| self.world.peer_url(name)));
+        let runtime = self.world.endpoint("recover").runtime().clone();
+        let mut recovery = pin!(recover(runtime, urls, Some(self.name((i + 1) % 3))));
+        // The revision jumps, which the history checker would take for lost events.
+        self.unrecorded = true;
+        let recovered = loop {
+            self.restart_for_repairs().await;
+            if let Some(recovered) = within(Duration::from_millis(100), &mut recovery).await {
+                break recovered;
+            }
+        };
+        must(recovered.is_ok(), format!("recover fails: {recovered:?}"))?;
+        self.settle().await;
+        must(self.paths(i).stores.join(QUARANTINE).exists(), "the only copy was deleted")
     }
 }
 
@@ -581,7 +596,7 @@ pub(super) fn join(options: &Options) -> Held {
             scene.world.set_join(i);
             scene.world.start(i).await;
         }
-        scene.expect_waiting_for_quorum(1).await?;
+        scene.expect_waiting(1, "no quorum").await?;
         scene.world.start(0).await;
         sleep(LIMIT).await;
         must(scene.world.phase(1) != Phase::Serving, "a member has joined without being added")?;

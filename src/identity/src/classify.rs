@@ -278,6 +278,7 @@ fn as_former_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
     let is_readable = own.history.is_some() || own.store.is_some();
     match class.0 {
         Peer::Silent | Peer::Foreign | Peer::Incompatible => class,
+        Peer::Unlisted if own.history.is_none() => class,
         _ if !is_readable || !own.has_writes_beyond(peer) => class,
         _ if peer.leads() || own.has_forked_from(peer) => rival(peer),
         // The peer merely lags.

@@ -59,6 +59,10 @@ impl Disk for SimDisk {
         Arc::new(self.clone())
     }
 
+    fn place(&self, dir: &Path) -> String {
+        self.host.place(dir)
+    }
+
     fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         self.host.operation(self.epoch, matches!(how, OpenMode::Create | OpenMode::CreateNew))?;
         self.host.check_descriptor_limit()?;

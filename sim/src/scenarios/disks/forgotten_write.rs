@@ -1,6 +1,6 @@
 //! A follower's disk silently drops a log write, and the power fails before anything else is
-//! written, so nothing on the disk shows that an acknowledged entry is missing. The leader's next
-//! message exposes the loss, and the member must rejoin.
+//! written, so nothing on the disk shows that an acknowledged entry is missing. The leader's
+//! memory exposes the loss, and the member must rejoin.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::run::Options;
 use crate::runtime::disk::{Persistence, WriteDamage};
 use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, play};
-use crate::world::{End, Phase};
+use crate::world::End;
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 21), options, async |scene| forget(scene).await)
@@ -22,6 +22,7 @@ async fn forget(scene: &mut Scene) -> Act {
     let (i, third) = (scene.at(&victim), scene.at(&third));
     must(scene.put(&leader, "kept").await, "a put fails in a cluster without faults")?;
     sleep(Duration::from_secs(1)).await;
+    let id = scene.id(&victim).await;
 
     // With the third member down, every commit needs the victim's acknowledgement.
     scene.world.stop(third, Duration::from_secs(30)).await;
@@ -47,18 +48,12 @@ async fn forget(scene: &mut Scene) -> Act {
     must(disk.counters().damages > before, "the write was not lost")?;
     scene.world.start(third).await;
 
-    let phase = scene.wait_for_exit(i, Duration::from_secs(10)).await;
-    let Phase::Ended(End::Repair(why)) = &phase else {
-        return must(
-            false,
-            format!("a member has lost acknowledged data, but continues: {phase:?}"),
-        );
-    };
-    must(
-        why.contains("tocommit("),
-        format!("a member has lost acknowledged data, but stops with another reason: {why}"),
-    )?;
-
     scene.all_serve(Duration::from_secs(60)).await?;
+    let reason = scene.record(i).reason;
+    must(scene.id(&victim).await != id, "a member has lost acknowledged data, but keeps its id")?;
+    must(
+        reason.contains("old copy") || reason.contains("tocommit("),
+        format!("a member has lost acknowledged data, but rejoins for another reason: {reason}"),
+    )?;
     scene.put_until_done(&leader, "after", Duration::from_secs(10)).await.map(drop)
 }

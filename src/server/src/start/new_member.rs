@@ -133,15 +133,15 @@ impl Recovery<'_> {
             _ => Obstacle::Temporary(it.message().to_owned()),
         })?;
         self.runtime.crash_point("member_replaced");
-        if let Some(cause) = cause {
+        if cause.is_some() {
             let data_dir = self.config.data_dir.display();
             warn!(local_member_id = hex(id.0), %data_dir, "rejoining under a new id");
-            self.make_room()?;
-            let begin = |record: &mut Record| {
-                (record.unfinished, record.reason) = (Some(Repair::Rejoin), cause.to_owned());
-            };
-            self.repairs.update(begin).await?;
         }
+        self.make_room()?;
+        let reason = cause.unwrap_or_default().to_owned();
+        self.repairs
+            .update(|it| (it.unfinished, it.reason) = (Some(Repair::Rejoin), reason))
+            .await?;
         let member = NewMember { id, cluster_id: leader.cluster, entries: Vec::new(), level };
         self.create(&member, own, Some(leader), leader.origin).await
     }
@@ -207,7 +207,8 @@ impl Recovery<'_> {
     pub(super) async fn end_creation(&self) -> std::io::Result<()> {
         let now = self.runtime.wall().as_secs();
         let end = |record: &mut Record| {
-            if let Some(repair) = record.unfinished {
+            // A new member has lost nothing, so do not count a repair, which could trigger alerts.
+            if let Some(repair) = record.unfinished.filter(|_| !record.reason.is_empty()) {
                 record.count(repair, &record.reason.clone(), now);
             }
             let Record { reason, unfinished, counts, times, origin, .. } = std::mem::take(record);

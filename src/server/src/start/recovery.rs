@@ -300,14 +300,17 @@ impl<'a> Recovery<'a> {
             (None, None) => self.lost(decision).to_string(),
         };
         let is_repair = match step {
-            Step::Rejoin => decision.facts.peer != Peer::Invited,
-            Step::Wait(Wait::NoQuorum) => decision.facts.peer != Peer::Invited,
+            Step::Rejoin | Step::Wait(Wait::NoQuorum) => decision.facts.peer != Peer::Invited,
             Step::Rebuild | Step::Wait(Wait::Misplaced | Wait::Exhausted) => true,
             _ => false,
         };
         let repair = repair_of(own);
-        if is_repair && self.repairs.progress().is_none_or(|it| it.repair != repair) {
-            warn!(repair = repair.name(), reason = cause, "this member needs a repair");
+        if (is_repair || step == Step::Rejoin)
+            && self.repairs.progress().is_none_or(|it| it.repair != repair)
+        {
+            if is_repair {
+                warn!(repair = repair.name(), reason = cause, "this member needs a repair");
+            }
             self.show(Some(repair));
         }
         if !matches!(step, Step::Wait(_)) {
