@@ -51,7 +51,7 @@ impl Bench {
         random_keys(&subject, keys).await?;
         let megabytes = subject.status().await?.db_size_in_use / 1_000_000;
         subject.plans[1].launcher = group.launcher();
-        for (repair, lost) in [("rebuild", "data/member/store"), ("rejoin", "data")] {
+        for (repair, lost) in [("rebuild", "data/member/snap/store"), ("rejoin", "data")] {
             subject.processes[1].kill();
             fs::remove_dir_all(subject.plans[1].log.with_file_name(lost))?;
             let mut done = LoadResult::default();
@@ -88,7 +88,7 @@ impl Bench {
         let mut both = [start("scrubbed", 500 - SCRUB_IOPS).await?, start("control", 500).await?];
         // A zeroed progress file dates the last scrub to 1970, so one is due immediately. The
         // member overwrites the first eight bytes when the scrub completes.
-        let progress = both[0].0.directory.join("data/member/scrub");
+        let progress = both[0].0.directory.join("data/member/snap/scrub");
         fs::write(&progress, [0; 24])?;
         for (subject, _) in &mut both {
             subject.restart(START_TIMEOUT).await?;

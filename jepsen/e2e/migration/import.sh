@@ -73,23 +73,10 @@ like "a write outlives kill -9" 'new' "$(e "${root[@]}" get new)"
 
 echo "== the barrier"
 stop
-rm -rf "$dir/data/member/wal" "$dir/data/member/snap"
-start 1
-stop
-like "it is put back when etcd's files are gone" '\.wal' "$(ls "$dir/data/member/wal")"
+rm "$dir/data/member/snap/db"
 server=$etcd launch 1
 ended
-like "etcd rejects it alone" '^(1|2)$' "$code"
-rm -rf "$dir/data/member/wal"/* "$dir/data/member/snap"
-server=$etcd launch 1
-until_true 30 eval 'ls "$dir/data/member/wal"/*.wal || ! alive'
-crash
-if ls "$dir/data/member/wal"/*.wal >/dev/null 2>&1; then
-    launch 1
-    ended
-    like "Mainstay does not start after etcd has run" 'files of etcd have changed' \
-        "$(tail -3 "$dir/m1.log")"
-else skip "the start after etcd has run" "etcd did not start without its log"; fi
+like "etcd does not start without the file db either" '^(1|2)$' "$code"
 
 echo "== a killed etcd, with --wal-dir"
 rm -rf "$dir/data"

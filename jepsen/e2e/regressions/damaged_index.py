@@ -24,7 +24,7 @@ member.post("maintenance/defragment", {})
 member.stop()
 
 # Corrupt a key in the index, which is the only place where keys are adjacent in sorted order.
-path = pathlib.Path(*glob.glob(f"{dir}/m/member/store/*/data.mdb"))
+path = pathlib.Path(*glob.glob(f"{dir}/m/member/snap/store/*/data.mdb"))
 first, second = (key[10:].encode() for key in sorted(keys)[500:502])
 content, count = re.subn(b"(?s)%b(?=.{,80}%b)" % (first, second), b"x" * 30, path.read_bytes())
 check("the index has the key", count > 0)
@@ -32,5 +32,5 @@ path.write_bytes(content)
 
 member = Member(*flags)
 check("all keys are back", member.post("kv/range", everything)["kvs"] == expected)
-check("the old store is kept", glob.glob(f"{dir}/m/member/store/quarantine/*/*/data.mdb"))
+check("the old store is kept", glob.glob(f"{dir}/m/member/snap/store/quarantine/*/*/data.mdb"))
 end()

@@ -101,26 +101,26 @@ def older(top, part):
 
 
 def damaged_log(top):
-    older(top, "store")
-    with open(max(glob.glob(f"{top}/raft/*.raft")), "r+b") as segment:
+    older(top, "snap/store")
+    with open(max(glob.glob(f"{top}/wal/*.wal")), "r+b") as segment:
         segment.seek(segment.read(1 << 20).index(b"k/later"))
         segment.write(b"?")
 
 
 def log_elsewhere(top):
-    older(top, "store")
-    os.remove(f"{top}/store/CURRENT")
-    return ["--wal-dir", shutil.move(f"{top}/raft", f"{dir}/wal")]
+    older(top, "snap/store")
+    os.remove(f"{top}/snap/store/CURRENT")
+    return ["--wal-dir", shutil.move(f"{top}/wal", f"{dir}/wal")]
 
 
 everything = "early late later latest"
-salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/raft"))
-salvage("a log older than the store", everything, lambda top: older(top, "raft"))
-salvage("no store id", everything, lambda top: os.remove(f"{top}/store-id"))
+salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/wal"))
+salvage("a log older than the store", everything, lambda top: older(top, "wal"))
+salvage("no store id", everything, lambda top: os.remove(f"{top}/snap/db"))
 salvage(
     "only a store",
     everything,
-    lambda top: shutil.rmtree(f"{top}/raft") or os.remove(f"{top}/store-id"),
+    lambda top: shutil.rmtree(f"{top}/wal") or os.remove(f"{top}/snap/db"),
 )
 salvage("a damaged log", "early late", damaged_log)
 salvage("no current store", everything, log_elsewhere)

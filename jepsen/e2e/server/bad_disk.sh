@@ -240,10 +240,10 @@ start other --wal-dir "$dir/other.wal"
 stop
 rejects "the log of another cluster" 1 'belongs to cluster|does not belong' \
     --data-dir "$dir/apart.etcd" --wal-dir "$dir/other.wal"
-mv "$dir/apart.etcd/member/store" "$dir/store"
+mv "$dir/apart.etcd/member/snap/store" "$dir/store"
 rejects "a lost store" 1 'failed to start' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal"
-mv "$dir/store" "$dir/apart.etcd/member/store"
-mkdir -p "$dir/odd/member" && : >"$dir/odd/member/raft"
+mv "$dir/store" "$dir/apart.etcd/member/snap/store"
+mkdir -p "$dir/odd/member" && : >"$dir/odd/member/wal"
 rejects "a file where the log should be" 1 'Not a directory|File exists' --data-dir "$dir/odd"
 
 echo "-- damage"
@@ -255,16 +255,16 @@ stop
 damaged() {
     rm -rf "$dir/$1.etcd"
     cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
-    segment=$(find "$dir/$1.etcd/member/raft" -name '*.raft' | sort | tail -1)
+    segment=$(find "$dir/$1.etcd/member/wal" -name '*.wal' | sort | tail -1)
     mapfile -t batches < <(LC_ALL=C grep -abo MLB1 "$segment" | cut -d: -f1)
 }
 # scribble OFFSET BYTES: writes random bytes over the log.
 scribble() { head -c "$2" /dev/urandom | dd of="$segment" bs=1 seek="$1" conv=notrunc status=none; }
-data=$(find "$dir/hurt.etcd/member/store" -name data.mdb)
+data=$(find "$dir/hurt.etcd/member/snap/store" -name data.mdb)
 damaged middle
 like "the log has several batches" '^[0-9]{1,3}$' "$((${#batches[@]} - 3))"
 scribble $((batches[1] + 50)) 8
-rejects "corruption in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' \
+rejects "corruption in the middle of the log" 1 'the log is damaged in .*\.wal at byte [0-9]+' \
     --data-dir "$dir/middle.etcd" --auto-repair=false
 start middle
 like "by default, the start skips what the store covers" 'skipped damage in a part of the log' \
@@ -281,7 +281,7 @@ rejects "the last batch zeroed with its seal" 1 'a later batch proves that more 
     --data-dir "$dir/end.etcd"
 damaged header
 scribble 8 8
-rejects "corruption in the log's header" 1 'the log is damaged in .*\.raft at byte 0' \
+rejects "corruption in the log's header" 1 'the log is damaged in .*\.wal at byte 0' \
     --data-dir "$dir/header.etcd"
 damaged store
 dd if=/dev/urandom of="${data/hurt.etcd/store.etcd}" bs=8192 count=1 conv=notrunc status=none

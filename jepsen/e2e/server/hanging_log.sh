@@ -19,7 +19,7 @@ cluster 3 --backend-batch-interval=100ms
 soon "a put before" OK c put key old
 # Let the member finish writing its startup entries.
 sleep 1
-strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/raft/*1.raft -o /dev/null -e trace=pwrite64 \
+strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/wal/*1.wal -o /dev/null -e trace=pwrite64 \
     -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &
 tracer=$!
 soon "strace is attached" attached cat "$dir/strace"

@@ -70,7 +70,7 @@ running_member() {
     same "it keeps its process id" 0 $?
     same "it keeps its id" "$old" "$(id_of 3)"
     soon "writes work again" '^OK$' c put other value
-    like "the old store is kept" data.mdb "$(find m3.etcd/member/store/quarantine)"
+    like "the old store is kept" data.mdb "$(find m3.etcd/member/snap/store/quarantine)"
     same "and is not open" "" "$(find "/proc/${pids[3]}/fd" -lname '*quarantine*')"
 }
 
@@ -155,7 +155,7 @@ all_damaged() {
     three
     stop 1 2 3
     for id in 1 2 3; do
-        truncate -s 8192 m$id.etcd/member/store/*/data.mdb
+        truncate -s 8192 m$id.etcd/member/snap/store/*/data.mdb
         launch $id
     done
     soon "the doctor names the restore" 'undamaged store.*#all-stores-are-damaged' \
@@ -212,7 +212,7 @@ rolled_back_sole_voter() {
 foreign_log() {
     three
     stop 3
-    cp -a m3.etcd/member/raft foreign
+    cp -a m3.etcd/member/wal foreign
     start 3
     stop 2
     rm -r m2.etcd
@@ -245,7 +245,7 @@ moved_member() {
     stop 3
     peers[3]=https://$net.3:$spare_port
     until_true 30 e member update "$(id_of 3)" --peer-urls "${peers[3]}" || die "member update"
-    rm -r m3.etcd/member/raft
+    rm -r m3.etcd/member/wal
     start 3
     whole
 }
@@ -265,11 +265,11 @@ forced_cluster() {
     launch 2
     launch 3
     await 2 3
-    truncate -s 8192 m1.etcd/member/store/*/data.mdb
+    truncate -s 8192 m1.etcd/member/snap/store/*/data.mdb
     launch 1
     soon "they are no source for a rebuild" 'no other member responds' cat m1.log
     crash 1
-    rm -r m1.etcd/member/raft
+    rm -r m1.etcd/member/wal
     launch 1
     soon "nor for a rejoin" 'the repair of this member is waiting' cat m1.log
     same "the directory stays" "$id" "$(
@@ -310,7 +310,7 @@ first_member_with_a_new_token() {
 one_volume_returns() {
     three
     stop 3
-    mv m3.etcd/member/raft wal
+    mv m3.etcd/member/wal wal
     mv m3.etcd volume
     start 3 --wal-dir wal
     stop 3
@@ -327,7 +327,7 @@ unwritable_store() {
     three
     stop 3
     through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync"
-    through+=" -e inject=fdatasync:error=EIO -P $(realpath m3.etcd/member/store/*/data.mdb)"
+    through+=" -e inject=fdatasync:error=EIO -P $(realpath m3.etcd/member/snap/store/*/data.mdb)"
     for earlier in 0 1; do
         launch 3
         ended 3

@@ -59,8 +59,8 @@ def await_scrubs(count, meanwhile=lambda: time.sleep(0.1)):
 
 def files():
     return set(
-        glob.glob(f"{disk}/data/member/raft/*.raft")
-        + glob.glob(f"{disk}/data/member/store/*/data.mdb")
+        glob.glob(f"{disk}/data/member/wal/*.wal")
+        + glob.glob(f"{disk}/data/member/snap/store/*/data.mdb")
     )
 
 

@@ -222,7 +222,7 @@ damaged_store() {
     only_mainstay || return
     patient 3
     stop 3
-    truncate -s 8192 "$dir"/m3.etcd/member/store/*/data.mdb
+    truncate -s 8192 "$dir"/m3.etcd/member/snap/store/*/data.mdb
     finds "a member with a damaged store" 'm3 does not respond.*repairs itself.*exit 2'
     obey
     finds "the repair is noted" 'NOTE \[health\] m3 was repaired.*exit 0' --verbose

@@ -36,7 +36,7 @@ interrupt() {
         child=$(pgrep -P "$pid")
         stop_with "$signal"
         [ "$signal" != KILL ] || until_true 60 eval '[[ $(ps -o stat= -p "$child") =~ ^(Z|$) ]]'
-        [[ $code == 0 || -e out/fork/member/wal ]] || break
+        [[ $code == 0 || -e out/fork/member/snap/db ]] || break
     done
 }
 # leaves_nothing WHAT SIGNAL PATTERN COMMAND…
@@ -53,13 +53,13 @@ kill -CONT "${pids[source]}"
 stop source
 
 restore=("$mainstayctl" archive restore --from "$url")
-leaves_nothing "snapshot restore" INT 'out/new/data/member/store/*' "$mainstayutl" snapshot \
+leaves_nothing "snapshot restore" INT 'out/new/data/member/snap/store/*' "$mainstayutl" snapshot \
     restore backup.db --data-dir out/new/data --wal-dir out/volume
 leaves_nothing "a salvage" TERM 'out/tmp/.tmp*/*' "$mainstayutl" snapshot restore source.etcd \
     --data-dir out/data
-leaves_nothing "archive restore" TERM 'out/volume/member/store/*' "${restore[@]}" \
+leaves_nothing "archive restore" TERM 'out/volume/member/snap/store/*' "${restore[@]}" \
     --data-dir out/volume
-leaves_nothing "a restore whose terminal closes" HUP 'out/volume/member/store/*' env \
+leaves_nothing "a restore whose terminal closes" HUP 'out/volume/member/snap/store/*' env \
     --default-signal=HUP "${restore[@]}" --data-dir out/volume
 leaves_nothing "--all-members" TERM 'out/all/b.etcd' "${restore[@]}" --all-members \
     --data-dir out/all --initial-cluster a=http://a:1,b=http://b:1
@@ -69,9 +69,9 @@ reserve fork
 fork=("$server" --data-dir out/fork --from-archive "$url" --listen-client-urls "${clients[fork]}"
     --advertise-client-urls "${clients[fork]}"
     --listen-peer-urls "${peers[fork]}")
-leaves_nothing "--from-archive" TERM 'out/fork/member/store/*' "${fork[@]}"
+leaves_nothing "--from-archive" TERM 'out/fork/member/snap/store/*' "${fork[@]}"
 same "the server has waited for its child" gone "$([ -e "/proc/$child" ] || echo gone)"
-interrupt KILL 'out/fork/member/store/*' "${fork[@]}"
+interrupt KILL 'out/fork/member/snap/store/*' "${fork[@]}"
 same "after SIGKILL of the server, the child leaves nothing" "" "$(left)"
 spawn fork "${fork[@]}"
 await fork

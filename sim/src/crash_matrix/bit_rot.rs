@@ -129,7 +129,7 @@ fn files(root: &Path) -> Vec<String> {
         }
     }
     found.extend(
-        below(&paths.log).into_iter().filter(|p| p.extension().is_some_and(|e| e == "raft")),
+        below(&paths.log).into_iter().filter(|p| p.extension().is_some_and(|e| e == "wal")),
     );
     let name = |path: PathBuf| {
         path.strip_prefix(root).expect("it is below").to_str().expect("plain names").to_owned()

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use mainstay_runtime::files::Files;
 use mainstay_runtime::{Disk, Memory};
 use mainstay_store::datadir::import::{self, ImportError, Options};
 use mainstay_store::datadir::takeover::{self, Progress};
@@ -65,7 +66,7 @@ fn broken(what: String) -> Row {
 }
 
 fn paths(host: &HostDisk) -> DataDirPaths {
-    DataDirPaths::new(&host.root().join("data"), None)
+    DataDirPaths::new(&host.root().join("data"), None).on(&Files)
 }
 
 /// Mirrors the import steps of a member's startup. Without `has_majority`, it stops after the

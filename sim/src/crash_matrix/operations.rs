@@ -168,11 +168,7 @@ fn repair_log(stage: &mut Stage<'_>) -> Act {
     stage.trim(20)?;
     stage.sync()?;
     (stage.log, stage.promise.is_log_damaged) = (None, true);
-    stringify_error(stage.disk.host().flip(
-        &stage.paths.log.join("0000000000000001.raft"),
-        500,
-        0,
-    ))?;
+    stringify_error(stage.disk.host().flip(&stage.paths.log.join("0000000000000001.wal"), 500, 0))?;
     let applied = stage.machine().applied();
     let suffix =
         stringify_error(Suffix::read(&stage.disk, &stage.paths.log))?.expect("the end is intact");

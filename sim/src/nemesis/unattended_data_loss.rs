@@ -119,7 +119,7 @@ impl Injection {
     /// one earlier repair: a member gives up after three in a day, and one fault can cause two.
     pub(super) fn can_heal(&self, i: usize) -> bool {
         let slot = &self.world().slots[i];
-        let paths = DataDirPaths::new(&slot.disk.root().join("data"), None);
+        let paths = DataDirPaths::new(&slot.disk.root().join("data"), None).on(&Files);
         Record::read(&Files, &paths).times[1] == 0
     }
 

@@ -148,7 +148,8 @@ async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng
     if !waits {
         return Ok(());
     }
-    let prepared = DataDirPaths::new(&data_dir, None).log.join("takeover");
+    let prepared =
+        DataDirPaths::new(&data_dir, None).on(&mainstay_runtime::files::Files).log.join("takeover");
     let log = Wal::open(&disk.boot(), &prepared, WalOptions::default());
     disk.freeze();
     let (_, found) = log.map_err(|error| Violation::new("scenario", error.to_string()))?;

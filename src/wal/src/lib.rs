@@ -98,8 +98,11 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use self::segment::is_segment;
-use self::segment::{Begin, begin_segment, reopen, segment_number, segment_numbers, segment_path};
+use self::segment::{
+    Begin, OLD_SUFFIX, SegmentDir, begin_segment, reopen, segment_number, segment_numbers,
+    segment_path,
+};
+pub use self::segment::{SUFFIX, has_old_names, is_segment, rename_segments};
 use bytes::Bytes;
 use error::At;
 pub use error::WalError;
@@ -111,7 +114,7 @@ pub use read_back::ReadJob;
 use read_back::Spans;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, TERMINATOR};
 pub use record::{HardState, Mark, Metadata, WalRecord};
-pub use recover::{Recovered, salvage};
+pub use recover::{Recovered, SegmentOrigin, origins, salvage};
 pub use scrub::ScrubJob;
 pub use skip::Suffix;
 
@@ -145,7 +148,7 @@ pub struct WalBatch<'a> {
 /// the segments.
 pub struct Wal {
     disk: Arc<dyn Disk>,
-    dir: PathBuf,
+    dir: SegmentDir,
     options: WalOptions,
     salt: u64,
     metadata: Metadata,
@@ -265,6 +268,31 @@ impl Wal {
         disk: &dyn Disk,
         dir: &Path,
         options: WalOptions,
+        owner: (u64, u64),
+        salt: u64,
+        begin: Option<(LogPosition, HardState)>,
+    ) -> Result<Self, WalError> {
+        let dir = SegmentDir { path: dir.to_owned(), suffix: SUFFIX };
+        Self::create_in(disk, &dir, options, owner, salt, begin)
+    }
+
+    /// Like [`Wal::create`], with the file names of format level 3.
+    pub fn create_with_old_names(
+        disk: &dyn Disk,
+        dir: &Path,
+        options: WalOptions,
+        owner: (u64, u64),
+        salt: u64,
+        begin: Option<(LogPosition, HardState)>,
+    ) -> Result<Self, WalError> {
+        let dir = SegmentDir { path: dir.to_owned(), suffix: OLD_SUFFIX };
+        Self::create_in(disk, &dir, options, owner, salt, begin)
+    }
+
+    fn create_in(
+        disk: &dyn Disk,
+        dir: &SegmentDir,
+        options: WalOptions,
         (cluster, member): (u64, u64),
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
@@ -278,8 +306,8 @@ impl Wal {
             }
         }
         let lock = lock(disk, dir)?;
-        if !segment_numbers(disk, dir)?.is_empty() {
-            return Err(WalError::Exists(dir.to_owned()));
+        if disk.list(dir).at(dir)?.iter().any(|name| is_segment(name)) {
+            return Err(WalError::Exists(dir.to_path_buf()));
         }
         let metadata = Metadata { cluster, member, boot: 1 };
         let preallocated = PreallocatedFiles::adopt(disk, dir, options.segment_bytes)?;
@@ -311,7 +339,7 @@ impl Wal {
             poisoned: None,
             _lock: lock,
             disk: disk.share(),
-            dir: dir.to_owned(),
+            dir: dir.clone(),
             options,
         })
     }
@@ -327,9 +355,10 @@ impl Wal {
             return Err(WalError::Missing(dir.to_owned()));
         }
         let lock = lock(disk, dir)?;
+        let dir = &SegmentDir::find(disk, dir)?;
         let numbers = segment_numbers(disk, dir)?;
         if numbers.is_empty() {
-            return Err(WalError::Missing(dir.to_owned()));
+            return Err(WalError::Missing(dir.to_path_buf()));
         }
         let (replay, tail) = recover::read_all(disk, dir, &numbers)?;
         let preallocated = PreallocatedFiles::adopt(disk, dir, options.segment_bytes)?;
@@ -361,7 +390,7 @@ impl Wal {
             poisoned: None,
             _lock: lock,
             disk: disk.share(),
-            dir: dir.to_owned(),
+            dir: dir.clone(),
             options,
         };
         record::put_metadata(&mut log.pending, &log.metadata);
@@ -594,7 +623,7 @@ impl Wal {
         let found = self.check_current().and_then(|()| self.check_header()).and_then(|()| {
             self.segments.iter().try_for_each(|&SegmentInfo { number, .. }| {
                 let exists = self.disk.exists(&segment_path(&self.dir, number));
-                let missing = || WalError::MissingSegment { dir: self.dir.clone(), number };
+                let missing = || WalError::MissingSegment { dir: self.dir.to_path_buf(), number };
                 exists.then_some(()).ok_or_else(missing)
             })
         });

@@ -2,7 +2,7 @@
 //! filled with zeros. So a write to the log never changes the length of a file and never allocates
 //! space.
 //!
-//! File names: `<number>.raft` is a segment, `spare.<n>` is ready to become one, and `new.<n>` is
+//! File names: `<number>.wal` is a segment, `spare.<n>` is ready to become one, and `new.<n>` is
 //! still being filled. A file only changes its kind by a rename, so its content is always complete
 //! for its name.
 

@@ -12,7 +12,7 @@ use super::record::{
     ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, Mark, Metadata, Record,
     SEGMENT_HEADER, SegmentHeader, TERMINATOR, WalRecord, take,
 };
-use super::{segment_number, segment_path};
+use super::{SegmentDir, segment_number, segment_path};
 
 /// The content of a log when it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,7 +159,7 @@ pub(super) struct Tail {
 /// the log and the position of its end.
 pub(super) fn read_all(
     disk: &dyn Disk,
-    dir: &Path,
+    dir: &SegmentDir,
     numbers: &[u64],
 ) -> Result<(Replay, Tail), WalError> {
     let mut replay = Replay { first: 1, ..Replay::default() };
@@ -183,7 +183,7 @@ pub(super) fn read_all(
             && next.header.number != segment.header.number + 1
         {
             let number = segment.header.number + 1;
-            return Err(WalError::MissingSegment { dir: dir.into(), number });
+            return Err(WalError::MissingSegment { dir: dir.to_path_buf(), number });
         }
         replay.segments.push_back((segment.header.number, Index(0)));
         let until = next.as_ref().map(|next| next.header.first_seq);
@@ -200,7 +200,7 @@ pub(super) fn read_all(
     };
     if mark_end != replay.marked() {
         let (from, upto) = (Index(replay.marked() + 1), Index(mark_end));
-        return Err(WalError::MissingEntries { dir: dir.into(), from, upto });
+        return Err(WalError::MissingEntries { dir: dir.to_path_buf(), from, upto });
     }
     if replay.metadata.is_none() {
         return Err(segment_contradiction(
@@ -283,7 +283,38 @@ pub fn salvage(
     Ok(connected.collect())
 }
 
-fn segment_contradiction(dir: &Path, number: u64, what: &'static str) -> WalError {
+/// The log to which a segment belongs.
+#[derive(Clone, Debug)]
+pub struct SegmentOrigin {
+    pub segment: PathBuf,
+    /// The salt that was given to [`Wal::create`](super::Wal::create).
+    pub salt: u64,
+    /// `None` if the segment's first batch is damaged.
+    pub cluster: Option<u64>,
+}
+
+/// Reads the beginning of each segment in `dir`, without taking the lock or changing anything.
+/// Segments without a readable header are left out.
+pub fn origins(disk: &dyn Disk, dir: &Path) -> Vec<SegmentOrigin> {
+    let read = |name: &String| {
+        let (number, path) = (segment_number(name)?, dir.join(name));
+        let mut segment =
+            Segment::new(disk.open(&path, OpenMode::Read).ok()?, path, number).ok()?;
+        let mut cluster = None;
+        let add = |record| {
+            if let Record::Metadata(owner) = record {
+                cluster = Some(owner.cluster);
+            }
+            Ok(())
+        };
+        // An error leaves the cluster unknown.
+        let _ = segment.replay(add, Some(segment.header.first_seq + 1));
+        Some(SegmentOrigin { salt: segment.header.salt, segment: segment.path, cluster })
+    };
+    disk.list(dir).unwrap_or_default().iter().filter_map(read).collect()
+}
+
+fn segment_contradiction(dir: &SegmentDir, number: u64, what: &'static str) -> WalError {
     WalError::Contradiction { segment: segment_path(dir, number), offset: 0, what }
 }
 
@@ -295,7 +326,7 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Self, WalError> {
+    fn open(disk: &dyn Disk, dir: &SegmentDir, number: u64) -> Result<Self, WalError> {
         let segment = Self::open_any_length(disk, dir, number)?;
         segment.check_length()?;
         Ok(segment)
@@ -312,7 +343,7 @@ impl Segment {
     /// Opens a segment even if its file was truncated.
     pub(super) fn open_any_length(
         disk: &dyn Disk,
-        dir: &Path,
+        dir: &SegmentDir,
         number: u64,
     ) -> Result<Self, WalError> {
         let path = segment_path(dir, number);

@@ -28,13 +28,14 @@ use super::preallocate::PreallocatedFiles;
 use super::record::{self, Mark, Metadata, Record, WalRecord};
 use super::recover::{Replay, Segment, Tail};
 use super::{
-    Begin, Head, WalOptions, begin_segment, lock, new_pending, segment_numbers, segment_path,
+    Begin, Head, SegmentDir, WalOptions, begin_segment, lock, new_pending, segment_numbers,
+    segment_path,
 };
 
 /// The intact end of a damaged log. It has the latest hard state and all entries after `base`.
 pub struct Suffix<'a> {
     disk: &'a dyn Disk,
-    dir: &'a Path,
+    dir: SegmentDir,
     metadata: Metadata,
     base: LogPosition,
     replay: Replay,
@@ -45,8 +46,9 @@ pub struct Suffix<'a> {
 impl<'a> Suffix<'a> {
     /// Reads the intact end of a damaged log, and changes nothing. Returns `None` if the damage may
     /// hide the member's ids, the latest vote or the end of the log.
-    pub fn read(disk: &'a dyn Disk, dir: &'a Path) -> Result<Option<Self>, WalError> {
+    pub fn read(disk: &'a dyn Disk, dir: &Path) -> Result<Option<Self>, WalError> {
         let _lock = lock(disk, dir)?;
+        let dir = &SegmentDir::find(disk, dir)?;
         let open = |number| match Segment::open_any_length(disk, dir, number) {
             Err(WalError::Corruption { .. }) => Ok(None),
             opened => opened.map(Some),
@@ -90,7 +92,7 @@ impl<'a> Suffix<'a> {
         // batch of the last segment after the first.
         let boot = owner.boot.max(segment.header.boot) + (tail.seq - segment.header.first_seq);
         let metadata = Metadata { boot, ..owner };
-        Ok(base.map(|base| Self { disk, dir, metadata, base, replay, tail, _lock }))
+        Ok(base.map(|base| Self { disk, dir: dir.clone(), metadata, base, replay, tail, _lock }))
     }
 
     /// Returns the id of the cluster that the log belongs to.
@@ -102,6 +104,7 @@ impl<'a> Suffix<'a> {
     /// Returns whether it did.
     pub fn replace_log(self, applied: LogPosition, options: WalOptions) -> Result<bool, WalError> {
         let Self { disk, dir, metadata, base, replay, tail, _lock } = self;
+        let dir = &dir;
         if base != applied && !replay.entries.iter().any(|entry| position(entry) == applied) {
             return Ok(false);
         }

@@ -26,7 +26,7 @@ pub struct DiskImage {
     pub files: Vec<String>,
     /// The same listing after opening the WAL and the store, which cleans up as a restart would.
     pub files_opened: Vec<String>,
-    /// The data directory's id, from the file `store-id`.
+    /// The data directory's id, from `member/snap/db` or `store-id`.
     pub store_id: u64,
     pub log: Recovered,
     /// The last entry that the store has applied.
@@ -141,16 +141,13 @@ impl Opened {
         host.fail_writes(0);
         host.crash_in(u64::MAX);
         let disk = host.boot();
-        let paths = DataDirPaths::new(&host.root().join("data"), None);
+        let paths = DataDirPaths::new(&host.root().join("data"), None).on(&disk);
         if !datadir::exists(&disk, &paths) {
             return Ok(None);
         }
         let describe = |error: &dyn std::fmt::Display| error.to_string();
         let files = files(&paths.member);
-        let store_id = std::fs::read_to_string(paths.member.join("store-id"));
-        let store_id = store_id.map_err(|error| describe(&error))?;
-        let store_id = u64::from_str_radix(store_id.get(..16).unwrap_or_default(), 16);
-        let store_id = store_id.map_err(|error| describe(&error))?;
+        let store_id = datadir::read_store_id(&disk, &paths).map_err(|error| describe(&error))?;
         let log = Wal::open(&disk, &paths.log, WalOptions::default());
         let (log, recovered) = log.map_err(|error| describe(&error))?;
         drop(log);

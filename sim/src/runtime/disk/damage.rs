@@ -181,7 +181,7 @@ pub(super) fn is_log(path: &Path) -> bool {
 }
 
 fn is_segment(path: &Path) -> bool {
-    path.extension().is_some_and(|it| it == "raft")
+    path.file_name().is_some_and(|name| mainstay_wal::is_segment(&name.to_string_lossy()))
 }
 
 /// Flips the bit of `data` that `noise` selects. `data` must not be empty.

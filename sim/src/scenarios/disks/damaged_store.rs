@@ -85,7 +85,7 @@ async fn serves_the_rest(scene: &mut Scene, count: usize) -> Act {
 /// Flips a bit in every copy of the padded value in `data.mdb`. Returns the number of copies.
 fn flip(scene: &Scene, i: usize) -> Result<usize, Violation> {
     let fails = |error: std::io::Error| Violation::new("scenario", format!("the store: {error}"));
-    let stores = scene.world.slots[i].disk.root().join("data/member/store");
+    let stores = scene.world.slots[i].disk.root().join("data/member/snap/store");
     // The padded value was the scenario's second put.
     let (padding, mut copies) = (padding(2, PADDING_BYTES), 0);
     for dir in std::fs::read_dir(stores).map_err(fails)? {

@@ -71,7 +71,7 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     must(scene.leader().await? != victim, "a member with a wrong value leads")?;
 
     scene.world.stop(i, Duration::from_secs(30)).await;
-    let request = scene.world.slots[i].disk.root().join("data/member/rebuild");
+    let request = scene.world.slots[i].disk.root().join("data/member/snap/rebuild");
     must(std::fs::write(request, "").is_ok(), "the request for a rebuild cannot be written")?;
     rebuild(scene, &victim, &leader).await
 }
@@ -116,7 +116,7 @@ async fn wait_for_alarms(
 fn corrupt(scene: &Scene, i: usize) -> Act {
     let fails =
         |error: &dyn std::fmt::Display| Violation::new("scenario", format!("the store: {error}"));
-    let stores = scene.world.slots[i].disk.root().join("data/member/store");
+    let stores = scene.world.slots[i].disk.root().join("data/member/snap/store");
     let dir = generations::current(&Files, &stores).map_err(|error| fails(&error))?;
     let (path, copy) = (dir.join("data.mdb"), tempfile::tempdir().map_err(|error| fails(&error))?);
     let before = std::fs::read(&path).map_err(|error| fails(&error))?;

@@ -31,7 +31,11 @@ impl KeepOwner {
     fn nearest(paths: &DataDirPaths, top: &Path) -> Self {
         let owner = top.ancestors().take(2).find_map(|dir| dir.metadata().ok());
         Self(owner.filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root()).map(|it| {
-            ([top.to_owned(), paths.log.clone()], Uid::from_raw(it.uid()), Gid::from_raw(it.gid()))
+            (
+                [top.to_owned(), paths.wal().to_owned()],
+                Uid::from_raw(it.uid()),
+                Gid::from_raw(it.gid()),
+            )
         }))
     }
 }

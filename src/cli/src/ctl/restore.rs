@@ -163,7 +163,7 @@ impl Restore {
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
                 "path": image.path(),
-                "wal-dir": paths.log.display().to_string(),
+                "wal-dir": paths.wal().display().to_string(),
                 "data-dir": data_dir.display().to_string(),
             });
             if let (Some(facts), Value::Object(more)) = (facts.as_object_mut(), more) {

@@ -36,7 +36,7 @@ use std::path::Path;
 use clap::{ArgMatches, ColorChoice, Command};
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::{self, DataDirPaths};
 
 use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;
@@ -142,7 +142,7 @@ fn format(matches: &ArgMatches) -> Outcome<Format> {
 /// Opens the store of a stopped member, and locks its data directory.
 fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
     let (member, shown) = (dir.join("member"), dir.display());
-    let stores = member.join("store");
+    let stores = DataDirPaths::new(dir, None).on(disk).stores.clone();
     if !disk.exists(&stores) {
         return Err(failed(format!("{shown} is not a data directory of Mainstay")));
     }
@@ -169,6 +169,9 @@ fn open(disk: &dyn Disk, path: &std::path::Path) -> Outcome<mainstay_etcdfile::I
             failed(format!("{shown}: {error}"))
         }
     })?;
+    if datadir::is_db_file(disk, path) {
+        return Err(failed(format!("{shown} is not a backup. {}", datadir::NO_BACKUP)));
+    }
     mainstay_etcdfile::Image::open(file, shown.to_string()).map_err(failed)
 }
 

@@ -113,7 +113,7 @@ impl Repairs {
         let written = worker.ask(move || record.write(&*disk, &paths)).await;
         written
             .unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
-            .inspect_err(|error| error!(%error, "the file member/repair cannot be written"))
+            .inspect_err(|error| error!(%error, "the repair record cannot be written"))
     }
 
     /// Clears the recorded fault after the store has proved to be intact. A fault more severe than

@@ -193,7 +193,7 @@ impl Driver {
             inbox,
             requests,
             pending_requests,
-            file_check: FileCheck::new(runtime, &stores, events.clone()),
+            file_check: FileCheck::new(runtime, &settings.repairs.paths, events.clone()),
             defragmentation: Defragmentation::new(
                 runtime,
                 [store_writer.worker(), reading.clone()],
@@ -367,7 +367,7 @@ impl Driver {
         self.snapshots.tick(&mut self.applier, &self.settings);
         self.snapshots.keep_entries_for_copies(&mut self.consensus);
         self.seek_state(now);
-        if self.file_check.start_if_due(now) {
+        if self.file_check.start_if_due(now, self.applier.reader().members().level()) {
             self.consensus.wal().check_files();
         }
         let (reader, tokens) =

@@ -561,7 +561,7 @@ fn start_maintenance(
         let compactions = auto_compaction::run(Periodic::new(local), retention);
         drop(runtime.spawn(Executor::Serve, "auto-compaction", compactions));
     }
-    let scrubber = Scrubber::new(Periodic::new(local), &paths.member, config.scrub_interval);
+    let scrubber = Scrubber::new(Periodic::new(local), &paths.records(), config.scrub_interval);
     drop(runtime.spawn(Executor::Serve, "scrub", scrubber.run()));
     if config.auto_defrag {
         drop(runtime.spawn(Executor::Serve, "auto-defrag", auto_defrag::run(Periodic::new(local))));

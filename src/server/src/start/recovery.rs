@@ -244,7 +244,7 @@ impl<'a> Recovery<'a> {
             }
             Some(Finding::Diverged) => return Err(StartError::Recorded(Loss::Store, reason)),
             _ if rebuild::is_requested(disk, paths) => {
-                let reason = "the file member/rebuild asks for a rebuild; delete it to cancel that";
+                let reason = "the file `rebuild` asks for a rebuild; delete it to cancel that";
                 return Err(StartError::Recorded(Loss::Store, reason.to_owned()));
             }
             _ => {}

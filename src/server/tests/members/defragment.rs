@@ -38,7 +38,7 @@ async fn delete_all(client: &Client) {
 
 /// Opens the store of a stopped member.
 fn stored(dir: &Path) -> Store {
-    let current = generations::current(&Files, &dir.join("member/store")).expect("a store");
+    let current = generations::current(&Files, &dir.join("member/snap/store")).expect("a store");
     let storage = Storage::open(&current, StorageOptions::default()).expect("opened");
     Store::open(storage).expect("sound")
 }
@@ -53,7 +53,7 @@ fn member<T>(dir: &Path, flags: &[&str], work: impl AsyncFnOnce(&Client, &LocalM
         server.stop().await;
         result
     });
-    let current = generations::current(&Files, &dir.join("member/store")).expect("a store");
+    let current = generations::current(&Files, &dir.join("member/snap/store")).expect("a store");
     mainstay_storage::closing(&current).iter().for_each(mainstay_storage::Closing::wait);
     result
 }

@@ -18,7 +18,8 @@ async fn raise_alarm(local: &LocalMember) {
 
 /// Waits until the store of a stopped member is closed, and returns its directory.
 fn closed(data_dir: &Path) -> std::path::PathBuf {
-    let current = generations::current(&Files, &data_dir.join("member/store")).expect("a store");
+    let current =
+        generations::current(&Files, &data_dir.join("member/snap/store")).expect("a store");
     mainstay_storage::closing(&current).iter().for_each(mainstay_storage::Closing::wait);
     current
 }

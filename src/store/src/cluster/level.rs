@@ -15,7 +15,7 @@
 //! | level | first release | change |
 //! |---|---|---|
 //! | 3 | 0.3.0 | the oldest level that this release supports |
-//! | 4 | 0.4.0 | no stored or sent format differs yet |
+//! | 4 | 0.4.0 | the files are in `member/wal` and `member/snap` (`datadir/layout.rs`) |
 
 use mainstay_types::FormatLevel;
 

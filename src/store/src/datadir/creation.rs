@@ -9,10 +9,12 @@ use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::error::BootError;
-use super::format::{OLD_LOG, set_first_level};
+use super::format::{OLD_LOG, mark_level_3};
+use super::identity::{self, Identity};
+use super::layout::{self, LAYOUT_LEVEL, RECORDS};
 use super::{
-    DataDirPaths, LOG, LOG_MARK, NO_MARK, NewMember, RESTORE_MARK, exists, findings, io, mark_log,
-    markers, read_mark, write_store_id,
+    DataDirPaths, LOG, LOG_MARK, Mark, NO_MARK, NewMember, RESTORE_MARK, RESTORED_MARK, exists,
+    findings, io, mark_log, markers, read_mark, write_store_id,
 };
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
@@ -27,16 +29,35 @@ pub fn create(
     mut random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
 ) -> Result<(), BootError> {
-    write_store_id(disk, paths, random(), NO_MARK)?;
+    let salt = begin(disk, paths, new_member, &mut random, NO_MARK)?;
     let empty = |dir: &Path| Ok(Storage::create(dir, StorageOptions::default())?);
-    create_with(disk, paths, new_member, log_options, random, crash_point, empty)
+    create_with(disk, paths, new_member, log_options, salt, crash_point, empty)
+}
+
+/// Chooses the layout and writes the store id. Returns the salt for the log.
+fn begin(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    new_member: &NewMember,
+    random: &mut impl FnMut() -> u64,
+    mark: &Mark,
+) -> Result<u64, BootError> {
+    let (store_id, salt) = (random(), random());
+    if paths.is_level_3() && new_member.level < LAYOUT_LEVEL {
+        write_store_id(disk, paths, store_id, mark)?;
+        mark_level_3(disk, paths)?;
+    } else {
+        let cluster = new_member.cluster_id.0;
+        layout::begin(disk, paths, Identity { store_id, cluster, salt, mark: *mark })?;
+    }
+    Ok(salt)
 }
 
 /// The name prefix under which a restore keeps the `member` folder that it replaces.
 pub const OLD_MEMBER: &str = "member.old.";
 
 /// Names that file systems put into the root of a volume. Members do not use them.
-const VOLUME_NAMES: [&str; 6] =
+pub(super) const VOLUME_NAMES: [&str; 6] =
     ["lost+found", ".snap", ".snapshot", ".snapshots", ".trashcan", ".zfs"];
 
 /// Tells whether `dir` is missing or effectively empty. It ignores the file system's own entries,
@@ -49,10 +70,14 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore
 /// that was interrupted may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own = ["lock", OLD_LOG, LOG, "store", "store-id", findings::FILE];
-    Ok(is_unused(disk, &paths.member, |name| own.contains(&name) || name.starts_with("level-"))
+    let own = ["lock", OLD_LOG, LOG, "store", "store-id", "level-3", "snap", "wal", "db.new"];
+    let is_own = |name: &str| own.contains(&name) || RECORDS.contains(&name);
+    let paths = &paths.on(disk);
+    Ok([&paths.member, &paths.snap()].iter().all(|dir| is_unused(disk, dir, is_own))
         && !exists(disk, paths)
-        && is_unused(disk, &paths.log, wal::is_without_data)
+        && [paths.log.as_path(), &paths.member.join("wal")]
+            .iter()
+            .all(|dir| is_unused(disk, dir, wal::is_without_data))
         && read_mark(disk, paths)? != *LOG_MARK)
 }
 
@@ -73,15 +98,18 @@ pub fn restore<E: From<BootError>>(
     crash_point: impl Fn(&'static str),
     fill: impl FnOnce(&Path) -> Result<Storage, E>,
 ) -> Result<(), E> {
-    let store_id = random();
-    let restored = write_store_id(disk, paths, store_id, RESTORE_MARK)
-        .and_then(|()| findings::forget(disk, paths))
-        .and_then(|()| remove_store(disk, paths))
-        .map_err(E::from)
-        .and_then(|()| create_with(disk, paths, new_member, log_options, random, crash_point, fill))
+    let restored = (|| -> Result<(), E> {
+        let salt = begin(disk, paths, new_member, &mut random, RESTORE_MARK)?;
+        findings::forget(disk, paths)?;
+        remove_store(disk, paths)?;
+        create_with(disk, paths, new_member, log_options, salt, crash_point, fill)?;
         // Record that the log exists, so that a start with the wrong `--wal-dir` is rejected.
-        .and_then(|()| Ok(mark_log(disk, paths)?))
-        .and_then(|()| Ok(markers::place(disk, paths)?));
+        if paths.is_level_3() {
+            mark_log(disk, paths)?;
+            return Ok(markers::place(disk, paths)?);
+        }
+        Ok(identity::publish(disk, paths, RESTORED_MARK)?)
+    })();
     restored.inspect_err(|_| {
         // Ignore a failed cleanup: a start rejects the leftovers, and the next restore removes
         // them.
@@ -92,15 +120,17 @@ pub fn restore<E: From<BootError>>(
 /// Deletes all generations of the store, and leaves an empty directory.
 fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let stores = &paths.stores;
-    let made = disk.remove_dir_all(stores).and_then(|()| disk.create_dir_all(stores));
-    made.and_then(|()| disk.sync_dir(&paths.member)).map_err(io(stores))
+    let removed = if disk.exists(stores) { disk.remove_dir_all(stores) } else { Ok(()) };
+    let made = removed.and_then(|()| disk.create_dir_all(stores));
+    made.and_then(|()| disk.sync_dir(&paths.records())).map_err(io(stores))
 }
 
 /// Removes all that a restore has made. The caller must hold the lock.
 ///
-/// NB: The `store-id` file is removed last, because it marks the restore as unfinished and so
+/// NB: The store id is removed last, because it marks the restore as unfinished and so
 /// prevents a start on the leftovers.
 pub fn remove_unrestored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
     for name in disk.list(&paths.log).map_err(io(&paths.log))? {
         if !VOLUME_NAMES.contains(&name.as_str()) {
             let path = paths.log.join(name);
@@ -118,13 +148,19 @@ fn create_with<E: From<BootError>>(
     paths: &DataDirPaths,
     new_member: &NewMember,
     log_options: WalOptions,
-    mut random: impl FnMut() -> u64,
+    salt: u64,
     crash_point: impl Fn(&'static str),
     fill: impl FnOnce(&Path) -> Result<Storage, E>,
 ) -> Result<(), E> {
     crash_point("store_id_written");
-    set_first_level(disk, paths, new_member.level)?;
+    for dir in [&paths.log, &paths.stores] {
+        disk.create_dir_all(dir).map_err(io(dir))?;
+    }
     sync_above(disk, paths)?;
+    if !paths.is_level_3() {
+        disk.sync_dir(&paths.snap()).map_err(io(&paths.stores))?;
+        identity::claim_store(disk, paths)?;
+    }
     let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     let storage = fill(&dir)?;
     // The initial members' entries are applied here and never replicated. So every initial member
@@ -143,13 +179,13 @@ fn create_with<E: From<BootError>>(
     generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
     crash_point("store_created");
     let (cluster, member) = (new_member.cluster_id.0, new_member.id.0);
-    let salt = random();
     let begin = new_member.entries.last().map(|last| {
         let hard_state = HardState { term: last.term, vote: None, commit: last.index };
         (last.position(), records::stored(hard_state))
     });
     let owner = (cluster, member);
-    let log = Wal::create(disk, &paths.log, log_options, owner, salt, begin);
+    let create = if paths.is_level_3() { Wal::create_with_old_names } else { Wal::create };
+    let log = create(disk, &paths.log, log_options, owner, salt, begin);
     log.and_then(Wal::close).map_err(BootError::from)?;
     Ok(())
 }
@@ -176,7 +212,7 @@ pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErro
 pub(crate) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let data_dir = paths.member.parent();
     let dirs: BTreeSet<&Path> =
-        [&paths.member, &paths.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
+        [&paths.member, &*paths.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
     for dir in dirs {
         let path = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         match disk.sync_dir(path) {

@@ -81,6 +81,25 @@ pub enum BootError {
         /// The directory that should contain the log.
         log: PathBuf,
     },
+    /// `member/snap/db` is missing, damaged or was overwritten.
+    #[error(
+        "{} is missing or holds no store id. To use a backup, run `mainstayutl snapshot restore` \
+         instead of copying it there", .0.display()
+    )]
+    NoIdentity(PathBuf),
+    /// The log or the store comes from another data directory than `member/snap/db`.
+    #[error(
+        "{} does not belong to {}, but to another member, cluster or restore. Check --wal-dir. \
+         After a restore, delete the old log first, and replace both `wal` and `snap`",
+        part.display(), db.display()
+    )]
+    Mixed {
+        part: PathBuf,
+        db: PathBuf,
+        /// Whether both come from members of one cluster that have run. The member may then rejoin
+        /// that cluster, provided that the log is its own.
+        is_same_cluster: bool,
+    },
     /// A restore was interrupted, or is running.
     #[error(
         "the data directory {} holds a part of a backup, because a restore has not finished: run \

@@ -1,6 +1,6 @@
 //! Records the findings about a member's data, and keeps the old data after a repair.
 //!
-//! The file `member/repair` has the [`Record`] in its first sector, and the crash mark after it.
+//! The file `repair` has the [`Record`] in its first sector, and the crash mark after it.
 //! The file exists from the first start and is overwritten in place, so a finding can be recorded
 //! even on a full disk.
 //!
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BootError, DataDirPaths};
 
-/// The name of the file in `member/`.
+/// The name of the file in `DataDirPaths::records`.
 pub(super) const FILE: &str = "repair";
 
 /// The name of the folders with the data from before the last repair.
@@ -145,7 +145,7 @@ impl Record {
         let file = disk.open(&path, mode)?;
         file.write_at(&bytes, 0)?;
         file.sync_data()?;
-        disk.sync_dir(&paths.member)
+        disk.sync_dir(&paths.records())
     }
 
     /// Adds a finding, unless a more severe one is known.
@@ -182,7 +182,7 @@ fn is_recent(time: u64, now: u64) -> bool {
 }
 
 pub fn path(paths: &DataDirPaths) -> PathBuf {
-    paths.member.join(FILE)
+    paths.records().join(FILE)
 }
 
 /// Deletes the repair record. Its findings do not apply to the data from a restore or an import.
@@ -191,7 +191,7 @@ pub(super) fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
     if !disk.exists(&path) {
         return Ok(());
     }
-    disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.member)).map_err(super::io(&path))
+    disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.records())).map_err(super::io(&path))
 }
 
 /// Moves the WAL and the store into quarantine, under a `tag` that is unique to this repair.
@@ -248,7 +248,7 @@ mod tests {
     fn directory() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
         let paths = DataDirPaths::new(Path::new("/d"), None);
-        disk.create_dir_all(&paths.member).expect("a directory");
+        disk.create_dir_all(&paths.records()).expect("a directory");
         (disk, paths)
     }
 

@@ -2,18 +2,16 @@
 //!
 //! A directory is at level 3 or above if its cluster's replicated level says so, or if the member
 //! was created at such a level. The second case matters for a new cluster, whose log has not set a
-//! level yet. Empty marker files record it: a member created at level 4 has `level-3` and
-//! `level-4`, because release 0.3.0 looks only for the first.
+//! level yet. At level 3, the empty file `level-3` records it, and at level 4 the layout does.
 
 use std::io;
-use std::path::PathBuf;
 
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::FormatLevel;
 use mainstay_wal as wal;
 
-use super::{BootError, DataDirPaths, LOG, takeover};
+use super::{BootError, DataDirPaths, LAYOUT_LEVEL, LOG, takeover};
 use crate::machine::{Machine, MachineOptions};
 
 /// The folder in which release 0.3.0 keeps the WAL until its cluster has reached level 3.
@@ -22,32 +20,21 @@ pub(super) const OLD_LOG: &str = "log";
 /// The dummy segment that release 0.3.0 leaves in `OLD_LOG` when it has moved the WAL away.
 const BARRIER: &str = "0000000000000000.raft";
 
-/// Returns each supported level with its marker file, in ascending order.
-fn markers(paths: &DataDirPaths) -> impl Iterator<Item = (FormatLevel, PathBuf)> {
-    (FormatLevel::OLDEST.get()..=FormatLevel::NEWEST.get())
-        .map(|level| (FormatLevel::new(level), paths.member.join(format!("level-{level}"))))
-}
+const MARKER: &str = "level-3";
 
-/// Returns the level at which this member was created, or `UNSET` if it is not recorded.
+/// Returns the level that the directory's files prove, or `UNSET`.
 pub fn first_level(disk: &dyn Disk, paths: &DataDirPaths) -> FormatLevel {
-    let marked = markers(paths).filter(|(_, path)| disk.exists(path));
-    marked.last().map_or(FormatLevel::UNSET, |(level, _)| level)
+    match paths.is_level_3() {
+        false => LAYOUT_LEVEL,
+        true if disk.exists(&paths.member.join(MARKER)) => FormatLevel::OLDEST,
+        true => FormatLevel::UNSET,
+    }
 }
 
-/// Creates and removes marker files, so that `first_level` returns `first`.
-pub(super) fn set_first_level(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    first: FormatLevel,
-) -> Result<(), BootError> {
-    for (level, path) in markers(paths) {
-        match (level <= first, disk.exists(&path)) {
-            (true, false) => drop(disk.open(&path, OpenMode::Create).map_err(super::io(&path))?),
-            (false, true) => disk.remove_file(&path).map_err(super::io(&path))?,
-            _ => {}
-        }
-    }
-    disk.sync_dir(&paths.member).map_err(super::io(&paths.member))
+pub(super) fn mark_level_3(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let path = paths.member.join(MARKER);
+    let created = disk.open(&path, OpenMode::Create);
+    created.and_then(|_| disk.sync_dir(&paths.member)).map_err(super::io(&path))
 }
 
 /// Returns the names in `OLD_LOG` if release 0.3.0 would take the WAL from there, or else none.
@@ -57,7 +44,7 @@ fn old_log(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<Vec<String>> {
     // old folder, its WAL would seem lost, and the member would rejoin.
     let is_moved = disk.list(&paths.log).is_ok_and(|names| !names.is_empty())
         || disk.file_id(&old.join(BARRIER)).is_ok();
-    let is_unused = paths.log != paths.member.join(LOG) || is_moved || !disk.exists(&old);
+    let is_unused = *paths.log != paths.member.join(LOG) || is_moved || !disk.exists(&old);
     if is_unused { Ok(Vec::new()) } else { disk.list(&old) }
 }
 
@@ -91,7 +78,7 @@ pub(super) fn adopt(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErr
     let has_old_log = names.iter().any(|name| wal::is_segment(name));
     // No release puts a WAL into `LOG` below level 3.
     let is_proven = first_level(disk, paths) >= FormatLevel::OLDEST
-        || (paths.log == paths.member.join(LOG) && !has_old_log && super::exists(disk, paths));
+        || (*paths.log == paths.member.join(LOG) && !has_old_log && super::exists(disk, paths));
     if !is_proven && stored_level(disk, paths).map_or(has_old_log, |it| it < FormatLevel::OLDEST) {
         return Err(StorageError::TooOld(paths.member.clone()).into());
     }
@@ -164,7 +151,7 @@ mod tests {
             for level in [2, 3] {
                 let (dir, _) = real_directory(files);
                 let wal_dir = wal_dir.map(|name| dir.path().join(name));
-                let paths = DataDirPaths::new(dir.path(), wal_dir.as_deref());
+                let paths = DataDirPaths::new(dir.path(), wal_dir.as_deref()).on(&Files);
                 std::fs::create_dir_all(&paths.stores).expect("created");
                 let generation = generations::fresh(&Files, &paths.stores).expect("created");
                 let storage = Storage::create(&generation, Default::default()).expect("created");

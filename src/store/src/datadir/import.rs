@@ -92,7 +92,7 @@ impl Import {
         paths: &DataDirPaths,
         options: Options,
     ) -> Result<Self, ImportError> {
-        let path = paths.member.join("snap/db");
+        let path = paths.db();
         let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
         // etcd blocks on this lock before it opens its log, so holding it keeps etcd from starting.
         let lock = disk.lock(&path).map_err(|error| match error.kind() {
@@ -102,8 +102,7 @@ impl Import {
             _ => io(&path)(error).into(),
         })?;
         let image = Image::open(file, path.display().to_string())?;
-        let (member, wal) =
-            read(disk, &image, &takeover::etcd_log(paths), /* is_live */ false)?;
+        let (member, wal) = read(disk, &image, paths.wal(), /* is_live */ false)?;
         check_v2(disk, paths, &member, &wal, &options)?;
         let source = format!("{:?} {} {}", image.commit(), member.applied, wal.checksum);
         let stopped = Some((state(&wal, member.applied)?, lock));
@@ -119,8 +118,7 @@ impl Import {
         backup: Image,
         nonce: u64,
     ) -> Result<Self, ImportError> {
-        let (member, wal) =
-            read(disk, &backup, &takeover::etcd_log(paths), /* is_live */ true)?;
+        let (member, wal) = read(disk, &backup, paths.wal(), /* is_live */ true)?;
         check_v2(disk, paths, &member, &wal, &options)?;
         Self::new(disk, paths, options, backup, member, &nonce.to_string())
     }
@@ -237,7 +235,7 @@ impl Import {
 /// Checks that the store's disk has room for `bytes`, and that the store's and the log's disks keep
 /// enough space for etcd or Mainstay to run.
 pub fn check_space(disk: &dyn Disk, paths: &DataDirPaths, bytes: u64) -> Result<(), ImportError> {
-    for (dir, bytes) in [(&paths.member, bytes), (&paths.log, 0)] {
+    for (dir, bytes) in [(&paths.member, bytes), (&*paths.log, 0)] {
         // The reserve is enough for two WAL segments and a few commits of the store.
         let reserve = (disk.size_bytes(dir).map_err(io(dir))? / 8 + (24 << 20)).min(192 << 20);
         let (free, needed) = (disk.free_bytes(dir).map_err(io(dir))?, bytes + reserve);

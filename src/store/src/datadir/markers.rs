@@ -1,11 +1,9 @@
-//! Occupies etcd's paths in the directory of a member, because other programs rely on them.
+//! Occupies etcd's paths in a directory of format level 3, as release 0.3.0 does.
 //!
 //! `member/snap/db` is a directory. So etcd cannot open its database and exits, wherever its
 //! `--wal-dir` is. A job that copies the file fails instead of saving old data. Installers find
 //! this path and `member/wal`, and conclude that the machine has joined. So the markers are placed
 //! only after the log exists.
-
-use std::path::PathBuf;
 
 use mainstay_runtime::{Disk, OpenMode};
 use tracing::warn;
@@ -15,13 +13,9 @@ use super::{BootError, DataDirPaths, takeover};
 const README: &str = "This member runs Mainstay. This directory keeps etcd from starting \
                       here.\nFor a backup, run `mainstayctl snapshot save FILE`.\n";
 
-fn database(paths: &DataDirPaths) -> PathBuf {
-    paths.member.join("snap/db")
-}
-
 /// Tells whether `member/snap/db` is a file, as etcd makes it.
 pub(super) fn has_etcd_database(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
-    let path = database(paths);
+    let path = paths.db();
     disk.exists(&path) && disk.list(&path).is_err()
 }
 
@@ -29,7 +23,7 @@ pub(super) fn has_etcd_database(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
 /// etcd from starting here, and installers look for both. After an import, etcd's database is kept
 /// as `db.before-import`.
 pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    let (path, wal) = (database(paths), paths.member.join("wal"));
+    let (path, wal) = (paths.db(), paths.member.join("wal"));
     let (snap, readme) = (paths.member.join("snap"), path.join("README"));
     if disk.exists(&readme) && disk.exists(&wal) {
         return Ok(());
@@ -73,7 +67,7 @@ mod tests {
             let snap = paths.member.join("snap");
             std::fs::create_dir_all(&snap).expect("made");
             if has_database {
-                std::fs::write(database(&paths), "etcd").expect("written");
+                std::fs::write(paths.db(), "etcd").expect("written");
             }
             if is_imported {
                 std::fs::write(paths.member.join(takeover::DESCRIPTION), "").expect("written");
@@ -82,7 +76,7 @@ mod tests {
                 std::fs::rename(&snap, dir.path().join("away")).expect("moved");
             }
             place(&Files, &paths).expect("placed");
-            assert!(database(&paths).is_dir() && paths.member.join("wal").is_dir());
+            assert!(paths.db().is_dir() && paths.member.join("wal").is_dir());
             assert_eq!(snap.join("db.before-import").exists(), is_imported);
             let _ = std::fs::remove_file(paths.member.join(takeover::DESCRIPTION));
             assert_eq!(takeover::progress(&Files, &paths).ok(), Some(takeover::Progress::Done));

@@ -1,5 +1,6 @@
 //! The data directory of a member, and the start from it.
 //!
+//! - `layout` says where the files are, and `identity` checks that they belong together.
 //! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
 //! - [`findings`] records what is wrong with the directory, and keeps the data from before a
@@ -70,7 +71,9 @@ mod error;
 pub mod findings;
 pub mod force_new_cluster;
 mod format;
+mod identity;
 pub mod import;
+mod layout;
 mod markers;
 mod open_log;
 pub mod presence;
@@ -78,7 +81,7 @@ pub mod rebuild;
 pub mod salvage;
 pub mod takeover;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_raft::{self as raft, Restored};
@@ -95,31 +98,14 @@ pub use self::creation::{
 };
 pub use self::error::BootError;
 pub use self::format::first_level;
+pub use self::identity::{NO_BACKUP, is_db_file};
+pub use self::layout::{DataDirPaths, Folder, LAYOUT_LEVEL, announce};
 use crate::cluster::{Member, Membership};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
 
-/// The folder of the WAL in `member/`, unless `--wal-dir` chooses one. It is not called `log`,
-/// because backup tools and cleaners often exclude that name.
+/// The folder of the WAL in `member/` at format level 3, unless `--wal-dir` chooses one.
 const LOG: &str = "raft";
-
-#[derive(Clone, Debug)]
-pub struct DataDirPaths {
-    /// The directory for everything except a log in `--wal-dir`.
-    pub member: PathBuf,
-    /// The WAL directory.
-    pub log: PathBuf,
-    /// The parent of the store's LMDB directories (its *generations*).
-    pub stores: PathBuf,
-}
-
-impl DataDirPaths {
-    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
-        let member = data_dir.join("member");
-        let log = wal_dir.map_or_else(|| member.join(LOG), Path::to_path_buf);
-        Self { log, stores: member.join("store"), member }
-    }
-}
 
 /// A fresh member's identity and its cluster.
 #[derive(Clone, Debug)]
@@ -153,14 +139,18 @@ pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
     move |error| BootError::Io { path: path.to_path_buf(), error }
 }
 
-/// Locks the data directory for this process, and creates its folders if they do not exist.
+/// Locks the data directory for this process, updates `paths` to its layout, and creates its
+/// folders if they do not exist.
 ///
 /// # Errors
 /// If another process holds the lock, or if the directory has an older format.
 pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
     disk.create_dir_all(&paths.member).map_err(io(&paths.member))?;
     let lock = lock(disk, paths)?;
-    format::adopt(disk, paths)?;
+    layout::settle(disk, paths)?;
+    if paths.is_level_3() {
+        format::adopt(disk, paths)?;
+    }
     for dir in [&paths.log, &paths.stores] {
         disk.create_dir_all(dir).map_err(io(dir))?;
     }
@@ -178,8 +168,11 @@ pub fn lock(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
 
 /// Tells whether the data directory holds a member, which is so once its WAL has a segment.
 pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    let paths = &paths.on(disk);
     disk.list(&paths.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
         || format::has_old_log(disk, paths)
+        // During the move to level 4, the segments may be in either folder.
+        || identity::read(disk, paths).ok().flatten().is_some_and(|it| it.mark == *MOVING_MARK)
 }
 
 /// Reads a member from its disk. `seed` is fresh randomness for the Raft node (see
@@ -197,7 +190,12 @@ pub fn boot(
     let (mut log, mut recovered, skipped_damage) =
         open_log::open_log(disk, paths, log_options, auto_repair)?;
     mark_log(disk, paths)?;
-    markers::place(disk, paths)?;
+    if paths.is_level_3() {
+        markers::place(disk, paths)?;
+    } else {
+        // Ignore errors, because a member must be able to start on a full disk.
+        let _ = identity::claim_store(disk, paths);
+    }
     if let Some(torn) = &recovered.repaired {
         warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the \
             log");
@@ -269,18 +267,13 @@ pub fn boot(
     })
 }
 
-/// The file in `member/` with the store id.
+/// The file in `member/` with the store id, at format level 3.
 const STORE_ID: &str = "store-id";
 
-fn store_id_path(paths: &DataDirPaths) -> PathBuf {
-    paths.member.join(STORE_ID)
-}
-
-/// A state tag in the `store-id` file. It decides whether a directory without a log counts as
-/// fresh.
+/// A state tag beside the store id. It decides whether a directory without a log counts as fresh.
 pub(super) type Mark = [u8; 4];
 
-/// The member is still being created: only the `store-id` file is sure to exist.
+/// The member is still being created: only the store id is sure to exist.
 pub(super) const NO_MARK: &Mark = b"---\n";
 
 /// The log has been created, so a missing log means lost data.
@@ -288,6 +281,12 @@ const LOG_MARK: &Mark = b"log\n";
 
 /// A backup is being restored.
 const RESTORE_MARK: &Mark = b"bak\n";
+
+/// A backup has been restored at level 4, and no member has started on it yet.
+const RESTORED_MARK: &Mark = b"new\n";
+
+/// The cluster has reached level 4, and some files may still be in the places of level 3.
+const MOVING_MARK: &Mark = b"mov\n";
 
 const MARK_OFFSET: u64 = 17;
 
@@ -309,7 +308,7 @@ pub(super) fn write_store_id(
     id: u64,
     mark: &Mark,
 ) -> Result<(), BootError> {
-    let path = store_id_path(paths);
+    let path = paths.member.join(STORE_ID);
     let write = || {
         // NB: Overwrite in place, because a crash after truncating would leave an empty file. If an
         // earlier attempt has left a store too, `read_mark` would then conclude that a member has
@@ -325,7 +324,7 @@ pub(super) fn write_store_id(
 
 /// Reads the state tag in the `store-id` file without validating it. A missing file yields zeros.
 fn stored_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
-    let (path, mut mark) = (store_id_path(paths), Mark::default());
+    let (path, mut mark) = (paths.member.join(STORE_ID), Mark::default());
     if disk.exists(&path) {
         let mut read = || disk.open(&path, OpenMode::Read)?.read_at(&mut mark, MARK_OFFSET);
         read().map_err(read_error).map_err(io(&path))?;
@@ -335,19 +334,30 @@ fn stored_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError>
 
 /// Reads the state tag, or infers it if it is missing or damaged.
 fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
-    let mark = stored_mark(disk, paths)?;
+    let paths = &paths.on(disk);
+    let mark = match identity::read(disk, paths)? {
+        Some(own) if [NO_MARK, RESTORE_MARK].contains(&&own.mark) => own.mark,
+        Some(_) => *LOG_MARK,
+        None => stored_mark(disk, paths)?,
+    };
     if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
         return Ok(mark);
     }
     // The mark is written before any store is created. So a store without a valid mark is left from
     // a damaged member. Report `LOG_MARK`, so that no new member overwrites it.
     let has_store = disk.list(&paths.stores).is_ok_and(|names| !names.is_empty());
-    Ok(if has_store { *LOG_MARK } else { *NO_MARK })
+    // Level 3 makes `db` a directory once the log exists. If nothing else is here, a script has
+    // copied only `wal` and `snap` of such a member, and must not get an empty cluster.
+    let has_marker = disk.exists(&paths.db().join("README"));
+    Ok(if has_store || has_marker { *LOG_MARK } else { *NO_MARK })
 }
 
-/// Records in the `store-id` file that the log exists.
+/// Records beside the store id that the log exists.
 fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    let path = store_id_path(paths);
+    if !paths.is_level_3() {
+        return identity::publish(disk, paths, LOG_MARK);
+    }
+    let path = paths.member.join(STORE_ID);
     if stored_mark(disk, paths)? == *LOG_MARK {
         return Ok(());
     }
@@ -359,8 +369,12 @@ fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     write().map_err(io(&path))
 }
 
+/// Reads the id of the directory. A directory whose parts don't belong together has none.
 pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootError> {
-    let path = store_id_path(paths);
+    if !paths.is_level_3() {
+        return identity::check(disk, paths).map(|own| own.store_id);
+    }
+    let path = paths.member.join(STORE_ID);
     let read = || {
         let file = disk.open(&path, OpenMode::Read)?;
         let mut text = [0; 64];
@@ -474,14 +488,14 @@ mod tests {
     #[test]
     fn a_store_id_is_read_as_it_was_written_or_not_at_all() {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(Path::new("/d"), None);
+        let paths = DataDirPaths::new(Path::new("/d"), None).on(&disk);
         disk.create_dir_all(&paths.member).expect("a directory");
         write_store_id(&disk, &paths, 0x1234_5678_9abc_def0, NO_MARK).expect("written");
         assert_eq!(read_mark(&disk, &paths).expect("read"), *NO_MARK, "there is no log yet");
         mark_log(&disk, &paths).expect("marked");
         assert_eq!(read_mark(&disk, &paths).expect("read"), *LOG_MARK);
         assert_eq!(read_store_id(&disk, &paths).ok(), Some(0x1234_5678_9abc_def0));
-        let file = disk.open(&store_id_path(&paths), OpenMode::Write).expect("it is there");
+        let file = disk.open(&paths.store_id(), OpenMode::Write).expect("it is there");
         let whole = file.len().expect("a length");
         for bit in 0..whole * 8 {
             let mut byte = [0];
@@ -557,8 +571,9 @@ mod tests {
                         continue;
                     }
                     assert!(!done, "a complete restore is lost");
+                    assert!(!lost.exists(&paths.db()), "a script would skip the restore");
                     let is_rejected = check_fresh(&lost, &paths).is_err();
-                    let has_store = lost.exists(&paths.stores.join("CURRENT"));
+                    let has_store = lost.exists(&paths.on(&lost).stores.join("CURRENT"));
                     assert!(is_rejected || !has_store, "a start would replace the restored store");
                     rejected += usize::from(is_rejected);
                     assert!(is_restorable(&lost, &paths).expect("read"), "after {fuse} calls");
@@ -598,9 +613,9 @@ mod tests {
     #[test]
     fn a_damaged_mark_is_written_again() {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(Path::new("/d"), None);
+        let paths = DataDirPaths::new(Path::new("/d"), None).on(&disk);
         disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
-        disk.put(&store_id_path(&paths), b"0000000000000007\nlof\n".to_vec());
+        disk.put(&paths.store_id(), b"0000000000000007\nlof\n".to_vec());
         mark_log(&disk, &paths).expect("written");
         disk.remove_dir_all(&paths.stores).expect("the store is lost too");
         check_fresh(&disk, &paths).expect_err("it had a log");
@@ -609,10 +624,11 @@ mod tests {
     #[test]
     fn nothing_replaces_a_store_whose_log_and_mark_are_lost() {
         for id in [None, Some(&b""[..]), Some(b"0000000000000007\nlof\n")] {
-            let (disk, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
+            let disk = MemDisk::default();
+            let paths = DataDirPaths::new(Path::new("/d"), None).on(&disk);
             disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
             disk.put(&paths.member.join("snap/db"), vec![1]);
-            id.inspect(|id| disk.put(&store_id_path(&paths), id.to_vec()));
+            id.inspect(|id| disk.put(&paths.store_id(), id.to_vec()));
             let error = check_fresh(&disk, &paths).expect_err("it has a store");
             assert_eq!(error.loss(), Some(salvage::Loss::Promises));
             assert!(!is_restorable(&disk, &paths).expect("read"));

@@ -10,24 +10,25 @@ use std::sync::Arc;
 use mainstay_runtime::{Disk, DiskFile, FileId, OpenMode};
 use mainstay_storage::generations;
 
-use super::{BootError, STORE_ID, io};
+use super::{BootError, DataDirPaths, io};
 
 /// Detects that a running member's files were deleted or replaced, by comparing their ids with
 /// those from the previous check.
 pub struct Presence {
     disk: Arc<dyn Disk>,
     stores: PathBuf,
+    store_id_path: PathBuf,
     seen: Vec<(PathBuf, FileId)>,
-    /// The `store-id` file. It is held open, because some file systems keep a file's id stable only
-    /// while it is open. LMDB holds the store's file open.
+    /// The file with the store id. It is held open, because some file systems keep a file's id
+    /// stable only while it is open. LMDB holds the store's file open.
     store_id: Option<Box<dyn DiskFile>>,
 }
 
 impl Presence {
-    /// Watches the member whose generations are in `stores`. The first check learns the identities
-    /// of the files.
-    pub fn new(disk: Arc<dyn Disk>, stores: &Path) -> Self {
-        Self { disk, stores: stores.to_owned(), seen: Vec::new(), store_id: None }
+    /// The first check learns the identities of the files.
+    pub fn new(disk: Arc<dyn Disk>, paths: &DataDirPaths) -> Self {
+        let (stores, store_id_path) = (paths.stores.clone(), paths.store_id());
+        Self { disk, stores, store_id_path, seen: Vec::new(), store_id: None }
     }
 
     /// Checks that the next start would find the files that the member uses.
@@ -48,7 +49,7 @@ impl Presence {
             io(path)(Error::new(ErrorKind::NotFound, text))
         };
         let Some(dir) = &current else { return Err(gone(&self.stores)) };
-        let store_id = self.stores.with_file_name(STORE_ID);
+        let store_id = self.store_id_path.clone();
         if self.store_id.is_none() {
             match disk.open(&store_id, OpenMode::Read) {
                 Ok(file) => self.store_id = Some(file),
@@ -88,6 +89,14 @@ mod tests {
 
     use super::*;
 
+    /// Returns the paths of a new directory with a store id.
+    fn member(dir: &Path) -> DataDirPaths {
+        let paths = DataDirPaths::new(dir, None);
+        std::fs::create_dir_all(paths.snap()).expect("created");
+        std::fs::write(paths.store_id(), "id").expect("written");
+        paths
+    }
+
     fn switch(stores: &Path) -> PathBuf {
         let dir = generations::fresh(&Files, stores).expect("made");
         std::fs::write(dir.join("data.mdb"), "rows").expect("written");
@@ -97,11 +106,11 @@ mod tests {
 
     #[test]
     fn a_damaged_name_of_the_generation_hides_no_loss() {
-        let member = tempfile::tempdir().expect("a directory");
-        let stores = member.path().join("store");
-        std::fs::write(member.path().join(STORE_ID), "id").expect("written");
+        let root = tempfile::tempdir().expect("a directory");
+        let paths = member(root.path());
+        let stores = paths.stores.clone();
         let dir = switch(&stores);
-        let mut presence = Presence::new(Files.share(), &stores);
+        let mut presence = Presence::new(Files.share(), &paths);
         presence.check().expect("all files are there");
         std::fs::write(stores.join("CURRENT"), "").expect("written");
         std::fs::remove_dir_all(dir).expect("removed");
@@ -112,24 +121,24 @@ mod tests {
     fn a_switch_is_accepted_and_a_lost_or_replaced_file_is_not() {
         let data = "store/0000000000000002/data.mdb";
         let cases = [
-            (STORE_ID, false),
-            (STORE_ID, true),
+            ("db", false),
+            ("db", true),
             (data, false),
             (data, true),
             ("store/CURRENT", false),
             ("store", false),
         ];
         for (name, is_replaced) in cases {
-            let member = tempfile::tempdir().expect("a directory");
-            let stores = member.path().join("store");
-            std::fs::write(member.path().join(STORE_ID), "id").expect("written");
+            let root = tempfile::tempdir().expect("a directory");
+            let paths = member(root.path());
+            let stores = paths.stores.clone();
             let old = switch(&stores);
-            let mut presence = Presence::new(Files.share(), &stores);
+            let mut presence = Presence::new(Files.share(), &paths);
             presence.check().expect("all files are there");
             switch(&stores);
             std::fs::remove_dir_all(old).expect("removed");
             presence.check().expect("the member has switched");
-            let (path, away) = (member.path().join(name), member.path().join("away"));
+            let (path, away) = (paths.snap().join(name), root.path().join("away"));
             std::fs::rename(&path, &away).expect("moved");
             if is_replaced {
                 std::fs::copy(&away, &path).expect("copied");
@@ -142,11 +151,11 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn the_store_id_stays_open_so_that_it_keeps_its_number() {
-        let member = tempfile::tempdir().expect("a directory");
-        let path = member.path().canonicalize().expect("a path").join(STORE_ID);
-        std::fs::write(&path, "id").expect("written");
-        switch(&member.path().join("store"));
-        let mut presence = Presence::new(Files.share(), &member.path().join("store"));
+        let root = tempfile::tempdir().expect("a directory");
+        let paths = member(&root.path().canonicalize().expect("a path"));
+        let path = paths.store_id();
+        switch(&paths.stores);
+        let mut presence = Presence::new(Files.share(), &paths);
         presence.check().expect("all files are there");
         let mut open = std::fs::read_dir("/proc/self/fd").expect("a list").flatten();
         assert!(open.any(|it| it.path().read_link().is_ok_and(|target| target == path)));

@@ -40,7 +40,7 @@ pub struct Identity {
 }
 
 fn request_path(paths: &DataDirPaths) -> PathBuf {
-    paths.member.join("rebuild")
+    paths.records().join("rebuild")
 }
 
 /// Requests a rebuild at the next start, by creating a marker file. A running member does not
@@ -49,12 +49,13 @@ fn request_path(paths: &DataDirPaths) -> PathBuf {
 /// # Errors
 /// If there is no member in the directory, or if the disk returns an error.
 pub fn request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
-    if !disk.exists(&paths.member.join("store-id")) {
+    let paths = &paths.on(disk);
+    if !disk.exists(&paths.store_id()) {
         let text = format!("there is no member in {}", paths.member.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     }
     disk.open(&request_path(paths), OpenMode::Create)?.sync_data()?;
-    disk.sync_dir(&paths.member)
+    disk.sync_dir(&paths.records())
 }
 
 pub fn is_requested(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
@@ -66,7 +67,7 @@ pub fn end_request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
         return Ok(());
     }
     disk.remove_file(&request_path(paths))?;
-    disk.sync_dir(&paths.member)
+    disk.sync_dir(&paths.records())
 }
 
 /// Reads the identity from the log.

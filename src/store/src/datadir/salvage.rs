@@ -14,7 +14,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mainstay_runtime::{Disk, Lock, OpenMode};
+use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::Index;
 use mainstay_wal::{self as wal, WalError};
@@ -62,10 +62,13 @@ impl BootError {
             | Self::Restore(_)
             | Self::LostTail { .. }
             | Self::LogGone { .. }
+            | Self::NoIdentity(_)
+            | Self::Mixed { is_same_cluster: true, .. }
             | Self::Revived(_) => Some(Loss::Promises),
 
             Self::Io { path, error } if matches!(error.kind(), InvalidData | NotFound) => {
-                let store = path.ends_with("member/store").then_some(Loss::CurrentStore);
+                let is_store = path.ends_with("member/store") || path.ends_with("snap/store");
+                let store = is_store.then_some(Loss::CurrentStore);
                 path.ends_with(STORE_ID).then_some(Loss::Promises).or(store)
             }
             Self::Gap { .. } => Some(Loss::CurrentStore),
@@ -117,8 +120,8 @@ pub struct Salvaged {
 
 impl Source {
     /// Finds the store and the log to salvage. `path` is a data directory, a directory within its
-    /// `member` folder, or an `.mdb` file. Returns `None` for any other file, which may be a
-    /// backup.
+    /// `member` folder, its `member/snap/db`, or an `.mdb` file. Returns `None` for any other file,
+    /// which may be a backup.
     ///
     /// # Errors
     /// If there is no store, or if the member is running.
@@ -127,7 +130,8 @@ impl Source {
         path: &Path,
         wal_dir: Option<&Path>,
     ) -> Result<Option<Self>, BootError> {
-        let is_dir = disk.list(path).is_ok();
+        let is_db = path.ends_with("member/snap/db") && super::is_db_file(disk, path);
+        let is_dir = is_db || disk.list(path).is_ok();
         if !is_dir && path.extension().is_none_or(|extension| extension != "mdb") {
             return Ok(None);
         }
@@ -137,7 +141,7 @@ impl Source {
         let paths = path
             .ancestors()
             .filter(|dir| *dir == path || path.starts_with(dir.join("member")))
-            .map(|dir| DataDirPaths::new(dir, wal_dir))
+            .map(|dir| DataDirPaths::new(dir, wal_dir).on(disk))
             .find(|paths| disk.exists(&paths.stores));
         // Lock only an existing file, because locking would create it and the source must not
         // change. Ignore errors other than a held lock: they are expected on a read-only volume.
@@ -156,7 +160,7 @@ impl Source {
         };
         let log = paths.map(|paths| match has_old_log(disk, &paths) {
             true => paths.member.join(OLD_LOG),
-            false => paths.log,
+            false => paths.log.clone(),
         });
         let log = log.or_else(|| wal_dir.map(Path::to_owned));
         Ok(Some(Self { store, log, _lock: lock }))
@@ -209,7 +213,7 @@ impl Source {
 }
 
 pub fn has_store(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
-    find_store(disk, &paths.stores).is_some()
+    find_store(disk, &paths.on(disk).stores).is_some()
 }
 
 /// Returns the file of the current store. A directory that was copied while the member was
@@ -221,14 +225,19 @@ fn find_store(disk: &dyn Disk, stores: &Path) -> Option<PathBuf> {
     current.into_iter().chain(all).map(|dir| dir.join(DATA_FILE)).find(|file| disk.exists(file))
 }
 
-fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
+/// Copies a file, and returns the copy without syncing it.
+pub(super) fn copy(
+    disk: &dyn Disk,
+    from: &Path,
+    to: &Path,
+) -> Result<Box<dyn DiskFile>, BootError> {
     let source = disk.open(from, OpenMode::Read).map_err(io(from))?;
-    let target = disk.open(to, OpenMode::CreateNew).map_err(io(to))?;
+    let target = disk.open(to, OpenMode::Create).map_err(io(to))?;
     let (mut buffer, mut offset) = (vec![0; 1 << 20], 0);
     loop {
         let len = source.read_at(&mut buffer, offset).map_err(io(from))?;
         if len == 0 {
-            return Ok(());
+            return Ok(target);
         }
         target.write_at(&buffer[..len], offset).map_err(io(to))?;
         offset += len as u64;
@@ -266,8 +275,7 @@ mod tests {
         // Unlike a missing permission, a loop of links also stops root.
         let closed = dir.path().join("closed");
         std::os::unix::fs::symlink(&closed, &closed).expect("a link");
-        let member = dir.path().join("member");
-        let paths = DataDirPaths { log: closed.clone(), stores: member.join("store"), member };
+        let paths = DataDirPaths::new(dir.path(), Some(&closed));
         generations::fresh(&Files, &paths.stores).expect("a store");
         for error in [
             crate::datadir::check_fresh(&Files, &paths).expect_err("no log"),

@@ -29,7 +29,7 @@ use mainstay_storage::generations;
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
-use super::{BootError, DataDirPaths, LOG, io, markers};
+use super::{BootError, DataDirPaths, io, markers};
 
 /// A segment for etcd's WAL that etcd rejects, so that it cannot start on the directory again.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,15 +66,12 @@ pub enum Progress {
     Done,
 }
 
-pub fn etcd_log(paths: &DataDirPaths) -> PathBuf {
-    if paths.log == paths.member.join(LOG) { paths.member.join("wal") } else { paths.log.clone() }
-}
-
 /// Returns how far a takeover of this directory got.
 ///
 /// # Errors
 /// If the directory cannot be read, or has a part of a backup.
 pub fn progress(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Progress, BootError> {
+    let paths = &paths.on(disk);
     if super::exists(disk, paths) {
         return Ok(Progress::Done);
     }
@@ -84,11 +81,14 @@ pub fn progress(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Progress, BootE
         Err(error) if error.loss().is_some() => return Ok(Progress::Done),
         checked => checked?,
     }
+    if !paths.is_level_3() {
+        return Ok(Progress::Done);
+    }
     let holds = |dir: &Path, end: &str| {
         disk.list(dir).unwrap_or_default().iter().any(|name| name.ends_with(end))
     };
     if let Some(barrier) = described(disk, paths)?
-        && stands(disk, &etcd_log(paths), &barrier)?
+        && stands(disk, paths.wal(), &barrier)?
     {
         return Ok(if disk.exists(&aside(paths)) {
             Progress::BarrierStands
@@ -114,7 +114,7 @@ pub(super) fn prepare(
     mut random: impl FnMut() -> u64,
 ) -> Result<(), BootError> {
     // Start with empty directories, because an interrupted takeover may have left files in them.
-    for dir in [&paths.stores, &aside(paths)] {
+    for dir in [&*paths.stores, &aside(paths)] {
         if disk.exists(dir) {
             disk.remove_dir_all(dir).map_err(io(dir))?;
         }
@@ -123,7 +123,7 @@ pub(super) fn prepare(
     super::write_store_id(disk, paths, random(), super::NO_MARK)?;
     super::sync_above(disk, paths)?;
     write_log(disk, paths, state, log_options, random())?;
-    let probe = etcd_log(paths).join(format!("{}.tmp", state.barrier.name));
+    let probe = paths.wal().join(format!("{}.tmp", state.barrier.name));
     disk.open(&probe, OpenMode::Create).and_then(|_| disk.remove_file(&probe)).map_err(io(&probe))
 }
 
@@ -143,7 +143,7 @@ pub(super) fn lock_out(
     crash_point("takeover_store_created");
     describe(disk, paths, barrier)?;
     crash_point("takeover_barrier_described");
-    place(disk, &etcd_log(paths), barrier)?;
+    place(disk, paths.wal(), barrier)?;
     crash_point("takeover_barrier_placed");
     finish(disk, paths)
 }
@@ -163,7 +163,7 @@ pub fn finish(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     };
     // After a kill, the barrier segment that locks etcd out may only be in the page cache. Make it
     // durable before our log appears, so that etcd and Mainstay can never both start.
-    disk.sync_dir(&etcd_log(paths)).map_err(io(&etcd_log(paths)))?;
+    disk.sync_dir(paths.wal()).map_err(io(paths.wal()))?;
     disk.rename(&aside.join(name), &paths.log.join(name)).map_err(io(&paths.log))?;
     disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
     super::mark_log(disk, paths)?;
@@ -185,14 +185,14 @@ fn clear(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
 /// the barrier, etcd may have run, so it fails.
 pub fn keep_etcd_out(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let Some(barrier) = described(disk, paths)? else { return Ok(()) };
-    let dir = etcd_log(paths);
-    if stands(disk, &dir, &barrier)? {
+    let dir = paths.wal();
+    if stands(disk, dir, &barrier)? {
         return clear(disk, paths);
     }
-    if segments(disk, &dir)?.is_empty() {
-        place(disk, &dir, &barrier)
+    if segments(disk, dir)?.is_empty() {
+        place(disk, dir, &barrier)
     } else {
-        Err(BootError::Revived(dir))
+        Err(BootError::Revived(dir.to_owned()))
     }
 }
 
@@ -218,7 +218,7 @@ fn write_log(
     let owner = (state.cluster_id.0, state.id.0);
     let dir = aside(paths);
     let begin = Some((state.applied, begin));
-    let mut log = Wal::create(disk, &dir, options, owner, salt, begin)?;
+    let mut log = Wal::create_with_old_names(disk, &dir, options, owner, salt, begin)?;
     log.append(WalBatch {
         hard_state: Some(state.hard_state),
         truncate_from: None,
@@ -234,7 +234,7 @@ pub(super) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, BootE
         return Ok(Vec::new());
     }
     let mut names = disk.list(dir).map_err(io(dir))?;
-    names.retain(|name| name.ends_with(".wal"));
+    names.retain(|name| name.ends_with(".wal") && !is_segment(name));
     Ok(names)
 }
 
@@ -363,9 +363,9 @@ mod tests {
 
     fn etcd() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(Path::new("/d"), None);
+        let paths = DataDirPaths::new(Path::new("/d"), None).on(&disk);
         let wal = paths.member.join("wal");
-        for dir in [&wal, &paths.log, &paths.stores] {
+        for dir in [&wal, &*paths.log, &*paths.stores] {
             disk.create_dir_all(dir).expect("made");
         }
         let file = disk.open(Path::new(SEGMENT), OpenMode::Create).expect("made");
@@ -385,7 +385,7 @@ mod tests {
     /// Checks a disk after a power loss, and completes the takeover there.
     fn go_on(disk: &MemDisk, paths: &DataDirPaths) -> Progress {
         let found = progress(disk, paths).expect("the description is whole");
-        let wal = segments(disk, &etcd_log(paths)).expect("listed");
+        let wal = segments(disk, paths.wal()).expect("listed");
         assert_eq!(disk.read(Path::new(SEGMENT)), b"etcd");
         match found {
             Progress::Pending => {
@@ -432,7 +432,7 @@ mod tests {
         let (disk, paths) = etcd();
         keep_etcd_out(&disk, &paths).expect("nothing was taken over");
         run(&disk, &paths).expect("taken over");
-        let barrier = etcd_log(&paths).join(state().barrier.name);
+        let barrier = paths.wal().join(state().barrier.name);
         disk.remove_file(Path::new(SEGMENT)).expect("it was there");
         keep_etcd_out(&disk, &paths).expect("the barrier is enough");
         disk.remove_file(&barrier).expect("it was there");

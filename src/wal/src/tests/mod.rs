@@ -20,7 +20,7 @@ fn dir() -> &'static Path {
 }
 
 fn segment(number: u64) -> PathBuf {
-    segment_path(dir(), number)
+    dir().join(format!("{number:016x}.wal"))
 }
 
 fn entry(index: u64, term: u64, len: usize) -> WalRecord {
@@ -390,10 +390,10 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
     let accidents: [fn(&Path) -> io::Result<()>; 4] = [
         |dir| std::fs::remove_dir_all(dir),
         |dir| std::fs::rename(dir, dir.with_extension("old")),
-        |dir| std::fs::remove_file(segment_path(dir, 1)),
+        |dir| std::fs::remove_file(dir.join("0000000000000001.wal")),
         |dir| {
-            std::fs::copy(segment_path(dir, 1), dir.join("copy"))?;
-            std::fs::rename(dir.join("copy"), segment_path(dir, 1))
+            std::fs::copy(dir.join("0000000000000001.wal"), dir.join("copy"))?;
+            std::fs::rename(dir.join("copy"), dir.join("0000000000000001.wal"))
         },
     ];
     // The larger entry begins a new segment.
@@ -417,7 +417,7 @@ fn a_log_notices_that_its_segment_was_emptied() {
     let dir = tempfile::tempdir().expect("a directory");
     let disk = mainstay_runtime::files::Files;
     let mut log = Wal::create(&disk, dir.path(), OPTIONS, (1, 2), 3, None).expect("created");
-    std::fs::write(dir.path().join("0000000000000001.raft"), "").expect("emptied");
+    std::fs::write(dir.path().join("0000000000000001.wal"), "").expect("emptied");
     let error = log.check_files().expect_err("no start would find the log").to_string();
     assert!(error.contains("emptied"), "{error}");
 }

@@ -40,7 +40,8 @@ fn repairable() -> (Session, LogPosition) {
 }
 
 fn segments(disk: &MemDisk) -> Vec<PathBuf> {
-    segment_numbers(disk, dir()).expect("listed").into_iter().map(segment).collect()
+    let dir = SegmentDir::find(disk, dir()).expect("listed");
+    segment_numbers(disk, &dir).expect("listed").into_iter().map(segment).collect()
 }
 
 fn skip(disk: &MemDisk, applied: LogPosition) -> Result<bool, WalError> {

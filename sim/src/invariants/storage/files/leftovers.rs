@@ -2,6 +2,8 @@
 //! the WAL and the store must remove all temporary files that a crash left behind, except for a
 //! partially transferred store that a repair can resume.
 
+use mainstay_wal::is_segment;
+
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
@@ -29,29 +31,34 @@ impl Inventory {
         let mut found = Self::default();
         let hex = |text: &str| u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
         for file in files {
-            let parts: Vec<&str> = file.split('/').collect();
+            // Format level 4 keeps in `snap` what level 3 keeps directly in `member`.
+            let parts: Vec<&str> = file.strip_prefix("snap/").unwrap_or(file).split('/').collect();
             match parts.as_slice() {
-                ["lock" | "store-id" | "level-3" | "level-4"]
-                | ["raft", "lock"]
-                | ["store", "CURRENT"] => {}
-                ["repair"] | [_, "quarantine", ..] => {}
-                // After an import, etcd's files remain, modified so that etcd refuses to start.
-                ["taken-over"] | ["snap", "db"] => {}
-                ["snap", "db.before-import"] | ["snap", "db", "README"] => {}
-                ["wal", name] if name.ends_with(".wal") => {}
-                ["snap", name] if name.ends_with(".snap") => {}
-                ["scrub"] => {}
+                ["lock" | "store-id" | "level-3" | "db" | "db.new" | "db.replaced"]
+                | ["db", "README"]
+                | ["raft" | "wal", "lock"]
+                | ["store", "CURRENT" | "OWNER"] => {}
+                ["repair" | "origin" | "order" | "scrub"] | [_, "quarantine", ..] => {}
+                // After an import, etcd's files remain.
+                ["taken-over" | "db.before-import"] | ["wal", "before-import", _] => {}
+                [folder, ..] if folder.starts_with("replaced.") => {}
+                ["wal", name] if name.ends_with(".wal") && name.contains('-') => {}
+                [name] if name.ends_with(".snap") => {}
                 ["store", _, "transfer"] => found.transfer_markers += 1,
                 ["store", "CURRENT.new"] => found.unfinished_current_files += 1,
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {
                     found.generations.insert((*generation).to_owned());
                 }
-                ["raft", name] if name.starts_with("spare.") => found.spares += 1,
-                ["raft", name] if name.starts_with("new.") => found.unfinished_segments += 1,
-                ["raft", name] => match name.strip_suffix(".raft").and_then(hex) {
-                    Some(number) => found.segments.push(number),
-                    None => found.unknown.push(file.clone()),
-                },
+                ["raft" | "wal", name] if name.starts_with("spare.") => found.spares += 1,
+                ["raft" | "wal", name] if name.starts_with("new.") => {
+                    found.unfinished_segments += 1
+                }
+                ["raft" | "wal", name] => {
+                    match name.get(..16).filter(|_| is_segment(name)).and_then(hex) {
+                        Some(number) => found.segments.push(number),
+                        None => found.unknown.push(file.clone()),
+                    }
+                }
                 _ => found.unknown.push(file.clone()),
             }
         }
@@ -100,17 +107,17 @@ mod tests {
                 files.extend(more.iter().map(|file| (*file).to_owned()));
             })
         };
-        let generation = &["store/00000000000000aa/data.mdb"];
+        let generation = &["snap/store/00000000000000aa/data.mdb"];
         assert!(with(false, generation).is_empty());
         assert_eq!(with(true, generation), ["leftovers"]);
-        assert!(with(false, &["raft/new.7", "store/CURRENT.new"]).is_empty());
-        assert_eq!(with(true, &["raft/new.7"]), ["leftovers"]);
-        assert_eq!(with(true, &["store/CURRENT.new"]), ["leftovers"]);
+        assert!(with(false, &["wal/new.7", "snap/store/CURRENT.new"]).is_empty());
+        assert_eq!(with(true, &["wal/new.7"]), ["leftovers"]);
+        assert_eq!(with(true, &["snap/store/CURRENT.new"]), ["leftovers"]);
         assert_eq!(
-            with(false, &["raft/spare.1", "raft/spare.2", "raft/spare.3", "raft/spare.4"]),
+            with(false, &["wal/spare.1", "wal/spare.2", "wal/spare.3", "wal/spare.4"]),
             ["leftovers"]
         );
-        assert_eq!(with(false, &["store/snapshot.tmp"]), ["leftovers"]);
-        assert_eq!(with(false, &["raft/00000000000000f0.raft"]), ["leftovers"]);
+        assert_eq!(with(false, &["snap/store/snapshot.tmp"]), ["leftovers"]);
+        assert_eq!(with(false, &["wal/00000000000000f0.wal"]), ["leftovers"]);
     }
 }

@@ -1,0 +1,160 @@
+//! The identity of a data directory at format level 4, and the check that its parts belong
+//! together.
+//!
+//! Operators delete, copy and exchange `member/snap` and `member/wal` separately, so each part says
+//! whose it is. `member/snap/db` holds the [`Identity`], the store's folder has a copy in `OWNER`,
+//! and each WAL segment has the salt in its header.
+//!
+//! Scripts take a regular file `db` to mean that the member has data, so the file is called
+//! `db.new` until the log exists. etcd and `etcdutl` reject it, because it is shorter than a bbolt
+//! page. NB: It must never be empty, or etcd would initialize it as a new database.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use mainstay_runtime::{Disk, OpenMode, is_media_error};
+use mainstay_wal as wal;
+
+use super::{BootError, DataDirPaths, Mark, RESTORED_MARK, io};
+
+/// The second line of `db`, for whoever looks at the file or tries to restore a copy of it.
+pub const NO_BACKUP: &str = "This is the file member/snap/db of a Mainstay member, which holds no \
+    keys. For a backup, run `mainstayctl snapshot save FILE`. To salvage a stopped member, give \
+    its data directory to `mainstayutl snapshot restore`";
+
+/// The name of the copy of the identity in the store's folder.
+const OWNER: &str = "OWNER";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Identity {
+    pub(super) store_id: u64,
+    pub(super) cluster: u64,
+    /// The salt of the WAL, which is random and never changes.
+    pub(super) salt: u64,
+    pub(super) mark: Mark,
+}
+
+impl Identity {
+    fn line(&self) -> String {
+        let Self { store_id, cluster, salt, mark } = self;
+        let mark = String::from_utf8_lossy(&mark[..3]);
+        let text = format!("store {store_id:016x} cluster {cluster:016x} wal {salt:016x} {mark}");
+        format!("{text} {:08x}\n", crc32c::crc32c(text.as_bytes()))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let words: Vec<&str> = text.split(' ').collect();
+        let number = |at: usize| u64::from_str_radix(words.get(at)?, 16).ok();
+        let mark = format!("{}\n", words.get(6)?).as_bytes().try_into().ok()?;
+        let found = Self { store_id: number(1)?, cluster: number(3)?, salt: number(5)?, mark };
+        text.starts_with(&found.line()).then_some(found)
+    }
+
+    /// Returns `None` if `path` is missing, damaged or some other file. An error says nothing about
+    /// the content.
+    fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, BootError> {
+        if !is_file(disk, path) {
+            return Ok(None);
+        }
+        let mut bytes = [0; 128];
+        match disk.open(path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0)) {
+            Ok(len) => Ok(Self::parse(&String::from_utf8_lossy(&bytes[..len]))),
+            Err(error) if is_media_error(&error) || error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io(path)(error)),
+        }
+    }
+
+    /// Overwrites `path` in place. That is atomic because the text fits into one sector, and it
+    /// works on a full disk.
+    fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), BootError> {
+        let write = || {
+            let mode = if disk.exists(path) { OpenMode::Write } else { OpenMode::Create };
+            let file = disk.open(path, mode)?;
+            file.write_at(format!("{}{NO_BACKUP}.\n", self.line()).as_bytes(), 0)?;
+            file.sync_data()?;
+            disk.sync_dir(path.parent().expect("the file is in a folder"))
+        };
+        write().map_err(io(path))
+    }
+}
+
+fn is_file(disk: &dyn Disk, path: &Path) -> bool {
+    disk.exists(path) && disk.list(path).is_err()
+}
+
+/// Returns `true` if `path` is a member's `member/snap/db`, or a copy of it.
+pub fn is_db_file(disk: &dyn Disk, path: &Path) -> bool {
+    Identity::read(disk, path).is_ok_and(|found| found.is_some())
+}
+
+/// Returns `db`, or `db.new` as long as there is no such file.
+fn path(disk: &dyn Disk, paths: &DataDirPaths) -> PathBuf {
+    let db = paths.db();
+    if is_file(disk, &db) { db } else { db.with_extension("new") }
+}
+
+pub(super) fn read(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<Identity>, BootError> {
+    Identity::read(disk, &path(disk, paths))
+}
+
+/// Gives the directory a new identity. A `db` that holds none may be an operator's backup, so it is
+/// kept as `db.replaced`.
+pub(super) fn write(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    identity: Identity,
+) -> Result<(), BootError> {
+    let db = paths.db();
+    if is_file(disk, &db) && Identity::read(disk, &db)?.is_none() {
+        disk.rename(&db, &db.with_extension("replaced")).map_err(io(&db))?;
+    }
+    identity.write(disk, &path(disk, paths))
+}
+
+/// Sets the mark, and renames `db.new` to `db`. The log must exist.
+pub(super) fn publish(disk: &dyn Disk, paths: &DataDirPaths, mark: &Mark) -> Result<(), BootError> {
+    let (path, db) = (path(disk, paths), paths.db());
+    let found = read(disk, paths)?.ok_or_else(|| BootError::NoIdentity(db.clone()))?;
+    if found.mark != *mark {
+        Identity { mark: *mark, ..found }.write(disk, &path)?;
+    }
+    if path != db {
+        // Level 3 has a directory of this name.
+        if disk.exists(&db) {
+            disk.remove_dir_all(&db).map_err(io(&db))?;
+        }
+        disk.rename(&path, &db).and_then(|()| disk.sync_dir(&paths.snap())).map_err(io(&db))?;
+    }
+    Ok(())
+}
+
+/// Copies the identity into the store's folder, unless it is there. The copy covers all
+/// generations, so snapshots and rebuilds need not know about it.
+pub(super) fn claim_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let path = paths.stores.join(OWNER);
+    let owner = Identity::read(disk, &path)?.map(|owner| owner.store_id);
+    let own = read(disk, paths)?.filter(|own| Some(own.store_id) != owner);
+    own.map_or(Ok(()), |own| own.write(disk, &path))
+}
+
+/// Returns the identity, after checking that neither the log nor the store has another one. A part
+/// that is missing or damaged passes, because opening it gives a more precise error.
+pub(super) fn check(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Identity, BootError> {
+    let own = read(disk, paths)?.ok_or_else(|| BootError::NoIdentity(paths.db()))?;
+    let mixed = |part: &Path, cluster: Option<u64>| BootError::Mixed {
+        part: part.to_owned(),
+        db: paths.db(),
+        // The old members of a restored cluster often have the same ids as the new ones. A rejoin
+        // would silently undo the restore.
+        is_same_cluster: cluster == Some(own.cluster) && own.mark != *RESTORED_MARK,
+    };
+    if let Some(other) = wal::origins(disk, &paths.log).iter().find(|it| it.salt != own.salt) {
+        return Err(mixed(&other.segment, other.cluster));
+    }
+    match Identity::read(disk, &paths.stores.join(OWNER))? {
+        Some(other) if other.store_id != own.store_id => {
+            Err(mixed(&paths.stores, Some(other.cluster)))
+        }
+        _ => Ok(own),
+    }
+}
