@@ -457,6 +457,6 @@ impl Operator {
 }
 
 fn folder(data_dir: &Path, part: Part) -> PathBuf {
-    let paths = DataDirPaths::new(data_dir, None);
-    if part == Part::Log { paths.log } else { paths.stores }
+    let paths = DataDirPaths::new(data_dir, None).on(&Files);
+    if part == Part::Log { paths.log.clone() } else { paths.stores.clone() }
 }

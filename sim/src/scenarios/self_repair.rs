@@ -307,7 +307,7 @@ async fn interrupt(scene: &mut Scene, loses_log: bool) -> Act {
         scene.world.power_loss(b, Persistence::All).await;
         scene.skip_a_day(b);
         if loses_log {
-            std::fs::write(scene.paths(b).member.join("store-id"), "").expect("it is there");
+            std::fs::write(scene.paths(b).store_id(), "").expect("it is there");
         } else {
             scene.world.slots[b].disk.cut_store(3);
         }
@@ -394,7 +394,7 @@ impl Scene {
     }
 
     fn paths(&self, i: usize) -> DataDirPaths {
-        DataDirPaths::new(&self.world.slots[i].disk.root().join("data"), None)
+        DataDirPaths::new(&self.world.slots[i].disk.root().join("data"), None).on(&Files)
     }
 
     pub(super) fn record(&self, i: usize) -> Record {
@@ -503,7 +503,8 @@ impl Scene {
         self.settle().await;
         let urls = Vec::from_iter(self.names.iter().map(|name| self.world.peer_url(name)));
         let runtime = self.world.endpoint("recover").runtime().clone();
-        let mut recovery = pin!(recover(runtime, urls, Some(self.name((i + 1) % 3))));
+        let mut recovery =
+            pin!(within(2 * LIMIT, recover(runtime, urls, Some(self.name((i + 1) % 3)))));
         // The revision jumps, which the history checker would take for lost events.
         self.unrecorded = true;
         let recovered = loop {
@@ -512,7 +513,7 @@ impl Scene {
                 break recovered;
             }
         };
-        must(recovered.is_ok(), format!("recover fails: {recovered:?}"))?;
+        must(recovered == Some(Ok(())), format!("recover fails: {recovered:?}"))?;
         self.settle().await;
         must(self.paths(i).stores.join(QUARANTINE).exists(), "the only copy was deleted")
     }

@@ -163,10 +163,24 @@ impl Members {
         Err(RecoverError::Order(url.to_owned(), "it has not come back from its restart".to_owned()))
     }
 
+    /// Gives `order` to a member. It may restart before it responds, or be in a restart loop, so
+    /// try again with its next process, as long as that has the same directory.
     async fn send(&self, to: &Report, order: Order) -> Result<(), RecoverError> {
-        let request = OrderRequest { process: to.process, order: Some(order.into()) };
-        let sent = self.call(async { self.client(&to.url)?.order(request).await }).await;
-        sent.map(drop).map_err(|it| RecoverError::Order(to.url.clone(), it.message().to_owned()))
+        let (until, mut process) = (self.runtime.now() + STOP_TIME, to.process);
+        loop {
+            let request = OrderRequest { process, order: Some(order.into()) };
+            let sent = self.call(async { self.client(&to.url)?.order(request).await }).await;
+            let Err(status) = sent else { return Ok(()) };
+            if status.code() == Code::Internal || self.runtime.now() > until {
+                return Err(RecoverError::Order(to.url.clone(), status.message().to_owned()));
+            }
+            self.runtime.sleep(PAUSE).await;
+            match self.report(&to.url, Vec::new()).await {
+                Ok(now) if now.order == Some(order) => return Ok(()),
+                Ok(now) if now.store == to.store && now.name == to.name => process = now.process,
+                _ => {}
+            }
+        }
     }
 
     async fn report(&self, url: &str, caller_urls: Vec<String>) -> Result<Report, Status> {

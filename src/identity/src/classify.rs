@@ -128,6 +128,8 @@ pub(crate) fn classify(own: &Report, settings: &Settings, peer: &Report) -> Clas
         _ if peer.is_running && own.store.is_some() && peer.store == own.store => {
             (Peer::Twin, url.clone())
         }
+        // `recover` is already replacing the peer's history, or making it the only one.
+        _ if peer.order.is_some() => SILENT,
         _ if settings.is_forced && own.holds.is_whole() => as_forced(own, peer),
         // This member's cluster has gone on without the peer, so the peer's view is outdated.
         _ if own.has_replaced(peer) || (own.has_removed(peer) && !peer.has_replaced(own)) => {
@@ -182,10 +184,15 @@ fn successor(peer: &Report) -> Class {
 fn as_forced(own: &Report, peer: &Report) -> Class {
     let is_listed = peer.cluster == own.cluster && peer.seat_at(&own.peer_urls).is_some();
     let is_abandoned = own.has_removed(peer) || own.seats.len() == 1;
-    if is_listed && !is_abandoned && (peer.leader.is_some() || peer.has_writes_beyond(own)) {
-        return (Peer::Ahead, format!("the member at {} has a leader or more data", peer.url));
+    if !is_listed || is_abandoned {
+        SILENT
+    } else if peer.leader.is_some() || peer.has_writes_beyond(own) {
+        (Peer::Ahead, format!("the member at {} has a leader or more data", peer.url))
+    } else if peer.holds == Holds::Everything && !peer.has_forked_from(own) {
+        (Peer::Fellow, String::new())
+    } else {
+        SILENT
     }
-    SILENT
 }
 
 /// Classifies a peer for a member that can still vote under its id.

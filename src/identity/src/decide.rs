@@ -80,6 +80,17 @@ pub fn decide_with<'a>(
         classes.first().map_or((silent, String::new()), |it| it.0.clone());
     let mut peer = classes.first().map(|(_, report)| *report);
 
+    let of = |wanted: &'static [Peer]| classes.iter().filter(|it| wanted.contains(&it.0.0));
+    let fellows = || of(&[Peer::Fellow, Peer::Ahead]).map(|(_, report)| *report);
+    let is_here = |id| id == own.member || fellows().any(|it| it.member == id);
+    if settings.is_forced
+        && class == Peer::Fellow
+        && own.holds == Holds::Everything
+        && own.voters().filter(|it| is_here(it.id)).count() > own.voters().count() / 2
+    {
+        (class, detail) = (Peer::Ahead, "enough members respond for a quorum".to_owned());
+    }
+
     let now = clock.now;
     if class == Peer::Foreign {
         clock.foreign = Some((now, detail.clone()));
@@ -108,8 +119,6 @@ pub fn decide_with<'a>(
         },
     };
     let case = cases.iter().find(|it| (it.applies)(&facts)).expect("the table is complete");
-    let of = |wanted: &'static [Peer]| classes.iter().filter(|it| wanted.contains(&it.0.0));
-    let fellows = || of(&[Peer::Fellow, Peer::Ahead]).map(|(_, report)| *report);
     let commit = |it: &'a Report| Some((it, it.history.as_ref()?.position(it.committed())));
     Decision {
         case,

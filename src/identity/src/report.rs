@@ -204,10 +204,14 @@ impl Report {
 
     /// Compares everything that is known about the pasts of two members.
     pub(crate) fn compare(&self, other: &Self) -> Comparison {
-        // Without its store, a member has no member list. But a leader must know a directory that
-        // has served.
+        // Without its store, a member has no member list. But its cluster must know a directory
+        // that has served.
         let is_unknown = |a: &Self, b: &Self| {
-            a.seats.is_empty() && a.has_served && b.leads() && !b.knows(a) && !b.has_removed(a)
+            a.seats.is_empty()
+                && a.has_served
+                && !b.seats.is_empty()
+                && !b.knows(a)
+                && !b.has_removed(a)
         };
         // A member whose id is bound to another directory has lost its data, and began again.
         let has_other_store = |a: &Self, b: &Self| {

@@ -196,11 +196,11 @@ pub const CASES: &[Case] = &[
         Facts::is_outdated),
     case("forked", Step::Halt,
         "A working cluster lacks writes of this member, and has writes of its own.",
-        |it| it.has(&[Everything]) && it.peer == Rival),
+        |it| it.has(&[Everything, Log]) && it.peer == Rival),
     case("two-histories", Step::Wait(Wait::TwoHistories),
         "The directory may be the only copy of some writes.",
         |it| (it.has(&[Fork]) && !matches!(it.peer, Fellow | Ahead))
-            || ((it.has(&[Log]) || it.needs_id()) && it.peer == Rival)),
+            || (it.needs_id() && it.peer == Rival)),
     case("fork-ended", Step::Open,
         "After a fork, the peers have this member's history again.",
         |it| it.has(&[Fork]) && matches!(it.peer, Fellow | Ahead)),

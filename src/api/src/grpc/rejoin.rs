@@ -58,8 +58,9 @@ pub(super) async fn replace(
         Grant::Replace => {}
     }
     // A new cluster records no terms, and so cannot detect a fork, until it has a format level.
-    // This member may have been lost before all members agreed on one, so try without it.
-    first_level::attempt(local, Some(old)).await.map_err(later)?;
+    // This member may have been lost before all members agreed on one, so try without it. If
+    // further members are missing, the level has to wait, but the repair must not.
+    let _ = first_level::attempt(local, Some(old)).await;
     let (new, has_started) = (random_id(), seat.is_some_and(|it| !it.name.is_empty()));
     let promote = request.wants_vote && !has_started;
     change(Change::Replace { old, new, store_id: request.store_id, promote }).await?;

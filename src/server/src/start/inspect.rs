@@ -108,7 +108,7 @@ impl Recovery<'_> {
             }
             Some(Finding::Diverged) => Some(reason),
             _ if rebuild::is_requested(disk, paths) => {
-                Some("the file member/rebuild asks for a rebuild; delete it to cancel that".into())
+                Some("the file `rebuild` asks for a rebuild; delete it to cancel that".into())
             }
             _ => distrusts_store.then_some(reason),
         };

@@ -72,7 +72,7 @@ impl Recovery<'_> {
             Some(peer) => initial_level(FormatLevel::UNSET, peer.store_level, config)?,
             None => config.supported_level(),
         };
-        self.reserve_store(|_| false).await?;
+        self.reserve_store(None).await?;
         self.create(&NewMember { id, cluster_id, entries, level }, own, None, None).await
     }
 
@@ -87,7 +87,7 @@ impl Recovery<'_> {
         let (cluster_id, _, entries) =
             bootstrap_entries(&[(self.config.name.clone(), urls)], &token)
                 .map_err(StartError::Bootstrap)?;
-        self.reserve_store(|_| false).await?;
+        self.reserve_store(None).await?;
         let member = NewMember { id, cluster_id, entries, level: self.config.supported_level() };
         self.create(&member, own, None, Some(origin)).await
     }
@@ -96,7 +96,7 @@ impl Recovery<'_> {
     pub(super) async fn join(&mut self, own: &Report, peer: &Report) -> Result<(), Obstacle> {
         let id = peer.seat_at(&own.peer_urls).expect("the peer has a vacancy").id;
         let level = initial_level(peer.cluster_level, peer.store_level, self.config)?;
-        self.reserve_store(|_| false).await?;
+        self.reserve_store(None).await?;
         let member = NewMember { id, cluster_id: peer.cluster, entries: Vec::new(), level };
         self.create(&member, own, Some(peer), None).await
     }
@@ -111,12 +111,7 @@ impl Recovery<'_> {
     ) -> Result<(), Obstacle> {
         let level = initial_level(leader.cluster_level, leader.store_level, self.config)?;
         let seat = leader.seat_at(&own.peer_urls);
-        // The store id of an earlier attempt is spent once its learner is promoted or replaced.
-        let is_unspent = |store| {
-            let has_voted = leader.seats.iter().any(|it| it.store == Some(store) && !it.is_learner);
-            !has_voted && leader.replaced.iter().all(|(_, replaced)| *replaced != store)
-        };
-        let store = self.reserve_store(is_unspent).await?;
+        let store = self.reserve_store(Some(leader)).await?;
         let is_promoted =
             own.order.is_some() || matches!(self.settings.intent, Intent::Join | Intent::Unanimous);
         let request = RejoinRequest {
@@ -137,7 +132,6 @@ impl Recovery<'_> {
             let data_dir = self.config.data_dir.display();
             warn!(local_member_id = hex(id.0), %data_dir, "rejoining under a new id");
         }
-        self.make_room()?;
         let reason = cause.unwrap_or_default().to_owned();
         self.repairs
             .update(|it| (it.unfinished, it.reason) = (Some(Repair::Rejoin), reason))
@@ -154,11 +148,23 @@ impl Recovery<'_> {
         Ok(NodeId(response.into_inner().member_id))
     }
 
-    /// Records the store id of the directory to create. `keeps` says whether the one of an earlier
-    /// attempt can be used. The write also proves that the disk works, before an id is spent.
-    async fn reserve_store(&self, keeps: impl Fn(StoreId) -> bool) -> std::io::Result<StoreId> {
-        let earlier = StoreId::new(self.repairs.record().new_store).filter(|it| keeps(*it));
-        let store = earlier.unwrap_or_else(|| StoreId(self.runtime.random_u64().max(1)));
+    /// Records the store id of the directory to create. A rejoin through `leader` keeps the one of an
+    /// earlier attempt. The write also proves that the disk works, before an id is spent.
+    async fn reserve_store(&self, leader: Option<&Report>) -> std::io::Result<StoreId> {
+        let earlier = StoreId::new(self.repairs.record().new_store);
+        let seat =
+            earlier.and_then(|store| leader?.seats.iter().find(|it| it.store == Some(store)));
+        // Only a cluster that remembers the earlier attempt still has what it had back then.
+        if seat.is_none() {
+            findings::revoke_proofs(&*self.runtime.disk(), &self.repairs.paths)?;
+        }
+        // A store id is spent once its learner is promoted or replaced.
+        let is_unspent = |store: &StoreId| {
+            seat.is_none_or(|it| it.is_learner)
+                && leader.is_some_and(|it| it.replaced.iter().all(|(_, old)| old != store))
+        };
+        let fresh = || StoreId(self.runtime.random_u64().max(1));
+        let store = earlier.filter(is_unspent).unwrap_or_else(fresh);
         self.repairs.update(|record| record.new_store = store.0).await.map(|()| store)
     }
 
@@ -174,7 +180,8 @@ impl Recovery<'_> {
         let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
         let has_files = !own.holds.is_blank();
         // A wrong `--wal-dir` may be that of a running member, which holds this lock.
-        let wal_lock = has_files.then(|| disk.lock(&paths.log.join("lock"))).transpose()?;
+        let has_log = has_files && disk.exists(&paths.log);
+        let wal_lock = has_log.then(|| disk.lock(&paths.log.join("lock"))).transpose()?;
         let give_up = |record: &mut Record| {
             let reason = record.reason.clone();
             has_files.then(|| record.note(Finding::LostPromises, &reason));

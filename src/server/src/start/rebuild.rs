@@ -92,6 +92,9 @@ impl Recovery<'_> {
                 .history
                 .clone()
                 .is_some_and(|own| copied.contains(&History { last_write: Index(0), ..own }));
+        if !is_contained {
+            findings::revoke_proofs(disk, paths)?;
+        }
         rebuild::switch(
             disk,
             paths,
@@ -125,7 +128,6 @@ impl Recovery<'_> {
             .map(|it| Sender::new(&it))?;
         info!("rebuilding the index from the rows of this member");
         let copied: Copied = async {
-            self.make_room()?;
             let mut incoming = Incoming::begin(self.destination(identity), None).await?;
             while let Some(part) = sender.next_chunk() {
                 self.repairs.show_received(&part);
@@ -236,7 +238,6 @@ impl Recovery<'_> {
             "local-member-id" = hex(identity.id.0),
             url, "rebuilding the store from another member"
         );
-        self.make_room()?;
         let received = async {
             while let Some(part) =
                 timeout(runtime, STALL_MAX, parts.message()).await?.map_err(text)?

@@ -521,15 +521,6 @@ impl<'a> Recovery<'a> {
             port.answer_probes(self.runtime, self.repairs);
         }
     }
-
-    /// Frees disk space by deleting the files of an earlier repair whose history the cluster has.
-    /// Does nothing unless the member has served clients since that repair.
-    pub(super) fn make_room(&self) -> std::io::Result<()> {
-        if self.repairs.record().unfinished.is_none() {
-            findings::release(&*self.runtime.disk(), &self.repairs.paths)?;
-        }
-        Ok(())
-    }
 }
 
 /// Returns the repair that a member needs if it cannot run.

@@ -1,6 +1,6 @@
 //! Records the findings about a member's data, and keeps the old data after a repair.
 //!
-//! The file `member/repair` has the [`Record`] in its first sector, and the crash mark after it.
+//! The file `repair` has the [`Record`] in its first sector, and the crash mark after it.
 //! The file exists from the first start and is overwritten in place, so a finding can be recorded
 //! even on a full disk.
 //!
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BootError, DataDirPaths};
 
-/// The name of the file in `member/`.
+/// The name of the file in `DataDirPaths::records`.
 pub(super) const FILE: &str = "repair";
 
 /// The name of the folders with the data from before the last repair.
@@ -158,7 +158,7 @@ impl Record {
         let file = disk.open(&path, mode)?;
         file.write_at(&bytes, 0)?;
         file.sync_data()?;
-        disk.sync_dir(&paths.member)
+        disk.sync_dir(&paths.records())
     }
 
     /// Adds a finding, unless a more severe one is known.
@@ -195,7 +195,7 @@ fn is_recent(time: u64, now: u64) -> bool {
 }
 
 pub fn path(paths: &DataDirPaths) -> PathBuf {
-    paths.member.join(FILE)
+    paths.records().join(FILE)
 }
 
 /// Deletes the repair record. Its findings do not apply to the data from a restore or an import.
@@ -204,7 +204,7 @@ pub(super) fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
     if !disk.exists(&path) {
         return Ok(());
     }
-    disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.member)).map_err(super::io(&path))
+    disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.records())).map_err(super::io(&path))
 }
 
 /// Returns the name of a new folder in the quarantine. `is_contained` says whether the cluster has
@@ -227,7 +227,7 @@ pub(super) fn quarantine(
     tag: &str,
     is_chosen: impl Fn(&str) -> bool,
 ) -> io::Result<()> {
-    let mut names = disk.list(dir)?;
+    let mut names = if disk.exists(dir) { disk.list(dir)? } else { Vec::new() };
     names.retain(|name| name != QUARANTINE && is_chosen(name));
     if names.is_empty() {
         return Ok(());
@@ -263,6 +263,20 @@ pub fn release(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<Vec<PathBuf>
     Ok(kept)
 }
 
+/// Keeps [`release`] from deleting what is in the quarantine now. A member that needs another repair
+/// before it has caught up may follow a cluster that has lost those files' history since.
+pub fn revoke_proofs(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
+    for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
+        let names = if disk.exists(&dir) { disk.list(&dir)? } else { continue };
+        for name in &names {
+            let Some(kept) = name.strip_suffix(CONTAINED) else { continue };
+            disk.rename(&dir.join(name), &dir.join(kept))?;
+        }
+        disk.sync_dir(&dir)?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use mainstay_runtime::mem_disk::MemDisk;
@@ -272,7 +286,7 @@ mod tests {
     fn directory() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
         let paths = DataDirPaths::new(Path::new("/d"), None);
-        disk.create_dir_all(&paths.member).expect("a directory");
+        disk.create_dir_all(&paths.records()).expect("a directory");
         (disk, paths)
     }
 
@@ -320,6 +334,15 @@ mod tests {
         }
         assert_eq!(release(&disk, &paths).expect("deleted"), [folder(false)]);
         assert!(disk.exists(&folder(false).join("data.mdb")) && !disk.exists(&folder(true)));
+    }
+
+    #[test]
+    fn a_revoked_proof_deletes_nothing() {
+        let (disk, paths) = directory();
+        let folder = |is_contained| paths.stores.join(QUARANTINE).join(tag(1, is_contained));
+        disk.put(&folder(true).join("data.mdb"), vec![1]);
+        revoke_proofs(&disk, &paths).expect("renamed");
+        assert_eq!(release(&disk, &paths).expect("listed"), [folder(false)]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ use mainstay_types::{FormatLevel, NodeId, Revision, StoreId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
 
+use super::identity::{self, Identity};
 use super::{BootError, Booted, DataDirPaths, LOG_MARK, findings, io, report};
 use crate::cluster::{Change, Member};
 use crate::codec::records;
@@ -161,10 +162,21 @@ pub fn restart_log(
     storage.close().wait();
     let tag = findings::tag(random(), /* is_contained */ false);
     findings::quarantine(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
-    super::write_store_id(disk, paths, store_id.0, LOG_MARK)?;
     let hard_state = HardState { term: last.term, vote: None, commit: last.index };
     let begin = Some((last, records::stored(hard_state)));
-    Ok(Wal::create(disk, &paths.log, options, (cluster.0, member.0), random(), begin)?.close()?)
+    let (owner, salt) = ((cluster.0, member.0), random());
+    disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
+    if paths.is_level_3() {
+        super::write_store_id(disk, paths, store_id.0, LOG_MARK)?;
+        return Ok(
+            Wal::create_with_old_names(disk, &paths.log, options, owner, salt, begin)?.close()?
+        );
+    }
+    let own = Identity { store_id: store_id.0, cluster: cluster.0, salt, mark: *LOG_MARK };
+    identity::write(disk, paths, own)?;
+    identity::claim_store(disk, paths)?;
+    Wal::create(disk, &paths.log, options, owner, salt, begin)?.close()?;
+    identity::publish(disk, paths, LOG_MARK)
 }
 
 impl From<ApplyError> for BootError {

@@ -309,6 +309,11 @@ impl Rows {
     /// Continues the scan. Tells whether it is complete.
     pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
+        // A jump skips revisions, also for the compactions that were pending at that time.
+        let gap_check = GapCheck::above(self.compact.max(inner.keyless).unwrap_or_default());
+        if self.next.is_none() {
+            self.gap_check = gap_check;
+        }
         // The first pass looks for replaced rows that still exist. Rows below the last finished
         // compaction replace no such row, so the pass starts at that revision.
         //
@@ -360,7 +365,7 @@ impl Rows {
             };
         }
         // The first pass is complete. Rewind for the second, which computes the hash.
-        self.gap_check = GapCheck::above(self.compact.unwrap_or_default());
+        self.gap_check = gap_check;
         self.gone.sort_unstable();
         self.superseded.sort_unstable();
         self.learning = false;
@@ -401,7 +406,7 @@ impl Rows {
     /// table `Rows`, so the scan never finds it.
     fn pass_keyless(&mut self, inner: &Inner, from: RowId, to: Option<RowId>) {
         let Some(id) = inner.keyless.map(|revision| RowId::new(revision, 0)) else { return };
-        if !self.learning && from <= id && to.is_none_or(|to| id < to) {
+        if !self.learning && id.main <= self.revision && from <= id && to.is_none_or(|to| id < to) {
             self.keeps_other = true;
             self.add(id, /* tombstone */ false, &[], /* keep */ true);
         }

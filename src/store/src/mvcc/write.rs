@@ -124,11 +124,13 @@ impl Store {
     /// Applies the entry at `position` as a jump to the higher `revision`, and compacts everything
     /// before it. So each watcher that resumes learns that it must read everything again.
     ///
-    /// NB: No entry asks for this, so the other members must copy this store afterwards.
+    /// NB: No entry asks for this, so the other members must copy this store afterwards. And it
+    /// must be opened again before it compacts, to learn of the marker row that explains the gap.
     pub fn jump(&self, position: LogPosition, revision: Revision) {
         let Finished { mut set, mut publish, .. } = self.writer(position).finish();
         let previous = self.compact_revision();
-        set.writes.extend([META_REVISION, META_COMPACT].map(|key| revision_write(key, revision)));
+        let facts = [META_REVISION, META_COMPACT, super::store::META_KEYLESS];
+        set.writes.extend(facts.map(|key| revision_write(key, revision)));
         set.writes.push(super::compaction::compaction_write(revision, previous));
         (publish.revision, publish.compact) = (Some(revision), Some((revision, previous)));
         self.commit(set, publish);

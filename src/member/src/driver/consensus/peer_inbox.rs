@@ -67,9 +67,6 @@ impl PeerInbox {
         if members.is_replaced(hello.member_id) {
             return Some(OTHER_STORE);
         }
-        if members.is_removed(hello.member_id) {
-            return Some(REMOVED);
-        }
         let known = members.store_of(hello.member_id);
         // Members that know each other's directories have met, so their origins no longer matter.
         let origins = hello
@@ -77,14 +74,16 @@ impl PeerInbox {
             .zip(self.repairs.origin())
             .filter(|_| known.or(hello.to_store_id).is_none());
         let has_forked = |history| self.repairs.lineage.has_forked_from(history);
-        let rejection = if known.is_some_and(|known| known != hello.store_id) {
+        let is_removed = members.is_removed(hello.member_id);
+        let rejection = if !is_removed && known.is_some_and(|known| known != hello.store_id) {
             OTHER_STORE
         } else if origins.is_some_and(|(theirs, own)| theirs != own) {
             "the two members began with different data, such as different backups"
         } else if hello.history.as_ref().is_some_and(has_forked) {
             "the two members have different histories"
         } else {
-            return None;
+            // NB: Last, because it stops the peer. A removal in another history does not count.
+            return is_removed.then_some(REMOVED);
         };
         self.repairs.note_caller(hello.peer_urls.iter().cloned());
         Some(rejection)
