@@ -248,7 +248,12 @@ fn claims(peer: &Report, own: &Report, settings: &Settings) -> bool {
     if peer.cluster == own.cluster {
         return peer.seat_at(&own.peer_urls).is_some();
     }
-    matches!(as_blank(own, settings, peer).0, Peer::Successor | Peer::Elsewhere | Peer::Doubtful)
+    match as_blank(own, settings, peer).0 {
+        Peer::Successor | Peer::Elsewhere | Peer::Doubtful => true,
+        // The directory was created with wrong flags, which have been corrected since.
+        Peer::Founding => own.writes() == 0,
+        _ => false,
+    }
 }
 
 /// Classifies a peer for a member that has files, but needs a new id.
@@ -264,7 +269,11 @@ fn as_former_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
         return (Peer::Incompatible, "the log belongs to another member".to_owned());
     }
     let class = match seat {
-        _ if !is_own_cluster => as_blank(own, settings, peer),
+        _ if !is_own_cluster => match as_blank(own, settings, peer) {
+            // Files of another cluster cannot have voted with the id that the flags give.
+            (Peer::Founding, text) if own.cluster.0 != 0 => (Peer::Vacancy, text),
+            class => class,
+        },
         None if peer.seats.is_empty() => SILENT,
         None => (Peer::Unlisted, String::new()),
         Some(seat) if seat.id == own.member => taken(own, peer, seat),
