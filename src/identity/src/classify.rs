@@ -129,6 +129,10 @@ pub(crate) fn classify(own: &Report, settings: &Settings, peer: &Report) -> Clas
             (Peer::Twin, url.clone())
         }
         _ if settings.is_forced && own.holds.is_whole() => as_forced(own, peer),
+        // `recover` has told the peer to give up its history, so that history proves nothing.
+        _ if matches!(peer.order, Some(Order::Follow { .. })) && own.has_forked_from(peer) => {
+            SILENT
+        }
         // This member's cluster has gone on without the peer, so the peer's view is outdated.
         _ if own.has_replaced(peer) || (own.has_removed(peer) && !peer.has_replaced(own)) => {
             if peer.leader.is_some() && own.has_forked_from(peer) {
