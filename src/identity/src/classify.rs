@@ -280,7 +280,10 @@ fn as_former_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
         },
         None if peer.seats.is_empty() => SILENT,
         None => (Peer::Unlisted, String::new()),
-        Some(seat) if seat.id == own.member => taken(own, peer, seat),
+        // If the log is damaged, only the member list in the store tells which id the files had.
+        Some(seat) if seat.id == own.member || own.seat(seat.id).is_some() => {
+            taken(own, peer, seat)
+        }
         Some(seat) if seat.is_learner && !seat.has_served && settings.wants_promotion() => {
             (Peer::Invited, String::new())
         }
