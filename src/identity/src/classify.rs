@@ -276,6 +276,8 @@ fn as_former_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
         _ if !is_own_cluster => match as_blank(own, settings, peer) {
             // Files of another cluster cannot have voted with the id that the flags give.
             (Peer::Founding, text) if own.cluster.0 != 0 => (Peer::Vacancy, text),
+            // Unreadable files may have, so the member needs a new one.
+            (Peer::Founding, _) => successor(peer),
             class => class,
         },
         None if peer.seats.is_empty() => SILENT,
