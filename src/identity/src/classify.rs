@@ -131,6 +131,10 @@ pub(crate) fn classify(own: &Report, settings: &Settings, peer: &Report) -> Clas
         // `recover` is already replacing the peer's history, or making it the only one.
         _ if peer.order.is_some() => SILENT,
         _ if settings.is_forced && own.holds.is_whole() => as_forced(own, peer),
+        // `recover` has told the peer to give up its history, so that history proves nothing.
+        _ if matches!(peer.order, Some(Order::Follow { .. })) && own.has_forked_from(peer) => {
+            SILENT
+        }
         // This member's cluster has gone on without the peer, so the peer's view is outdated.
         _ if own.has_replaced(peer) || (own.has_removed(peer) && !peer.has_replaced(own)) => {
             if peer.leader.is_some() && own.has_forked_from(peer) {
@@ -255,7 +259,12 @@ fn claims(peer: &Report, own: &Report, settings: &Settings) -> bool {
     if peer.cluster == own.cluster {
         return peer.seat_at(&own.peer_urls).is_some();
     }
-    matches!(as_blank(own, settings, peer).0, Peer::Successor | Peer::Elsewhere | Peer::Doubtful)
+    match as_blank(own, settings, peer).0 {
+        Peer::Successor | Peer::Elsewhere | Peer::Doubtful => true,
+        // The directory was created with wrong flags, which have been corrected since.
+        Peer::Founding => own.writes() == 0,
+        _ => false,
+    }
 }
 
 /// Classifies a peer for a member that has files, but needs a new id.
@@ -271,10 +280,19 @@ fn as_former_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
         return (Peer::Incompatible, "the log belongs to another member".to_owned());
     }
     let class = match seat {
-        _ if !is_own_cluster => as_blank(own, settings, peer),
+        _ if !is_own_cluster => match as_blank(own, settings, peer) {
+            // Files of another cluster cannot have voted with the id that the flags give.
+            (Peer::Founding, text) if own.cluster.0 != 0 => (Peer::Vacancy, text),
+            // Unreadable files may have, so the member needs a new one.
+            (Peer::Founding, _) => successor(peer),
+            class => class,
+        },
         None if peer.seats.is_empty() => SILENT,
         None => (Peer::Unlisted, String::new()),
-        Some(seat) if seat.id == own.member => taken(own, peer, seat),
+        // If the log is damaged, only the member list in the store tells which id the files had.
+        Some(seat) if seat.id == own.member || own.seat(seat.id).is_some() => {
+            taken(own, peer, seat)
+        }
         Some(seat) if seat.is_learner && !seat.has_served && settings.wants_promotion() => {
             (Peer::Invited, String::new())
         }
