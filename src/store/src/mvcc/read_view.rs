@@ -465,7 +465,7 @@ impl GapCheck {
             None => RowId::new(self.solid.next(), 0),
         };
         self.last = Some(id);
-        if id == wanted {
+        if id == wanted || (id.sub == 0 && is_jump(wanted.main, id.main)) {
             Ok(())
         } else if id.main == wanted.main {
             Err(Corruption::MissingRow(wanted))
@@ -480,8 +480,17 @@ impl GapCheck {
     /// If rows are missing at the end.
     pub fn end(&self, upto: Revision) -> Result<(), Corruption> {
         let seen = self.last.map_or(self.solid, |last| last.main);
-        if seen < upto { Err(Corruption::MissingRevision(seen.next())) } else { Ok(()) }
+        if seen >= upto || is_jump(seen, upto) {
+            return Ok(());
+        }
+        Err(Corruption::MissingRevision(seen.next()))
     }
+}
+
+/// Returns `true` if a gap is so long that only `Store::jump` can have left it. A recovery skips
+/// about a billion revisions, and the hash of a pending compaction still scans across them.
+fn is_jump(from: Revision, to: Revision) -> bool {
+    to.0.saturating_sub(from.0) >= 100_000_000
 }
 
 pub(super) fn decode_row(id: RowId, stored: &[u8]) -> Result<Row<'_>, Corruption> {
