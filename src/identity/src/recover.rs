@@ -3,7 +3,7 @@
 use mainstay_types::{ClusterId, HistoryName, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::{Holds, Report};
+use crate::{EMPTY_ORIGIN, Holds, Report};
 
 /// How far a recovery raises the revision above any that it knows of. Members that do not respond
 /// may be further, so this covers a week at 1,500 writes per second.
@@ -149,7 +149,9 @@ pub fn plan<'a>(
     }
     // Clients may have seen the writes that are given up, so the revision must rise. After a
     // restore, that was the operator's choice already.
-    let was_seen = |it: &&Report| it.leader.is_some() || !it.has_other_origin(chosen);
+    let is_restored = chosen.origin != Some(EMPTY_ORIGIN);
+    let was_seen =
+        |it: &&Report| it.leader.is_some() || !(is_restored && it.has_other_origin(chosen));
     let restarts = leader.is_none() || losers.iter().any(|it| can_lead(it) && was_seen(it));
     let votes = |it: &&Report| is_serving(it) && chosen.voters().any(|seat| seat.id == it.member);
     if leader.is_some()
