@@ -166,7 +166,18 @@ impl Members {
     async fn send(&self, to: &Report, order: Order) -> Result<(), RecoverError> {
         let request = OrderRequest { process: to.process, order: Some(order.into()) };
         let sent = self.call(async { self.client(&to.url)?.order(request).await }).await;
-        sent.map(drop).map_err(|it| RecoverError::Order(to.url.clone(), it.message().to_owned()))
+        let Err(status) = sent else { return Ok(()) };
+        // A running member restarts for its order, which can cut off its response. By the time that
+        // it responds again, it may even have rejoined with a new store.
+        let until = self.runtime.now() + START_TIME;
+        while status.code() != Code::Aborted && self.runtime.now() < until {
+            match self.report(&to.url, Vec::new()).await {
+                Ok(it) if it.order == Some(order) => return Ok(()),
+                Ok(it) if it.is_running && it.store != to.store => return Ok(()),
+                _ => self.runtime.sleep(PAUSE).await,
+            }
+        }
+        Err(RecoverError::Order(to.url.clone(), status.message().to_owned()))
     }
 
     async fn report(&self, url: &str, caller_urls: Vec<String>) -> Result<Report, Status> {
