@@ -41,7 +41,9 @@ impl Recovery<'_> {
     /// Asks every peer that the flags or the directory name, that has called, or that another peer
     /// has listed.
     pub(super) async fn survey(&mut self, own: &Report) -> Peers {
-        let others = own.seats.iter().filter(|it| it.id != own.member);
+        // A member that has lost both its WAL and its store id does not know which seat is its own.
+        let is_alone = own.member.0 == 0 && own.seats.len() == 1;
+        let others = own.seats.iter().filter(|it| it.id != own.member && !is_alone);
         self.heard.extend(others.flat_map(|it| it.peer_urls.clone()));
         // The first node of kubeadm keeps flags that name nobody else when its cluster grows.
         if own.holds != Holds::Everything && self.peer_urls().is_empty() {
