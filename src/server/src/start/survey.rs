@@ -79,7 +79,9 @@ impl Recovery<'_> {
             false => self.own_urls(),
         };
         let mut responses = survey(self.runtime, self.repairs, urls, &caller_urls);
-        let (mut peers, is_intact) = (Peers::default(), own.holds == Holds::Everything);
+        // A forced member waits for slow peers too, because no handshake can undo its next step.
+        let is_intact = own.holds == Holds::Everything && !self.config.force_new_cluster;
+        let mut peers = Peers::default();
         let collect = async {
             while let Some((url, response)) = responses.next().await {
                 let is_own = own_urls.remove(&url);
