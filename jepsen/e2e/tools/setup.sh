@@ -24,10 +24,13 @@ same "a mistake writes nothing" no "$([ -e "$files" ] || echo no)"
 mkdir -p other/m1
 like "other files are not overwritten" 'not from this command' "$(ctl setup --dir other m1=a)"
 ctl setup --dir other m2=a >/dev/null
+# Turn the file into one of release 0.3.0 after `setup --join`.
+sed -i '/^initial-cluster-state:/d; s/^join: false/join: true/' other/m2/mainstay.yaml
+sed -i 's/"token"/"join": true, &/' other/setup.json
 echo 'wal-dir: /w' >>other/m2/mainstay.yaml
-like "a change must say whether the cluster has run" 'add --join' "$(ctl setup --dir other m2=b)"
-ctl setup --dir other --new m2=b >/dev/null
-like "a moved member keeps its changes" '//b:2379.*join: false.*wal-dir' \
+like "a member moves" 'member replace m2' "$(ctl setup --dir other m2=b)"
+like "it keeps its changes, and gets the new line" \
+    '//b:2379.*join: true.*wal-dir.*initial-cluster-state: unanimous' \
     "$(cat other/m2/mainstay.yaml)"
 echo 'client-cert-auth: true' >misplaced.yaml
 like "a misplaced key" 'unknown keys.*client-cert-auth' \
@@ -59,8 +62,8 @@ like "the greeting" "INFO .*Mainstay [0-9.]+ is ready.*default.*:3379.*$dir/defa
     "$(on_terminal --{listen,advertise}-client-urls=http://localhost:3379 \
         --listen-peer-urls=http://localhost:3380)"
 
-like "two more members" 'member add m3' "$(generate --join m2=127.0.0.2 m3=127.0.0.3)"
-like "the old file has them, and keeps its change" 'm3=.*join: true.*max-learners' \
+like "two more members" 'member add m3' "$(generate m2=127.0.0.2 m3=127.0.0.3)"
+like "the old file has them, and keeps its change" 'm3=.*unanimous.*max-learners' \
     "$(cat "$files/m1/mainstay.yaml")"
 boot 2
 boot 3
@@ -71,7 +74,7 @@ ctl move-leader "$(ctl member list | awk -F', ' '$3 == "m3" { print $1 }')" >/de
 like "they leave" 'Removed.*has the listed members' "$(ctl member sync "$(list 1)" --yes)"
 ended 2
 ended 3
-generate --new --remove m2,m3 >/dev/null
+generate --remove m2,m3 >/dev/null
 
 cp "$files/ca.crt" old-ca.crt
 generate --renew --days 800 >/dev/null

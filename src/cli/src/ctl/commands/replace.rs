@@ -337,8 +337,8 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
     Ok(format!(
         "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote \
          yet.\n\nNext steps:\n1. Start the new member with an empty data directory and these \
-         settings:\n{}\n2. Unless it has --join, run this command again to make it a \
-         voter:\n{again}\n",
+         settings:\n{}\n2. Unless it has --join or `unanimous`, run this command again to \
+         make it a voter:\n{again}\n",
         settings(&wanted.name, new, &added.members, &urls),
     ))
 }

@@ -152,7 +152,8 @@ async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {
     let request = MemberAddRequest { peer_urls: urls.clone(), is_learner: true };
     shell.client()?.member_add(request, shell.limit()).await?;
     print(
-        format!("Added {name} as a learner. It gets a vote when it runs with --join.\n").as_bytes(),
+        format!("Added {name} as a learner. With --join or `unanimous`, it gets a vote.\n")
+            .as_bytes(),
     )
 }
 

@@ -28,6 +28,9 @@ use crate::ctl::cli::{Args, arguments, command, integer, list, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::print;
 
+/// The files of release 0.3.0 lack this key, whose default lets a blank majority create a cluster.
+const STATE_KEY: &str = "initial-cluster-state:";
+
 pub(super) fn definition() -> Command {
     command("setup", "Writes the certificates and configuration files of a cluster with TLS")
         .arg(arguments("NAME=HOST[:PORT]"))
@@ -39,11 +42,6 @@ pub(super) fn definition() -> Command {
         .arg(list("san", "a further name or address for clients, such as that of a load balancer"))
         .arg(list("remove", "take this member out of the other members' files"))
         .arg(switch("read-replica", "the named members are read replicas, and never vote"))
-        .arg(switch("join", "the cluster has run, so no member may create another one"))
-        .arg(
-            switch("new", "the cluster has never run, so this only corrects its members")
-                .conflicts_with("join"),
-        )
         .arg(switch("renew", "issue all certificates again, with their old keys"))
         .arg(
             integer("days", "the validity of new certificates; the CAs get ten years more")
@@ -55,8 +53,6 @@ pub(super) fn definition() -> Command {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Cluster {
     token: String,
-    /// Whether the cluster has already run, so that the members' files must say `join: true`.
-    join: bool,
     members: BTreeMap<String, Address>,
     /// The names of the read replicas. They are left out of `initial-cluster`, because a restore
     /// would turn every member listed there into a voter.
@@ -102,18 +98,20 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
         let fresh = new.config(&dir, name);
         // Patch an existing file, to keep the operator's edits. Rewrite it if the member moves to
         // or from a loopback address, because all its paths change.
-        let config = match (read(&path)?, old.members.get(name)) {
+        let mut config = match (read(&path)?, old.members.get(name)) {
             (Some(config), Some(before)) if before.is_loopback() == address.is_loopback() => {
                 updated(&config, &fresh, |key| match key {
                     // Always update this line, because restores and repairs need the current
                     // members.
                     "initial-cluster:" => true,
-                    "join:" => new.join != old.join,
                     _ => is_new && key.ends_with("-urls:"),
                 })
             }
             _ => fresh,
         };
+        if !config.lines().any(|line| line.starts_with(STATE_KEY)) {
+            config += &format!("{STATE_KEY} unanimous\n");
+        }
         write(&path, &config)?;
     }
     for name in &new.clients {
@@ -168,7 +166,6 @@ impl Cluster {
         for name in values("remove").filter(|name| new.members.remove(name).is_none()) {
             eprintln!("Note: there is no member {name}");
         }
-        new.join = (self.join || matches.flag("join")) && !matches.flag("new");
         for argument in matches.arguments().iter().map(|it| lossy(it)) {
             let member =
                 argument.split_once('=').and_then(|(name, at)| Some((name, Address::parse(at)?)));
@@ -186,13 +183,6 @@ impl Cluster {
             return reject(
                 "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned(),
             );
-        }
-        if !self.members.is_empty()
-            && new.members != self.members
-            && !new.join
-            && !matches.flag("new")
-        {
-            return reject("add --join if the cluster has run, or --new if it has not".to_owned());
         }
         let mut names = new.members.keys().chain(&new.clients);
         if let Some(name) = names.find(|it| !is_name(it) || matches!(it.as_str(), "ca" | "peer-ca"))
@@ -257,7 +247,8 @@ impl Cluster {
             format!("initial-advertise-peer-urls: {}", at.url(1)),
             self.initial_cluster_line(),
             format!("initial-cluster-token: {}", self.token),
-            format!("join: {}", self.join || self.replicas.contains(name)),
+            format!("{STATE_KEY} unanimous"),
+            format!("join: {}", self.replicas.contains(name)),
             format!("read-replica: {}", self.replicas.contains(name)),
             "auto-compaction-retention: 12h".to_owned(),
             "client-transport-security:\n  client-cert-auth: true".to_owned(),
@@ -299,14 +290,14 @@ impl Cluster {
         for (name, at) in &self.members {
             match old.members.get(name) {
                 Some(known) if known == at => continue,
-                _ if !self.join => {}
+                _ if old.members.is_empty() => {}
                 Some(_) => lines.push(format!(
-                    "If not yet done: mainstayctl member replace {name} --peer-urls={}",
+                    "If the cluster has run: mainstayctl member replace {name} --peer-urls={}",
                     at.url(1)
                 )),
 
                 None => lines.push(format!(
-                    "If not yet done: mainstayctl member add {name} --learner --peer-urls={}",
+                    "If the cluster has run: mainstayctl member add {name} --learner --peer-urls={}",
                     at.url(1)
                 )),
             }
@@ -359,7 +350,7 @@ impl Address {
 }
 
 /// Returns the YAML text `config` with selected lines replaced by their counterparts in `fresh`.
-/// `changes` selects a line by its key, which includes the colon, as in `join:`.
+/// `changes` selects a line by its key, which includes the colon, as in `name:`.
 fn updated(config: &str, fresh: &str, changes: impl Fn(&str) -> bool) -> String {
     let lines = config.lines().map(|line| {
         let key = line.split_inclusive(':').next().unwrap_or_default();
