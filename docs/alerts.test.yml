@@ -40,6 +40,10 @@ tests:
       - {series: 'mainstay_repair_in_progress{job="mainstay-good"}', values: 0 1 1 0+0x900}
       - {series: 'mainstay_repair_in_progress{job="mainstay-damaged"}', values: 1+0x900}
       - {series: 'up{job="mainstay-damaged"}', values: 1+0x900}
+      - {series: 'mainstay_history_conflict{job="mainstay-good"}', values: 0 1 1 0+0x900}
+      - {series: 'mainstay_history_conflict{job="kube-etcd"}', values: 1+0x900}
+      - {series: 'mainstay_quarantine_kept{job="mainstay-good"}', values: 0+0x900}
+      - {series: 'mainstay_quarantine_kept{job="kube-etcd"}', values: 2+0x900}
       - {series: 'mainstay_scrub_findings_total{job="mainstay-good"}', values: 0+0x900}
       - {series: 'mainstay_scrub_findings_total{job="kube-etcd"}', values: 0+0x820 1+0x80}
       # A read replica does not make up for a voter.
@@ -65,6 +69,8 @@ tests:
           - {labels: '{alertname="MainstayCorrupt"}', value: 1}
           - {labels: '{alertname="MainstayRepaired"}', value: 1}
           - {labels: '{alertname="MainstayRepairUnfinished"}', value: 1}
+          - {labels: '{alertname="MainstayTwoHistories"}', value: 1}
+          - {labels: '{alertname="MainstayOldFilesKept"}', value: 1}
           - {labels: '{alertname="MainstayScrubFoundDamage"}', value: 1}
           - {labels: '{alertname="MainstayQuotaNearlyFull"}', value: 1}
           - {labels: '{alertname="MainstayDiskLow"}', value: 1}

@@ -71,7 +71,7 @@ finds() {
     soon "$1" "$2" doctor "${@:3}"
     [ -z "${SHOW:-}" ] || printf '### %s\n%s\n' "$1" "$got"
     same "$1: no command that loses writes" "" \
-        "$(grep -E '^    \$ .*(force-new-cluster|restore| del | rm )' <<<"$got")"
+        "$(grep -E '^    \$ .*(force-new-cluster|restore|recover --[^d]| del | rm )' <<<"$got")"
     [[ $got != *"exit "[12] ]] ||
         like "$1: a runbook" 'Runbook: /usr/share/doc/mainstay/runbooks/' "$got"
 }
@@ -184,6 +184,11 @@ lost_quorum() {
     finds "no quorum" 'have no leader. 1 of 3 voters respond.*lost-quorum.md.*exit 2'
     logs "the log names the missing voters" 1 \
         'no quorum: 1 of 3 voters are connected, without m[23].*m[23]'
+    ! is_mainstay || {
+        finds "the way out" 'lost for good.*recover --dry-run'
+        obey 'lost for good'
+        like "the preview" 'm1 goes on from revision' "$(cat "$dir/obeyed")"
+    }
     obey 'it is down'
     recovered
     ! is_mainstay || soon "the log has the end" 'no leader' grep 'a problem has ended' "$dir/m1.log"
@@ -202,7 +207,7 @@ lost_disk() {
     patient 3
     crash 3
     rm -r "$dir/m3.etcd"
-    finds "a member without its data" 'm3 does not respond.*repairs itself.*two histories.*exit 2'
+    finds "a member without its data" 'm3 does not respond.*repairs itself.*exit 2'
     obey
     recovered
 }
@@ -525,7 +530,7 @@ split_cluster() {
     for id in 1 2 3; do restore backup.db --data-dir "$dir/m$id.etcd"; done
     cluster 3
     ! is_mainstay || finds "a restore without the flags" \
-        'cluster of m1 lacks 2 of the members.*split-cluster.md.*exit 2'
+        'cluster of m1 lacks 2 of the members.*recover --dry-run.*split-cluster.md.*exit 2'
     finds "three clusters with one id" \
         "${clients[2]} belongs to another cluster.*${clients[3]} belongs to another.*exit 2" \
         --endpoints="${clients[2]},${clients[3]}"
@@ -533,9 +538,12 @@ split_cluster() {
 
 forced_cluster() {
     cluster 3
-    # Move m3 to another port, because the others would exit on learning that it has removed them.
-    stop 3
+    # m3 would refuse the flag beside a running cluster. Move it to another port, because the others
+    # would exit on learning that it has removed them.
+    stop 1 2 3
     start 3 --force-new-cluster --listen-peer-urls "http://$net.3:$spare_port"
+    launch 2
+    start 1
     finds "a forced cluster beside the old one" "${clients[3]} belongs to another cluster.*exit 2"
     same "nothing restarts or replaces it" "" \
         "$(grep -E 'systemctl restart|member replace' <<<"$got")"

@@ -55,6 +55,20 @@ groups:
         annotations:
           summary: "The repair of {{ $labels.instance }} waits or is slow. `doctor` says why."
           runbook: "runbooks/damaged-member.md#a-repair-waits"
+      # A restore causes a short conflict, while only some members have been restored.
+      - alert: MainstayTwoHistories
+        expr: mainstay_history_conflict == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} sees another history. `mainstayctl recover` chooses one."
+          runbook: "runbooks/split-cluster.md#two-histories"
+      - alert: MainstayOldFilesKept
+        expr: mainstay_quarantine_kept > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps old files that may have the only copy of writes."
+          runbook: "runbooks/damaged-member.md#old-files-are-kept"
       - alert: MainstayScrubFoundDamage
         expr: increase(mainstay_scrub_findings_total[1h]) > 0
         labels: {severity: warning}

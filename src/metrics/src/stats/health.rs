@@ -39,7 +39,9 @@ impl Stats {
     /// Returns the problems that a member's metrics show. `name` is the member's name in messages.
     pub fn notices(&self, name: &str) -> Vec<Notice> {
         let mut all = Vec::from_iter(self.split(name));
+        all.extend(self.conflict(name));
         all.extend(self.repair.as_ref().map(|it| it.notice(name)));
+        all.extend(self.kept(name));
         if let Some(seconds) = self.disk_hangs {
             let text = format!("{name} has waited {} for one write", units::time(seconds));
             all.push(Notice::error("DISK", text));

@@ -57,6 +57,10 @@ pub struct Stats {
     pub repair: Option<Repair>,
     /// The age of the last repair, if it is less than a day.
     pub seconds_since_repair: Option<f64>,
+    /// Whether the member sees a peer with another history.
+    pub has_conflict: bool,
+    /// The number of quarantined folders that only an operator may delete.
+    pub kept_folders: Option<f64>,
     pub store: Option<Store>,
     pub keys: Option<f64>,
     /// The number of this member's watchers.
@@ -108,6 +112,8 @@ impl Stats {
             absent_members: now.value("mainstay_initial_members_absent"),
             repair: Repair::of(now),
             seconds_since_repair: Repair::seconds_since_last(now, time),
+            has_conflict: now.value("mainstay_history_conflict") == Some(1.0),
+            kept_folders: now.value("mainstay_quarantine_kept"),
             store: Store::of(now),
             keys: now.value("etcd_debugging_mvcc_keys_total"),
             watchers: now.value("etcd_debugging_mvcc_watcher_total"),

@@ -59,6 +59,18 @@ impl Repair {
 }
 
 impl Stats {
+    /// Returns a notice if the member sees a peer with another history.
+    pub fn conflict(&self, name: &str) -> Option<Notice> {
+        let text = format!("{name} sees another history, and `mainstayctl recover` chooses one");
+        self.has_conflict.then(|| Notice::error("SPLIT", text))
+    }
+
+    /// Returns a notice if the member keeps files from before a repair for an operator to check.
+    pub fn kept(&self, name: &str) -> Option<Notice> {
+        let text = format!("{name} keeps old files that may have the only copy of some writes");
+        (self.kept_folders > Some(0.0)).then(|| Notice::warning("QUARANTINE", text))
+    }
+
     /// Describes a repair that has ended within the last day. This is informational, not a problem.
     pub fn repaired(&self, name: &str) -> Option<String> {
         let seconds = self.seconds_since_repair.filter(|_| self.repair.is_none())?;

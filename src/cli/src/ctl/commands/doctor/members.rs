@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use mainstay_identity::{CASES, Step};
 use mainstay_metrics::stats::units;
 
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, quoted, runbook, variable};
+use crate::ctl::NAME;
 use crate::ctl::probe::{Probe, Seen, Silence};
 use crate::ctl::supervisor::Action;
 
@@ -16,6 +18,9 @@ const LAG_ENTRIES: u64 = 1000;
 
 /// The longest election timeout that a member accepts, in milliseconds.
 const ELECTION_MILLIS_MAX: f64 = 50_000.0;
+
+/// The condition under which a cluster without a leader needs `recover`.
+const MAJORITY_IS_LOST: &str = "If a majority is lost for good";
 
 /// Checks that the cluster commits requests, and that each member responds, serves linearizable
 /// reads and keeps up.
@@ -103,9 +108,10 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 /// reports the members that are still importing etcd's data.
 fn repairs(facts: &Facts, check: &mut Check) {
     let members = &facts.now.members;
-    let waits = |seen: &Seen| seen.repair().is_some_and(|it| it.obstacle.is_some());
+    let lacks_store =
+        |seen: &Seen| seen.repair().is_some_and(|it| it.kind == "rebuild" && it.obstacle.is_some());
     if let Some(first) = members.first()
-        && members.iter().all(|seen| seen.member.is_learner || waits(seen))
+        && members.iter().all(|seen| seen.member.is_learner || lacks_store(seen))
     {
         let which = if facts.now.is_listed { "voter" } else { "member in --endpoints" };
         check
@@ -121,6 +127,12 @@ fn repairs(facts: &Facts, check: &mut Check) {
                 .why("It serves when a majority runs Mainstay. Until then, no other may fail.")
                 .step("Go on. This names the next step", facts.command("replace-etcd"));
         }
+        if let Some(notice) = facts.stats(seen).kept(&name) {
+            check
+                .add(Warning, runbook::KEPT, format!("{}.", notice.text))
+                .why("They take disk space until you have checked and deleted them.")
+                .act(facts, seen, "Its log names the folders", Action::SearchLog("quarantine"));
+        }
         let notice = seen.repair().map(|it| it.notice(&name));
         let finding = match (notice, facts.stats(seen).repaired(&name)) {
             (Some(notice), _) if notice.is_error => check
@@ -135,7 +147,55 @@ fn repairs(facts: &Facts, check: &mut Check) {
             (None, None) => continue,
         };
         finding.act(facts, seen, "Its log names the cause", Action::SearchLog("repair"));
+        if seen.repair().and_then(|it| it.obstacle).is_some_and(|it| ends_with_recover(&it)) {
+            preview_recovery(
+                facts,
+                finding,
+                seen,
+                "If the obstacle is permanent",
+                &peer_urls(facts),
+            );
+        }
     }
+}
+
+/// Returns `true` if `mainstayctl recover` can end the wait for this obstacle.
+fn ends_with_recover(obstacle: &str) -> bool {
+    CASES.iter().any(|case| match case.step {
+        Step::Wait(wait) => wait.ends_with_recover() && obstacle.starts_with(wait.reason()),
+        _ => false,
+    })
+}
+
+/// Returns the peer URLs of all listed members.
+fn peer_urls(facts: &Facts) -> Vec<String> {
+    facts.now.members.iter().flat_map(|it| it.member.peer_urls.clone()).collect()
+}
+
+/// Adds a step with `recover --dry-run`, unless the cluster runs etcd. It is for the machine of
+/// `seen`, which has a peer certificate. Without `urls`, the user has to name them.
+fn preview_recovery(
+    facts: &Facts,
+    finding: &mut Finding,
+    seen: &Seen,
+    condition: &str,
+    urls: &[String],
+) {
+    if facts.service() != "mainstay" {
+        return;
+    }
+    let listed = if urls.is_empty() { variable("PEER_URLS") } else { quoted(&urls.join(",")) };
+    let mut command = format!("{NAME} recover --dry-run --peer-urls={listed}");
+    // A member that waits reports no flags, so `Facts::flag` gives variables for its files.
+    let needs_variables = seen.is_away_for_repair()
+        && urls.iter().chain([&seen.endpoint]).any(|url| url.starts_with("https:"));
+    for flag in ["peer-trusted-ca-file", "peer-cert-file", "peer-key-file"] {
+        if needs_variables || seen.flag(flag).is_some() {
+            command += &format!(" --{flag}={}", Facts::flag(seen, flag));
+        }
+    }
+    let instruction = format!("{condition}, preview a recovery. Without --dry-run, it is made");
+    finding.step_at(seen, instruction, command);
 }
 
 /// Adds the finding for a member that has no leader although other members have one.
@@ -177,6 +237,9 @@ fn no_leader(facts: &Facts, check: &mut Check) {
     for (seen, _) in facts.now.responding() {
         finding.act(facts, seen, "The log names the reason", Action::ReadLog);
     }
+    if let Some((seen, _)) = facts.now.responding().next() {
+        preview_recovery(facts, finding, seen, MAJORITY_IS_LOST, &peer_urls(facts));
+    }
 }
 
 /// Adds the finding for a member that did not report its status, with advice for the likely cause.
@@ -192,7 +255,7 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
         return cut_off(facts, check, seen);
     }
     if seen.runs_without_leader() {
-        check
+        let finding = check
             .add(Error, runbook::LOST_QUORUM, format!("{name} runs, but has no leader."))
             .why(
                 "Nobody can authenticate there. The other members are down, or they work behind a \
@@ -204,7 +267,7 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
                 "The log names the missing members. Start those that are down, with their data",
                 Action::ReadLog,
             );
-        return;
+        return preview_recovery(facts, finding, seen, MAJORITY_IS_LOST, &peer_urls(facts));
     }
     if silence.is_denied {
         let again = if facts.command_line.access_flags.contains("--user=") {
@@ -273,8 +336,7 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
             lost = "its machine";
             finding.why(
                 "The cluster stops when half of its voters are missing. A member with lost or \
-                 damaged data repairs itself when it starts. If its log says \"two histories\", \
-                 keep its data and follow split-cluster.md.",
+                 damaged data repairs itself when it starts.",
             );
         }
         finding.step(
@@ -412,14 +474,15 @@ pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let probe = &facts.now;
     let mut split = |problem: String, url: &str| {
-        check
+        let finding = check
             .add(Error, runbook::SPLIT, problem)
             .why("Separate clusters accept different writes, and their clients see different keys.")
             .step("See which members it has", facts.command_at(url, "member list -w table"))
-            .step(
-                "Save its data. Then choose one cluster as the runbook says",
-                facts.command_at(url, "snapshot save split-$(date +%s%N).db"),
-            );
+            .step("Save its data", facts.command_at(url, "snapshot save split-$(date +%s%N).db"));
+        if let Some((seen, _)) = probe.responding().next() {
+            // No member lists the peer URLs of the other clusters.
+            preview_recovery(facts, finding, seen, "If they should be one cluster", &[]);
+        }
     };
     for url in &probe.foreign_endpoints {
         split(format!("{url} belongs to another cluster than the first endpoint."), url);
@@ -427,6 +490,16 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     for seen in &probe.members {
         if let Some(notice) = facts.stats(seen).split(&seen.name()) {
             split(format!("{}. They may be separate clusters.", notice.text), &seen.endpoint);
+        }
+    }
+    for seen in &probe.members {
+        if let Some(notice) = facts.stats(seen).conflict(&seen.name()) {
+            let finding = check
+                .add(Error, runbook::TWO_HISTORIES, format!("{}.", notice.text))
+                .why("Each side may have acknowledged writes that the other one lacks.")
+                .act(facts, seen, "Its log names the other side", Action::SearchLog("histories"));
+            let condition = "If no wrong flag or missing volume is the cause";
+            preview_recovery(facts, finding, seen, condition, &peer_urls(facts));
         }
     }
     facts.listed()?;

@@ -29,6 +29,7 @@ runbooks! {
     FILES = "setup.md#the-file-limit-is-low",
     FULL_DISK = "full-disk.md",
     IMPORT = "setup.md#a-member-is-replacing-etcd",
+    KEPT = "damaged-member.md#old-files-are-kept",
     LAGGING = "unstable.md#a-member-lags-or-hangs",
     LOST_MEMBER = "lost-member.md",
     LOST_QUORUM = "lost-quorum.md",
@@ -40,6 +41,7 @@ runbooks! {
     REPAIR_WAITS = "damaged-member.md#a-repair-waits",
     SLOW_DISK = "unstable.md#a-disk-is-slow",
     SPLIT = "split-cluster.md",
+    TWO_HISTORIES = "split-cluster.md#two-histories",
     UPGRADE = "setup.md#an-upgrade-is-not-finalized",
     VERSIONS = "setup.md#the-versions-differ",
 }

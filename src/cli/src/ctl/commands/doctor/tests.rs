@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use mainstay_identity::Wait;
 use mainstay_metrics::stats::{Scrape, Verdict};
 use mainstay_proto::etcdserverpb::{Member, StatusResponse};
 use mainstay_runtime::Instant;
@@ -170,6 +171,20 @@ fn only_damage_to_all_voters_needs_a_restore() {
     };
     assert_eq!(first_problem(2), "The rebuild of m1 waits: a, b.");
     assert_eq!(first_problem(3), "No voter has an undamaged store.");
+}
+
+#[test]
+fn recover_is_named_only_for_the_waits_that_it_can_end() {
+    for (wait, is_named) in [(Wait::NoQuorum, true), (Wait::ToBeAdded, false)] {
+        let metrics = format!(
+            "mainstay_leases 0\nmainstay_repair_info{{kind=\"rejoin\",obstacle=\"{}\"}} 1",
+            wait.reason()
+        );
+        let facts = facts(|_, _, it| it.scrape = Scrape::parse(&metrics));
+        let text = examine(&facts, &[]).text(true);
+        assert_eq!(text.contains("mainstayctl recover --dry-run"), is_named, "{text}");
+        assert!(!text.contains("undamaged store"), "{text}");
+    }
 }
 
 #[test]
