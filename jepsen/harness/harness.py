@@ -65,6 +65,12 @@ def certs(*arguments):
     subprocess.run([script, dir, *arguments], check=True, stdout=subprocess.DEVNULL)
 
 
+def spawn(command, **options):
+    """Starts a process, which is killed when the test exits."""
+    _processes.append(subprocess.Popen(command, **options))
+    return _processes[-1]
+
+
 def free_port():
     """Returns an unused port, and reserves it in TAKEN_PORTS like `take_port` in harness.sh."""
     while True:
@@ -113,12 +119,11 @@ class Member:
         self.url = f"{scheme}://127.0.0.1:{self.port}"
         command = [*member_command(self.port, scheme), *flags]
         with open(f"{dir}/{self.port}.log", "w") as log:
-            self.process = subprocess.Popen(
+            self.process = spawn(
                 [*through, *command],
                 stdout=subprocess.DEVNULL,
                 stderr=log if stderr is None else stderr,
             )
-        _processes.append(self.process)
         for _ in range(200):
             try:
                 self.post("kv/range", {"key": b64("a")}, timeout=1)

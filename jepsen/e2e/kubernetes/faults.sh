@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Restarts and kills members under a real control plane, while witness.py checks every write, list
 # and watch event. A rolling restart must not fail any request. Killing the leader may fail some,
-# but must not lose a write.
+# but must not lose a write. At the end, the apiserver must survive `mainstayctl recover`.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -79,4 +79,30 @@ lost_write() { c del /registry/configmaps/lost-write/w0-0 >/dev/null; }
 witnessed lost_write
 same "a lost write: the exit code of the witness" 1 "$code"
 like "the witness names a lost write" "WRONG w0-0 is lost" "$(grep -v '^ack' witness.log)"
+
+# The survivor has missed two writes that are in the apiserver's cache. With resourceVersion=0, a
+# list comes from that cache.
+cached() {
+    kubectl get --raw '/api/v1/namespaces/default/configmaps?resourceVersion=0' |
+        jq -r '[.items[].metadata.name | select(startswith("made-"))] | join(" ")'
+}
+crash controllers scheduler
+kubectl create configmap made-before >/dev/null
+at=1 c get /registry/configmaps/default/made-before >/dev/null
+stop 1
+kubectl delete configmap made-before >/dev/null
+kubectl create configmap made-later >/dev/null
+soon "the cache has the later writes" '^made-later$' cached
+crash 2 3
+rm -r m2.etcd m3.etcd
+launch 1
+until_true 30 grep -q 'serving peer traffic' m1.log
+launch 2
+launch 3
+for id in 2 3; do until_true 30 grep -q 'mainstayctl recover' m$id.log; done
+like "the command in the log recovers the cluster" 'serves with the history of m1' \
+    "$(PATH=$bin:$PATH eval "$(grep -om1 'mainstayctl recover [^`]*' m3.log) --yes" 2>&1)"
+soon "the running apiserver forgets the lost writes" '^made-before$' cached
+kubectl create configmap made-last >/dev/null
+soon "and sees new ones" '^made-before made-last$' cached
 verdict "faults under Kubernetes"

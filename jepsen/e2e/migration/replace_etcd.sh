@@ -90,7 +90,12 @@ same "equal hashes" 1 "$(client=$all e endpoint hashkv | cut -d, -f2 | sort -u |
 like "the cluster keeps its version, so that etcd can restore a backup" \
     "\"etcdcluster\":\"$version" "$(curl -s "${clients[1]}/version")"
 stop 3
-is_rejected "an empty directory beside Mainstay" 'has already been bootstrapped' --auto-repair=false
-start 3 --data-dir "$dir/empty"
+launch 3 --data-dir "$dir/empty"
+soon "an empty directory in another place waits" 'mount the volume' cat m3.log
+crash 3
+rm -r m3.etcd
+is_rejected "an empty directory beside Mainstay" 'has already been bootstrapped' \
+    --auto-repair=false --data-dir "$dir/m3.etcd"
+start 3
 same "by default, the member rejoins" 50 "$(e get key/ --prefix --keys-only | grep -c key/)"
 verdict "$("$etcd" --version | head -1)"

@@ -72,6 +72,9 @@ running_member() {
     soon "writes work again" '^OK$' c put other value
     like "the old store is kept" data.mdb "$(find m3.etcd/member/store/quarantine)"
     same "and is not open" "" "$(find "/proc/${pids[3]}/fd" -lname '*quarantine*')"
+    soon "the doctor reports it" 'WARNING \[health\] m3 keeps old files' c doctor
+    find m3.etcd -name quarantine -prune -exec rm -r {} +
+    soon "until it is deleted" '^0$' metric 3 mainstay_quarantine_kept
 }
 
 crash_without_damage() {
@@ -134,7 +137,8 @@ watched_repair() {
     same "the repair is in progress" 1 "$(metric 3 mainstay_repair_in_progress)"
     soon "top says why" 'REPAIR +The rejoin of m3 waits: .*no quorum, so .*m3 +REPAIR' c top \
         --interval=200ms
-    soon "the doctor says why" 'ERROR \[health\] The rejoin of m3 waits.*#a-repair-waits' c doctor
+    soon "the doctor says why" \
+        'ERROR \[health\] The rejoin of m3 waits.*recover --dry-run.*#a-repair-waits' c doctor
 
     launch 2
     soon "the page of a peer shows it" 'm3 has lost its data and rejoins' fetch \
@@ -180,15 +184,17 @@ corrected_directories() {
     launch 1 --data-dir wrong1
     launch 2 --data-dir wrong2
     await 1 2
+    c put other value >/dev/null
     launch 3
-    ended 3
-    like "the third member stops" 'two histories' "$(tail -n 3 m3.log)"
+    soon "the third member waits" 'two histories.*mainstayctl recover' cat m3.log
+    soon "it is not ready" '^503$' status "${metrics[3]}/readyz"
+    soon "the doctor reports it" 'sees another history.*recover --dry-run.*#two-histories' c doctor
     stop 1 2
     launch 1
     launch 2
-    await 1 2
-    start 3
+    await 1 2 3
     whole
+    same "it needed no repair" 0 "$(metric 3 mainstay_repair_last_timestamp_seconds)"
 }
 
 # m1 is rolled back to when it was the only voter, so it could commit without the others.
@@ -205,8 +211,9 @@ rolled_back_sole_voter() {
     rm -r m1.etcd
     mv alone m1.etcd
     launch 1
-    ended 1
-    like "it keeps its directory" 'two histories' "$(tail -n 3 m1.log)"
+    await 1
+    same "it never serves the old state" 1 "$(repairs 1 rejoin)"
+    whole
 }
 
 foreign_log() {
@@ -257,7 +264,12 @@ forced_cluster() {
     three
     id=$(id_of 1)
     stop 1
+    launch 1 --force-new-cluster
+    soon "the flag waits for the others to stop" 'would split the cluster' cat m1.log
+    stop 1 2 3
     start 1 --force-new-cluster
+    launch 2
+    launch 3
     ended 2
     ended 3
     same "they do not stop the new cluster" OK "$(c put key later)"
@@ -292,18 +304,22 @@ restored_with_another_token() {
     whole
 }
 
-# A wiped first member would be its own quorum. Even with a new token, it must rejoin instead of
-# starting a second cluster.
+# A machine is reused for a cluster with another token, while its former cluster still calls it.
+# Neither cluster may take the other one's member.
 first_member_with_a_new_token() {
+    local old
     use_tls
     cluster 1 "${tls[@]}"
     grow
+    old=$(id_of 1)
     crash 1
     rm -r m1.etcd
     initial_cluster 1
     start 1 --initial-cluster-token new
-    same "it rejoins" 1 "$(repairs 1 rejoin)"
-    whole
+    same "it does not rejoin" 0 "$(repairs 1 rejoin)"
+    same "it has a store of its own" "OK" "$(value_at 1)$(c put key scratch)"
+    soon "the old cluster keeps its data" '^value$' value_at 2
+    same "and its members" "$old" "$(at=2 id_of 1)"
 }
 
 # The store's volume is missing for one start, while the WAL's volume is present.
@@ -311,6 +327,11 @@ one_volume_returns() {
     three
     stop 3
     mv m3.etcd/member/raft wal
+    start 3 --wal-dir wal
+    # The member tells the cluster of its new --wal-dir just after its start.
+    sleep 3
+    whole
+    stop 3
     mv m3.etcd volume
     start 3 --wal-dir wal
     stop 3

@@ -1,0 +1,177 @@
+#!/usr/bin/env python3
+"""Leads one cluster with mutual TLS into several dead ends, and out of each with `mainstayctl
+recover`. The members keep the files that `mainstayctl setup` has written."""
+
+import glob
+import json
+import random
+import shutil
+import subprocess
+import sys
+import time
+import urllib.request
+
+from harness import check, ctl, dir, end, free_port, server, spawn
+
+ALL = (1, 2, 3)
+net, port = f"127.{random.randint(1, 250)}.250", free_port()
+processes = {}
+
+
+def run(*arguments, timeout=120):
+    """Runs mainstayctl, and returns its exit code and its output."""
+    done = subprocess.run([ctl, *arguments], capture_output=True, text=True, timeout=timeout)
+    return done.returncode, done.stdout + done.stderr
+
+
+def client(member, *arguments):
+    files = [f"--cacert={dir}/ca.crt", f"--cert={dir}/root.crt", f"--key={dir}/root.key"]
+    return run(f"--endpoints=https://{net}.{member}:{port}", *files, *arguments)[1].strip()
+
+
+def recover(*flags):
+    return run("recover", f"--config-file={dir}/m1/mainstay.yaml", "--yes", *flags)
+
+
+def page(member, path):
+    """Returns a page of the metrics port, or "" unless its status is 200."""
+    try:
+        url = f"http://{net}.{member}:{port + 2}/{path}"
+        return urllib.request.urlopen(url, timeout=5).read().decode()
+    except OSError:
+        return ""
+
+
+def log(member):
+    with open(f"{dir}/m{member}.log") as file:
+        return file.read()
+
+
+def until(what, holds):
+    deadline = time.time() + 60
+    while not holds():
+        if time.time() > deadline:
+            sys.exit(f"FAILED: {what}\n" + "\n".join(log(it)[-1500:] for it in ALL))
+        time.sleep(0.3)
+
+
+def start(*members, setting=""):
+    """Starts members. `setting` is a line that replaces the one with the same key."""
+    for member in members:
+        with open(f"{dir}/m{member}/mainstay.yaml") as file:
+            lines = [it for it in file if it.split(":")[0] != setting.split(":")[0]]
+        with open(f"{dir}/m{member}.yaml", "w") as file:
+            file.writelines([*lines, setting])
+        with open(f"{dir}/m{member}.log", "w") as file:
+            processes[member] = spawn([server, f"--config-file={dir}/m{member}.yaml"], stderr=file)
+
+
+def ready(*members):
+    until(f"{members} are ready", lambda: all(page(it, "readyz") for it in members))
+
+
+def waiting(*members):
+    until(f"{members} name recover", lambda: all("ctl recover" in log(it) for it in members))
+    check("they are alive, but not ready", all(is_waiting(it) for it in members))
+
+
+def is_waiting(member):
+    return page(member, "livez") and not page(member, "readyz")
+
+
+def stop(*members):
+    for member in members:
+        processes[member].kill()
+        processes[member].wait()
+
+
+def wipe(*members):
+    stop(*members)
+    for member in members:
+        shutil.rmtree(f"{dir}/m{member}.etcd")
+
+
+def put(member, value):
+    """Writes the test's only key, and returns the revision."""
+    return json.loads(client(member, "put", "key", value, "-w", "json"))["header"]["revision"]
+
+
+def recovers(what, value, *flags):
+    code, output = recover(*flags)
+    check(what, code == 0, output if code else "")
+    ready(*ALL)
+    values = [client(it, "get", "key", "--print-value-only") for it in ALL]
+    check(f"all members have {value!r}", values == [value] * 3, values)
+    listed = client(1, "member", "list")
+    check("all of them vote", listed.count(", false") == 3, listed)
+    check("no store counts as damaged", not any("store is damaged" in log(it) for it in ALL))
+    return output
+
+
+def refuses(what, reason, result):
+    check(what, result[0] != 0 and reason in result[1], result[1].splitlines()[-1])
+
+
+run("setup", f"--dir={dir}", *(f"m{it}={net}.{it}:{port}" for it in ALL))
+start(*ALL)
+ready(*ALL)
+until("level 4", lambda: "mainstay_format_level_cluster 4" in page(1, "metrics"))
+refuses("a healthy cluster is left alone", "nothing to recover", recover())
+
+print("-- a lost majority, and a survivor that lags")
+put(1, "old")
+stop(1)
+until("a write without m1", lambda: client(2, "put", "key", "lost") == "OK")
+seen = put(2, "lost")
+wipe(2, 3)
+start(*ALL)
+waiting(2, 3)
+as_client = [f"--peer-cert-file={dir}/root.crt", f"--peer-key-file={dir}/root.key"]
+refuses("a client's certificate is not enough", "no member responds", recover(*as_client))
+proposal = recover("--dry-run")[1]
+check("a dry run names the loss", "LOST: any writes" in proposal, proposal)
+check("neither gives an order", not any("got an order" in log(it) for it in ALL))
+recovers("the survivor goes on", "old")
+watched = client(1, "watch", "key", f"--rev={seen + 1}")
+check("a watcher that resumes must reload", "has been compacted" in watched, watched)
+
+print("-- two histories")
+seen = put(1, "only at m1")
+stop(1)
+wipe(2, 3)
+start(2, 3, setting="initial-cluster-state: new")
+ready(2, 3)
+put(2, "second history")
+start(1)
+waiting(1)
+until("the metric", lambda: "mainstay_history_conflict 1" in page(2, "metrics"))
+refuses("the operator must choose", "--keep=m1", recover())
+output = recovers("the chosen history goes on", "second history", "--keep=m2")
+check("the revision is above the loser's", put(2, "later") > seen)
+check("the loser is named", "the writes that only m1 has" in output)
+until("m1 reports its old files", lambda: "keeping old files" in log(1))
+kept = glob.glob(f"{dir}/m1.etcd/**/quarantine/**/*.raft", recursive=True)
+check("they have its write", any(b"only at m1" in open(it, "rb").read() for it in kept), kept)
+report = client(1, "doctor")
+check("the doctor reports them", "m1 keeps old files" in report)
+
+print("-- a survivor with a damaged log")
+put(1, "in the store")
+processes[1].terminate()
+processes[1].wait()
+wipe(2, 3)
+for segment in glob.glob(f"{dir}/m1.etcd/member/*/*.raft"):
+    with open(segment, "r+b") as file:
+        file.write(b"\xff" * 64)
+start(*ALL)
+waiting(*ALL)
+output = recovers("its store goes on", "in the store")
+check("the damage is shown", "has a damaged log" in output)
+
+print("-- no data at all")
+wipe(*ALL)
+start(*ALL, setting="join: true")
+waiting(*ALL)
+refuses("an empty cluster needs consent", "add --empty", recover())
+recovers("the members begin again", "", "--empty")
+end()
