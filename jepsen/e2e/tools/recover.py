@@ -166,7 +166,7 @@ for segment in glob.glob(f"{dir}/m1.etcd/member/*/*.raft"):
 start(*ALL)
 waiting(*ALL)
 output = recovers("its store goes on", "in the store")
-check("the damage is shown", "has a damaged log" in output)
+check("its own loss is named", "has a damaged log" in output and "missing data of m1" in output)
 
 print("-- no data at all")
 wipe(*ALL)

@@ -162,7 +162,7 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
             it.name
         ));
     }
-    let unread = names(&mut others().filter(|it| !it.holds.is_whole()));
+    let unread = names(&mut plan.followers.iter().copied().filter(|it| !it.holds.is_whole()));
     if plan.restarts && !unread.is_empty() {
         lines.push(format!("LOST: any writes that were only in the missing data of {unread}."));
     }
