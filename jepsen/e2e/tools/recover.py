@@ -129,7 +129,7 @@ waiting(2, 3)
 as_client = [f"--peer-cert-file={dir}/root.crt", f"--peer-key-file={dir}/root.key"]
 refuses("a client's certificate is not enough", "no member responds", recover(*as_client))
 proposal = recover("--dry-run")[1]
-check("a dry run names the loss", "LOST: any writes" in proposal, proposal)
+check("a dry run names the loss", "LOST: any writes" in proposal)
 check("neither gives an order", not any("got an order" in log(it) for it in ALL))
 recovers("the survivor goes on", "old")
 watched = client(1, "watch", "key", f"--rev={seen + 1}")

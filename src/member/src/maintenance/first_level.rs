@@ -42,7 +42,9 @@ pub async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), Se
     // Catch up first, because a lagging member may not know all members.
     local.read_barrier().await?;
     let mut status = UpgradeStatus::ask(local).await;
-    status.members.retain(|member| Some(member.id) != lost);
+    // A rejoin sets the level first, so these learners are only the seats that a recovery has left.
+    let vacant = local.reader().members().rejoining().clone();
+    status.members.retain(|member| Some(member.id) != lost && !vacant.contains(&member.id));
     status.check(level)?;
     if is_new(&status, level) {
         local.propose(Op::FormatLevelSet { level }).await?;
