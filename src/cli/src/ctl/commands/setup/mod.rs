@@ -297,7 +297,8 @@ impl Cluster {
                 )),
 
                 None => lines.push(format!(
-                    "If the cluster has run: mainstayctl member add {name} --learner --peer-urls={}",
+                    "If the cluster has run: mainstayctl member add {name} --learner \
+                     --peer-urls={}",
                     at.url(1)
                 )),
             }
