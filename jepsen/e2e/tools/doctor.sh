@@ -251,6 +251,13 @@ different_backups() {
             --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[${id%:*}]}"
     done
     cluster 3
+    # With Mainstay, m3 notices the other backup and rejoins, so we change a value instead.
+    if is_mainstay; then
+        silent "m3 has rejoined"
+        stop 3
+        like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
+        start 3
+    fi
     finds "different data while idle" \
         'ERROR \[consistency\] m3 has other keys than the majority.*corrupt.md.*exit 2'
     write
