@@ -177,6 +177,8 @@ impl Members {
             self.runtime.sleep(PAUSE).await;
             match self.report(&to.url, Vec::new()).await {
                 Ok(now) if now.order == Some(order) => return Ok(()),
+                // It may even have rejoined with a new store by now.
+                Ok(now) if now.is_running && now.store != to.store => return Ok(()),
                 Ok(now) if now.store == to.store && now.name == to.name => process = now.process,
                 _ => {}
             }

@@ -41,7 +41,9 @@ impl Recovery<'_> {
     /// Asks every peer that the flags or the directory name, that has called, or that another peer
     /// has listed.
     pub(super) async fn survey(&mut self, own: &Report) -> Peers {
-        let others = own.seats.iter().filter(|it| it.id != own.member);
+        // A member that has lost both its WAL and its store id does not know which seat is its own.
+        let is_alone = own.member.0 == 0 && own.seats.len() == 1;
+        let others = own.seats.iter().filter(|it| it.id != own.member && !is_alone);
         self.heard.extend(others.flat_map(|it| it.peer_urls.clone()));
         // The first node of kubeadm keeps flags that name nobody else when its cluster grows.
         if own.holds != Holds::Everything && self.peer_urls().is_empty() {
@@ -77,7 +79,9 @@ impl Recovery<'_> {
             false => self.own_urls(),
         };
         let mut responses = survey(self.runtime, self.repairs, urls, &caller_urls);
-        let (mut peers, is_intact) = (Peers::default(), own.holds == Holds::Everything);
+        // A forced member waits for slow peers too, because no handshake can undo its next step.
+        let is_intact = own.holds == Holds::Everything && !self.config.force_new_cluster;
+        let mut peers = Peers::default();
         let collect = async {
             while let Some((url, response)) = responses.next().await {
                 let is_own = own_urls.remove(&url);
