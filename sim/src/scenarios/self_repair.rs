@@ -235,8 +235,8 @@ pub(super) fn wiped_majority_after_one_write(options: &Options) -> Held {
     })
 }
 
-/// A member gets an empty volume, and rejoins on it. When the old volume comes back, the member must
-/// rejoin again. It must delete the old store, because the cluster provably contains it.
+/// A member gets an empty volume, and rejoins on it. When the old volume comes back, the member
+/// must rejoin again. It must delete the old store, because the cluster provably contains it.
 pub(super) fn unmounted_volume(options: &Options) -> Held {
     play(calm(3, 38), options, async |scene| {
         let [_, b, _] = scene.start_and_write().await?;
@@ -462,8 +462,8 @@ impl Scene {
         self.write(i).await
     }
 
-    /// Checks that slot `i` is still waiting after 30 s: live, not ready, and giving `reason` in its
-    /// metrics.
+    /// Checks that slot `i` is still waiting after 30 s: live, not ready, and giving `reason` in
+    /// its metrics.
     async fn expect_waiting(&mut self, i: usize, reason: &str) -> Act {
         for _ in 0..30 {
             sleep(Duration::from_secs(1)).await;

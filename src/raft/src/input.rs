@@ -71,8 +71,8 @@ pub enum Input {
     /// If it leads already, it appends the command at once.
     Opening(Bytes),
     /// Another member has committed the log up to this position. This node supports no candidate
-    /// that lacks it, including itself. Such a candidate could win only if voters have lost entries,
-    /// as they do when their disks are reverted.
+    /// that lacks it, including itself. Such a candidate could win only if voters have lost
+    /// entries, as they do when their disks are reverted.
     CommittedElsewhere(LogPosition),
     /// The result of a read from `Ready::log_reads`. The first entry only supplies the term of
     /// `prev`. So with fewer than two entries there is nothing to send, and the peer gets a

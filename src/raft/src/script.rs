@@ -12,6 +12,7 @@
 //! | `propose 1 x`, `change 1 +4 ~5 -2`, `update 1 x` | proposes a command, a change, an update |
 //! | `read 1 7`, `transfer 1 2`, `trim 1 5` | starts read 7 at n1; transfers leadership to n2; trims the log up to 5 |
 //! | `retain 1 3`, `fetch 1`, `fetch 1 fail` | n1 keeps the entries from 3 onwards on disk; reads three that the core has asked for; cannot read them |
+//! | `opening 1 x`, `elsewhere 1 9 2` | n1 begins its terms with the command x; hears that another member has committed index 9 of term 2 |
 //! | `hold 1`, `release 1` | n1's disk stops writing; writes everything again |
 //! | `write 1`, `persist 1 2` | n1's disk writes its oldest hand-over; reports only ticket 2 |
 //! | `reject 1`, `lag 1`, `apply 1` | n1's machine rejects changes; stops applying; applies everything now |
@@ -378,6 +379,14 @@ impl Interpreter for Stage {
             }
             ("retain", [node, index]) => {
                 self.step(id(node), Input::Retained(Some(Index(number(index)))))
+            }
+            ("opening", [node, text]) => {
+                self.step(id(node), Input::Opening(Bytes::from((*text).to_owned())));
+            }
+            ("elsewhere", [node, index, term]) => {
+                let position =
+                    LogPosition { term: Term(number(term)), index: Index(number(index)) };
+                self.step(id(node), Input::CommittedElsewhere(position));
             }
             ("fetch", [node, fails @ ..]) => {
                 let host = self.host(id(node));

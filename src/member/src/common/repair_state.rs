@@ -299,8 +299,8 @@ impl Repairs {
         self.wait_for(repair, obstacle);
     }
 
-    /// Like [`Repairs::show_obstacle`], for a member that has never had data. It is normal that such
-    /// a member starts before its cluster, so this is no error.
+    /// Like [`Repairs::show_obstacle`], for a member that has never had data. It is normal that
+    /// such a member starts before its cluster, so this is no error.
     pub fn show_join_obstacle(&self, obstacle: &str, advice: &str) {
         self.log.log("obstacle", obstacle, |since, left_out| {
             warn!(obstacle, advice, since, left_out, "this member has no data, and waits to join");

@@ -5,7 +5,8 @@
 //!            Event                     Input                 Ready
 //!  clients ─┐        ┌────────────┐  ─────────→ ┌────────┐ ─────────→ messages → transport
 //!  peers   ─┼──────→ │   driver   │             │  node  │            log      → WAL worker
-//!  workers ─┘        └────────────┘ ←────────── └────────┘            committed → machine → hub, waiters
+//!  workers ─┘        └────────────┘ ←────────── └────────┘            committed → machine → hub,
+//!  waiters
 //! ```
 //!
 //! The driver has the loop, the timers and the order of effects. Each part has its own state:

@@ -3,8 +3,9 @@
 //! - The peer ports report what the member holds, and take the orders of `mainstayctl recover`.
 //!   They reject other calls, and note who has called. So a member without data learns where its
 //!   cluster is, even if its flags name nobody.
-//! - During a wait, a repair or an import, the other ports answer probes, or a supervisor would kill the
-//!   member. They speak only HTTP/1, so gRPC clients fail to connect and use another member.
+//! - During a wait, a repair or an import, the other ports answer probes, or a supervisor would
+//!   kill the member. They speak only HTTP/1, so gRPC clients fail to connect and use another
+//!   member.
 
 use std::io;
 use std::sync::Arc;

@@ -148,8 +148,8 @@ impl Recovery<'_> {
         Ok(NodeId(response.into_inner().member_id))
     }
 
-    /// Records the store id of the directory to create. A rejoin through `leader` keeps the one of an
-    /// earlier attempt. The write also proves that the disk works, before an id is spent.
+    /// Records the store id of the directory to create. A rejoin through `leader` keeps the one of
+    /// an earlier attempt. The write also proves that the disk works, before an id is spent.
     async fn reserve_store(&self, leader: Option<&Report>) -> std::io::Result<StoreId> {
         let earlier = StoreId::new(self.repairs.record().new_store);
         let seat =
@@ -210,7 +210,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Ends the creation of a member whose files are complete, even if that was in an earlier start.
+    /// Ends the creation of a member whose files are complete, even if that was in an earlier
+    /// start.
     pub(super) async fn end_creation(&self) -> std::io::Result<()> {
         let now = self.runtime.wall().as_secs();
         let end = |record: &mut Record| {

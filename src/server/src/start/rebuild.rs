@@ -139,7 +139,8 @@ impl Recovery<'_> {
         copied.inspect_err(|error| warn!(%error, "the index was not rebuilt")).ok()
     }
 
-    /// Asks each of the `sources` in turn for a copy of its state, and returns the first usable one.
+    /// Asks each of the `sources` in turn for a copy of its state, and returns the first usable
+    /// one.
     async fn copy_from(
         &self,
         sources: &[&Report],

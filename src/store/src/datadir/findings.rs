@@ -263,8 +263,8 @@ pub fn release(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<Vec<PathBuf>
     Ok(kept)
 }
 
-/// Keeps [`release`] from deleting what is in the quarantine now. A member that needs another repair
-/// before it has caught up may follow a cluster that has lost those files' history since.
+/// Keeps [`release`] from deleting what is in the quarantine now. A member that needs another
+/// repair before it has caught up may follow a cluster that has lost those files' history since.
 pub fn revoke_proofs(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
     for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
         let names = if disk.exists(&dir) { disk.list(&dir)? } else { continue };

@@ -5,8 +5,10 @@
 //! direction. So two members reach each other while at least one of them can dial.
 //!
 //! ```text
-//!   send() → queue of the lane → its task ──── dial, hello, batches ──────→ Exchange handler → Inbox
-//!                                       └─ batches, if dialling fails ──→ the peer's own task → Inbox
+//!   send() → queue of the lane → its task ──── dial, hello, batches ──────→ Exchange handler →
+//!   Inbox
+//!                                       └─ batches, if dialling fails ──→ the peer's own task →
+//!                                       Inbox
 //! ```
 //!
 //! Invariants:
@@ -14,7 +16,8 @@
 //!   message is lost, and the inbox is notified.
 //! - Before the hello of a stream was accepted ([`Inbox::admit`]), nothing else is read from the
 //!   stream, in either direction. The hello is checked again when the members or the level have
-//!   changed, and the sender repeats it before any message about a new term of its log. Its version must fit too ([`protocol`]).
+//!   changed, and the sender repeats it before any message about a new term of its log. Its version
+//!   must fit too ([`protocol`]).
 //! - Both sides close a connection after a time without data from the other side ([`Silence`]).
 //!   Otherwise, the kernel could deliver a request long after its caller was told that it failed.
 //! - Each side reports a broken stream to its inbox once. Only the control lane suggests that the
