@@ -124,17 +124,19 @@ pub(crate) fn classify(own: &Report, settings: &Settings, peer: &Report) -> Clas
         Holds::Absent => (Peer::Starting, format!("the member at {url} waits for its volume")),
         Holds::Lost => (Peer::Wary, format!("the member at {url} remembers a cluster")),
         _ if peer.seats.iter().any(|it| settings.abandoned.contains(&it.id)) => SILENT,
-        _ if own.holds.is_blank() => as_blank(own, settings, peer),
+        _ if own.holds.is_blank() => match as_blank(own, settings, peer) {
+            // A member that has had data may have voted with the id that the flags give.
+            (Peer::Founding, _) if own.holds != Holds::Nothing && peer.writes() > 0 => {
+                successor(peer)
+            }
+            class => class,
+        },
         _ if peer.is_running && own.store.is_some() && peer.store == own.store => {
             (Peer::Twin, url.clone())
         }
         // `recover` is already replacing the peer's history, or making it the only one.
         _ if peer.order.is_some() => SILENT,
         _ if settings.is_forced && own.holds.is_whole() => as_forced(own, peer),
-        // `recover` has told the peer to give up its history, so that history proves nothing.
-        _ if matches!(peer.order, Some(Order::Follow { .. })) && own.has_forked_from(peer) => {
-            SILENT
-        }
         // This member's cluster has gone on without the peer, so the peer's view is outdated.
         _ if own.has_replaced(peer) || (own.has_removed(peer) && !peer.has_replaced(own)) => {
             if peer.leader.is_some() && own.has_forked_from(peer) {
@@ -400,10 +402,10 @@ fn as_blank(own: &Report, settings: &Settings, peer: &Report) -> Class {
             peer.url
         )),
         Some(seat) if seat.has_run() => (Peer::Unlisted, String::new()),
-        // A restored cluster has the ids of a bootstrap, but not its empty state.
+        // A restored or imported cluster has the ids of a bootstrap, but not its empty state.
         Some(seat)
             if founding.is_some_and(|it| it.cluster == peer.cluster && it.own == seat.id)
-                && peer.origin.is_none_or(|it| it == EMPTY_ORIGIN) =>
+                && peer.origin.map_or(peer.writes() == 0, |it| it == EMPTY_ORIGIN) =>
         {
             (Peer::Founding, String::new())
         }

@@ -67,6 +67,11 @@ pub fn decide_with<'a>(
     clock: &mut Clock,
 ) -> Decision<'a> {
     assert_ne!(own.holds, Holds::Unknown, "a member decides before it has read its directory");
+    // A member that restarts has no leader yet, but its side still has a quorum if a fellow has
+    // one.
+    let is_fellow = |it: &&Report| classify(own, settings, it).0 == Peer::Ahead;
+    let leader = own.leader.or_else(|| peers.iter().filter(is_fellow).find_map(|it| it.leader));
+    let own = &Report { leader, ..own.clone() };
     // A member that has an id accepts proof from any peer. One that needs an id must not rely on an
     // outdated member list.
     let counts = |it: &&Report| own.holds.keeps_promises() || speaks_for_its_cluster(it, peers);

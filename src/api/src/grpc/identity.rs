@@ -42,6 +42,13 @@ impl Identity for IdentityApi {
         if process != own.process || own.holds == Holds::Unknown {
             return Err(Status::aborted("the member has restarted since its report"));
         }
+        // Only a member that the same recovery has stopped may go on alone.
+        if let Order::Lead { origin, .. } = order
+            && (self.local.is_some()
+                || !matches!(own.order, Some(Order::Follow { origin: it, .. }) if it == origin))
+        {
+            return Err(Status::aborted("this recovery has not stopped the member"));
+        }
         warn!(?order, "got an order from `mainstayctl recover`");
         let stored = self.repairs.set_order(order).await;
         stored.map_err(|error| Status::internal(format!("the order cannot be stored: {error}")))?;

@@ -98,7 +98,7 @@ impl Recovery<'_> {
         let level = initial_level(peer.cluster_level, peer.store_level, self.config)?;
         self.reserve_store(None).await?;
         let member = NewMember { id, cluster_id: peer.cluster, entries: Vec::new(), level };
-        self.create(&member, own, Some(peer), None).await
+        self.create(&member, own, Some(peer), peer.origin).await
     }
 
     /// Asks `leader` for a new member id, and creates an empty member with it. `cause` is what made

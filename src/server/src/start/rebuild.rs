@@ -81,7 +81,7 @@ impl Recovery<'_> {
         if own.history.as_ref().is_some_and(|it| matches!(it.compare(&copied), Forked { .. })) {
             disk.remove_dir_all(&dir)?;
             let text = "the copy of a peer lacks entries that this member has committed";
-            return Ok(self.repairs.update(|record| record.note(Finding::Forked, text)).await?);
+            return self.condemn(Finding::Forked, text).await;
         }
         self.runtime.crash_point("copy_complete");
         // The log stays, so only applied entries are at stake. Diverged keys have the same history

@@ -167,7 +167,7 @@ impl<'a> Recovery<'a> {
         // A member with recorded damage tries one rebuild, and otherwise serves what it can read.
         let mut distrusts_store = matches!(finding, Some(Finding::Damaged | Finding::Unusable));
         let mut found = self.inspect(distrusts_store).await?;
-        let (mut clock, mut rounds) = (Clock::default(), 0_u32);
+        let (mut clock, mut rounds, mut last_step) = (Clock::default(), 0_u32, None);
         loop {
             let own = self.publish(&found);
             // The peers have just been asked, so a new member need not ask them again.
@@ -182,6 +182,15 @@ impl<'a> Recovery<'a> {
                 && let Some(booted) = found.booted.take()
             {
                 return Ok(self.leave(booted, &own, &decision).await);
+            }
+            // These steps only change the record. A repeat means that the flags overrule it.
+            let step = decision.case.step;
+            if last_step.replace(step) == Some(step)
+                && self.config.force_new_cluster
+                && matches!(step, Step::Open | Step::Retire | Step::Halt)
+            {
+                let why = "--force-new-cluster cannot use this directory; remove the flag";
+                return Err(self.give_up(found, &decision, why));
             }
             let done = self.carry_out(&decision, &own, &mut found, &peers).await;
             let is_optional = std::mem::take(&mut distrusts_store) && own.holds == Holds::Log;
@@ -317,10 +326,6 @@ impl<'a> Recovery<'a> {
             // Close the files, which the step may move.
             found.booted = None;
         }
-        let note = async |finding| {
-            warn!(?finding, reason = detail, "this member must not go on with its data directory");
-            Ok(self.repairs.update(|record| record.note(finding, detail)).await?)
-        };
         match step {
             // A fork has ended, but the store is damaged, so its rebuild comes first.
             Step::Open => Ok(self.repairs.update(|record| record.finding = None).await?),
@@ -331,8 +336,8 @@ impl<'a> Recovery<'a> {
             Step::Join => self.join(own, peer()).await,
             Step::Rebuild => self.rebuild(own, &decision.sources, &cause).await,
             Step::Rejoin => self.rejoin(own, peer(), is_repair.then_some(&cause)).await,
-            Step::Retire => note(Finding::LostPromises).await,
-            Step::Halt => note(Finding::Forked).await,
+            Step::Retire => self.condemn(Finding::LostPromises, detail).await,
+            Step::Halt => self.condemn(Finding::Forked, detail).await,
             Step::Lead => self.lead(own, &peers.reports).await,
             Step::Wait(wait) => Err(Obstacle::Temporary(self.explain(wait, detail, peers))),
             Step::Refuse(Refusal::NoRepair) => {
@@ -362,6 +367,16 @@ impl<'a> Recovery<'a> {
                 Err(StartError::Bootstrap(text.to_owned()).into())
             }
         }
+    }
+
+    /// Records that the member must not run with its data directory.
+    pub(super) async fn condemn(&self, finding: Finding, reason: &str) -> Result<(), Obstacle> {
+        warn!(?finding, reason, "this member must not go on with its data directory");
+        // A fork can end, and a store with other keys must not serve again then.
+        if finding == Finding::Forked && self.repairs.finding() == Some(Finding::Diverged) {
+            rebuild::request(&*self.runtime.disk(), &self.repairs.paths)?;
+        }
+        Ok(self.repairs.update(|record| record.note(finding, reason)).await?)
     }
 
     /// Says what the member waits for.

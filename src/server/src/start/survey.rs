@@ -90,7 +90,8 @@ impl Recovery<'_> {
                     Err(status) if is_own || status.code() == Code::AlreadyExists => {}
                     Err(status) => peers.silent.push((url, status.message().to_owned())),
                 }
-                if is_intact && own_urls.is_empty() && peers.reports.iter().any(Report::leads) {
+                let is_own_leader = |it: &Report| it.leads() && !it.has_forked_from(own);
+                if is_intact && own_urls.is_empty() && peers.reports.iter().any(is_own_leader) {
                     break;
                 }
             }

@@ -21,7 +21,7 @@ pub(super) fn definition() -> Command {
         .arg(text("config-file", "a member's configuration, for the peer URLs and certificates"))
         .arg(list("peer-urls", "the peer URLs of some members; those that they list are asked too"))
         .arg(text("peer-trusted-ca-file", "the authority of the members' peer certificates"))
-        .arg(text("peer-cert-file", "a member's peer certificate; a client's is not enough"))
+        .arg(text("peer-cert-file", "a certificate that the members accept from their peers"))
         .arg(text("peer-key-file", "the key of that certificate"))
         .arg(text("keep", "go on with the history of this member, given by its name or peer URL"))
         .arg(switch("empty", "begin without any data, if no member has a readable store"))
@@ -41,6 +41,15 @@ pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> 
     }
     if !matches.flag("yes") {
         prompt::confirm("Go on?")?;
+        // Members may have returned while the operator was reading, and acknowledged writes.
+        let state = |survey: &Survey| {
+            Vec::from_iter(
+                survey.reports.iter().map(|it| (it.store, it.holds, it.leader.is_some())),
+            )
+        };
+        if state(&members.survey(&urls).await) != state(&survey) {
+            return Err(failed("the members have changed meanwhile, so run this command again"));
+        }
     }
     let chosen = members.order(&plan).await.map_err(failed)?;
     eprintln!("The members have their orders. They go on even if you interrupt this command.");
