@@ -150,7 +150,7 @@ output = recovers("the chosen history goes on", "second history", "--keep=m2")
 check("the revision is above the loser's", put(2, "later") > seen)
 check("the loser is named", "the writes that only m1 has" in output)
 until("m1 reports its old files", lambda: "keeping old files" in log(1))
-kept = glob.glob(f"{dir}/m1.etcd/**/quarantine/**/*.raft", recursive=True)
+kept = glob.glob(f"{dir}/m1.etcd/**/quarantine/**/*.wal", recursive=True)
 check("they have its write", any(b"only at m1" in open(it, "rb").read() for it in kept), kept)
 report = client(1, "doctor")
 check("the doctor reports them", "m1 keeps old files" in report)
@@ -160,7 +160,7 @@ put(1, "in the store")
 processes[1].terminate()
 processes[1].wait()
 wipe(2, 3)
-for segment in glob.glob(f"{dir}/m1.etcd/member/*/*.raft"):
+for segment in glob.glob(f"{dir}/m1.etcd/member/wal/*.wal"):
     with open(segment, "r+b") as file:
         file.write(b"\xff" * 64)
 start(*ALL)

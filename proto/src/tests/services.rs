@@ -17,7 +17,7 @@ const GENERATED: [&str; 6] = [
 
 /// Each service with its unary methods, its methods that stream responses, and its methods that
 /// stream in both directions.
-const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
+const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 11] = [
     ("etcdserverpb.KV", &["Range", "Put", "DeleteRange", "Txn", "Compact"], &["RangeStream"], &[]),
     ("etcdserverpb.Watch", &[], &[], &["Watch"]),
     (

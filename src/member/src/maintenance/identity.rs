@@ -19,10 +19,19 @@ const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the report of a running member.
 pub fn report(local: &LocalMember) -> Report {
-    let (repairs, state) = (local.repairs(), of_state(local.reader()));
+    let (repairs, mut state) = (local.repairs(), of_state(local.reader()));
     let (stored, mut history) = (state.history.unwrap_or_default(), repairs.lineage.history());
     // Only the store counts writes, and only the log has the newest terms.
     (history.writes, history.last_write) = (stored.writes, history.last);
+    // Until the member has applied the log that it started with, that log knows more than the
+    // store.
+    let at_start = repairs.report();
+    if let Some(log) = at_start.history.as_ref().filter(|it| it.last > stored.last) {
+        history.writes = history.writes.max(log.writes);
+        for seat in &mut state.seats {
+            seat.has_served |= at_start.seat(seat.id).is_some_and(|it| it.has_served);
+        }
+    }
     for span in &mut history.spans {
         let applied = stored.spans.iter().find(|it| (it.first, it.name) == (span.first, span.name));
         span.writes_before = applied.and_then(|it| it.writes_before);
@@ -43,7 +52,7 @@ pub fn report(local: &LocalMember) -> Report {
         revision: state.revision,
         cluster_level: state.cluster_level,
         store_level: Levels::of(local).store,
-        ..repairs.report()
+        ..at_start
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::hash::Hasher as _;
 
+use mainstay_command::{Command, Op};
 use mainstay_identity::{EMPTY_ORIGIN, History, Report, Seat, Span};
-use mainstay_raft::Entry;
+use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
@@ -47,7 +48,8 @@ pub fn of_state(reader: &Reader) -> Report {
 
 /// Describes a member that has been read completely.
 pub fn of_member(booted: &Booted) -> Report {
-    let (state, log) = (of_state(&booted.machine.reader()), &booted.restored);
+    let (mut state, log) = (of_state(&booted.machine.reader()), &booted.restored);
+    note_senders(&mut state.seats, &log.entries);
     let extend = |stored| terms::with_log(stored, log.base, &log.entries, log.hard_state.commit);
     Report {
         cluster: booted.cluster_id,
@@ -55,6 +57,23 @@ pub fn of_member(booted: &Booted) -> Report {
         store: Some(StoreId(booted.store_id)),
         history: state.history.clone().map(extend),
         ..state
+    }
+}
+
+/// Marks the members that have published themselves in `entries`. After a crash, the store may lack
+/// these entries, but they prove that the ids were used, even if they are never committed.
+fn note_senders(seats: &mut [Seat], entries: &[Entry]) {
+    if seats.iter().all(|it| it.has_served) {
+        return;
+    }
+    for entry in entries {
+        if let Payload::Command(bytes) = &entry.payload
+            && let Ok(Op::MemberAttributes { member, .. } | Op::MemberStoreSet { member, .. }) =
+                Command::decode(bytes).map(|it| it.op)
+            && let Some(seat) = seats.iter_mut().find(|it| it.id == member)
+        {
+            seat.has_served = true;
+        }
     }
 }
 
@@ -80,6 +99,7 @@ pub fn of_remains(
             (log.mark.map(|it| it.position).unwrap_or_default(), log.hard_state.commit);
         let entries =
             Vec::from_iter(log.entries.into_iter().map_while(|it| records::entry(it).ok()));
+        note_senders(&mut report.seats, &entries);
         // A store that ends before the log begins is an old one, so only the log counts.
         let stored =
             report.history.take().filter(|it| it.last >= base.index).unwrap_or_else(|| {
