@@ -117,7 +117,7 @@ patient() {
     write
     # A new cluster reaches its format level only while all members run. Otherwise, doctor would
     # also advise to finalize it.
-    ! is_mainstay || until_true 20 eval '[ "$(c upgrade status -w json | jq .cluster_level)" != 1 ]'
+    ! is_mainstay || until_true 20 eval '[[ $(c upgrade status -w json | jq .cluster_level) -gt 1 ]]'
 }
 # recovered FLAG…: checks that the doctor reports nothing, that writes succeed, and that every
 # member has every acknowledged write.
@@ -226,6 +226,8 @@ replaced_member() {
 damaged_store() {
     only_mainstay || return
     patient 3
+    # The repair deletes the old store only if m3 has committed an entry of a named history.
+    for _ in 1 2 3; do until_true 20 eval 'at=3 c put named true >/dev/null'; done
     stop 3
     truncate -s 8192 "$dir"/m3.etcd/member/snap/store/*/data.mdb
     finds "a member with a damaged store" 'm3 does not respond.*repairs itself.*exit 2'

@@ -125,7 +125,14 @@ different_data() {
         backup=new
     done >/dev/null 2>&1
     cluster 3 $with_page
-    # m1 only lacks the last write, so all hashes at its own revision are equal.
+    # With etcd, m1 only lacks the last write, so all hashes at its own revision are equal. With
+    # Mainstay, it notices the other backup and rejoins, so we change a value instead.
+    if is_mainstay; then
+        soon "m1 has rejoined" 'HEALTHY.*m1 was repaired' c top --interval=200ms
+        stop 1
+        like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m1.etcd")"
+        start 1
+    fi
     unwell "different data" 'DIFFERENT DATA +m1 has other keys' \
         'm1 has other keys than the majority'
     [ -z "$with_page" ] || soon "the page of another member" 'm1 has other keys' curl \

@@ -130,6 +130,7 @@ fn services_have_the_names_that_clients_dial() {
         v3electionpb::election_server::SERVICE_NAME,
         v3lockpb::lock_server::SERVICE_NAME,
         health::health_server::SERVICE_NAME,
+        internal::identity_server::SERVICE_NAME,
         internal::peer_server::SERVICE_NAME,
     ];
     assert_eq!(names, EXPECTED.map(|(service, ..)| service));

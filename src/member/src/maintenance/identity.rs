@@ -69,6 +69,12 @@ pub async fn check(mut member: Periodic, settings: Settings) {
             urls.extend(others.flat_map(|it| it.peer_urls.clone()));
         }
         drop(local);
+        let spans = repairs.lineage.history().spans;
+        let named = spans.iter().rev().find_map(|it| Some([it.first.term.0, it.name?.0]));
+        if let Some(named) = named.filter(|it| *it != repairs.record().named) {
+            // Ignore a write error: at worst, a repair then keeps the old files.
+            let _ = member.unless_stopped(repairs.update(|it| it.named = named)).await;
+        }
         let asked = survey(&runtime, &repairs, urls, &[]).filter_map(async |(_, it)| it.ok());
         let asked = async {
             tokio::select! {

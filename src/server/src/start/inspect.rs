@@ -10,6 +10,7 @@ use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, rebuild, report};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
+use mainstay_types::HistoryName;
 use tracing::{info, warn};
 
 use super::StartError;
@@ -60,8 +61,15 @@ impl Recovery<'_> {
             Err(error) => {
                 let Some(loss) = error.loss() else { return Err(error) };
                 let opens_store = finding != Some(Finding::Unusable);
-                let (report, is_whole) =
+                let (mut report, is_whole) =
                     report::of_remains(disk, paths, self.log_options, opens_store);
+                let [term, name] = self.repairs.record().named;
+                // Only the first span can lack its name because the log was trimmed.
+                if let Some(first) = report.history.as_mut().and_then(|it| it.spans.first_mut())
+                    && first.first.term.0 == term
+                {
+                    first.name = first.name.or(HistoryName::new(name));
+                }
                 let holds = match (loss, &error) {
                     (Loss::Promises, StartError::Recorded(..)) if is_whole => Holds::OldCopy,
                     (Loss::Promises, _) => Holds::Fragments,

@@ -119,6 +119,10 @@ pub struct Record {
     /// The order of `mainstayctl recover` that is not completed yet.
     #[serde(default)]
     pub order: Option<Order>,
+    /// The newest term that has a history name, and that name. The log is trimmed, so without this
+    /// copy, a member with an unreadable store could not prove that its cluster has its history.
+    #[serde(default)]
+    pub named: [u64; 2],
 }
 
 impl Record {
@@ -292,16 +296,19 @@ mod tests {
 
     #[test]
     fn the_largest_record_fits_its_sector() {
+        // The kernel counts nanoseconds in 64 bits.
+        const LATEST: u64 = u64::MAX / 1_000_000_000;
         let (disk, paths) = directory();
         let record = Record {
             finding: Some(Finding::LostPromises),
             reason: "x\"\u{e9}\n".repeat(1000),
             unfinished: Some(Repair::Rebuild),
             counts: [u32::MAX; 4],
-            times: [u64::MAX; 3],
+            times: [LATEST; 3],
             confirmed: u64::MAX,
             abandoned: [u64::MAX; 2],
-            write_failed: u64::MAX,
+            write_failed: LATEST,
+            named: [u64::MAX; 2],
             origin: u64::MAX,
             has_served: false,
             new_store: u64::MAX,
@@ -338,9 +345,10 @@ mod tests {
 
     #[test]
     fn a_revoked_proof_deletes_nothing() {
-        let (disk, paths) = directory();
+        let (disk, dir) = (mainstay_runtime::files::Files, tempfile::tempdir().expect("a folder"));
+        let paths = DataDirPaths::new(dir.path(), None).on(&disk);
         let folder = |is_contained| paths.stores.join(QUARANTINE).join(tag(1, is_contained));
-        disk.put(&folder(true).join("data.mdb"), vec![1]);
+        disk.create_dir_all(&folder(true)).expect("a quarantine");
         revoke_proofs(&disk, &paths).expect("renamed");
         assert_eq!(release(&disk, &paths).expect("listed"), [folder(false)]);
     }

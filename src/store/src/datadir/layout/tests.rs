@@ -1,3 +1,5 @@
+//! Tests the move to the layout of etcd, and the check that the parts belong together.
+
 use mainstay_runtime::files::Files;
 use mainstay_runtime::mem_disk::{MemDisk, Survives};
 use mainstay_types::{ClusterId, NodeId, Revision};
