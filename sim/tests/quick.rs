@@ -13,7 +13,7 @@ use sim::scenarios;
 
 /// Short runs that have the faults named below between them. If a change of the plans breaks that,
 /// choose others: `sim run --seed N` prints the faults of a seed.
-const SEEDS: [u64; 12] = [5, 10, 17, 33, 47, 62, 80, 114, 120, 125, 128, 167];
+const SEEDS: [u64; 12] = [5, 10, 33, 47, 62, 80, 114, 120, 125, 128, 167, 177];
 
 /// Runs a seed. If it fails, the panic message has the command that replays it.
 fn hold(seed: u64) -> Report {
