@@ -97,7 +97,8 @@ pub fn draw(seed: u64) -> Sequence {
         MISTAKES.iter().flat_map(|(weight, actions)| vec![*actions; *weight]).collect();
     for _ in 0..*rng.pick(&[1, 2, 2, 2, 3]) {
         let actions = *rng.pick(&weighted);
-        families.push(Family { actions, camp: *rng.pick(&[minority, majority]) });
+        let camp = *rng.pick(&[minority, majority]);
+        families.push(Family { actions, camp });
     }
     // Every enabled family occurs at least once. Often the faults come first, so that the mistakes
     // meet a weakened cluster.

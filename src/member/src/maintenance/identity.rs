@@ -100,11 +100,9 @@ pub async fn check(mut member: Periodic, settings: Settings) {
         match decision.case.step {
             Step::Retire => return local.driver().stop_for(Finding::LostPromises, decision.detail),
             Step::Halt => return local.driver().stop_for(Finding::Forked, decision.detail),
-            Step::Lead => {
-                // After a write error, the next check tries again.
-                if repairs.take_the_lead(&peers, &own).await.is_ok() {
-                    return local.driver().restart("this member goes on with the longest log");
-                }
+            // After a write error, the next check tries again.
+            Step::Lead if repairs.take_the_lead(&peers, &own).await.is_ok() => {
+                return local.driver().restart("this member goes on with the longest log");
             }
             _ => {}
         }
