@@ -241,7 +241,8 @@ stop
 rejects "the log of another cluster" 1 'belongs to cluster|does not belong' \
     --data-dir "$dir/apart.etcd" --wal-dir "$dir/other.wal"
 mv "$dir/apart.etcd/member/snap/store" "$dir/store"
-rejects "a lost store" 1 'failed to start' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal"
+rejects "a lost store" 1 'failed to start' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal" \
+    --auto-repair=false
 mv "$dir/store" "$dir/apart.etcd/member/snap/store"
 mkdir -p "$dir/odd/member" && : >"$dir/odd/member/wal"
 rejects "a file where the log should be" 1 'Not a directory|File exists' --data-dir "$dir/odd"

@@ -114,7 +114,7 @@ pub use read_back::ReadJob;
 use read_back::Spans;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, TERMINATOR};
 pub use record::{HardState, Mark, Metadata, WalRecord};
-pub use recover::{Recovered, SegmentOrigin, origins, salvage};
+pub use recover::{Recovered, SegmentOrigin, origins, salvage, salvage_page};
 pub use scrub::ScrubJob;
 pub use skip::Suffix;
 
@@ -273,7 +273,22 @@ impl Wal {
         begin: Option<(LogPosition, HardState)>,
     ) -> Result<Self, WalError> {
         let dir = SegmentDir { path: dir.to_owned(), suffix: SUFFIX };
-        Self::create_in(disk, &dir, options, owner, salt, begin)
+        Self::create_in(disk, &dir, options, owner, salt, begin, &[])
+    }
+
+    /// Like [`Wal::create`], and also stores the entries from index 1 up to `begin`. They count as
+    /// trimmed, so only [`salvage`] returns them.
+    pub fn create_with_trimmed(
+        disk: &dyn Disk,
+        dir: &Path,
+        options: WalOptions,
+        owner: (u64, u64),
+        salt: u64,
+        begin: Option<(LogPosition, HardState)>,
+        trimmed: &[WalRecord],
+    ) -> Result<Self, WalError> {
+        let dir = SegmentDir { path: dir.to_owned(), suffix: SUFFIX };
+        Self::create_in(disk, &dir, options, owner, salt, begin, trimmed)
     }
 
     /// Like [`Wal::create`], with the file names of format level 3.
@@ -286,7 +301,7 @@ impl Wal {
         begin: Option<(LogPosition, HardState)>,
     ) -> Result<Self, WalError> {
         let dir = SegmentDir { path: dir.to_owned(), suffix: OLD_SUFFIX };
-        Self::create_in(disk, &dir, options, owner, salt, begin)
+        Self::create_in(disk, &dir, options, owner, salt, begin, &[])
     }
 
     fn create_in(
@@ -296,6 +311,7 @@ impl Wal {
         (cluster, member): (u64, u64),
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
+        trimmed: &[WalRecord],
     ) -> Result<Self, WalError> {
         // NB: Sync the parent only for a new directory. An existing one can be the root of a
         // volume, whose parent this process may not be allowed to open.
@@ -316,9 +332,16 @@ impl Wal {
             hard_state: Some(hard_state),
             last: position.index,
         });
-        let pending = new_pending();
-        let first = Begin { number: 1, salt, metadata, first_seq: 1, chain: 0, head: &head };
-        let begun = begin_segment(disk, dir, options, &preallocated, first, &pending, 0)?;
+        let (mut batch, mut records, mut before) = (new_pending(), 0, head.clone());
+        if let Some((last, mark)) = trimmed.last().zip(head.mark.as_ref()) {
+            assert_eq!(last.index, mark.position.index, "the trimmed entries end at the mark");
+            trimmed.iter().for_each(|entry| record::put_entry(&mut batch, entry));
+            record::put_mark(&mut batch, mark);
+            records = u32::try_from(trimmed.len() + 1).expect("they fit into one batch");
+            (before.mark, before.last) = (None, Index(0));
+        }
+        let first = Begin { number: 1, salt, metadata, first_seq: 1, chain: 0, head: &before };
+        let begun = begin_segment(disk, dir, options, &preallocated, first, &batch, records)?;
         Ok(Self {
             salt,
             metadata,
@@ -328,7 +351,7 @@ impl Wal {
             current: begun.current,
             seq: 1,
             chain: begun.chain,
-            pending,
+            pending: new_pending(),
             records: 0,
             pending_max: Index(0),
             spans: Spans::default(),
@@ -761,8 +784,11 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, WalError> {
     })
 }
 
-/// Tells whether `name` is a file in the WAL directory that holds no live entries: the lock file,
-/// or a preallocated file.
+/// The name of a file beside the segments, in which the caller may say whose log this is.
+pub const OWNER: &str = "OWNER";
+
+/// Returns `true` if `name` is a file in the WAL directory that holds no live entries: the lock
+/// file, [`OWNER`], or a preallocated file.
 pub fn is_without_data(name: &str) -> bool {
-    name == "lock" || name.starts_with("new.") || name.starts_with("spare.")
+    ["lock", OWNER].contains(&name) || name.starts_with("new.") || name.starts_with("spare.")
 }

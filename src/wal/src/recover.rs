@@ -230,6 +230,18 @@ pub fn salvage(
     cluster: u64,
     after: LogPosition,
 ) -> Result<Vec<WalRecord>, WalError> {
+    salvage_page(disk, dir, cluster, after, usize::MAX)
+}
+
+/// Like [`salvage`], but the result ends with the entry that takes its memory above `bytes_max`.
+/// Each call reads the whole log, because a later record may replace those entries.
+pub fn salvage_page(
+    disk: &dyn Disk,
+    dir: &Path,
+    cluster: u64,
+    after: LogPosition,
+    bytes_max: usize,
+) -> Result<Vec<WalRecord>, WalError> {
     let mut segments = VecDeque::new();
     for name in disk.list(dir).at(dir)? {
         let Some(number) = segment_number(&name) else { continue };
@@ -240,7 +252,10 @@ pub fn salvage(
             segments.push_back(Segment { path, window, header, seed });
         }
     }
-    let mut entries: Vec<WalRecord> = Vec::new();
+    let (mut entries, mut bytes) = (Vec::<WalRecord>::new(), 0);
+    let size = |it: &WalRecord| {
+        if it.index > after.index { size_of::<WalRecord>() + it.data.len() } else { 0 }
+    };
     let mut tail: Option<Tail> = None;
     while let Some(mut segment) = segments.pop_front() {
         if !tail.as_ref().is_some_and(|before| segment.follows(before)) {
@@ -264,8 +279,12 @@ pub fn salvage(
                 Record::Mark(mark) if mark.installed => (mark.position.index, None),
                 Record::Mark(_) | Record::HardState(_) => return Ok(()),
             };
-            entries.truncate(entries.partition_point(|entry| entry.index < from));
-            entries.extend(entry.filter(|entry| entry.index >= after.index));
+            let replaced = entries.drain(entries.partition_point(|entry| entry.index < from)..);
+            bytes -= replaced.map(|it| size(&it)).sum::<usize>();
+            if let Some(entry) = entry.filter(|it| it.index >= after.index && bytes <= bytes_max) {
+                bytes += size(&entry);
+                entries.push(entry);
+            }
             Ok(())
         };
         tail = segment.replay(add, segments.front().map(|next| next.header.first_seq)).ok();

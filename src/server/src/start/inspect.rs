@@ -7,7 +7,7 @@ use mainstay_identity::{EMPTY_ORIGIN, Holds, Report};
 use mainstay_runtime::Lock;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::{Loss, has_store};
-use mainstay_store::datadir::{self, BootError, Booted, rebuild, report};
+use mainstay_store::datadir::{self, BootError, Booted, rebuild, replay, report};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
 use mainstay_types::HistoryName;
@@ -53,6 +53,11 @@ impl Recovery<'_> {
             self.runtime.sleep(RETRY_PAUSE).await;
             opened = self.open(distrusts_store).await;
         }
+        if let Err(error) = &opened
+            && self.replay(error).await
+        {
+            opened = self.open(/* distrusts_store */ false).await;
+        }
         let finding = self.repairs.finding();
         let or_fork = |holds| if finding == Some(Finding::Forked) { Holds::Fork } else { holds };
         let (report, holds, booted, loss) = match opened {
@@ -83,6 +88,34 @@ impl Recovery<'_> {
         let first_level = datadir::first_level(disk, paths).min(self.config.supported_level());
         let store_level = report.cluster_level.max(first_level);
         Ok(Found { report: Report { holds, store_level, ..report }, booted, loss })
+    }
+
+    /// Computes the store from the log, if `error` says that it is missing or too old. Returns
+    /// `true` on success. Like crash recovery, this gives up nothing, so it needs no peer's report.
+    /// It comes first because a member with a store can prove much more about its history.
+    async fn replay(&mut self, error: &StartError) -> bool {
+        if error.loss() != Some(Loss::CurrentStore) || self.repairs.refusal().is_some() {
+            return false;
+        }
+        let Ok(log) = self.identity() else { return false };
+        self.answer_probes();
+        let (runtime, paths) = (self.runtime, self.repairs.paths.clone());
+        let (disk, random, worker) =
+            (runtime.disk(), runtime.random_u64(), runtime.worker("replay"));
+        match worker.ask(move || replay::run(&*disk, &paths, log, random)).await {
+            Some(Ok(true)) => {
+                let (reason, now) = (error.to_string(), runtime.wall().as_secs());
+                warn!(reason, "rebuilt the store from the log of this member");
+                // A write error only leaves the repair uncounted.
+                let _ = self.repairs.update(|it| it.count(Repair::Rebuild, &reason, now)).await;
+                true
+            }
+            Some(Err(error)) => {
+                warn!(%error, "the store was not rebuilt from the log");
+                false
+            }
+            Some(Ok(false)) | None => false,
+        }
     }
 
     /// Returns the member, or `None` if the directory is blank. Fails if a part of the data is

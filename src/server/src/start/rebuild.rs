@@ -221,7 +221,7 @@ impl Recovery<'_> {
         let mut request = Request::new(CopyStateRequest {
             cluster_id: identity.cluster_id.0,
             member_id: identity.id.0,
-            least_index: identity.base.0,
+            least_index: identity.base.index.0,
             from_leader: false,
         });
         if let Some((id, parts)) = partial.position() {

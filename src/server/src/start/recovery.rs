@@ -414,7 +414,7 @@ impl<'a> Recovery<'a> {
             self.runtime.sleep(PAUSE / 20).await;
             return Ok(());
         }
-        self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
+        self.answer_probes();
         let mut advice = "The member goes on by itself when the obstacle is gone".to_owned();
         if matches!(step, Step::Wait(wait) if wait.ends_with_recover())
             || (step == Step::Rebuild && decision.sources.is_empty())
@@ -525,16 +525,18 @@ impl<'a> Recovery<'a> {
 
     /// Starts answering health probes, and publishes `repair` as the one in progress.
     pub(super) fn show(&mut self, repair: Option<Repair>) {
-        self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
+        self.answer_probes();
         self.repairs.show(repair);
     }
 
     /// Starts answering health probes, and publishes the stage of the import.
     pub(super) fn show_import(&mut self, stage: ImportStage) {
         self.repairs.show_import(stage);
-        for port in &mut self.probe_ports {
-            port.answer_probes(self.runtime, self.repairs);
-        }
+        self.answer_probes();
+    }
+
+    pub(super) fn answer_probes(&mut self) {
+        self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
     }
 }
 

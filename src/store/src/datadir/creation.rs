@@ -184,8 +184,16 @@ fn create_with<E: From<BootError>>(
         (last.position(), records::stored(hard_state))
     });
     let owner = (cluster, member);
-    let create = if paths.is_level_3() { Wal::create_with_old_names } else { Wal::create };
-    let log = create(disk, &paths.log, log_options, owner, salt, begin);
+    let log = if paths.is_level_3() {
+        Wal::create_with_old_names(disk, &paths.log, log_options, owner, salt, begin)
+    } else {
+        // NB: A log with entry 1 claims to have the whole history (see `replay`), so the log of a
+        // restored member must not get it.
+        let is_empty = identity::read(disk, paths)?.is_some_and(|it| it.mark == *NO_MARK);
+        let entries = new_member.entries.iter().filter(|_| is_empty).map(records::record);
+        let entries = Vec::from_iter(entries);
+        Wal::create_with_trimmed(disk, &paths.log, log_options, owner, salt, begin, &entries)
+    };
     log.and_then(Wal::close).map_err(BootError::from)?;
     Ok(())
 }

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Disk;
@@ -66,6 +67,9 @@ pub fn lead(
         store.jump(entry.position(), revision);
     }
     flush(&booted.machine)?;
+    // No entry records the jump, so the log must never be applied to a store from before it.
+    let position = booted.machine.applied();
+    booted.log.mark(wal::Mark { position, conf: Bytes::new(), installed: true })?;
     Ok(booted.log.close()?)
 }
 
@@ -133,7 +137,7 @@ fn append(booted: &mut Booted, entries: &[Entry]) -> Result<(), BootError> {
     Ok(booted.log.sync()?)
 }
 
-fn flush(machine: &Machine) -> Result<(), BootError> {
+pub(super) fn flush(machine: &Machine) -> Result<(), BootError> {
     while let Some(job) = machine.storage().begin_flush() {
         job.run()?;
     }

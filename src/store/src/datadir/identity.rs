@@ -2,8 +2,8 @@
 //! together.
 //!
 //! Operators delete, copy and exchange `member/snap` and `member/wal` separately, so each part says
-//! whose it is. `member/snap/db` holds the [`Identity`], the store's folder has a copy in `OWNER`,
-//! and each WAL segment has the salt in its header.
+//! whose it is. `member/snap/db` holds the [`Identity`], the folders of the store and the WAL have
+//! a copy in `OWNER`, and each WAL segment has the salt in its header.
 //!
 //! Scripts take a regular file `db` to mean that the member has data, so the file is called
 //! `db.new` until the log exists. etcd and `etcdutl` reject it, because it is shorter than a bbolt
@@ -13,17 +13,15 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode, is_media_error};
-use mainstay_wal as wal;
+use mainstay_wal::{self as wal, OWNER};
+use tracing::warn;
 
-use super::{BootError, DataDirPaths, Mark, RESTORED_MARK, io};
+use super::{BootError, DataDirPaths, LOG_MARK, Mark, RESTORED_MARK, io};
 
 /// The second line of `db`, for whoever looks at the file or tries to restore a copy of it.
 pub const NO_BACKUP: &str = "This is the file member/snap/db of a Mainstay member, which holds no \
     keys. For a backup, run `mainstayctl snapshot save FILE`. To salvage a stopped member, give \
     its data directory to `mainstayutl snapshot restore`";
-
-/// The name of the copy of the identity in the store's folder.
-const OWNER: &str = "OWNER";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
@@ -64,18 +62,22 @@ impl Identity {
         }
     }
 
-    /// Overwrites `path` in place. That is atomic because the text fits into one sector, and it
-    /// works on a full disk.
     fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), BootError> {
-        let write = || {
-            let mode = if disk.exists(path) { OpenMode::Write } else { OpenMode::Create };
-            let file = disk.open(path, mode)?;
-            file.write_at(format!("{}{NO_BACKUP}.\n", self.line()).as_bytes(), 0)?;
-            file.sync_data()?;
-            disk.sync_dir(path.parent().expect("the file is in a folder"))
-        };
-        write().map_err(io(path))
+        overwrite(disk, path, &format!("{}{NO_BACKUP}.\n", self.line()))
     }
+}
+
+/// Overwrites `path` in place. That is atomic for a text that fits into one sector, and it works on
+/// a full disk.
+fn overwrite(disk: &dyn Disk, path: &Path, text: &str) -> Result<(), BootError> {
+    let write = || {
+        let mode = if disk.exists(path) { OpenMode::Write } else { OpenMode::Create };
+        let file = disk.open(path, mode)?;
+        file.write_at(text.as_bytes(), 0)?;
+        file.sync_data()?;
+        disk.sync_dir(path.parent().expect("the file is in a folder"))
+    };
+    write().map_err(io(path))
 }
 
 fn is_file(disk: &dyn Disk, path: &Path) -> bool {
@@ -135,6 +137,49 @@ pub(super) fn claim_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), B
     let owner = Identity::read(disk, &path)?.map(|owner| owner.store_id);
     let own = read(disk, paths)?.filter(|own| Some(own.store_id) != owner);
     own.map_or(Ok(()), |own| own.write(disk, &path))
+}
+
+/// Returns the content of the WAL's `OWNER`: the identity, and where its `member` folder lies.
+fn log_claim(disk: &dyn Disk, paths: &DataDirPaths, own: Identity) -> String {
+    format!("{}{}\n", own.line(), disk.place(&paths.member))
+}
+
+fn begins_with(disk: &dyn Disk, path: &Path, text: &str) -> bool {
+    let mut bytes = vec![0; text.len()];
+    let read = disk.open(path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
+    read.is_ok() && bytes == text.as_bytes()
+}
+
+/// Copies the identity into the WAL's folder, for [`restore_from_log`].
+pub(super) fn claim_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let path = paths.log.join(OWNER);
+    let claim = read(disk, paths)?.map(|own| log_claim(disk, paths, own));
+    let claim = claim.filter(|text| !begins_with(disk, &path, text));
+    claim.map_or(Ok(()), |text| overwrite(disk, &path, &text))
+}
+
+/// Writes a deleted `db` again from the copy beside the log. The log has all of the member's votes
+/// and entries, so the member needs no new id.
+///
+/// A log in `--wal-dir` counts only for a data directory in the place that it names. Otherwise, a
+/// missing volume would be repaired onto the root disk, and a wrong `--wal-dir` would turn a blank
+/// member into another one.
+pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    if disk.exists(&paths.db()) {
+        return Ok(());
+    }
+    let path = paths.log.join(OWNER);
+    let Some(own) = Identity::read(disk, &path)? else { return Ok(()) };
+    let segments = wal::origins(disk, &paths.log);
+    let is_in_place = paths.log.starts_with(&paths.member)
+        || begins_with(disk, &path, &log_claim(disk, paths, own));
+    if !is_in_place || segments.is_empty() || segments.iter().any(|it| it.salt != own.salt) {
+        return Ok(());
+    }
+    warn!(path = %paths.db().display(), "this file is missing; restoring it from the log");
+    super::layout::create_durably(disk, &paths.snap())?;
+    write(disk, paths, own)?;
+    publish(disk, paths, LOG_MARK)
 }
 
 /// Returns the identity, after checking that neither the log nor the store has another one. A part

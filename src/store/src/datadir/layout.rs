@@ -188,7 +188,7 @@ pub(super) fn settle(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
             set_aside(disk, paths, paths.level_3_entries())?;
         }
         paths.set_level_3(paths.on(disk).is_level_3());
-        return Ok(());
+        return if paths.is_level_3() { Ok(()) } else { identity::restore_from_log(disk, paths) };
     };
     paths.set_level_3(false);
     match &own.mark {
@@ -376,7 +376,7 @@ fn copy_across(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError>
     disk.remove_file(from).map_err(io(from))
 }
 
-fn create_durably(disk: &dyn Disk, dir: &Path) -> Result<(), BootError> {
+pub(super) fn create_durably(disk: &dyn Disk, dir: &Path) -> Result<(), BootError> {
     let parent = dir.parent().expect("it is in a data directory");
     if !disk.exists(dir) {
         disk.create_dir_all(dir).and_then(|()| disk.sync_dir(parent)).map_err(io(dir))?;

@@ -3,6 +3,7 @@
 //! - `layout` says where the files are, and `identity` checks that they belong together.
 //! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
+//! - [`replay`] computes a missing or outdated store from the member's own log.
 //! - [`findings`] records what is wrong with the directory, and keeps the data from before a
 //!   repair.
 //! - [`salvage`] saves the data of a member that cannot start.
@@ -79,6 +80,7 @@ mod markers;
 mod open_log;
 pub mod presence;
 pub mod rebuild;
+pub mod replay;
 pub mod report;
 pub mod salvage;
 pub mod takeover;
@@ -196,7 +198,7 @@ pub fn boot(
         markers::place(disk, paths)?;
     } else {
         // Ignore errors, because a member must be able to start on a full disk.
-        let _ = identity::claim_store(disk, paths);
+        let _ = identity::claim_store(disk, paths).and_then(|()| identity::claim_log(disk, paths));
     }
     if let Some(torn) = &recovered.repaired {
         warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the \

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_types::{ClusterId, Index, NodeId};
+use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{Wal, WalOptions};
 
 use super::{BootError, DataDirPaths, findings};
@@ -33,8 +33,8 @@ pub struct Identity {
     pub id: NodeId,
     /// The cluster from which the new state must come.
     pub cluster_id: ClusterId,
-    /// The index before the first entry of the log.
-    pub base: Index,
+    /// The position before the first entry of the log.
+    pub base: LogPosition,
 }
 
 fn request_path(paths: &DataDirPaths) -> PathBuf {
@@ -81,7 +81,7 @@ pub fn identity(
     log.close()?;
     let (id, cluster_id) = (recovered.metadata.member, recovered.metadata.cluster);
     let base = recovered.mark.map(|mark| mark.position).unwrap_or_default();
-    Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base: base.index })
+    Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base })
 }
 
 /// Returns the member's own state as the source for a rebuild, if its key index is unreadable. The

@@ -36,7 +36,7 @@ impl Inventory {
             match parts.as_slice() {
                 ["lock" | "store-id" | "level-3" | "db" | "db.new" | "db.replaced"]
                 | ["db", "README"]
-                | ["raft" | "wal", "lock"]
+                | ["raft" | "wal", "lock" | "OWNER"]
                 | ["store", "CURRENT" | "OWNER"] => {}
                 ["repair" | "scrub"] | [_, "quarantine", ..] => {}
                 // After an import, etcd's files remain.

@@ -1,0 +1,100 @@
+//! Computes a missing or outdated store from the member's own log, as etcd does after
+//! `rm -r member/snap`.
+//!
+//! A start normally applies only the entries after the WAL's mark. But trimmed entries stay on disk
+//! until their segment is recycled, and those of an initial member begin at index 1. If they lead
+//! from the old store, or from nothing, to the mark, then they are all committed (by Raft's Log
+//! Matching Property, because the entry at the mark is), and applying them gives the lost state.
+//!
+//! NB: Whatever changes the state outside the log must break that chain. A snapshot and `recover`
+//! write an installed mark, and the log of a restored or imported member lacks entry 1.
+
+use mainstay_runtime::Disk;
+use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_types::LogPosition;
+use mainstay_wal::{self as wal, WalRecord};
+use tracing::info;
+
+use super::force_new_cluster::flush;
+use super::rebuild::{self, Identity};
+use super::{BootError, DataDirPaths, findings, io};
+use crate::codec::records;
+use crate::machine::{Machine, MachineOptions};
+
+/// The memory for the entries that are applied between two commits of the store.
+const PAGE_BYTES: usize = 8 << 20;
+
+/// Brings the store up to the beginning of the log, which `log` describes. Returns `false`, without
+/// a change, if the log does not reach back far enough. `random` names the quarantine folder for
+/// any store that `CURRENT` does not name. After a crash, call it again.
+///
+/// # Errors
+/// If the disk returns an error, or if an entry cannot be applied.
+pub fn run(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    log: Identity,
+    random: u64,
+) -> Result<bool, BootError> {
+    let open = |storage| Machine::open(storage, MachineOptions { cluster_id: log.cluster_id });
+    let old = match generations::peek(disk, &paths.stores) {
+        Ok(Some(dir)) if Storage::exists(&dir) => {
+            Some(open(Storage::open(&dir, StorageOptions::default())?)?)
+        }
+        _ => None,
+    };
+    let from = old.as_ref().map(Machine::applied).unwrap_or_default();
+    // An imported member may have adopted another member's state since, which the log doesn't show.
+    let is_imported = old.as_ref().is_some_and(|it| it.imported_from().is_some());
+    if is_imported || from.index >= log.base.index || !walk(disk, paths, log, from, |_| Ok(()))? {
+        old.into_iter().for_each(close);
+        return Ok(false);
+    }
+    let mut machine = match old {
+        Some(machine) => machine,
+        None => {
+            let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
+            let storage = Storage::create(&dir, StorageOptions::default())?;
+            let tag = findings::tag(random, /* is_contained */ false);
+            let switched = rebuild::switch(disk, paths, &dir, &tag);
+            switched.and_then(|()| disk.sync_dir(&paths.records())).map_err(io(&paths.stores))?;
+            open(storage)?
+        }
+    };
+    let replayed = walk(disk, paths, log, from, |page| {
+        let (index, last) = (machine.applied().index.0, log.base.index.0);
+        info!(index, last, "rebuilding the store from the log of this member");
+        for record in page {
+            let index = record.index;
+            machine
+                .try_apply(&records::entry(record).map_err(|it| BootError::Entry(index, it))?)?;
+        }
+        flush(&machine)
+    });
+    close(machine);
+    replayed
+}
+
+/// Passes the trimmed entries after `at` to `visit`. Returns `true` if they end at the log's mark.
+fn walk(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    log: Identity,
+    mut at: LogPosition,
+    mut visit: impl FnMut(Vec<WalRecord>) -> Result<(), BootError>,
+) -> Result<bool, BootError> {
+    while at.index < log.base.index {
+        let mut page = wal::salvage_page(disk, &paths.log, log.cluster_id.0, at, PAGE_BYTES)?;
+        page.retain(|it| it.index <= log.base.index);
+        let Some(last) = page.last() else { break };
+        at = LogPosition::new(last.index, last.term);
+        visit(page)?;
+    }
+    Ok(at == log.base)
+}
+
+fn close(machine: Machine) {
+    let storage = machine.storage();
+    drop(machine);
+    storage.close().wait();
+}
