@@ -458,5 +458,9 @@ impl Operator {
 
 fn folder(data_dir: &Path, part: Part) -> PathBuf {
     let paths = DataDirPaths::new(data_dir, None).on(&Files);
-    if part == Part::Log { paths.log.clone() } else { paths.stores.clone() }
+    match part {
+        Part::Log => paths.log.clone(),
+        Part::Store if paths.records().ends_with("snap") => paths.records(),
+        Part::Store => paths.stores.clone(),
+    }
 }

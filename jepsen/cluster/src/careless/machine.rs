@@ -244,7 +244,8 @@ pub(super) fn folder(data: &Path, part: Part) -> Option<&'static str> {
 /// Returns the newest log segment, or the database file.
 pub(super) fn main_file(data: &Path, part: Part) -> Option<PathBuf> {
     let folder = data.join(folder(data, part)?);
-    let entries = fs::read_dir(&folder).ok()?.flatten().map(|entry| entry.path());
+    let entries = fs::read_dir(folder.join("store")).or_else(|_| fs::read_dir(&folder));
+    let entries = entries.ok()?.flatten().map(|entry| entry.path());
     match part {
         Part::Log => entries
             .filter(|path| path.extension().is_some_and(|it| it == "wal" || it == "raft"))
