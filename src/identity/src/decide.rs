@@ -163,26 +163,52 @@ fn is_everyone_blank(own: &Report, settings: &Settings, peers: &[Report]) -> boo
     })
 }
 
-/// Tells whether nothing more can come back, and `own` has the best that is left.
+/// Returns `true` if the voters can never elect a leader, and `own` has the best that is left.
 ///
-/// Every voter must respond from the place where its directory belongs, with a complete copy of
-/// that directory. A blank or damaged directory does not count, because the real one may return.
+/// Every voter must respond from the place where its directory belongs, and every quorum must
+/// include a complete directory, even if that is an old copy. A blank or damaged majority is not
+/// enough: it may have committed writes on its own, and its real volumes may return.
 fn is_heir(own: &Report, peers: &[Report]) -> bool {
-    let is_kin = |it: &&Report| it.holds.is_whole() && !it.is_stranger_to(own);
-    let others = Vec::from_iter(peers.iter().filter(is_kin));
-    let present = || others.iter().copied().chain([own]);
-    let (voters, mut able) = (own.voters().count(), 0);
-    for seat in own.voters() {
+    let Some(history) = own.history.as_ref().filter(|_| own.holds.is_whole()) else { return false };
+    let is_complete = |it: &Report| it.holds.is_whole() && !it.is_stranger_to(own);
+    let others = Vec::from_iter(peers.iter().filter(|it| is_complete(it)));
+    let complete = || others.iter().copied().chain([own]);
+    let (voters, mut able, mut lost_voters, mut lost_seats) = (own.voters().count(), 0, 0, 0);
+    for seat in &own.seats {
         let is_here = |it: &&Report| seat.is_at(&it.peer_urls) && !seat.is_elsewhere(&it.place);
-        let Some(found) = present().find(is_here) else { return false };
-        let votes = found.holds == Holds::Everything && found.member == seat.id;
-        able += usize::from(votes && !found.has_forked_from(own));
+        let found = complete().chain(peers).find(is_here);
+        // Learners count too, because `own` may not have applied a promotion yet.
+        lost_seats += usize::from(!found.is_some_and(is_complete));
+        if seat.is_learner {
+            continue;
+        }
+        let Some(found) = found else { return false };
+        if !is_complete(found) {
+            // Without a recorded place, a missing mount looks like a lost disk.
+            if seat.place.is_empty() || !has_nothing_to_add(found, own) {
+                return false;
+            }
+            lost_voters += 1;
+        }
+        let votes = matches!(found.holds, Holds::Everything | Holds::Log);
+        able += usize::from(votes && found.member == seat.id && !found.has_forked_from(own));
     }
+    let mut watermarks = complete().flat_map(|it| &it.watermarks);
+    let lacks_entries = watermarks.any(|(_, reached)| *reached > history.last);
     // A sole voter learns from a peer that it is an old copy, so its list is not complete.
     voters > 1
         && able <= voters / 2
-        && own.holds.is_whole()
+        && (lost_voters == 0 || (lost_seats <= voters / 2 && !lacks_entries))
         && own.seat(own.member).is_some()
-        && present().all(|it| it.leader.is_none() && it.order.is_none() && it.history.is_some())
+        && complete().all(|it| it.leader.is_none() && it.order.is_none() && it.history.is_some())
         && others.iter().all(|it| !it.has_writes_beyond(own) && own.outranks(it))
+}
+
+/// Returns `true` if `peer` waits for a repair, and what is left of its directory shows no write
+/// that `own` lacks.
+fn has_nothing_to_add(peer: &Report, own: &Report) -> bool {
+    matches!(peer.holds, Holds::Lost | Holds::Fragments | Holds::Log | Holds::OldCopy)
+        && peer.order.is_none()
+        && !peer.has_writes_beyond(own)
+        && (own.outranks(peer) || peer.writes() <= own.writes())
 }

@@ -205,7 +205,7 @@ pub const CASES: &[Case] = &[
         "After a fork, the peers have this member's history again.",
         |it| it.has(&[Fork]) && matches!(it.peer, Fellow | Ahead)),
     case("all-present", Step::Lead,
-        "All voters are present, too many have old copies, and this log is the longest.",
+        "All voters are present, too few can vote, half have their files, and this log is longest.",
         Facts::is_heir),
 
     case("damaged-store", Step::Rebuild,

@@ -219,7 +219,7 @@ impl Repairs {
         }
         error!(
             revision = own.revision.0,
-            "all voters are present, and too many have old copies of their data. The cluster goes \
+            "all voters are present, and too many have old copies or no data. The cluster goes \
              on with this member's log, which is the longest. Any later writes are lost"
         );
         let origin = HistoryName(self.runtime.random_u64().max(1));
