@@ -79,8 +79,8 @@ pub enum NoPlan {
     #[error("{0} has a leader, and most of that leader's voters must respond to this command")]
     QuorumElsewhere(String),
     #[error(
-        "the cluster of {leader} has a quorum, and {other} has writes that it lacks. Choose one \
-         history with --keep={leader} or --keep={other}"
+        "the cluster of {leader} has a quorum, and {other} has another history, or was restored \
+         from a backup. Choose one with --keep={leader} or --keep={other}"
     )]
     Choose { leader: String, other: String },
     #[error("no member called {0} responds with a readable store")]

@@ -7,7 +7,8 @@
 //! - The member holds etcd's file lock until etcd is durably locked out. Its Raft node starts
 //!   later.
 //! - A peer counts only if it has passed all checks of its own import.
-//! - The member does not go on while a peer binds its id to another data directory.
+//! - The member does not go on while a peer binds its id to another data directory, unless it
+//!   has just been restored.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use mainstay_store::datadir;
 use mainstay_store::datadir::import::{Import, Options};
 use mainstay_store::datadir::takeover::{self, Progress};
 use mainstay_store::machine::backup::{EtcdMember, Pass};
-use mainstay_types::NodeId;
+use mainstay_types::{NodeId, Term};
 use tracing::{info, warn};
 
 use super::recovery::Recovery;
@@ -164,6 +165,11 @@ impl Recovery<'_> {
                     if peer.is_subject_removed
                         || peer.members.iter().any(|it| it.id == own.id.0 && it.store_id != 0)
                     {
+                        // etcd has applied nothing since `etcdutl` restored this directory, so
+                        // it is a restored member like any other, about which `decide` decides.
+                        if own.applied.term == Term(1) {
+                            return Ok(());
+                        }
                         return Err(format!(
                             "the cluster at {url} has gone on without this data directory of \
                              member {}. To restore the cluster, stop all its old members. To \

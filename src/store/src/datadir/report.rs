@@ -132,16 +132,19 @@ pub fn of_remains(
 pub fn origin(machine: &Machine) -> Option<HistoryName> {
     let reader = machine.reader();
     // The entries of a bootstrap or a restore have term 1, and an election gives a higher one.
-    if machine.applied().term != Term(1) || reader.is_imported() {
+    if machine.applied().term != Term(1) || machine.is_placeholder() {
         return None;
     }
-    if reader.writes() == 0 {
+    if reader.writes() == 0 && !reader.is_imported() {
         return Some(EMPTY_ORIGIN);
     }
     let mut hasher = twox_hash::XxHash3_64::new();
     let leases = reader.leases().into_iter().map(|it| it.id.0.cast_unsigned());
     let numbers = [reader.writes(), reader.auth().revision(), reader.store().live_keys()];
     numbers.into_iter().chain(leases).for_each(|it| hasher.write(&it.to_be_bytes()));
+    // `etcdutl` and `mainstayutl` make different states from one backup: the leases get other
+    // marks, so they would expire on only some of the members.
+    hasher.write_u8(reader.is_imported().into());
     HistoryName::new(hasher.finish())
 }
 
