@@ -197,10 +197,11 @@ impl Repairs {
 
     /// Stores an order of `mainstayctl recover`.
     pub async fn set_order(&self, order: Order) -> io::Result<()> {
-        let stored = self.update(|record| record.order = Some(order)).await;
+        let mut previous = None;
+        let stored = self.update(|record| previous = record.order.replace(order)).await;
         if stored.is_err() {
             // A restart would forget the order, so this process must not act on it either.
-            self.state().record.order = None;
+            self.state().record.order = previous;
         }
         self.order_arrived.notify_one();
         stored
