@@ -25,6 +25,10 @@ use crate::cluster::{Change, Member};
 use crate::codec::records;
 use crate::machine::{ApplyError, Machine, conf_change, terms};
 
+/// How many terms [`lead`] skips. Members that it has left behind may elect leaders of their own,
+/// and below format level 4, only different terms reveal that fork.
+const SKIPPED_TERMS: u64 = 1_000;
+
 /// Removes all other members. Does nothing if the member is alone already, or if it is not a member
 /// itself. `random` comes from the runtime.
 ///
@@ -59,6 +63,7 @@ pub fn lead(
         promote: false,
     };
     let update = peer_urls.map(|peer_urls| Change::Update { id: booted.id, peer_urls });
+    booted.restored.hard_state.term.0 += SKIPPED_TERMS;
     take_over(&mut booted, random(), replace, update)?;
     let (store, last) = (booted.machine.reader().store(), booted.machine.applied());
     if revision > store.revision() {
