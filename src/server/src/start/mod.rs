@@ -122,11 +122,7 @@ pub enum StartError {
     #[error("{0}. {1}")]
     OnEtcdData(Box<Self>, &'static str),
     /// The directory is blank, and a cluster knows that this member has run before.
-    #[error(
-        "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. Only if \
-         you want to discard all data of the cluster, stop all members and delete their \
-         directories"
-    )]
+    #[error("member {0:x} has already been bootstrapped, and has no data. Check --data-dir")]
     Known(u64),
     /// Part of the data directory must not be used, because of a recorded fault or an operator's
     /// request. The fields say which part, and why.
