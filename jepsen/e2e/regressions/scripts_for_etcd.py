@@ -65,6 +65,28 @@ check("a copy of db is no backup", result.returncode and "snapshot save" in resu
 run(*salvage, db).check_returncode()
 check("db in its place stands for the directory", value(f"{dir}/salvaged") == b64("backup"))
 
+sh("cp -a $1/member/snap $1/older", first)
+member = start(first)
+# More than one page of the replay.
+for _ in range(10):
+    member.put("large", bytes(1 << 20))
+member.put("k", "later")
+member.stop()
+for script in "rm snap/db", "rm -r snap", "rm -r snap; mv ../older snap":
+    sh(f"cd $1/member; {script}", first)
+    check(f"the log makes up for `{script}`", value(first) == b64("later"))
+
+data = restored("no-store")
+value(data)
+sh("rm -r $1/member/snap", data)
+check("but not for a restored store", "restore a backup" in refusal(data))
+
+apart = ("--wal-dir", f"{dir}/own-log")
+data = used("no-snap", *apart)
+sh("rm -r $1/member/snap", data)
+check("a --wal-dir fills no other directory", "is missing" in refusal(f"{dir}/typo", *apart))
+check("it fills its own", value(data, *apart) == b64("the mistake"))
+
 sh("rm -r $1/member/wal $1/member/snap", first)
 check("deleting wal and snap resets the member", value(first) is None)
 

@@ -219,6 +219,13 @@ fn a_salvage_of_an_intact_log_finds_what_a_start_finds() {
         let found = salvage(&disk, dir(), 11, mark).expect("read");
         assert_eq!(found, s.synced.entries, "seed {seed}");
         assert_eq!(salvage(&disk, dir(), 12, mark).expect("read"), [], "of another cluster");
+        let (mut paged, mut at) = (Vec::new(), mark);
+        while let page @ [.., last] = &salvage_page(&disk, dir(), 11, at, 100).expect("read")[..] {
+            assert!(page.len() <= 2, "seed {seed}: a page has {} entries", page.len());
+            at = LogPosition::new(last.index, last.term);
+            paged.extend_from_slice(page);
+        }
+        assert_eq!(paged, found, "seed {seed}");
     }
 }
 
