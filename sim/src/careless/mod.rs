@@ -71,7 +71,10 @@ pub async fn run(world: Arc<World>, sequence: &Sequence, found: Found) -> Option
         stored_ids: Vec::new(),
         exited_at: BTreeMap::new(),
     };
-    operator.form_cluster().await?;
+    // A hasty operator begins before the members have flushed their first entries to their stores.
+    let is_hasty = Rng::new(seed, "haste").below(6) == 0;
+    let pause = if is_hasty { Duration::from_millis(5) } else { Duration::from_secs(1) };
+    operator.form_cluster(pause).await?;
     for i in 0..size {
         let host = format!("reader {i}");
         world.background(client(&host).keep_reading(i, Rng::new(seed, &host)));
@@ -79,7 +82,7 @@ pub async fn run(world: Arc<World>, sequence: &Sequence, found: Found) -> Option
     // In the other runs, the cluster is idle except for the steps that write.
     let writer = (operator.rng.below(4) > 0)
         .then(|| spawn(client("writer").keep_writing(size, Rng::new(seed, "writer"))));
-    operator.pause(Duration::from_secs(2)).await;
+    operator.pause(2 * pause).await;
     for step in &sequence.steps {
         if !found.any() {
             tracing::info!(target: "mainstay_operator", "{step}");
@@ -141,13 +144,14 @@ impl Operator {
         self.world.time.elapsed()
     }
 
-    async fn form_cluster(&mut self) -> Option<()> {
+    async fn form_cluster(&mut self, poll_interval: Duration) -> Option<()> {
         for i in 0..self.size {
             self.world.slots[i].disk.set_mounted(true);
             self.world.start(i).await;
         }
-        for _ in 0..60 {
-            self.pause(Duration::from_secs(1)).await;
+        let until = self.now() + Duration::from_secs(60);
+        while self.now() < until && !self.found.any() {
+            self.pause(poll_interval).await;
             let Ok((members, read)) = self.inspect().await else { continue };
             let id = |i| members.iter().find(|it| it.name == name(i)).map(|it| it.id);
             self.stored_ids = (0..self.size).filter_map(id).collect();
