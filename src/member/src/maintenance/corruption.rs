@@ -47,6 +47,7 @@ use mainstay_types::{NodeId, Origin};
 use tracing::{error, info, warn};
 
 use super::Periodic;
+use super::identity::shares_history;
 use crate::common::error::ServeError;
 use crate::common::hex;
 use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
@@ -302,13 +303,16 @@ impl Responses {
 }
 
 /// Asks all peers for the hash `of`, with the timeout `limit`. `own` is this member's hash. Skips
-/// peers with a CORRUPT alarm, because they are known to be wrong.
+/// peers with a CORRUPT alarm, because they are known to be wrong, and peers with another history,
+/// whose keys are expected to differ.
 pub async fn ask(local: &LocalMember, of: HashOf, own: HashKv, limit: Duration) -> Responses {
     let members = local.reader().members();
     let is_asked = |id: &NodeId| *id != local.id() && !local.reader().is_corrupt(*id);
     let peers: Vec<NodeId> = members.members().map(|member| member.id).filter(is_asked).collect();
+    let is_ahead = matches!(of, HashOf::Revision(revision) if revision > own.hash_revision);
+    let expected = (!is_ahead).then_some(own.hash);
     let mut responses = Responses {
-        hashes: BTreeMap::from([(local.id(), Some(own.hash))]),
+        hashes: BTreeMap::from([(local.id(), expected)]),
         asked: peers.len(),
         voters: members.voters().collect(),
         witnesses: Vec::new(),
@@ -321,6 +325,10 @@ pub async fn ask(local: &LocalMember, of: HashOf, own: HashKv, limit: Duration) 
     for (peer, response) in peers.into_iter().zip(results) {
         let remote_peer_id = hex(peer);
         match response.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())) {
+            Ok(it) if it.hash != expected && !shares_history(local, peer).await => warn!(
+                "remote-peer-id" = remote_peer_id,
+                "skipped a hash, because the peer may have another history"
+            ),
             Ok(it) if it.hash.is_none() || it.compact_revision == own.compact_revision => {
                 responses.hashes.insert(peer, it.hash);
                 if it.is_independent && local.release_of(peer) == local.release_of(local.id()) {
@@ -378,9 +386,7 @@ pub(super) async fn hash_keys(
         // revision are still equal. So also ask for the next revision, which no peer should have.
         let is_idle = || local.reader().revision().0 == own.hash_revision;
         if responses.asked > 0 && responses.verdict() == Verdict::Equal && is_idle() {
-            let mut next =
-                ask(local, HashOf::Revision(own.hash_revision + 1), own, HASH_TIMEOUT).await;
-            next.hashes.insert(local.id(), None);
+            let next = ask(local, HashOf::Revision(own.hash_revision + 1), own, HASH_TIMEOUT).await;
             if next.verdict() != Verdict::Equal {
                 local.read_barrier().await?;
                 if is_idle() {

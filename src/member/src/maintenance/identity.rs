@@ -9,7 +9,7 @@ use mainstay_command::Op;
 use mainstay_identity::{Clock, Holds, Report, Settings, Step, decide};
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::report::of_state;
-use mainstay_types::FormatLevel;
+use mainstay_types::{FormatLevel, NodeId};
 
 use super::Periodic;
 use crate::frontend::{Levels, LocalMember};
@@ -54,6 +54,20 @@ pub fn report(local: &LocalMember) -> Report {
         store_level: Levels::of(local).store,
         ..at_start
     }
+}
+
+/// Returns `true` if the process at the URLs of `peer` is that member, and has not forked from this
+/// one. Equal ids don't prove that: a member from before a restore usually has them too.
+pub(super) async fn shares_history(local: &LocalMember, peer: NodeId) -> bool {
+    let urls = local.reader().members().member(peer).map(|it| it.peer_urls.clone());
+    let urls = urls.into_iter().flatten().collect();
+    let mut responses = survey(local.runtime(), local.repairs(), urls, &[]);
+    while let Some((_, response)) = responses.next().await {
+        if let Ok(theirs) = response {
+            return theirs.member == peer && !theirs.has_forked_from(&report(local));
+        }
+    }
+    false
 }
 
 /// Asks the peers for their reports whenever one of them is starting or waiting, or has disagreed
