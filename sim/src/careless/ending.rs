@@ -186,13 +186,15 @@ impl Operator {
     /// Checks that all members are voters of one cluster, accept a write, and serve the same keys.
     pub(super) async fn inspect(&mut self) -> Result<(Vec<pb::Member>, Read), Trouble> {
         let (mut client, size) = (self.client.clone(), self.size);
+        // If `recover` adds a member with `--read-replica` to a cluster, that member gets no vote.
+        let allows_learners = self.world.has_read_replicas() && self.oracle().has_recovered;
         let inspection = async move {
             let fails = |i, what| Trouble::Unfinished(format!("{} {what}", name(i)));
             let mut first = None;
             for i in 0..size {
                 let members = client.admin.member_list(&name(i)).await;
                 let members = members.map_err(|_| fails(i, "does not serve"))?;
-                let voters = members.iter().filter(|it| !it.is_learner).count();
+                let voters = members.iter().filter(|it| !it.is_learner || allows_learners).count();
                 if (voters, members.len()) != (size, size) {
                     return Err(fails(i, "does not list all members as voters"));
                 } else if *first.get_or_insert_with(|| members.clone()) != members {
