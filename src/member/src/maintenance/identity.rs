@@ -2,6 +2,7 @@
 //! the member may not go on, it restarts. Its start then does the rest (`start/recovery.rs`).
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -60,7 +61,7 @@ pub fn report(local: &LocalMember) -> Report {
 /// one. Equal ids don't prove that: a member from before a restore usually has them too.
 pub(super) async fn shares_history(local: &LocalMember, peer: NodeId) -> bool {
     let urls = local.reader().members().member(peer).map(|it| it.peer_urls.clone());
-    let urls = urls.into_iter().flatten().collect();
+    let urls = urls.unwrap_or_default();
     let mut responses = survey(local.runtime(), local.repairs(), urls, &[]);
     while let Some((_, response)) = responses.next().await {
         if let Ok(theirs) = response {
@@ -89,7 +90,7 @@ pub async fn check(mut member: Periodic, settings: Settings) {
             // Ignore a write error: at worst, a repair then keeps the old files.
             let _ = member.unless_stopped(repairs.update(|it| it.named = named)).await;
         }
-        let asked = survey(&runtime, &repairs, urls, &[]).filter_map(async |(_, it)| it.ok());
+        let asked = survey(&runtime, &repairs, urls, &[]).filter_map(|(_, it)| ready(it.ok()));
         let asked = async {
             tokio::select! {
                 biased;
