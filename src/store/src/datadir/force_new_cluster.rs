@@ -73,7 +73,7 @@ pub fn lead(
     }
     flush(&booted.machine)?;
     // No entry records the jump, so the log must never be applied to a store from before it.
-    let position = booted.machine.applied();
+    let position = booted.machine.storage().applied();
     booted.log.mark(wal::Mark { position, conf: Bytes::new(), installed: true })?;
     Ok(booted.log.close()?)
 }
