@@ -244,8 +244,9 @@ fn as_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
     let is_alone = own.seats.len() == 1;
     let is_outvoted = peer.leader.is_some() && (own.leader.is_none() || is_alone);
     match (has_own_writes, peer.has_writes_beyond(own)) {
-        (false, true) => successor(peer),
-        (false, false) if is_outvoted => successor(peer),
+        // A member that has just joined is empty, but the cluster that it has joined is not.
+        (false, true) if !own.seats.is_empty() => successor(peer),
+        (false, _) if is_outvoted => successor(peer),
         // A restored member is expected to differ. It waits for the others to be restored too.
         (true, true)
             if (is_outvoted || (is_alone && settings.is_new)) && !own.has_other_origin(peer) =>

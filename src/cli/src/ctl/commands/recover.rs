@@ -109,7 +109,8 @@ fn overview(survey: &Survey) -> String {
     let header = ["MEMBER", "PEER URL", "HISTORY", "REVISION", "TERM", "LAST ENTRY", "STATE"];
     let mut rows = Vec::new();
     for it in &survey.reports {
-        let known = it.history.as_ref().map(|history| {
+        // An empty log agrees with all histories, so it would give them the same letter.
+        let known = it.history.as_ref().filter(|it| it.last.0 > 0).map(|history| {
             let same = histories.iter().position(|other| !other.has_forked_from(it));
             let number = same.unwrap_or_else(|| {
                 histories.push(it);
