@@ -20,6 +20,7 @@
 mod action;
 mod draw;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -53,6 +54,20 @@ impl Sequence {
         let mut words = vec![self.members.to_string()];
         words.extend(self.steps.iter().map(Step::spec));
         words.join(" ")
+    }
+
+    /// Returns `true` if the steps delete, damage or roll back the logs of a majority. Whether the
+    /// rest has all acknowledged writes is then a matter of luck.
+    pub fn harms_most_logs(&self) -> bool {
+        let harms = |step: &&Step| match step.action {
+            Action::Wipe | Action::Revert | Action::Reuse | Action::Restore(_) => true,
+            Action::Damage(part) | Action::Delete(part) | Action::RevertPart(part) => {
+                part == Part::Log
+            }
+            _ => false,
+        };
+        let harmed = self.steps.iter().filter(harms).flat_map(|step| &step.members);
+        BTreeSet::from_iter(harmed).len() > self.members / 2
     }
 }
 

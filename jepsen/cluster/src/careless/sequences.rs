@@ -1,7 +1,9 @@
 //! Runs the operator's sequences on both servers, and shrinks those in which etcd does better.
 //!
-//! Only what a cluster does by itself is compared. `mainstayctl recover` has its own rows in the
-//! table, but it can't make up for a sequence from which etcd recovers without a command.
+//! Where etcd needs no command, neither may Mainstay, with one exception. If a majority has lost its
+//! logs, etcd may let those members vote again, which keeps all writes or silently loses some.
+//! Mainstay waits instead, and passes if it does as well after `mainstayctl recover`. The report
+//! counts these sequences separately.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -89,6 +91,8 @@ pub(super) async fn compare(runner: &Runner) -> Result<bool> {
     print_table(runner, cases.iter().map(|(case, _)| &case.outcomes));
 
     let total = cases.len();
+    let asked = cases.iter().filter(|(case, _)| case.needs_consent()).count();
+    println!("\nIn {asked}, most logs were harmed, and only Mainstay needed a command.");
     cases.retain(|(case, _)| case.is_worse());
     cases.sort_by_key(|(case, is_confirmed)| (!is_confirmed, case.sequence.steps.len()));
     for (case, is_confirmed) in &cases {
@@ -108,10 +112,23 @@ impl Case {
         Ok(Self { name, sequence, outcomes })
     }
 
-    /// Returns `true` if the reference serves all writes, and the server under test does worse.
-    fn is_worse(&self) -> bool {
+    /// Returns `true` if the reference serves all writes, and `service` is worse than that.
+    fn is_behind(&self, service: Service) -> bool {
         let reference = self.outcomes.reference.by_itself.service;
-        reference <= Service::Degraded && self.outcomes.server.by_itself.service > reference
+        reference <= Service::Degraded && service > reference
+    }
+
+    /// Returns `true` for the exception in the module docs.
+    fn needs_consent(&self) -> bool {
+        let server = &self.outcomes.server;
+        self.sequence.harms_most_logs()
+            && server.by_itself.service == Service::Stuck
+            && self.is_behind(Service::Stuck)
+            && !self.is_behind(server.row().0)
+    }
+
+    fn is_worse(&self) -> bool {
+        self.is_behind(self.outcomes.server.by_itself.service) && !self.needs_consent()
     }
 
     /// Returns `true` if the server does worse in all repeats too. One run proves little, because
