@@ -175,6 +175,15 @@ impl<'a> Machine<'a> {
         let mut command = harness::command(&self.launcher(), &tool(&self.job.server, "utl"));
         harness::run(command.args(["snapshot", "restore"]).arg(backup).args(correct.identity()))
     }
+
+    /// Restores the member from what is left of its own data directory, and starts it.
+    pub(super) fn salvage(&mut self) -> Result<()> {
+        self.kill();
+        let remains = Path::new("/run/remains");
+        self.copy_data(remains)?;
+        self.restore(remains)?;
+        self.start()
+    }
 }
 
 impl Settings {

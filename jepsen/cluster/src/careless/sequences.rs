@@ -2,8 +2,8 @@
 //!
 //! Where etcd needs no command, neither may Mainstay, with one exception. If a majority has lost its
 //! logs, etcd may let those members vote again, which keeps all writes or silently loses some.
-//! Mainstay waits instead, and passes if it does as well after `mainstayctl recover`. The report
-//! counts these sequences separately.
+//! Mainstay waits instead, and passes if it does as well after the command that it names. The
+//! report counts these sequences separately.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +24,7 @@ const CALM: Duration = Duration::from_secs(2);
 #[derive(Serialize, Deserialize)]
 pub(super) struct Outcome {
     by_itself: Examination,
-    /// `None` if `mainstayctl recover` was not run.
+    /// `None` if `Site::recover` has run no command.
     after_recover: Option<Examination>,
 }
 
@@ -210,13 +210,13 @@ fn print_table<'a>(runner: &Runner, outcomes: impl Iterator<Item = &'a Pair<Outc
     let names = runner.names();
     println!("\n| outcome | {} | {} |\n|---|--:|--:|", names.server, names.reference);
     for ((service, needed_recover), Pair { server, reference }) in rows {
-        let how = if needed_recover { ", after `mainstayctl recover`" } else { "" };
+        let how = if needed_recover { ", after one command" } else { "" };
         println!("| {}{how} | {server} | {reference} |", service.describe());
     }
 }
 
 impl Outcome {
-    /// Returns the final service, and whether `mainstayctl recover` was run.
+    /// Returns the final service, and whether it took a command.
     fn row(&self) -> (Service, bool) {
         let last = self.after_recover.as_ref().unwrap_or(&self.by_itself);
         (last.service, self.after_recover.is_some())

@@ -499,16 +499,25 @@ impl<'a> Site<'a> {
         self.machines.iter().flat_map(|it| &it.supervisor).map(|it| it.restarts()).sum()
     }
 
-    /// Runs `mainstayctl recover` if the members are not all serving one history, and one of them
-    /// has named that command since the operator last started it. Returns `true` if it was run.
-    pub(super) async fn recover(&self, state: &Examination) -> Result<bool> {
+    /// Returns `true` if a member has logged `text` since the operator last started it.
+    fn has_logged(&self, text: &str) -> Result<bool> {
+        let mut supervisors = self.machines.iter().flat_map(|it| &it.supervisor);
+        supervisors.try_fold(false, |any, it| Ok(any || it.has_logged(text)?))
+    }
+
+    /// If the members are not all serving one history, runs the command that they have named:
+    /// `mainstayctl recover`, or the salvage of a sole member. Returns `true` if there was one.
+    pub(super) async fn recover(&mut self, state: &Examination) -> Result<bool> {
         let size = self.machines.len();
-        let mut is_named = false;
-        for supervisor in self.machines.iter().flat_map(|it| &it.supervisor) {
-            is_named |= supervisor.has_logged("mainstayctl recover")?;
+        if state.missing.len() == size && state.service != Service::Split {
+            return Ok(false);
         }
-        let all_agree = state.missing.len() == size && state.service != Service::Split;
-        if all_agree || !is_named {
+        if size == 1 && self.has_logged("salvage the data")? {
+            let result = self.machines[0].salvage();
+            self.note(format!("  salvage: {result:?}"));
+            return Ok(true);
+        }
+        if !self.has_logged("mainstayctl recover")? {
             return Ok(false);
         }
         let urls: Vec<_> = (0..size).map(peer_url).collect();
