@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sim::careless::Exit;
+use sim::careless::{Ending, Exit};
 use sim::plan::{Fault, FaultLevel, Plan};
 use sim::run::shrink::Cuts;
 use sim::run::{self, Options, Report};
@@ -120,6 +120,26 @@ fn the_first_seeds_with_a_careless_operator_hold() {
     let exits = BTreeSet::from_iter(reports.iter().map(|report| report.ending.unwrap().exit));
     assert!(exits.contains(&Exit::ByItself) && exits.contains(&Exit::Recover), "{exits:?}");
     assert_eq!(run_all(&seeds[..1])[0].hash, reports[0].hash, "a seed replays");
+}
+
+#[test]
+fn only_the_loss_of_most_logs_needs_a_command() {
+    for (steps, exit) in [
+        ("1 write delete-store:1", Exit::ByItself),
+        ("3 write delete-store:1,2,3", Exit::ByItself),
+        ("3 snapshot:1,2,3 write wait revert-store:1,2,3", Exit::ByItself),
+        ("3 snapshot:2 write wait kill:1 wipe:1 revert:2", Exit::ByItself),
+        ("2 wait wipe:2", Exit::ByItself),
+        ("3 wait wipe:1,2", Exit::Recover),
+        ("3 wait delete-log:1,2", Exit::Recover),
+    ] {
+        let mut plan = Plan::careless(1, steps.parse().unwrap());
+        // The log must still have its first segment.
+        (plan.tuning.segment, plan.buggify) = (256 << 10, 0);
+        let result = run::run_plan(plan, &Options::default());
+        let report = result.unwrap_or_else(|failure| panic!("{failure}"));
+        assert_eq!(report.ending, Some(Ending { exit, lacks_writes: false }), "{steps}");
+    }
 }
 
 #[test]
