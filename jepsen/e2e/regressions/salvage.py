@@ -110,13 +110,13 @@ def damaged_log(top):
 def log_elsewhere(top):
     older(top, "snap/store")
     os.remove(f"{top}/snap/store/CURRENT")
-    return ["--auto-repair=false", "--wal-dir", shutil.move(f"{top}/wal", f"{dir}/wal")]
+    return ["--wal-dir", shutil.move(f"{top}/wal", f"{dir}/wal")]
 
 
 everything = "early late later latest"
 salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/wal"))
 salvage("a log older than the store", everything, lambda top: older(top, "wal"))
-salvage("no store id", everything, lambda top: os.truncate(f"{top}/snap/db", 9))
+salvage("no store id", everything, lambda top: os.remove(f"{top}/snap/db"))
 salvage(
     "only a store",
     everything,

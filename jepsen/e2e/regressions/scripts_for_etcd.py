@@ -76,10 +76,19 @@ for script in "rm snap/db", "rm -r snap", "rm -r snap; mv ../older snap":
     sh(f"cd $1/member; {script}", first)
     check(f"the log makes up for `{script}`", value(first) == b64("later"))
 
+data = f"{dir}/old-log"
+value(data)
+sh("cp -a $1/member/wal $1/older", data)
+value(data)
+sh("cd $1/member; rm -r wal; mv ../older wal", data)
+check("a log that is older than the store is an error", "lost its end" in refusal(data))
+sh("rm -r $1/member/snap", data)
+check("deleting snap does not hide that", "log incomplete" in refusal(data))
+
 data = restored("no-store")
 value(data)
 sh("rm -r $1/member/snap", data)
-check("but not for a restored store", "restore a backup" in refusal(data))
+check("the log cannot replace a restored store", "restore a backup" in refusal(data))
 
 apart = ("--wal-dir", f"{dir}/own-log")
 data = used("no-snap", *apart)

@@ -38,7 +38,7 @@ impl Holds {
     }
 
     /// Tells whether the member still knows all that it has promised under its id.
-    pub(crate) fn keeps_promises(self) -> bool {
+    pub fn keeps_promises(self) -> bool {
         matches!(self, Self::Everything | Self::Log | Self::Fork)
     }
 
@@ -140,7 +140,7 @@ impl Report {
         urls.iter().find_map(|url| self.seats.iter().find(|it| it.peer_urls.contains(url)))
     }
 
-    pub(crate) fn voters(&self) -> impl Iterator<Item = &Seat> {
+    pub fn voters(&self) -> impl Iterator<Item = &Seat> {
         self.seats.iter().filter(|it| !it.is_learner)
     }
 

@@ -35,7 +35,7 @@ pub(super) async fn replace(
     let (own, connected) = (identity::report(local), local.cluster().connected());
     let seat = own.seat_at(&request.peer_urls);
     let is_connected = |id| id == local.id() || connected.contains_key(&id);
-    let others = own.seats.iter().filter(|it| !it.is_learner && Some(*it) != seat);
+    let others = own.voters().filter(|it| Some(*it) != seat);
     let application = Application {
         name: &request.name,
         seat,

@@ -85,6 +85,8 @@ impl Recovery<'_> {
         };
         let urls = texts(&self.config.initial_advertise_peer_urls);
         datadir::check_owner(paths, &report.seats, report.member, (&self.config.name, &urls))?;
+        // Ignore errors, because a member must be able to start on a full disk.
+        let _ = datadir::claim_log(disk, paths, holds.keeps_promises());
         let first_level = datadir::first_level(disk, paths).min(self.config.supported_level());
         let store_level = report.cluster_level.max(first_level);
         Ok(Found { report: Report { holds, store_level, ..report }, booted, loss })
@@ -94,15 +96,22 @@ impl Recovery<'_> {
     /// `true` on success. Like crash recovery, this gives up nothing, so it needs no peer's report.
     /// It comes first because a member with a store can prove much more about its history.
     async fn replay(&mut self, error: &StartError) -> bool {
-        if error.loss() != Some(Loss::CurrentStore) || self.repairs.refusal().is_some() {
+        let lacks_store = match error {
+            // The member must not vote, but its log may still be the best one that is left.
+            StartError::Recorded(Loss::Promises, _) => {
+                let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+                !has_store(disk, paths) && datadir::read_store_id(disk, paths).is_ok()
+            }
+            _ => error.loss() == Some(Loss::CurrentStore),
+        };
+        if !lacks_store || self.repairs.refusal().is_some() {
             return false;
         }
         let Ok(log) = self.identity() else { return false };
         self.answer_probes();
         let (runtime, paths) = (self.runtime, self.repairs.paths.clone());
-        let (disk, random, worker) =
-            (runtime.disk(), runtime.random_u64(), runtime.worker("replay"));
-        match worker.ask(move || replay::run(&*disk, &paths, log, random)).await {
+        let (disk, worker) = (runtime.disk(), runtime.worker("replay"));
+        match worker.ask(move || replay::run(&*disk, &paths, log)).await {
             Some(Ok(true)) => {
                 let (reason, now) = (error.to_string(), runtime.wall().as_secs());
                 warn!(reason, "rebuilt the store from the log of this member");

@@ -16,12 +16,16 @@ use mainstay_runtime::{Disk, OpenMode, is_media_error};
 use mainstay_wal::{self as wal, OWNER};
 use tracing::warn;
 
+use super::findings::{Finding, Record};
 use super::{BootError, DataDirPaths, LOG_MARK, Mark, RESTORED_MARK, io};
 
 /// The second line of `db`, for whoever looks at the file or tries to restore a copy of it.
 pub const NO_BACKUP: &str = "This is the file member/snap/db of a Mainstay member, which holds no \
     keys. For a backup, run `mainstayctl snapshot save FILE`. To salvage a stopped member, give \
     its data directory to `mainstayutl snapshot restore`";
+
+/// The mark in the WAL's `OWNER` of a member that must not vote with this log.
+const OUTDATED_MARK: &Mark = b"old\n";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
@@ -139,9 +143,9 @@ pub(super) fn claim_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), B
     own.map_or(Ok(()), |own| own.write(disk, &path))
 }
 
-/// Returns the content of the WAL's `OWNER`: the identity, and where its `member` folder lies.
+/// Returns the content of the WAL's `OWNER`: the identity, and where its folder `snap` lies.
 fn log_claim(disk: &dyn Disk, paths: &DataDirPaths, own: Identity) -> String {
-    format!("{}{}\n", own.line(), disk.place(&paths.member))
+    format!("{}{}\n", own.line(), disk.place(&paths.snap()))
 }
 
 fn begins_with(disk: &dyn Disk, path: &Path, text: &str) -> bool {
@@ -150,35 +154,46 @@ fn begins_with(disk: &dyn Disk, path: &Path, text: &str) -> bool {
     read.is_ok() && bytes == text.as_bytes()
 }
 
-/// Copies the identity into the WAL's folder, for [`restore_from_log`].
-pub(super) fn claim_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+/// Copies the identity into the WAL's folder, so that the member survives the deletion of `snap`.
+/// That also deletes the repair record, so the copy says whether the member `may_vote`.
+///
+/// # Errors
+/// If the log belongs to another directory, or if the disk returns an error.
+pub fn claim_log(disk: &dyn Disk, paths: &DataDirPaths, may_vote: bool) -> Result<(), BootError> {
+    if paths.is_level_3() || !super::exists(disk, paths) {
+        return Ok(());
+    }
+    let mark = *if may_vote { LOG_MARK } else { OUTDATED_MARK };
+    let claim = log_claim(disk, paths, Identity { mark, ..check(disk, paths)? });
     let path = paths.log.join(OWNER);
-    let claim = read(disk, paths)?.map(|own| log_claim(disk, paths, own));
-    let claim = claim.filter(|text| !begins_with(disk, &path, text));
-    claim.map_or(Ok(()), |text| overwrite(disk, &path, &text))
+    if begins_with(disk, &path, &claim) { Ok(()) } else { overwrite(disk, &path, &claim) }
 }
 
 /// Writes a deleted `db` again from the copy beside the log. The log has all of the member's votes
 /// and entries, so the member needs no new id.
 ///
-/// A log in `--wal-dir` counts only for a data directory in the place that it names. Otherwise, a
-/// missing volume would be repaired onto the root disk, and a wrong `--wal-dir` would turn a blank
-/// member into another one.
+/// The copy counts only for a `snap` in the place that it names. Otherwise, a missing volume would
+/// be repaired onto the root disk, and a wrong `--wal-dir` would turn a blank member into another.
 pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     if disk.exists(&paths.db()) {
         return Ok(());
     }
     let path = paths.log.join(OWNER);
     let Some(own) = Identity::read(disk, &path)? else { return Ok(()) };
+    // `Disk::place` can resolve links only in a path that exists.
+    super::layout::create_durably(disk, &paths.snap())?;
+    let is_in_place = begins_with(disk, &path, &log_claim(disk, paths, own));
     let segments = wal::origins(disk, &paths.log);
-    let is_in_place = paths.log.starts_with(&paths.member)
-        || begins_with(disk, &path, &log_claim(disk, paths, own));
     if !is_in_place || segments.is_empty() || segments.iter().any(|it| it.salt != own.salt) {
         return Ok(());
     }
     warn!(path = %paths.db().display(), "this file is missing; restoring it from the log");
-    super::layout::create_durably(disk, &paths.snap())?;
-    write(disk, paths, own)?;
+    if own.mark == *OUTDATED_MARK {
+        let mut record = Record::read(disk, paths);
+        record.note(Finding::LostPromises, "an earlier start has found this log incomplete");
+        record.write(disk, paths).map_err(io(&paths.snap()))?;
+    }
+    write(disk, paths, Identity { mark: *LOG_MARK, ..own })?;
     publish(disk, paths, LOG_MARK)
 }
 

@@ -103,7 +103,7 @@ pub use self::creation::{
 };
 pub use self::error::BootError;
 pub use self::format::first_level;
-pub use self::identity::{NO_BACKUP, is_db_file};
+pub use self::identity::{NO_BACKUP, claim_log, is_db_file};
 pub use self::layout::{DataDirPaths, Folder, LAYOUT_LEVEL, announce};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
@@ -198,7 +198,7 @@ pub fn boot(
         markers::place(disk, paths)?;
     } else {
         // Ignore errors, because a member must be able to start on a full disk.
-        let _ = identity::claim_store(disk, paths).and_then(|()| identity::claim_log(disk, paths));
+        let _ = identity::claim_store(disk, paths);
     }
     if let Some(torn) = &recovered.repaired {
         warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the \

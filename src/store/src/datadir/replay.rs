@@ -16,8 +16,9 @@ use mainstay_wal::{self as wal, WalRecord};
 use tracing::info;
 
 use super::force_new_cluster::flush;
-use super::rebuild::{self, Identity};
-use super::{BootError, DataDirPaths, findings, io};
+use super::rebuild::Identity;
+use super::salvage::{DATA_FILE, has_store};
+use super::{BootError, DataDirPaths, io};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
 
@@ -25,22 +26,18 @@ use crate::machine::{Machine, MachineOptions};
 const PAGE_BYTES: usize = 8 << 20;
 
 /// Brings the store up to the beginning of the log, which `log` describes. Returns `false`, without
-/// a change, if the log does not reach back far enough. `random` names the quarantine folder for
-/// any store that `CURRENT` does not name. After a crash, call it again.
+/// a change, if the log does not reach back far enough. After a crash, call it again.
 ///
 /// # Errors
 /// If the disk returns an error, or if an entry cannot be applied.
-pub fn run(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    log: Identity,
-    random: u64,
-) -> Result<bool, BootError> {
+pub fn run(disk: &dyn Disk, paths: &DataDirPaths, log: Identity) -> Result<bool, BootError> {
     let open = |storage| Machine::open(storage, MachineOptions { cluster_id: log.cluster_id });
     let old = match generations::peek(disk, &paths.stores) {
         Ok(Some(dir)) if Storage::exists(&dir) => {
             Some(open(Storage::open(&dir, StorageOptions::default())?)?)
         }
+        // A store that `CURRENT` does not name may be newer than the log, so it must stay.
+        _ if has_store(disk, paths) => return Ok(false),
         _ => None,
     };
     let from = old.as_ref().map(Machine::applied).unwrap_or_default();
@@ -52,14 +49,7 @@ pub fn run(
     }
     let mut machine = match old {
         Some(machine) => machine,
-        None => {
-            let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
-            let storage = Storage::create(&dir, StorageOptions::default())?;
-            let tag = findings::tag(random, /* is_contained */ false);
-            let switched = rebuild::switch(disk, paths, &dir, &tag);
-            switched.and_then(|()| disk.sync_dir(&paths.records())).map_err(io(&paths.stores))?;
-            open(storage)?
-        }
+        None => open(create_store(disk, paths)?)?,
     };
     let replayed = walk(disk, paths, log, from, |page| {
         let (index, last) = (machine.applied().index.0, log.base.index.0);
@@ -73,6 +63,29 @@ pub fn run(
     });
     close(machine);
     replayed
+}
+
+/// Makes an empty store the current one. Its file appears last and by a rename, so an interrupted
+/// attempt leaves nothing that counts as a store.
+fn create_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Storage, BootError> {
+    let prepare = || {
+        let dir = match generations::peek(disk, &paths.stores) {
+            Ok(Some(dir)) => dir,
+            _ => generations::fresh(disk, &paths.stores)?,
+        };
+        let scratch = dir.join("new");
+        if disk.exists(&scratch) {
+            disk.remove_dir_all(&scratch)?;
+        }
+        disk.create_dir_all(&scratch)?;
+        generations::switch(disk, &paths.stores, &dir)?;
+        disk.sync_dir(&paths.records()).map(|()| (dir, scratch))
+    };
+    let (dir, scratch) = prepare().map_err(io(&paths.stores))?;
+    Storage::create(&scratch, StorageOptions::default())?.close().wait();
+    disk.rename(&scratch.join(DATA_FILE), &dir.join(DATA_FILE)).map_err(io(&dir))?;
+    disk.sync_dir(&dir).and_then(|()| disk.remove_dir_all(&scratch)).map_err(io(&dir))?;
+    Ok(Storage::open(&dir, StorageOptions::default())?)
 }
 
 /// Passes the trimmed entries after `at` to `visit`. Returns `true` if they end at the log's mark.

@@ -26,7 +26,7 @@ use crate::machine::backup::{Backup, BackupError, Piece};
 use crate::machine::{Machine, MachineError, MachineOptions};
 use crate::mvcc::StoreError;
 
-const DATA_FILE: &str = "data.mdb";
+pub(super) const DATA_FILE: &str = "data.mdb";
 
 /// The part of a data directory that prevents a start. It decides what the operator can do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
