@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mainstay_types::LogPosition;
 
+use crate::Comparison::Agree;
 use crate::classify::classify;
 use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Report, Settings};
 
@@ -173,32 +174,28 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     let is_complete = |it: &Report| it.holds.is_whole() && !it.is_stranger_to(own);
     let others = Vec::from_iter(peers.iter().filter(|it| is_complete(it)));
     let complete = || others.iter().copied().chain([own]);
-    let (voters, mut able, mut lost_voters, mut lost_seats) = (own.voters().count(), 0, 0, 0);
-    for seat in &own.seats {
+    let (voters, mut able, mut lost) = (own.voters().count(), 0, 0);
+    for seat in own.voters() {
         let is_here = |it: &&Report| seat.is_at(&it.peer_urls) && !seat.is_elsewhere(&it.place);
-        let found = complete().chain(peers).find(is_here);
-        // Learners count too, because `own` may not have applied a promotion yet.
-        lost_seats += usize::from(!found.is_some_and(is_complete));
-        if seat.is_learner {
-            continue;
-        }
-        let Some(found) = found else { return false };
+        let Some(found) = complete().chain(peers).find(is_here) else { return false };
         if !is_complete(found) {
             // Without a recorded place, a missing mount looks like a lost disk.
             if seat.place.is_empty() || !has_nothing_to_add(found, own) {
                 return false;
             }
-            lost_voters += 1;
+            lost += 1;
         }
         let votes = matches!(found.holds, Holds::Everything | Holds::Log);
         able += usize::from(votes && found.member == seat.id && !found.has_forked_from(own));
     }
     let mut watermarks = complete().flat_map(|it| &it.watermarks);
     let lacks_entries = watermarks.any(|(_, reached)| *reached > history.last);
+    // If `own` has not applied a new voter yet, that one and a lost one may have been a quorum.
+    let knows_voters = history.last_change.0 == 0;
     // A sole voter learns from a peer that it is an old copy, so its list is not complete.
     voters > 1
         && able <= voters / 2
-        && (lost_voters == 0 || (lost_seats <= voters / 2 && !lacks_entries))
+        && (lost == 0 || (lost <= voters / 2 && knows_voters && !lacks_entries))
         && own.seat(own.member).is_some()
         && complete().all(|it| it.leader.is_none() && it.order.is_none() && it.history.is_some())
         && others.iter().all(|it| !it.has_writes_beyond(own) && own.outranks(it))
@@ -207,8 +204,84 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
 /// Returns `true` if `peer` waits for a repair, and what is left of its directory shows no write
 /// that `own` lacks.
 fn has_nothing_to_add(peer: &Report, own: &Report) -> bool {
+    // Counts of writes are comparable only if one log continues the other.
+    let continues = own.history.as_ref().is_some_and(|it| peer.compare(own) == Agree(it.last));
     matches!(peer.holds, Holds::Lost | Holds::Fragments | Holds::Log | Holds::OldCopy)
         && peer.order.is_none()
         && !peer.has_writes_beyond(own)
-        && (own.outranks(peer) || peer.writes() <= own.writes())
+        && (own.outranks(peer) || (continues && peer.writes() <= own.writes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
+
+    use super::*;
+    use crate::{History, Seat, Span};
+
+    fn span(index: u64, term: u64) -> Span {
+        Span::unnamed(LogPosition::new(Index(index), Term(term)))
+    }
+
+    /// Returns one of two voters. Its log has ten writes, of which five are committed.
+    fn voter(id: u64, holds: Holds) -> Report {
+        let seat = |id: u64| Seat {
+            id: NodeId(id),
+            peer_urls: vec![id.to_string()],
+            store: Some(StoreId(id)),
+            place: "the volume".to_owned(),
+            ..Seat::default()
+        };
+        let Seat { id: member, peer_urls, store, place, .. } = seat(id);
+        let blank = Report { holds, peer_urls, place, ..Report::default() };
+        if holds.is_blank() {
+            return blank;
+        }
+        let (spans, last, committed) = (vec![span(1, 2)], Index(10), Index(5));
+        let history = Some(History { spans, last, committed, writes: 10, ..History::default() });
+        let seats = vec![seat(1), seat(2)];
+        Report { cluster: ClusterId(1), member, store, seats, history, ..blank }
+    }
+
+    fn log(report: &mut Report) -> &mut History {
+        report.history.as_mut().expect("it is not blank")
+    }
+
+    #[test]
+    fn any_sign_of_a_missing_write_stops_the_last_complete_voter() {
+        let doubts: [(_, _, fn(&mut Report, &mut Report)); 5] = [
+            ("a missing mount", Holds::Lost, |_, peer| peer.place = "the root disk".to_owned()),
+            ("no recorded place", Holds::Lost, |own, _| own.seats[1].place.clear()),
+            ("an unknown voter", Holds::Lost, |own, _| log(own).last_change = Index(10)),
+            ("a witness", Holds::Lost, |own, _| own.watermarks.push((StoreId(2), Index(11)))),
+            ("fewer but later writes", Holds::Fragments, |_, peer| {
+                log(peer).push(span(6, 3));
+                (log(peer).committed, log(peer).writes) = (Index(6), 6);
+            }),
+        ];
+        for (why, holds, change) in doubts {
+            let (mut own, mut peer) = (voter(1, Holds::Everything), voter(2, holds));
+            assert!(is_heir(&own, std::slice::from_ref(&peer)), "without {why}");
+            change(&mut own, &mut peer);
+            assert!(!is_heir(&own, &[peer]), "{why}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_has_just_joined_gives_way_only_to_a_quorum() {
+        let own = Report {
+            origin: Some(HistoryName(8)),
+            member: NodeId(9),
+            store: Some(StoreId(9)),
+            seats: Vec::new(),
+            history: Some(History::default()),
+            ..voter(1, Holds::Everything)
+        };
+        for (leader, expected) in [(None, "intact"), (Some(NodeId(2)), "outdated")] {
+            let origin = Some(HistoryName(7));
+            let peers = [Report { origin, leader, ..voter(2, Holds::Everything) }];
+            let decision = decide(&own, &Settings::default(), &peers, &mut Clock::default());
+            assert_eq!(decision.case.label, expected);
+        }
+    }
 }

@@ -49,6 +49,7 @@ impl From<&wire::LogHistory> for History {
             last: Index(history.last),
             committed: Index(history.committed),
             last_write: Index(history.last_write),
+            last_change: Index(0),
             writes: history.writes,
         }
     }

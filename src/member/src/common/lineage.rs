@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use mainstay_identity::{Comparison, History, Span};
-use mainstay_raft::{Entry, Node};
+use mainstay_raft::{Entry, Node, Payload};
 use mainstay_store::machine::terms;
 use mainstay_types::{Index, LogPosition, NodeId, StoreId};
 
@@ -51,6 +51,9 @@ impl Lineage {
         let (history, last) = (&mut state.history, node.last());
         for entry in entries {
             state.version += u64::from(history.push(terms::span(entry)));
+            if matches!(entry.payload, Payload::ConfChange(_)) {
+                history.last_change = entry.index;
+            }
         }
         (history.last, history.committed) = (last.index, node.commit());
         if history.position(last.index) != last {

@@ -10,7 +10,7 @@ use mainstay_command::Op;
 use mainstay_identity::{Clock, Holds, Report, Settings, Step, decide};
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::report::of_state;
-use mainstay_types::{FormatLevel, NodeId};
+use mainstay_types::{FormatLevel, Index, NodeId};
 
 use super::Periodic;
 use crate::frontend::{Levels, LocalMember};
@@ -24,6 +24,9 @@ pub fn report(local: &LocalMember) -> Report {
     let (stored, mut history) = (state.history.unwrap_or_default(), repairs.lineage.history());
     // Only the store counts writes, and only the log has the newest terms.
     (history.writes, history.last_write) = (stored.writes, history.last);
+    if history.last_change <= stored.last {
+        history.last_change = Index(0);
+    }
     // Until the member has applied the log that it started with, that log knows more than the
     // store.
     let at_start = repairs.report();

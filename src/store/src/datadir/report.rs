@@ -7,7 +7,7 @@ use mainstay_identity::{EMPTY_ORIGIN, History, Report, Seat, Span};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
-use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
+use mainstay_types::{ClusterId, HistoryName, NodeId, StoreId, Term};
 use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::{BootError, Booted, DataDirPaths, io};
@@ -109,8 +109,8 @@ pub fn of_remains(
                     spans,
                     last: base.index,
                     committed: base.index,
-                    last_write: Index(0),
                     writes,
+                    ..History::default()
                 }
             });
         report.history = Some(terms::with_log(stored, base, &entries, commit));

@@ -118,6 +118,9 @@ pub fn with_log(stored: History, base: LogPosition, entries: &[Entry], commit: I
     }
     for entry in entries.iter().filter(|it| it.index > from) {
         history.push(span(entry));
+        if entry.index > applied && matches!(entry.payload, Payload::ConfChange(_)) {
+            history.last_change = entry.index;
+        }
         if entry.index > applied && is_write(entry) {
             (history.last_write, history.writes) = (entry.index, history.writes.saturating_add(1));
         }
