@@ -24,7 +24,7 @@ use mainstay_store::datadir;
 use mainstay_store::datadir::import::{Import, Options};
 use mainstay_store::datadir::takeover::{self, Progress};
 use mainstay_store::machine::backup::{EtcdMember, Pass};
-use mainstay_types::{NodeId, Term};
+use mainstay_types::NodeId;
 use tracing::{info, warn};
 
 use super::recovery::Recovery;
@@ -54,7 +54,7 @@ impl Recovery<'_> {
                 let import = self.convert().await?;
                 import.prepare(self.log_options, || self.runtime.random_u64())?;
                 if !self.config.force_new_cluster {
-                    self.wait_for_majority(import.member()).await;
+                    self.wait_for_majority(import.member(), import.is_unused()).await;
                 }
                 import.lock_out(|name| self.runtime.crash_point(name))?;
                 self.repairs.load();
@@ -101,7 +101,7 @@ impl Recovery<'_> {
     }
 
     /// Polls the peers until a majority of the voters runs Mainstay.
-    async fn wait_for_majority(&mut self, member: &EtcdMember) {
+    async fn wait_for_majority(&mut self, member: &EtcdMember, is_unused: bool) {
         let (log, mut callers) = (LogLimit::new(self.runtime, WAIT_INTERVAL), BTreeSet::new());
         self.show_import(ImportStage::Waiting(self.badge(member, member.id)));
         // Let the rounds of polling overlap, so that an unresponsive peer does not delay the next
@@ -113,7 +113,7 @@ impl Recovery<'_> {
                 (self.runtime.now(), if callers.is_empty() { PAUSE } else { PAUSE / 10 });
             if last.is_none_or(|last| now - last >= pause) {
                 last = Some(now);
-                rounds.push(self.ask_voters(member, std::mem::take(&mut callers)));
+                rounds.push(self.ask_voters(member, is_unused, std::mem::take(&mut callers)));
             }
             tokio::select! {
                 biased;
@@ -138,7 +138,12 @@ impl Recovery<'_> {
 
     /// Polls the peers once. Returns `Ok` if a majority of the voters runs Mainstay, and otherwise
     /// the reason to keep waiting. `callers` are the URLs of peers that have called this member.
-    async fn ask_voters(&self, own: &EtcdMember, callers: BTreeSet<String>) -> Result<(), String> {
+    async fn ask_voters(
+        &self,
+        own: &EtcdMember,
+        is_unused: bool,
+        callers: BTreeSet<String>,
+    ) -> Result<(), String> {
         let (members, tls) = (&own.membership, self.repairs.tls.as_ref());
         let others = members.members().filter(|it| it.id != own.id);
         // Also ask the peers that have called, because the membership may have changed since this
@@ -165,9 +170,9 @@ impl Recovery<'_> {
                     if peer.is_subject_removed
                         || peer.members.iter().any(|it| it.id == own.id.0 && it.store_id != 0)
                     {
-                        // etcd has applied nothing since `etcdutl` restored this directory, so
-                        // it is a restored member like any other, about which `decide` decides.
-                        if own.applied.term == Term(1) {
+                        // There is no way back to protect, so let `decide` treat it like any
+                        // other restored member.
+                        if is_unused {
                             return Ok(());
                         }
                         return Err(format!(

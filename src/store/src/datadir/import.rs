@@ -154,6 +154,12 @@ impl Import {
         &self.member
     }
 
+    /// Returns `true` if etcd has neither voted nor received an entry since the directory was made,
+    /// as after `etcdutl snapshot restore`.
+    pub fn is_unused(&self) -> bool {
+        self.stopped.as_ref().is_some_and(|(state, _)| state.hard_state.term.0 == 1)
+    }
+
     pub fn pass(&self) -> &Pass {
         self.conversion.pass()
     }
