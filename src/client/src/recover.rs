@@ -14,7 +14,7 @@ use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::internal::identity_client::IdentityClient;
 use mainstay_proto::internal::{OrderRequest, ReportRequest};
 use mainstay_runtime::{Runtime, timeout};
-use mainstay_types::{ClusterId, HistoryName};
+use mainstay_types::{ClusterId, HistoryName, Revision};
 use tonic::{Code, Status};
 
 use crate::Endpoint;
@@ -125,7 +125,11 @@ impl Members {
         let stopped = stopped.into_iter().collect::<Result<Vec<_>, _>>()?;
         let keep = (!first.is_empty).then_some(first.chosen.url.as_str());
         let chosen = plan(&stopped, keep, first.is_empty)?.chosen;
-        self.send(chosen, Order::lead(origin, &stopped)).await?;
+        let lead = match first.is_empty {
+            true => Order::Lead { origin, revision: Revision(0) },
+            false => Order::lead(origin, &stopped),
+        };
+        self.send(chosen, lead).await?;
         Ok(chosen.clone())
     }
 

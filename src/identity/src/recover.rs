@@ -32,6 +32,7 @@ pub enum Order {
         origin: HistoryName,
     },
     /// Go on alone under a new origin. Raise the revision and compact, so that watchers reload.
+    /// Revision 0 means to begin without data.
     Lead {
         #[serde(with = "StoredName")]
         origin: HistoryName,

@@ -32,7 +32,7 @@ use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::force_new_cluster::{lead, restart_log};
 use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, rebuild};
-use mainstay_types::{NodeId, StoreId};
+use mainstay_types::{ClusterId, NodeId, StoreId};
 use mainstay_wal::WalOptions;
 use tracing::{info, warn};
 
@@ -465,8 +465,13 @@ impl<'a> Recovery<'a> {
         let Order::Lead { origin, revision } = self.repairs.take_the_lead(peers, own).await? else {
             return Ok(());
         };
-        let Some(seat) = own.seat(own.member) else {
+        if revision.0 == 0 {
             return self.bootstrap_alone(own, origin).await;
+        }
+        let Some(seat) = own.seat(own.member) else {
+            warn!("this member has lost its store since it was chosen; repeat the recovery");
+            let follow = Order::Follow { cluster: ClusterId(0), origin };
+            return Ok(self.repairs.set_order(follow).await?);
         };
         // From here on, the member must not run as before, whatever fails.
         let reason = "this member has begun to go on alone";
