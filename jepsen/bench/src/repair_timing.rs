@@ -51,6 +51,7 @@ impl Bench {
         random_keys(&subject, keys).await?;
         let megabytes = subject.status().await?.db_size_in_use / 1_000_000;
         subject.plans[1].launcher = group.launcher();
+        // NB: Below one WAL segment of data, the member rebuilds from its own log, not from a peer.
         for (repair, lost) in [("rebuild", "data/member/snap/store"), ("rejoin", "data")] {
             subject.processes[1].kill();
             fs::remove_dir_all(subject.plans[1].log.with_file_name(lost))?;

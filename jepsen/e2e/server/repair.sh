@@ -333,6 +333,8 @@ one_volume_returns() {
     whole
     stop 3
     mv m3.etcd volume
+    # With this file, the member would compute its store from the log instead of rejoining.
+    rm wal/OWNER
     start 3 --wal-dir wal
     stop 3
     rm -r m3.etcd

@@ -58,7 +58,9 @@ impl Files {
             (_, true) if log.writes != 0 => (u64::MAX, unapplied),
             _ => (log.writes.count_ones().into(), unapplied),
         };
-        Some(History { spans, last, committed, last_write, writes })
+        let is_changing = !std::rc::Rc::ptr_eq(&log.members, &self.applied.members);
+        let last_change = if is_changing { last } else { Index(0) };
+        Some(History { spans, last, committed, last_write, last_change, writes })
     }
 }
 
