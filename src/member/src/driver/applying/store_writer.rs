@@ -39,6 +39,13 @@ use crate::driver::event::Event;
 /// because each commit copies the buffer of pending index changes.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Replaces `FLUSH_INTERVAL` for the first few flushes after a quiet time. If the WAL is lost, only
+/// the store is left, so it should not lag further than etcd's while that costs nothing.
+const QUICK_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How far quick flushes may get ahead of the long-term rate of one per `FLUSH_INTERVAL`.
+const QUICK_FLUSH_CREDIT: Duration = Duration::from_secs(4);
+
 /// Replaces `FLUSH_INTERVAL` while a physical compaction waits for its revision to be flushed.
 const COMPACTION_FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -74,6 +81,8 @@ pub(crate) struct StoreWriter {
     clock: Arc<dyn Fn() -> Instant + Send + Sync>,
     /// When the oldest change was applied that no flush has picked up yet.
     dirty_since: Option<Instant>,
+    /// When the recent flushes would have ended at the rate of one per `FLUSH_INTERVAL`.
+    paced_until: Instant,
     busy: bool,
     /// When the next compaction step may run, if there are rows to delete.
     compaction_at: Option<Instant>,
@@ -155,6 +164,7 @@ impl StoreWriter {
             metrics: settings.metrics.clone(),
             clock,
             dirty_since: None,
+            paced_until: Instant::default(),
             busy: false,
             compaction_at: Some(Instant::default()),
             compacting_since: None,
@@ -178,8 +188,11 @@ impl StoreWriter {
 
     /// Returns how long an applied entry may wait before its flush begins.
     fn flush_interval(&self) -> Duration {
-        let default =
-            if self.awaits_compaction { COMPACTION_FLUSH_INTERVAL } else { FLUSH_INTERVAL };
+        let default = match self.dirty_since {
+            Some(since) if self.paced_until <= since + QUICK_FLUSH_CREDIT => QUICK_FLUSH_INTERVAL,
+            _ if self.awaits_compaction => COMPACTION_FLUSH_INTERVAL,
+            _ => FLUSH_INTERVAL,
+        };
         self.chosen_interval.unwrap_or(default)
     }
 
@@ -309,6 +322,8 @@ impl StoreWriter {
             self.dirty_since = buggify!("store_flushes_late").then_some(now);
             if self.dirty_since.is_none() {
                 self.kept = storage.begin_flush();
+                self.paced_until =
+                    self.paced_until.clamp(now, now + QUICK_FLUSH_CREDIT) + FLUSH_INTERVAL;
                 (self.entry_bytes, self.unwritten.next_batch, self.awaits_compaction) =
                     (0, 0, false);
             }
