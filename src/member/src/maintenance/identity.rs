@@ -127,19 +127,22 @@ pub async fn check(mut member: Periodic, settings: Settings) {
     }
 }
 
-/// Tells the cluster where this member's data lies, as soon as the format level allows that.
-pub async fn publish_place(mut member: Periodic, place: String) {
+/// Tells the cluster where this member's data lies, if the format level allows that. Returns `true`
+/// if the cluster knows it now.
+pub async fn publish_place(local: &LocalMember) -> bool {
+    let (members, member, place) =
+        (local.reader().members(), local.id(), local.repairs().report().place);
+    members.place_of(member) == place
+        || (members.level() >= FormatLevel::NAMED_HISTORIES
+            && local.propose(Op::MemberPlaceSet { member, place }).await.is_ok())
+}
+
+/// Repeats [`publish_place`] until it succeeds.
+pub async fn publish_place_later(mut member: Periodic) {
     let mut pause = INTERVAL / 5;
-    while let Some(local) = member.after(pause).await {
-        let members = local.reader().members();
-        if members.place_of(local.id()) == place {
-            return;
-        }
-        if members.level() >= FormatLevel::NAMED_HISTORIES {
-            let op = Op::MemberPlaceSet { member: local.id(), place: place.clone() };
-            // After an error, the loop tries again.
-            let _ = local.propose(op).await;
-        }
+    while let Some(local) = member.after(pause).await
+        && !publish_place(&local).await
+    {
         pause = (pause * 2).min(INTERVAL * 4);
     }
 }

@@ -462,16 +462,13 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
                 corrupt_check(&local).await?;
             }
             publish(&config, &local, store_id).await;
-            if local.reader().members().members().count() == 1 {
-                // A single member has no peers to ask, so raise the format level before serving.
-                // After an error, the "first-level" task below retries.
-                let _ = first_level::attempt(&local, None).await;
-            }
             recovery::finish(&local).await;
             Ok::<(), StartError>(())
         } => checked?,
     }
     drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
+    let task = identity::publish_place_later(Periodic::new(&local));
+    drop(runtime.spawn(Executor::Serve, "place", task));
     let task = repair_triggers::release_quarantine(Periodic::new(&local));
     drop(runtime.spawn(Executor::Serve, "quarantine", task));
     let rejections = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
@@ -578,8 +575,6 @@ fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>)
 fn start_repair_tasks(local: &LocalMember, settings: Settings) {
     let (runtime, member) = (local.runtime(), || Periodic::new(local));
     drop(runtime.spawn(Executor::Serve, "identity", identity::check(member(), settings)));
-    let place = identity::publish_place(member(), local.repairs().report().place);
-    drop(runtime.spawn(Executor::Serve, "place", place));
     drop(runtime.spawn(Executor::Serve, "damage", repair_triggers::watch_damage(member())));
     drop(runtime.spawn(Executor::Serve, "divergence", repair_triggers::watch_divergence(member())));
     drop(runtime.spawn(Executor::Serve, "promotion", repair_triggers::promote_rejoined(member())));

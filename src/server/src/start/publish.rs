@@ -7,7 +7,8 @@ use mainstay_command::{Op, Outcome, Rejection};
 use mainstay_config::{Config, texts};
 use mainstay_member::common::ServeError;
 use mainstay_member::frontend::LocalMember;
-use mainstay_runtime::BoxFuture;
+use mainstay_member::maintenance::{first_level, identity};
+use mainstay_runtime::{BoxFuture, timeout};
 use mainstay_store::cluster::Version;
 use tracing::{info, warn};
 
@@ -16,8 +17,8 @@ use super::hex;
 /// The cluster version that this release sets.
 const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
 
-/// Publishes this member's name, URLs and store id through the log. Also publishes the cluster's
-/// version if there is none.
+/// Publishes this member's name, URLs, store id and place through the log. Also publishes the
+/// cluster's version and format level if it has none.
 pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64) {
     let member = local.id();
     let ops = [
@@ -59,6 +60,18 @@ pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64)
             // Never return: the caller sees that the member has stopped, and drops this future.
             return std::future::pending().await;
         }
+    }
+    // Until the cluster knows this member's place, which takes a format level, a missing mount
+    // looks like a lost disk. So try both before serving. After an error, periodic tasks retry.
+    let locate = async {
+        let _ = first_level::attempt(local, None).await;
+        identity::publish_place(local).await;
+    };
+    let count = local.reader().members().members().count();
+    match count {
+        1 => locate.await,
+        // The level needs a response from each member, but the start must not.
+        _ => timeout(local.runtime(), FIRST_LIMIT, locate).await.unwrap_or_default(),
     }
 }
 
