@@ -109,7 +109,8 @@ impl Operator {
             } else if exit == Exit::Recover {
                 self.oracle().report("wait-has-exit", &format!("after recover, {trouble}"));
             } else if self.recover_if_asked().await {
-                exit = Exit::Recover;
+                // A removed member can only be added again now that there is a quorum.
+                (exit, remedies_left) = (Exit::Recover, 2);
             } else {
                 let text = format!("{trouble}, and no waiting member names `mainstayctl recover`");
                 self.oracle().report("wait-has-exit", &text);

@@ -457,10 +457,5 @@ impl Operator {
 }
 
 fn folder(data_dir: &Path, part: Part) -> PathBuf {
-    let paths = DataDirPaths::new(data_dir, None).on(&Files);
-    match part {
-        Part::Log => paths.log.clone(),
-        Part::Store if paths.records().ends_with("snap") => paths.records(),
-        Part::Store => paths.stores.clone(),
-    }
+    data_dir.join(if part == Part::Log { "member/wal" } else { "member/snap" })
 }
