@@ -198,7 +198,8 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
         && (lost == 0 || (lost <= voters / 2 && knows_voters && !lacks_entries))
         && own.seat(own.member).is_some()
         && complete().all(|it| it.leader.is_none() && it.order.is_none() && it.history.is_some())
-        && others.iter().all(|it| !it.has_writes_beyond(own) && own.outranks(it))
+        && others.iter().all(|it| own.outranks(it))
+        && peers.iter().all(|it| it.is_stranger_to(own) || !it.has_writes_beyond(own))
 }
 
 /// Returns `true` if `peer` waits for a repair, and what is left of its directory shows no write

@@ -18,6 +18,9 @@ use crate::transport::grpc::survey;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
+/// The limit on remembered URLs of unlisted peers. Whoever reaches the peer port can add some.
+const HEARD_MAX: usize = 32;
+
 /// Returns the report of a running member.
 pub fn report(local: &LocalMember) -> Report {
     let (repairs, mut state) = (local.repairs(), of_state(local.reader()));
@@ -78,6 +81,9 @@ pub(super) async fn shares_history(local: &LocalMember, peer: NodeId) -> bool {
 /// with this member in a handshake. Restarts the member if it may not go on, or has got an order.
 pub async fn check(mut member: Periodic, settings: Settings) {
     let mut clock = Clock::default();
+    // An old copy does not list the members that were added later, although they may have the
+    // longest log. So keep asking whoever has responded, and whomever those list.
+    let mut heard = BTreeSet::new();
     while let Some(local) = member.after(INTERVAL).await {
         let (runtime, repairs) = (local.runtime().clone(), local.repairs().clone());
         let mut urls = repairs.take_callers();
@@ -85,6 +91,7 @@ pub async fn check(mut member: Periodic, settings: Settings) {
             let members = local.reader().members();
             let others = members.members().filter(|it| it.id != local.id());
             urls.extend(others.flat_map(|it| it.peer_urls.clone()));
+            urls.extend(heard.iter().filter(|_| local.status().leader.is_none()).cloned());
         }
         drop(local);
         let spans = repairs.lineage.history().spans;
@@ -111,6 +118,10 @@ pub async fn check(mut member: Periodic, settings: Settings) {
             continue;
         }
         let own = report(&local);
+        let listed = peers.iter().flat_map(|it| &it.seats).flat_map(|it| &it.peer_urls);
+        let found = peers.iter().map(|it| &it.url).chain(listed);
+        let unknown = found.filter(|url| own.seat_at(std::slice::from_ref(url)).is_none());
+        heard.extend(unknown.take(HEARD_MAX - heard.len()).cloned());
         clock.now = runtime.now().0;
         let decision = decide(&own, &settings, &peers, &mut clock);
         let urls: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();

@@ -82,6 +82,10 @@ impl PeerInbox {
         } else if hello.history.as_ref().is_some_and(has_forked) {
             "the two members have different histories"
         } else {
+            if !is_removed && members.member(hello.member_id).is_none() {
+                // This member lags or is an old copy, and would otherwise never ask that peer.
+                self.repairs.note_caller(hello.peer_urls.iter().cloned());
+            }
             // NB: Last, because it stops the peer. A removal in another history does not count.
             return is_removed.then_some(REMOVED);
         };
