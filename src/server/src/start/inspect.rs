@@ -80,6 +80,10 @@ impl Recovery<'_> {
                     (Loss::Promises, _) => Holds::Fragments,
                     (Loss::Store | Loss::CurrentStore, _) => or_fork(Holds::Log),
                 };
+                if holds == Holds::Fork {
+                    // The store is unusable, and only a member without a seat is never chosen.
+                    report.seats.clear();
+                }
                 (report, holds, None, Some(error))
             }
         };
