@@ -14,7 +14,10 @@ pub struct Extension {
     /// The proposer. Entries of etcd and of earlier releases have neither field.
     #[prost(oneof = "extension::Sender", tags = "3, 4")]
     pub sender: ::core::option::Option<extension::Sender>,
-    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16, 17, 18, 19, 20")]
+    #[prost(
+        oneof = "extension::Command",
+        tags = "10, 11, 14, 15, 16, 17, 18, 19, 20, 21"
+    )]
     pub command: ::core::option::Option<extension::Command>,
 }
 /// Nested message and enum types in `Extension`.
@@ -50,6 +53,9 @@ pub mod extension {
         HistoryNamed(super::HistoryNamed),
         #[prost(message, tag = "20")]
         MemberPlaceSet(super::MemberPlaceSet),
+        /// The revision to which a recovery jumps. The member trims this entry before it runs, so no peer gets it.
+        #[prost(int64, tag = "21")]
+        RevisionJump(i64),
     }
 }
 /// Identifies a proposal of a member, even after restarts. Without the number of the start, an entry that is

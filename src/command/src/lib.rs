@@ -40,7 +40,7 @@ pub use codec::DecodeError;
 pub use etcd_compat::from_etcd;
 pub use long_range::{Later, LaterOf, LongRange, RangeChunk};
 pub use mainstay_proto::internal::{Fence, FenceChange};
-use mainstay_types::{FormatLevel, HistoryName, LeaseId, NodeId, Term};
+use mainstay_types::{FormatLevel, HistoryName, LeaseId, NodeId, Revision, Term};
 pub use outcome::{
     Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
 };
@@ -205,6 +205,11 @@ pub enum Op {
     /// it is each leader's first entry.
     HistoryNamed {
         name: HistoryName,
+    },
+    /// Raises the revision and compacts everything before it. Only a recovery writes this entry,
+    /// and trims it before the member runs, so it is never applied while there are watchers.
+    RevisionJump {
+        revision: Revision,
     },
     /// After an import from etcd, chooses the member whose state all others adopt. Only the first
     /// such entry takes effect.

@@ -104,6 +104,7 @@ impl Op {
             Self::MemberStoreSet { .. }
             | Self::MemberPlaceSet { .. }
             | Self::HistoryNamed { .. }
+            | Self::RevisionJump { .. }
             | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
             | Self::FenceChange(_)
@@ -131,6 +132,7 @@ impl Op {
             Self::MemberStoreSet { .. } => "member_store_set".to_owned(),
             Self::MemberPlaceSet { .. } => "member_place_set".to_owned(),
             Self::HistoryNamed { .. } => "history_named".to_owned(),
+            Self::RevisionJump { .. } => "revision_jump".to_owned(),
             Self::FormatLevelSet { level } => format!("format_level_set:<level:{level} >"),
             Self::FenceChange(_) => "fence_change".to_owned(),
             Self::Auth(_) => "auth".to_owned(),

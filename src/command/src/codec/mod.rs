@@ -244,6 +244,7 @@ impl Op {
             | Self::MemberStoreSet { .. }
             | Self::MemberPlaceSet { .. }
             | Self::HistoryNamed { .. }
+            | Self::RevisionJump { .. }
             | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
             | Self::FenceChange(_)
@@ -293,6 +294,7 @@ impl Op {
                 let (member, place) = (member.0, place.clone());
                 Ours::MemberPlaceSet(internal::MemberPlaceSet { member, place })
             }
+            Self::RevisionJump { revision } => Ours::RevisionJump(revision.0),
             Self::HistoryNamed { name } => {
                 Ours::HistoryNamed(internal::HistoryNamed { name: name.0 })
             }
@@ -401,6 +403,7 @@ impl Op {
             Ours::MemberPlaceSet(internal::MemberPlaceSet { member, place }) => {
                 Self::MemberPlaceSet { member: NodeId(member), place }
             }
+            Ours::RevisionJump(revision) => Self::RevisionJump { revision: revision.into() },
             Ours::HistoryNamed(named) => Self::HistoryNamed { name: HistoryName(named.name) },
             Ours::FormatLevelSet(set) => {
                 Self::FormatLevelSet { level: FormatLevel::new(set.level) }
@@ -426,6 +429,7 @@ fn command_number(command: &extension::Command) -> u32 {
         Ours::FenceChange(_) => 18,
         Ours::HistoryNamed(_) => 19,
         Ours::MemberPlaceSet(_) => 20,
+        Ours::RevisionJump(_) => 21,
     }
 }
 

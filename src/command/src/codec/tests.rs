@@ -179,6 +179,7 @@ fn op() -> impl Strategy<Value = Op> {
         (any::<u64>(), ".{0,20}")
             .prop_map(|(member, place)| Op::MemberPlaceSet { member: NodeId(member), place }),
         any::<u64>().prop_map(|name| Op::HistoryNamed { name: name.into() }),
+        any::<i64>().prop_map(|revision| Op::RevisionJump { revision: revision.into() }),
         any::<u32>().prop_map(|level| Op::FormatLevelSet {
             level: mainstay_types::FormatLevel::new(level)
         }),

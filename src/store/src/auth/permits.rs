@@ -321,6 +321,7 @@ impl Auth {
             | Op::MemberStoreSet { .. }
             | Op::MemberPlaceSet { .. }
             | Op::HistoryNamed { .. }
+            | Op::RevisionJump { .. }
             | Op::StateOffer { .. }
             | Op::StateWanted { .. } => Ok(()),
         }

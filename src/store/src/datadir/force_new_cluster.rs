@@ -11,7 +11,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Disk;
@@ -65,16 +64,14 @@ pub fn lead(
     let update = peer_urls.map(|peer_urls| Change::Update { id: booted.id, peer_urls });
     booted.restored.hard_state.term.0 += SKIPPED_TERMS;
     take_over(&mut booted, random(), replace, update)?;
-    let (store, last) = (booted.machine.reader().store(), booted.machine.applied());
-    if revision > store.revision() {
-        let entry = Entry { term: last.term, index: last.index.next(), payload: Payload::Empty };
-        append(&mut booted, std::slice::from_ref(&entry))?;
-        store.jump(entry.position(), revision);
-    }
+    let (last, jump) = (booted.machine.applied(), Op::RevisionJump { revision });
+    let payload = Payload::Command(Command::own(RequestId::anonymous(0), jump).encode());
+    let entry = Entry { term: last.term, index: last.index.next(), payload };
+    append(&mut booted, std::slice::from_ref(&entry))?;
+    booted.machine.try_apply(&entry)?;
     flush(&booted.machine)?;
-    // No entry records the jump, so the log must never be applied to a store from before it.
-    let position = booted.machine.storage().applied();
-    booted.log.mark(wal::Mark { position, conf: Bytes::new(), installed: true })?;
+    // Neither a running member nor release 0.3.0 can apply the jump.
+    booted.log.trim(entry.index)?;
     Ok(booted.log.close()?)
 }
 

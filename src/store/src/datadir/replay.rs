@@ -6,8 +6,8 @@
 //! from the old store, or from nothing, to the mark, then they are all committed (by Raft's Log
 //! Matching Property, because the entry at the mark is), and applying them gives the lost state.
 //!
-//! NB: Whatever changes the state outside the log must break that chain. A snapshot and `recover`
-//! write an installed mark, and the log of a restored or imported member lacks entry 1.
+//! NB: Whatever changes the state outside the log must break that chain. A snapshot writes an
+//! installed mark, and the log of a restored or imported member lacks entry 1.
 
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageOptions, generations};

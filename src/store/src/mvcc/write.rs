@@ -124,8 +124,8 @@ impl Store {
     /// Applies the entry at `position` as a jump to the higher `revision`, and compacts everything
     /// before it. So each watcher that resumes learns that it must read everything again.
     ///
-    /// NB: No entry asks for this, so the other members must copy this store afterwards. And it
-    /// must be opened again before it compacts, to learn of the marker row that explains the gap.
+    /// NB: The store must be opened again before it computes a hash or compacts physically, to
+    /// learn of the marker row that explains the gap.
     pub fn jump(&self, position: LogPosition, revision: Revision) {
         let Finished { mut set, mut publish, .. } = self.writer(position).finish();
         let previous = self.compact_revision();

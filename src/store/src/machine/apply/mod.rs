@@ -415,6 +415,13 @@ impl Step<'_> {
                 self.commit_tables(writes);
                 self.done()
             }
+            Op::RevisionJump { revision } => {
+                match *revision > self.store.revision() {
+                    true => self.store.jump(self.position, *revision),
+                    false => self.commit_tables(Vec::new()),
+                }
+                self.done()
+            }
             Op::HistoryNamed { name } => {
                 self.begin_term(Some(*name));
                 self.done()

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""A member that `etcdutl` has restored never mixes with members that have other data, and
-`mainstayctl recover` ends its wait."""
+"""Members with different pasts that the generator of mistakes does not draw: a learner that an old
+copy does not list, a rollback to before a recovery, and restores by `etcdutl`."""
 
 import os
 import shutil
@@ -30,16 +30,25 @@ def identity(member, cluster):
     ]
 
 
-def start(member, cluster=ALL):
+def start(member, cluster=ALL, *flags):
     urls = [f"--{it}-client-urls={clients[member]}" for it in ("listen", "advertise")]
     command = [server, *identity(member, cluster), *urls, f"--listen-peer-urls={peers[member]}"]
     with open(f"{dir}/m{member}.log", "w") as file:
-        processes[member] = spawn(command, stderr=file)
+        processes[member] = spawn([*command, *flags], stderr=file)
+
+
+def stop(*members):
+    for member in members:
+        processes[member].kill()
+        processes[member].wait()
+
+
+def sh(script):
+    subprocess.run(["sh", "-ec", script], cwd=dir, check=True)
 
 
 def restore(tool, member, cluster=ALL):
-    processes[member].kill()
-    processes[member].wait()
+    stop(member)
     shutil.rmtree(f"{dir}/m{member}")
     run(tool, "snapshot", "restore", f"{dir}/backup", *identity(member, cluster)).check_returncode()
 
@@ -74,9 +83,47 @@ def recovers(what, value):
     until("all members serve", lambda: serve(value, *ALL))
 
 
-for it in ALL:
-    start(it)
-until("the cluster forms", lambda: all(client(it, "put", "k", "backup") == "OK" for it in ALL))
+def put(value, *members):
+    until(f"put {value}", lambda: all(client(it, "put", "k", value) == "OK" for it in members))
+
+
+PAIR = (1, 2)
+for it in PAIR:
+    start(it, PAIR)
+put("early", *PAIR)
+# The copy's store must know the members' places.
+time.sleep(2)
+stop(1)
+sh("cp -a m1 early")
+start(1, PAIR)
+add = ("member", "add", "m3", "--learner", f"--peer-urls={peers[3]}")
+until("a learner is added", lambda: client(1, *add))
+start(3, ALL, "--initial-cluster-state=existing", "--read-replica")
+put("at the learner", 3)
+time.sleep(2)
+stop(*ALL)
+sh("rm -r m1 m2; mv early m1")
+for it in (3, 1, 2):
+    start(it, ALL if it == 3 else PAIR)
+until("the learner's log goes on", lambda: serve("at the learner", *ALL))
+check("and no other", "all voters are present" not in log(1))
+
+stop(*ALL)
+sh("cp -a m1/member/snap snap")
+start(1)
+until("m1 has no quorum", lambda: "mainstayctl recover" in log(1))
+run(ctl, "recover", f"--peer-urls={peers[1]}", "--yes").check_returncode()
+put("backup", 1)
+before = client(1, "endpoint", "hashkv")
+stop(1)
+sh("rm -r m1/member/snap; mv snap m1/member")
+start(1)
+until("a replay includes the recovery", lambda: serve("backup", 1))
+check("and its revision", before and client(1, "endpoint", "hashkv") == before)
+start(2)
+start(3)
+until("the others rejoin", lambda: serve("backup", *ALL))
+
 client(1, "snapshot", "save", f"{dir}/backup")
 client(1, "put", "k", "later")
 
