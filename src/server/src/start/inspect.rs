@@ -60,7 +60,7 @@ impl Recovery<'_> {
         }
         let finding = self.repairs.finding();
         let or_fork = |holds| if finding == Some(Finding::Forked) { Holds::Fork } else { holds };
-        let (report, holds, booted, loss) = match opened {
+        let (mut report, holds, booted, loss) = match opened {
             Ok(None) => (Report::default(), Holds::Nothing, None, None),
             Ok(Some(it)) => (report::of_member(&it), or_fork(Holds::Everything), Some(it), None),
             Err(error) => {
@@ -80,15 +80,17 @@ impl Recovery<'_> {
                     (Loss::Promises, _) => Holds::Fragments,
                     (Loss::Store | Loss::CurrentStore, _) => or_fork(Holds::Log),
                 };
-                if holds == Holds::Fork {
-                    // The store is unusable, and only a member without a seat is never chosen.
-                    report.seats.clear();
-                }
                 (report, holds, None, Some(error))
             }
         };
         let urls = texts(&self.config.initial_advertise_peer_urls);
         datadir::check_owner(paths, &report.seats, report.member, (&self.config.name, &urls))?;
+        // Only a member with a seat can be chosen to go on, which needs a store that fits the log.
+        if loss.is_some() && holds == Holds::Fork {
+            report.seats.clear();
+        } else if loss.is_some() && datadir::is_mixed(disk, paths) {
+            report.seats.retain(|it| it.id != report.member);
+        }
         // Ignore errors, because a member must be able to start on a full disk.
         let _ = datadir::claim_log(disk, paths, holds.keeps_promises());
         let first_level = datadir::first_level(disk, paths).min(self.config.supported_level());

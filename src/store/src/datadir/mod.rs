@@ -395,6 +395,12 @@ pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootE
     read().map_err(io(&path))
 }
 
+/// Returns `true` if the parts come from different directories. The log must not be applied to the
+/// store then: a restored store has the position of a bootstrap, so the old log seems to follow it.
+pub fn is_mixed(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    matches!(read_store_id(disk, paths), Err(BootError::Mixed { .. }))
+}
+
 fn sorted(urls: &[String]) -> Vec<String> {
     let mut urls = urls.to_vec();
     urls.sort();

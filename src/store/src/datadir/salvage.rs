@@ -158,11 +158,12 @@ impl Source {
         } else {
             path.to_owned()
         };
+        let is_mixed = paths.as_ref().is_some_and(|paths| super::is_mixed(disk, paths));
         let log = paths.map(|paths| match has_old_log(disk, &paths) {
             true => paths.member.join(OLD_LOG),
             false => paths.log.clone(),
         });
-        let log = log.or_else(|| wal_dir.map(Path::to_owned));
+        let log = log.or_else(|| wal_dir.map(Path::to_owned)).filter(|_| !is_mixed);
         Ok(Some(Self { store, log, _lock: lock }))
     }
 
