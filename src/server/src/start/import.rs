@@ -166,15 +166,13 @@ impl Recovery<'_> {
                 None => {
                     return Err(format!("the majority still runs etcd, or is down: {missing:?}"));
                 }
+                // This is a restore beside Mainstay, so there is no way back to protect. `decide`
+                // treats it like any other restored member.
+                Some((Ok(_), _)) if is_unused => return Ok(()),
                 Some((Ok(peer), url)) if peer.cluster_id == members.cluster_id().0 => {
                     if peer.is_subject_removed
                         || peer.members.iter().any(|it| it.id == own.id.0 && it.store_id != 0)
                     {
-                        // There is no way back to protect, so let `decide` treat it like any
-                        // other restored member.
-                        if is_unused {
-                            return Ok(());
-                        }
                         return Err(format!(
                             "the cluster at {url} has gone on without this data directory of \
                              member {}. To restore the cluster, stop all its old members. To \
