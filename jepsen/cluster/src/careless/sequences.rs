@@ -1,7 +1,7 @@
 //! Runs the operator's sequences on both servers, and shrinks those in which etcd does better.
 //!
-//! Where etcd needs no command, neither may Mainstay, with one exception. If a majority has lost its
-//! logs, etcd may let those members vote again, which keeps all writes or silently loses some.
+//! Where etcd needs no command, neither may Mainstay, with one exception. If a majority has lost
+//! its logs, etcd may let those members vote again, which keeps all writes or silently loses some.
 //! Mainstay waits instead, and passes if it does as well after the command that it names. The
 //! report counts these sequences separately.
 
