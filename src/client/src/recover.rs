@@ -124,8 +124,9 @@ impl Members {
         let stopped = join_all(first.followers.iter().map(|it| self.stopped(&it.url))).await;
         let stopped = stopped.into_iter().collect::<Result<Vec<_>, _>>()?;
         let keep = (!first.is_empty).then_some(first.chosen.url.as_str());
-        let chosen = plan(&stopped, keep, first.is_empty)?.chosen;
-        let lead = match first.is_empty {
+        // NB: A store may have returned too, and must then go on in spite of `--empty`.
+        let Plan { chosen, is_empty, .. } = plan(&stopped, keep, first.is_empty)?;
+        let lead = match is_empty {
             true => Order::Lead { origin, revision: Revision(0) },
             false => Order::lead(origin, &stopped),
         };
