@@ -116,7 +116,7 @@ def log_elsewhere(top):
 everything = "early late later latest"
 salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/wal"))
 salvage("a log older than the store", everything, lambda top: older(top, "wal"))
-salvage("no store id", everything, lambda top: os.remove(f"{top}/snap/db"))
+salvage("no store id", everything, lambda top: os.truncate(f"{top}/snap/db", 9))
 salvage(
     "only a store",
     everything,

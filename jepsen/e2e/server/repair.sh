@@ -328,7 +328,7 @@ one_volume_returns() {
     stop 3
     mv m3.etcd/member/wal wal
     start 3 --wal-dir wal
-    # The member tells the cluster of its new --wal-dir just after its start.
+    # A slow member tells the cluster of its new --wal-dir only after its start.
     sleep 3
     whole
     stop 3

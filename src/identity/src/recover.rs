@@ -87,8 +87,9 @@ pub enum NoPlan {
     #[error("no member called {0} responds with a readable store")]
     CannotKeep(String),
     #[error(
-        "no member has a readable store. Mount the volumes or restore a backup. To begin again \
-         without any data, add --empty"
+        "no member has a readable store that fits its log. Mount the volumes, move away a log that \
+         does not belong to its store, or restore a backup. To begin again without any data, \
+         add --empty"
     )]
     NoData,
 }

@@ -138,8 +138,8 @@ pub(super) fn publish(disk: &dyn Disk, paths: &DataDirPaths, mark: &Mark) -> Res
 /// generations, so snapshots and rebuilds need not know about it.
 pub(super) fn claim_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let path = paths.stores.join(OWNER);
-    let owner = Identity::read(disk, &path)?.map(|owner| owner.store_id);
-    let own = read(disk, paths)?.filter(|own| Some(own.store_id) != owner);
+    let owner = Identity::read(disk, &path)?.map(|owner| (owner.store_id, owner.salt));
+    let own = read(disk, paths)?.filter(|own| Some((own.store_id, own.salt)) != owner);
     own.map_or(Ok(()), |own| own.write(disk, &path))
 }
 
@@ -195,6 +195,14 @@ pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<
     }
     write(disk, paths, Identity { mark: *LOG_MARK, ..own })?;
     publish(disk, paths, LOG_MARK)
+}
+
+/// Returns `true` if the log and the store come from different directories, whatever `db` says. The
+/// log must not be applied to the store then: a restored store has the position of a bootstrap, so
+/// the log from before the restore seems to follow it.
+pub fn is_mixed(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    let owner = Identity::read(disk, &paths.stores.join(OWNER)).ok().flatten();
+    owner.is_some_and(|owner| wal::origins(disk, &paths.log).iter().any(|it| it.salt != owner.salt))
 }
 
 /// Returns the identity, after checking that neither the log nor the store has another one. A part

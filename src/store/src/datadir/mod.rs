@@ -103,7 +103,7 @@ pub use self::creation::{
 };
 pub use self::error::BootError;
 pub use self::format::first_level;
-pub use self::identity::{NO_BACKUP, claim_log, is_db_file};
+pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed};
 pub use self::layout::{DataDirPaths, Folder, LAYOUT_LEVEL, announce};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
@@ -393,12 +393,6 @@ pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootE
         })
     };
     read().map_err(io(&path))
-}
-
-/// Returns `true` if the parts come from different directories. The log must not be applied to the
-/// store then: a restored store has the position of a bootstrap, so the old log seems to follow it.
-pub fn is_mixed(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
-    matches!(read_store_id(disk, paths), Err(BootError::Mixed { .. }))
 }
 
 fn sorted(urls: &[String]) -> Vec<String> {

@@ -151,6 +151,7 @@ fn a_part_of_another_directory_is_rejected_and_only_its_own_cluster_may_repair_t
             let (before, error) = (segment(), start(&own).expect_err(part));
             assert!(matches!(error, BootError::Mixed { .. }), "{error}");
             assert_eq!(error.loss(), loss, "{part}");
+            assert_eq!(identity::is_mixed(&Files, &own), part != "snap/db", "{part}");
             assert!(segment() == before, "the log was opened");
         }
     }
