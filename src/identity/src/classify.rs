@@ -223,6 +223,10 @@ fn as_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
             Some(_) => successor(peer),
             None if has_own_writes && own.leader.is_some() => bystander(peer),
             None if has_own_writes => rival(peer),
+            // The handshake stops a removed member only if it has the same history.
+            None if is_fork && peer.has_writes_beyond(own) => {
+                (Peer::Rival, format!("the cluster at {} has removed this member", peer.url))
+            }
             None => (Peer::Unlisted, String::new()),
         };
     }
@@ -331,7 +335,8 @@ fn as_blank(own: &Report, settings: &Settings, peer: &Report) -> Class {
     if peer.seats.is_empty() {
         // A peer that has just joined knows nothing yet. One with unreadable data may know a lot.
         let text = format!("the member at {} has data that it cannot read", peer.url);
-        let is_damaged = peer.writes() > 0 && !peer.is_running && is_named;
+        let is_own = settings.own_cluster().is_some_and(|it| it.cluster == peer.cluster);
+        let is_damaged = peer.writes() > 0 && !peer.is_running && (is_named || is_own);
         return if is_damaged { (Peer::Starting, text) } else { SILENT };
     }
     // A cluster that the flags do not name may list this URL by mistake.

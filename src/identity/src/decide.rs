@@ -218,7 +218,7 @@ mod tests {
     use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
 
     use super::*;
-    use crate::{History, Seat, Span};
+    use crate::{Founding, History, Seat, Span};
 
     fn span(index: u64, term: u64) -> Span {
         Span::unnamed(LogPosition::new(Index(index), Term(term)))
@@ -284,5 +284,27 @@ mod tests {
             let decision = decide(&own, &Settings::default(), &peers, &mut Clock::default());
             assert_eq!(decision.case.label, expected);
         }
+    }
+
+    #[test]
+    fn a_blank_first_member_waits_for_a_caller_that_has_only_a_log_of_its_cluster() {
+        let peers = [Report { seats: Vec::new(), ..voter(2, Holds::Log) }];
+        for (cluster, expected) in [(1, "early"), (2, "new-cluster")] {
+            let founding = Some(Founding { cluster: ClusterId(cluster), ..Founding::default() });
+            let settings = Settings { founding, ..Settings::default() };
+            let own = voter(1, Holds::Nothing);
+            assert_eq!(decide(&own, &settings, &peers, &mut Clock::default()).case.label, expected);
+        }
+    }
+
+    #[test]
+    fn an_election_among_removed_members_does_not_keep_them_serving() {
+        let (mut own, mut peer) = (voter(1, Holds::Everything), voter(2, Holds::Everything));
+        log(&mut own).push(Span { writes_before: Some(5), ..span(6, 3) });
+        (log(&mut own).committed, log(&mut own).writes) = (Index(6), 5);
+        log(&mut peer).committed = Index(10);
+        peer.removed.push(peer.seats.remove(0).id);
+        let (peers, clock) = ([peer], &mut Clock::default());
+        assert_eq!(decide(&own, &Settings::default(), &peers, clock).case.label, "forked");
     }
 }
