@@ -189,6 +189,9 @@ impl Recovery<'_> {
         };
         self.repairs.update(give_up).await?;
         if has_files {
+            // NB: Withdraw the report before the order ends. The history that is given up may have
+            // replaced the chosen member, which would believe that and retire.
+            self.repairs.set_report(Report::default());
             let tag = findings::tag(runtime.random_u64(), peer.is_some_and(|it| it.contains(own)));
             findings::quarantine_member(disk, paths, &tag)?;
         }
