@@ -89,7 +89,11 @@ impl Recovery<'_> {
         if loss.is_some() && holds == Holds::Fork {
             self.heard.extend(report.seats.drain(..).flat_map(|it| it.peer_urls));
         } else if loss.is_some() && datadir::is_mixed(disk, paths) {
-            report.seats.retain(|it| it.id != report.member);
+            // Another member's store does fit, if it lists the directory that the log comes from.
+            let owner = datadir::log_owner(disk, paths);
+            report
+                .seats
+                .retain(|it| it.id != report.member || (owner.is_some() && it.store == owner));
         }
         // Ignore errors, because a member must be able to start on a full disk.
         let _ = datadir::claim_log(disk, paths, holds.keeps_promises());

@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode, is_media_error};
+use mainstay_types::StoreId;
 use mainstay_wal::{self as wal, OWNER};
 use tracing::warn;
 
@@ -203,6 +204,13 @@ pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<
 pub fn is_mixed(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     let owner = Identity::read(disk, &paths.stores.join(OWNER)).ok().flatten();
     owner.is_some_and(|owner| wal::origins(disk, &paths.log).iter().any(|it| it.salt != owner.salt))
+}
+
+/// Returns the store id of the directory that the log comes from, if its `OWNER` says so.
+pub fn log_owner(disk: &dyn Disk, paths: &DataDirPaths) -> Option<StoreId> {
+    let owner = Identity::read(disk, &paths.log.join(OWNER)).ok()??;
+    let fits = wal::origins(disk, &paths.log).iter().all(|it| it.salt == owner.salt);
+    fits.then_some(StoreId(owner.store_id))
 }
 
 /// Returns the identity, after checking that neither the log nor the store has another one. A part

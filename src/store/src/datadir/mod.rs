@@ -103,7 +103,7 @@ pub use self::creation::{
 };
 pub use self::error::BootError;
 pub use self::format::first_level;
-pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed};
+pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed, log_owner};
 pub use self::layout::{DataDirPaths, Folder, LAYOUT_LEVEL, announce};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
