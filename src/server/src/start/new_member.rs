@@ -189,9 +189,6 @@ impl Recovery<'_> {
         };
         self.repairs.update(give_up).await?;
         if has_files {
-            // NB: Withdraw the report before the order ends. The history that is given up may have
-            // replaced the chosen member, which would believe that and retire.
-            self.repairs.set_report(Report::default());
             let tag = findings::tag(runtime.random_u64(), peer.is_some_and(|it| it.contains(own)));
             findings::quarantine_member(disk, paths, &tag)?;
         }
@@ -209,6 +206,11 @@ impl Recovery<'_> {
         })?;
         let (cluster_id, local_member_id) = (hex(member.cluster_id.0), hex(member.id.0));
         info!(cluster_id, local_member_id, "starting local member");
+        if has_files {
+            // NB: Withdraw the report before the order ends. The history that is given up may have
+            // replaced the chosen member, which would believe that and retire.
+            self.repairs.set_report(Report::default());
+        }
         (self.settings.is_new, self.identity) = (true, None);
         Ok(())
     }
