@@ -149,7 +149,8 @@ pub fn temporary_dir() -> tempfile::TempDir {
     let place = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
     static SWEEP: std::sync::Once = std::sync::Once::new();
     SWEEP.call_once(|| remove_orphans(&place));
-    let prefix = format!("{DIR_PREFIX}{}-", std::process::id());
+    // NB: The length must not vary, because runs with limits count the memory of paths.
+    let prefix = format!("{DIR_PREFIX}{:07}-", std::process::id());
     let made = tempfile::Builder::new().prefix(&prefix).tempdir_in(place);
     made.expect("the simulated disks need a place for their files")
 }
