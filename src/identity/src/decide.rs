@@ -175,6 +175,8 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     let others = Vec::from_iter(peers.iter().filter(|it| is_complete(it)));
     let complete = || others.iter().copied().chain([own]);
     let (voters, mut able, mut lost) = (own.voters().count(), 0, 0);
+    let watermarks = || complete().flat_map(|it| &it.watermarks);
+    let mut are_witnessed = true;
     for seat in own.voters() {
         let is_here = |it: &&Report| seat.is_at(&it.peer_urls) && !seat.is_elsewhere(&it.place);
         let Some(found) = complete().chain(peers).find(is_here) else { return false };
@@ -184,18 +186,21 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
                 return false;
             }
             lost += 1;
+            are_witnessed &= watermarks().any(|(store, _)| Some(*store) == seat.store);
         }
         let votes = matches!(found.holds, Holds::Everything | Holds::Log);
         able += usize::from(votes && found.member == seat.id && !found.has_forked_from(own));
     }
-    let mut watermarks = complete().flat_map(|it| &it.watermarks);
-    let lacks_entries = watermarks.any(|(_, reached)| *reached > history.last);
+    // Exactly half is no quorum, and may consist of old copies that no peer was left to notice. It
+    // counts only if a member that has kept running knows how far the lost voters were.
+    let are_enough = 2 * lost < voters || (2 * lost == voters && are_witnessed);
+    let lacks_entries = watermarks().any(|(_, reached)| *reached > history.last);
     // If `own` has not applied a new voter yet, that one and a lost one may have been a quorum.
     let knows_voters = history.last_change.0 == 0;
     // A sole voter learns from a peer that it is an old copy, so its list is not complete.
     voters > 1
         && able <= voters / 2
-        && (lost == 0 || (lost <= voters / 2 && knows_voters && !lacks_entries))
+        && (lost == 0 || (are_enough && knows_voters && !lacks_entries))
         && own.seat(own.member).is_some()
         && complete().all(|it| it.leader.is_none() && it.order.is_none() && it.history.is_some())
         && others.iter().all(|it| own.outranks(it))
@@ -250,11 +255,12 @@ mod tests {
 
     #[test]
     fn any_sign_of_a_missing_write_stops_the_last_complete_voter() {
-        let doubts: [(_, _, fn(&mut Report, &mut Report)); 5] = [
+        let doubts: [(_, _, fn(&mut Report, &mut Report)); 6] = [
             ("a missing mount", Holds::Lost, |_, peer| peer.place = "the root disk".to_owned()),
             ("no recorded place", Holds::Lost, |own, _| own.seats[1].place.clear()),
             ("an unknown voter", Holds::Lost, |own, _| log(own).last_change = Index(10)),
-            ("a witness", Holds::Lost, |own, _| own.watermarks.push((StoreId(2), Index(11)))),
+            ("no witness", Holds::Lost, |own, _| own.watermarks.clear()),
+            ("a later entry", Holds::Lost, |own, _| own.watermarks.push((StoreId(2), Index(11)))),
             ("fewer but later writes", Holds::Fragments, |_, peer| {
                 log(peer).push(span(6, 3));
                 (log(peer).committed, log(peer).writes) = (Index(6), 6);
@@ -262,6 +268,7 @@ mod tests {
         ];
         for (why, holds, change) in doubts {
             let (mut own, mut peer) = (voter(1, Holds::Everything), voter(2, holds));
+            own.watermarks.push((StoreId(2), Index(5)));
             assert!(is_heir(&own, std::slice::from_ref(&peer)), "without {why}");
             change(&mut own, &mut peer);
             assert!(!is_heir(&own, &[peer]), "{why}");
