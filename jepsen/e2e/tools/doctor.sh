@@ -20,6 +20,8 @@ tee() {
 }
 mkdir() { command mkdir "${@/#\/etc\//$dir/m$machine/etc/}"; }
 journalctl() { tail -n 50 "$dir/m$machine.log"; }
+# If the machine's disk is really slow, any case can get the advice for that too.
+pidstat() { :; }
 timedatectl() { [ "$*" = "set-ntp true" ] && echo +0 >"$dir/m$machine.clock"; }
 runs() { [ -n "${pids[$machine]:-}" ] && alive "$machine"; }
 systemctl() {
