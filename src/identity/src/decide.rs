@@ -6,7 +6,7 @@ use mainstay_types::LogPosition;
 
 use crate::Comparison::Agree;
 use crate::classify::classify;
-use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Report, Settings};
+use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Report, Settings, Step, Wait};
 
 /// How long another cluster must be silent before it counts as stopped. A shorter silence could be
 /// just a restart.
@@ -34,7 +34,8 @@ pub struct Decision<'a> {
     pub peer: Option<&'a Report>,
     /// What that peer has revealed, for an operator. It may be empty.
     pub detail: String,
-    /// The running peers with this member's history, best first. A rebuild copies from them.
+    /// The running peers with this member's history, best first. A rebuild copies from them, and so
+    /// does an old copy that waits for a quorum.
     pub sources: Vec<&'a Report>,
     /// What each peer with this member's history has committed. A candidate that lacks one of these
     /// entries must not get this member's vote.
@@ -131,10 +132,30 @@ pub fn decide_with<'a>(
         facts,
         peer,
         detail,
-        sources: fellows().filter(|it| it.is_running).collect(),
+        sources: match case.step {
+            Step::Wait(Wait::NoQuorum) => last_holders(own, peers),
+            _ => fellows().filter(|it| it.is_running).collect(),
+        },
         commits: fellows().filter(|it| it.holds.keeps_promises()).filter_map(commit).collect(),
         conflict: of(&[Peer::Bystander, Peer::Rival]).map(|((_, text), _)| text.clone()).next(),
     }
+}
+
+/// Returns the peers whose state the old copy `own` should fetch while it waits, best first.
+///
+/// It must not vote, but it can hold a second copy of writes that only a minority still has. That
+/// saves them if the operator goes on to roll back the other members too.
+fn last_holders<'a>(own: &Report, peers: &'a [Report]) -> Vec<&'a Report> {
+    let mut kin =
+        Vec::from_iter(peers.iter().filter(|it| it.is_running && !it.has_forked_from(own)));
+    let running = own.voters().filter(|seat| kin.iter().any(|it| it.member == seat.id)).count();
+    // After a mere election, the rejoin copies the state anyway.
+    if own.holds != Holds::OldCopy || running > own.voters().count() / 2 {
+        return Vec::new();
+    }
+    kin.retain(|it| it.seat(own.member).is_some() && it.contains(own) && it.has_writes_beyond(own));
+    kin.sort_by_key(|it| std::cmp::Reverse(it.committed()));
+    kin
 }
 
 /// Tells whether no other peer of the same history has a more recent member list. A leader that the

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_identity::{
     Address, Application, CASES, Case, Decision, EMPTY_ORIGIN, Grant, Holds, Intent, Order, Peer,
-    Report, Step, decide_with, grant,
+    Report, Step, Wait, decide_with, grant,
 };
 use mainstay_types::{ClusterId, HistoryName, NodeId, StoreId, Term};
 
@@ -128,7 +128,9 @@ impl World {
             (Step::Rejoin, Some(peer)) if peer.leads() => {
                 return self.rejoin(rules, host, own, peer);
             }
-            (Step::Rebuild, _) => self.rebuild(host, &decision.sources),
+            (Step::Rebuild | Step::Wait(Wait::NoQuorum), _) => {
+                self.rebuild(host, &decision.sources)
+            }
             (Step::Retire, _) => self.note(host, Finding::LostPromises),
             (Step::Halt, _) => self.note(host, Finding::Forked),
             (Step::Lead, _) => self.lead(host, own),
@@ -243,7 +245,7 @@ impl World {
         if !files.applied.begins_with(&copy) {
             files.applied = copy;
         }
-        self.hosts[host].dir.finding = None;
+        self.hosts[host].dir.finding.take_if(|it| *it != Finding::LostPromises);
     }
 
     fn lead(&mut self, host: usize, own: &Report) {

@@ -114,6 +114,27 @@ impl Recovery<'_> {
         Ok(rebuild::end_request(disk, paths)?)
     }
 
+    /// Tries to replace the store of an old copy with the later state of one of the `sources`.
+    /// Returns `true` on success. The member still must not vote.
+    pub(super) async fn catch_up(&mut self, own: &Report, sources: &[&Report]) -> bool {
+        let Some(history) = own.history.as_ref().filter(|_| !sources.is_empty()) else {
+            return false;
+        };
+        let Ok(mut identity) = self.identity() else { return false };
+        self.answer_probes();
+        identity.base.index = history.committed.max(history.last_write).next();
+        let Ok(storage) = self.copy_from(sources, &identity).await else { return false };
+        let (disk, stores) = (&*self.runtime.disk(), &self.repairs.paths.stores);
+        let (dir, copied) = (storage.dir(), terms::stored(&storage));
+        storage.close().wait();
+        // Another process may have taken the source's place since its report.
+        let switched = copied.contains(history) && generations::switch(disk, stores, &dir).is_ok();
+        // This deletes the store that is not current, because the rejoin needs its room. After an
+        // error, the next start does that.
+        let _ = generations::current(disk, stores);
+        switched
+    }
+
     /// Builds a new store from this member's own rows, which repairs a damaged index. Does nothing
     /// if the keys may have diverged, or if this start has already tried it.
     async fn copy_own_rows(&mut self, identity: &Identity) -> Option<Storage> {

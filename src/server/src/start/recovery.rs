@@ -339,6 +339,7 @@ impl<'a> Recovery<'a> {
             Step::Retire => self.condemn(Finding::LostPromises, detail).await,
             Step::Halt => self.condemn(Finding::Forked, detail).await,
             Step::Lead => self.lead(own, &peers.reports).await,
+            Step::Wait(Wait::NoQuorum) if self.catch_up(own, &decision.sources).await => Ok(()),
             Step::Wait(wait) => Err(Obstacle::Temporary(self.explain(wait, detail, peers))),
             Step::Refuse(Refusal::NoRepair) => {
                 let forced = self.config.force_new_cluster.then_some("--force-new-cluster is set");
