@@ -37,6 +37,14 @@ pub(super) struct Peers {
     pub(super) silent: Vec<(String, String)>,
 }
 
+impl Peers {
+    /// Returns `true` if no peer leads, and one is still reading its directory.
+    fn may_learn_more(&self) -> bool {
+        !self.reports.iter().any(Report::leads)
+            && self.reports.iter().any(|it| it.holds == Holds::Unknown)
+    }
+}
+
 impl Recovery<'_> {
     /// Asks every peer that the flags or the directory name, that has called, or that another peer
     /// has listed.
@@ -56,6 +64,13 @@ impl Recovery<'_> {
         {
             // The members in the flags may have left long ago, so wait for a current one to call.
             self.listen().await;
+            peers = self.ask(own).await;
+        }
+        // Members often start together, and one that is still reading may know better in a moment.
+        let until = self.runtime.now() + RESTART_TIMEOUT;
+        while own.holds == Holds::Everything && peers.may_learn_more() && self.runtime.now() < until
+        {
+            self.runtime.sleep(RESTART_TIMEOUT / 20).await;
             peers = self.ask(own).await;
         }
         let seats = peers.reports.iter().flat_map(|it| &it.seats);
