@@ -163,9 +163,8 @@ pub fn restart_log(
         machine.try_apply(&entry)?;
     }
     flush(&machine)?;
-    let (last, storage) = (machine.applied(), machine.storage());
-    drop(machine);
-    storage.close().wait();
+    let last = machine.applied();
+    super::replay::close(machine);
     let tag = findings::tag(random(), /* is_contained */ false);
     findings::quarantine(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
     let hard_state = HardState { term: last.term, vote: None, commit: last.index };

@@ -67,6 +67,11 @@ impl Identity {
         }
     }
 
+    /// Returns a segment of the log that comes from another directory, if there is one.
+    fn foreign_segment(&self, disk: &dyn Disk, paths: &DataDirPaths) -> Option<wal::SegmentOrigin> {
+        wal::origins(disk, &paths.log).into_iter().find(|it| it.salt != self.salt)
+    }
+
     fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), BootError> {
         overwrite(disk, path, &format!("{}{NO_BACKUP}.\n", self.line()))
     }
@@ -184,8 +189,8 @@ pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<
     // `Disk::place` can resolve links only in a path that exists.
     super::layout::create_durably(disk, &paths.snap())?;
     let is_in_place = begins_with(disk, &path, &log_claim(disk, paths, own));
-    let segments = wal::origins(disk, &paths.log);
-    if !is_in_place || segments.is_empty() || segments.iter().any(|it| it.salt != own.salt) {
+    let has_log = !wal::origins(disk, &paths.log).is_empty();
+    if !is_in_place || !has_log || own.foreign_segment(disk, paths).is_some() {
         return Ok(());
     }
     warn!(path = %paths.db().display(), "this file is missing; restoring it from the log");
@@ -203,14 +208,13 @@ pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<
 /// the log from before the restore seems to follow it.
 pub fn is_mixed(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     let owner = Identity::read(disk, &paths.stores.join(OWNER)).ok().flatten();
-    owner.is_some_and(|owner| wal::origins(disk, &paths.log).iter().any(|it| it.salt != owner.salt))
+    owner.is_some_and(|owner| owner.foreign_segment(disk, paths).is_some())
 }
 
 /// Returns the store id of the directory that the log comes from, if its `OWNER` says so.
 pub fn log_owner(disk: &dyn Disk, paths: &DataDirPaths) -> Option<StoreId> {
     let owner = Identity::read(disk, &paths.log.join(OWNER)).ok()??;
-    let fits = wal::origins(disk, &paths.log).iter().all(|it| it.salt == owner.salt);
-    fits.then_some(StoreId(owner.store_id))
+    owner.foreign_segment(disk, paths).is_none().then_some(StoreId(owner.store_id))
 }
 
 /// Returns the identity, after checking that neither the log nor the store has another one. A part
@@ -224,7 +228,7 @@ pub(super) fn check(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Identity, B
         // would silently undo the restore.
         is_same_cluster: cluster == Some(own.cluster) && own.mark != *RESTORED_MARK,
     };
-    if let Some(other) = wal::origins(disk, &paths.log).iter().find(|it| it.salt != own.salt) {
+    if let Some(other) = own.foreign_segment(disk, paths) {
         return Err(mixed(&other.segment, other.cluster));
     }
     match Identity::read(disk, &paths.stores.join(OWNER))? {

@@ -106,7 +106,7 @@ fn walk(
     Ok(at == log.base)
 }
 
-fn close(machine: Machine) {
+pub(super) fn close(machine: Machine) {
     let storage = machine.storage();
     drop(machine);
     storage.close().wait();
