@@ -136,7 +136,10 @@ pub fn decide_with<'a>(
             Step::Wait(Wait::NoQuorum) => last_holders(own, peers),
             _ => fellows().filter(|it| it.is_running).collect(),
         },
-        commits: fellows().filter(|it| it.holds.keeps_promises()).filter_map(commit).collect(),
+        commits: fellows()
+            .filter(|it| it.holds.keeps_promises() || it.has_writes_beyond(own))
+            .filter_map(commit)
+            .collect(),
         conflict: of(&[Peer::Bystander, Peer::Rival]).map(|((_, text), _)| text.clone()).next(),
     }
 }
@@ -195,7 +198,7 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     let is_complete = |it: &Report| it.holds.is_whole() && !it.is_stranger_to(own);
     let others = Vec::from_iter(peers.iter().filter(|it| is_complete(it)));
     let complete = || others.iter().copied().chain([own]);
-    let (voters, mut able, mut lost) = (own.voters().count(), 0, 0);
+    let (voters, mut able, mut lost) = (own.voters().count(), Vec::new(), 0);
     let watermarks = || complete().flat_map(|it| &it.watermarks);
     let mut are_witnessed = true;
     for seat in own.voters() {
@@ -210,7 +213,9 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
             are_witnessed &= watermarks().any(|(store, _)| Some(*store) == seat.store);
         }
         let votes = matches!(found.holds, Holds::Everything | Holds::Log);
-        able += usize::from(votes && found.member == seat.id && !found.has_forked_from(own));
+        able.extend(
+            (votes && found.member == seat.id && !found.has_forked_from(own)).then_some(found),
+        );
     }
     // Exactly half is no quorum, and may consist of old copies that no peer was left to notice. It
     // counts only if a member that has kept running knows how far the lost voters were.
@@ -218,9 +223,11 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     let lacks_entries = watermarks().any(|(_, reached)| *reached > history.last);
     // If `own` has not applied a new voter yet, that one and a lost one may have been a quorum.
     let knows_voters = history.last_change.0 == 0;
+    // Nobody votes for a candidate that lacks a committed write (`Decision::commits`).
+    let can_elect = able.len() > voters / 2 && able.iter().any(|it| !own.has_writes_beyond(it));
     // A sole voter learns from a peer that it is an old copy, so its list is not complete.
     voters > 1
-        && able <= voters / 2
+        && !can_elect
         && (lost == 0 || (are_enough && knows_voters && !lacks_entries))
         && own.seat(own.member).is_some()
         && complete().all(|it| it.leader.is_none() && it.order.is_none() && it.history.is_some())
