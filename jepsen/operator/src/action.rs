@@ -104,6 +104,13 @@ pub enum Action {
     /// for one member after the other. The correct flags of this member say `existing` from now on,
     /// and list the current members.
     Replace,
+    /// [`Action::Replace`] with `member add --learner`. At the end of the sequence, the operator
+    /// promotes the member.
+    Demote,
+    /// Runs `mainstayctl recover --yes` with the peer URLs of only these members, and interrupts it
+    /// after [`Action::DELAY`]. It may refuse. Only [`crate::draw_with_recoveries`] draws
+    /// it, because etcd has no such command.
+    Recover,
 }
 
 /// One of the two folders of a data directory.
@@ -180,7 +187,7 @@ impl Pace {
 
 /// Each action, its name in a spec, and its instruction, in which `{}` stands for the members.
 #[rustfmt::skip]
-const ACTIONS: [(Action, &str, &str); 43] = {
+const ACTIONS: [(Action, &str, &str); 45] = {
     use {Action::*, Address::*, Flag::*, Part::*, Source::*};
     [
         (Write, "write", "Write some keys through each member"),
@@ -226,6 +233,8 @@ const ACTIONS: [(Action, &str, &str); 43] = {
         (Reuse, "reuse", "Wipe {}, and run a scratch cluster of one there with another token"),
         (Remove, "remove", "Remove {} by the stored member ID"),
         (Replace, "replace", "Remove {} by the stored member ID, then add, wipe and start it"),
+        (Demote, "demote", "Remove {}, then add it as a learner, wipe and start it"),
+        (Recover, "recover", "Run `mainstayctl recover --yes` at {} for up to 10 seconds"),
     ]
 };
 

@@ -52,7 +52,7 @@ const MISTAKES: [(usize, &[Action]); 11] = {
         ),
         (2, &[Restore(Source::Newest), Restore(Source::Newest), Restore(Source::Mixed)]),
         (2, &[SecondCluster, Reuse]),
-        (1, &[Remove, Replace]),
+        (1, &[Remove, Replace, Demote]),
     ]
 };
 
@@ -80,7 +80,7 @@ struct Family<'a> {
 /// they need, and some writes and pauses between them.
 pub fn draw(seed: u64) -> Sequence {
     let mut rng = SplitMix(seed);
-    let size = *rng.pick(&[1, 3, 3, 3, 3, 3, 3, 3, 3, 3, 3, 5]);
+    let size = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
     let mut everyone: Vec<usize> = (0..size).collect();
     rng.shuffle(&mut everyone);
     let (minority, majority) = (&everyone[..(size / 2).max(1)], &everyone[size / 2..]);
@@ -126,7 +126,27 @@ pub fn draw(seed: u64) -> Sequence {
     if steps.last().is_some_and(|it| it.action != Action::Wait) && rng.below(3) > 0 {
         steps.push(plain(Action::Wait, Vec::new()));
     }
+    // Many real clusters have grown from one member, or have a learner.
+    match rng.below(12) {
+        0 if size > 1 => steps.insert(0, plain(Action::Replace, (1..size).collect())),
+        1 if size > 1 => {
+            let at = steps.iter().take_while(|it| it.action == Action::Snapshot).count();
+            steps.insert(at, plain(Action::Demote, vec![rng.below(size)]));
+        }
+        _ => {}
+    }
     Sequence { members: size, steps }
+}
+
+/// Like [`draw`], but in one sequence of six, an impatient operator runs `recover` in between.
+pub fn draw_with_recoveries(seed: u64) -> Sequence {
+    let (mut sequence, mut rng) = (draw(seed), SplitMix(!seed));
+    let everyone = Vec::from_iter(0..sequence.members);
+    for _ in 0..if rng.below(6) == 0 { 1 + rng.below(2) } else { 0 } {
+        let step = draw_step(Action::Recover, sequence.members, &everyone, &mut rng);
+        sequence.steps.insert(1 + rng.below(sequence.steps.len()), step);
+    }
+    sequence
 }
 
 /// Returns the last of `steps` that `action` would undo.

@@ -25,7 +25,7 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use self::action::{Action, Address, Flag, Pace, Part, Source};
-pub use self::draw::draw;
+pub use self::draw::{draw, draw_with_recoveries};
 
 /// What happens to one cluster. `Display` prints instructions for a person, and
 /// [`Sequence::spec`] a single line that `FromStr` reads back.
@@ -56,8 +56,8 @@ impl Sequence {
         words.join(" ")
     }
 
-    /// Returns `true` if the steps delete, damage or roll back the logs of a majority. Whether the
-    /// rest has all acknowledged writes is then a matter of luck.
+    /// Returns `true` if the steps delete, damage or roll back so many logs that the rest is no
+    /// quorum. Whether the rest has all acknowledged writes is then a matter of luck.
     pub fn harms_most_logs(&self) -> bool {
         let harms = |step: &&Step| match step.action {
             Action::Wipe | Action::Revert | Action::Reuse | Action::Restore(_) => true,
@@ -67,7 +67,7 @@ impl Sequence {
             _ => false,
         };
         let harmed = self.steps.iter().filter(harms).flat_map(|step| &step.members);
-        BTreeSet::from_iter(harmed).len() > self.members / 2
+        2 * BTreeSet::from_iter(harmed).len() >= self.members
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn every_action_is_drawn() {
-        let steps: Vec<Step> = (0..500).flat_map(|seed| draw(seed).steps).collect();
+        let steps: Vec<Step> = (0..500).flat_map(|seed| draw_with_recoveries(seed).steps).collect();
         for action in Action::all() {
             assert!(steps.iter().any(|it| it.action == action), "{action:?}");
         }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use mainstay_client::recover::Members;
-use mainstay_identity::plan;
+use mainstay_identity::{Plan, plan};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_runtime::Runtime;
@@ -75,8 +75,12 @@ pub(crate) async fn recover(
     let members = Members { runtime, tls: None };
     let survey = members.survey(&peer_urls).await;
     let plan = plan(&survey.reports, keep.as_deref(), true).map_err(|it| it.to_string())?;
-    let chosen = members.order(&plan).await.map_err(|it| it.to_string())?;
-    while !members.pending(&plan, &chosen).await.is_empty() {
+    carry_out(&members, &plan).await
+}
+
+async fn carry_out(members: &Members, plan: &Plan<'_>) -> Result<(), String> {
+    let chosen = members.order(plan).await.map_err(|it| it.to_string())?;
+    while !members.pending(plan, &chosen).await.is_empty() {
         sleep(Duration::from_secs(1)).await;
     }
     Ok(())
@@ -87,10 +91,9 @@ impl Operator {
         tracing::info!(target: "mainstay_operator", "Undo what can be undone.");
         self.undo().await;
         let needs_no_command = heals_by_itself(sequence) && self.oracle().fork.is_none();
-        let may_be_full = sequence.steps.iter().any(|it| it.action == Action::Fill);
         let (mut exit, mut remedies_left) = (Exit::ByItself, 2);
         loop {
-            let settled = self.settle(may_be_full).await;
+            let settled = self.settle(sequence).await;
             self.audit();
             let trouble = match settled {
                 _ if self.found.any() => return None,
@@ -155,10 +158,14 @@ impl Operator {
     }
 
     /// Waits for one healthy cluster, and returns what it serves.
-    async fn settle(&mut self, may_be_full: bool) -> Result<Read, String> {
+    async fn settle(&mut self, sequence: &Sequence) -> Result<Read, String> {
+        let may_be_full = sequence.steps.iter().any(|it| it.action == Action::Fill);
         let (until, mut divergences) = (self.now() + PATIENCE, 0);
         loop {
             self.pause(Duration::from_secs(1)).await;
+            for step in sequence.steps.iter().filter(|it| it.action == Action::Demote) {
+                self.promote(&step.members).await;
+            }
             let waiting = (0..self.size).find(|i| !self.machine(*i).is_serving);
             let outcome = match waiting {
                 Some(i) => Err(Trouble::Unfinished(format!("{} does not serve", name(i)))),
@@ -213,6 +220,35 @@ impl Operator {
             Ok((first.unwrap_or_default(), read))
         };
         self.during(inspection).await
+    }
+
+    /// Tries to promote those of `members` that are learners.
+    async fn promote(&mut self, members: &[usize]) {
+        let urls = Vec::from_iter(members.iter().map(|i| self.world.peer_url(&name(*i))));
+        let mut admin = self.client.admin.clone();
+        for (via, list) in self.live_members().await {
+            for it in list.iter().filter(|it| it.is_learner && urls.contains(&it.peer_urls[0])) {
+                // After an error, the next inspection fails and we come back.
+                let _ = self.during(admin.member_promote(&name(via), it.id)).await;
+            }
+        }
+    }
+
+    /// Executes [`Action::Recover`].
+    pub(super) async fn recover_in_haste(&mut self, members: &[usize]) {
+        let urls = Vec::from_iter(members.iter().map(|i| self.world.peer_url(&name(*i))));
+        let runtime = self.world.endpoint("recover").runtime().clone();
+        let (members, oracle, size) =
+            (Members { runtime, tls: None }, self.oracle.clone(), self.size);
+        let command = async move {
+            let survey = members.survey(&urls).await;
+            let plan = plan(&survey.reports, None, false).ok()?;
+            (0..size).for_each(|i| oracle.borrow_mut().disturb(i));
+            oracle.borrow_mut().has_recovered = true;
+            oracle.borrow_mut().allow_fork(true);
+            carry_out(&members, &plan).await.ok()
+        };
+        self.during(within(Action::DELAY, command)).await;
     }
 
     /// As with etcd, whoever frees a disk also disarms the alarm.
@@ -275,7 +311,7 @@ impl Operator {
                 None => false,
             };
             if is_gone {
-                self.add_again(i).await;
+                self.add_again(i, /* is_learner */ false).await;
             }
             self.start_stopped(&[i]).await;
             self.pause(Duration::from_secs(10)).await;
@@ -327,7 +363,11 @@ fn heals_by_itself(sequence: &Sequence) -> bool {
             | Action::Delete(_)
             | Action::RevertPart(_)
             | Action::Reuse => damaged.extend(step.members.iter().copied()),
-            Action::Restore(_) | Action::Remove | Action::Replace => return false,
+            Action::Restore(_)
+            | Action::Remove
+            | Action::Replace
+            | Action::Demote
+            | Action::Recover => return false,
             // These can use up a member's repairs, or put its damage on another member's volume.
             Action::Swap
             | Action::Fill

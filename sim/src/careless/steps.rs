@@ -77,10 +77,11 @@ impl Operator {
                 }
             }
             Action::SecondCluster => self.start_second_cluster(members).await,
-            Action::Remove | Action::Replace => {
+            Action::Recover => self.recover_in_haste(members).await,
+            Action::Remove | Action::Replace | Action::Demote => {
                 for &i in members {
-                    if self.remove(i, self.stored_ids[i]).await && action == Action::Replace {
-                        self.add_again(i).await;
+                    if self.remove(i, self.stored_ids[i]).await && action != Action::Remove {
+                        self.add_again(i, action == Action::Demote).await;
                     }
                 }
             }
@@ -437,11 +438,11 @@ impl Operator {
 
     /// Runs `member add` for member `i`. If that succeeds, wipes it and starts it with the flags
     /// that the command prints.
-    pub(super) async fn add_again(&mut self, i: usize) {
+    pub(super) async fn add_again(&mut self, i: usize, is_learner: bool) {
         let (mut admin, url) = (self.client.admin.clone(), self.world.peer_url(&name(i)));
         // The leader refuses until it has been connected to all voters for five seconds.
         for other in self.others(i).iter().cycle().take(8) {
-            let Ok(added) = self.during(admin.member_add(other, &url, false)).await else {
+            let Ok(added) = self.during(admin.member_add(other, &url, is_learner)).await else {
                 self.pause(Duration::from_secs(1)).await;
                 continue;
             };

@@ -61,7 +61,7 @@ struct Careless {
 
 impl Careless {
     fn steps(&self, seed: u64) -> Option<Sequence> {
-        self.steps.clone().or_else(|| self.careless.then(|| operator::draw(seed)))
+        self.steps.clone().or_else(|| self.careless.then(|| operator::draw_with_recoveries(seed)))
     }
 }
 

@@ -193,7 +193,7 @@ impl Campaign {
 
     fn whole_server(&self, seed: u64) {
         let plan = if self.careless_only {
-            Plan::careless(seed, operator::draw(seed))
+            Plan::careless(seed, operator::draw_with_recoveries(seed))
         } else if self.has_limits(seed) {
             Plan::draw_with_limits(seed)
         } else {

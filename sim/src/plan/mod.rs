@@ -345,7 +345,7 @@ impl Plan {
     /// Derives the plan of an ordinary run from `seed`. A quarter have a careless operator.
     pub fn draw(seed: u64) -> Self {
         if seed >= FIRST_CARELESS_SEED && Rng::new(seed, "careless").below(4) == 0 {
-            Self::careless(seed, operator::draw(seed))
+            Self::careless(seed, operator::draw_with_recoveries(seed))
         } else {
             Self::draw_with_faults(seed)
         }

@@ -42,6 +42,8 @@ pub(super) struct Site<'a> {
     stored_ids: Vec<u64>,
     /// The members that the operator has tried to remove, and has not added back.
     removed: Vec<usize>,
+    /// The peer URLs of the members that the operator has tried to add as learners.
+    learners: Vec<String>,
     backups: Vec<PathBuf>,
     begun: Instant,
 }
@@ -74,6 +76,7 @@ impl<'a> Site<'a> {
             second_cluster: Vec::new(),
             stored_ids,
             removed: Vec::new(),
+            learners: Vec::new(),
             backups: Vec::new(),
             begun: Instant::now(),
         };
@@ -152,12 +155,19 @@ impl<'a> Site<'a> {
                 }
             }
             Action::SecondCluster => self.start_second_cluster(members)?,
-            Action::Remove | Action::Replace => {
+            Action::Recover => {
+                let command = self.recover_command(members.iter().copied());
+                // A refusal is one of the expected results.
+                let _ = self.run_tool(command, Action::DELAY).await?;
+            }
+            Action::Remove | Action::Replace | Action::Demote => {
+                let is_learner = step.action == Action::Demote;
                 for member in members {
+                    self.learners.extend(is_learner.then(|| peer_url(*member)));
                     self.remove(*member).await;
                     let deadline = Instant::now() + CHANGE_LIMIT;
-                    while step.action == Action::Replace && Instant::now() < deadline {
-                        if self.add_back(*member).await? {
+                    while step.action != Action::Remove && Instant::now() < deadline {
+                        if self.add_back(*member, is_learner).await? {
                             break;
                         }
                         sleep(Duration::from_millis(500)).await;
@@ -405,19 +415,20 @@ impl<'a> Site<'a> {
 
     /// Makes one attempt to add `member` and to start it with an empty directory, if it was really
     /// removed. Returns `true` if nothing is left to do.
-    async fn add_back(&mut self, member: usize) -> Result<bool> {
+    async fn add_back(&mut self, member: usize, is_learner: bool) -> Result<bool> {
         let Ok((other, mut listed)) = self.other_member(member).await else { return Ok(false) };
         let is_at = |it: &pb::Member, host| it.peer_urls.contains(&peer_url(host));
         if !listed.iter().any(|it| is_at(it, member)) {
-            let request =
-                pb::MemberAddRequest { peer_urls: vec![peer_url(member)], is_learner: false };
+            let request = pb::MemberAddRequest { peer_urls: vec![peer_url(member)], is_learner };
             match ask(other, async |it| ClusterClient::new(it).member_add(request).await).await {
                 Ok(added) => listed = added.members,
                 Err(_) => return Ok(false),
             }
         }
         // A member has no name until its first start. One that rejoins by itself is a learner.
-        let is_new = |it: &&pb::Member| is_at(it, member) && it.name.is_empty() && !it.is_learner;
+        let is_new = |it: &&pb::Member| {
+            is_at(it, member) && it.name.is_empty() && it.is_learner == is_learner
+        };
         if let Some(added) = listed.iter().find(is_new) {
             self.note(format!("  added {} back", name(member)));
             self.stored_ids[member] = added.id;
@@ -470,10 +481,11 @@ impl<'a> Site<'a> {
         let mut deadline = Instant::now() + self.job.patience;
         while Instant::now() < deadline {
             if let Some(member) = self.removed.first().copied()
-                && self.add_back(member).await?
+                && self.add_back(member, /* is_learner */ false).await?
             {
                 deadline = Instant::now() + self.job.patience;
             }
+            self.promote_learners().await;
             // We only write once all members respond, so that our probes don't extend a history
             // that would otherwise have been given up without a loss.
             if join_all((0..size).map(list_members)).await.iter().all(Result::is_ok) {
@@ -493,6 +505,27 @@ impl<'a> Site<'a> {
             sleep(Duration::from_secs(1)).await;
         }
         Ok(self.clients.examine(size).await)
+    }
+
+    async fn promote_learners(&self) {
+        if self.learners.is_empty() {
+            return;
+        }
+        let Ok((via, listed)) = self.other_member(self.machines.len()).await else { return };
+        for it in
+            listed.iter().filter(|it| it.is_learner && self.learners.contains(&it.peer_urls[0]))
+        {
+            let request = pb::MemberPromoteRequest { id: it.id };
+            // The caller tries again until the learner has caught up.
+            let _ = ask(via, async |it| ClusterClient::new(it).member_promote(request).await).await;
+        }
+    }
+
+    fn recover_command(&self, members: impl Iterator<Item = usize>) -> Command {
+        let mut command = Command::new(tool(&self.job.server, "ctl"));
+        let urls = Vec::from_iter(members.map(peer_url));
+        command.args(["recover", "--yes", "--peer-urls", &urls.join(",")]);
+        command
     }
 
     fn restarts(&self) -> usize {
@@ -520,10 +553,9 @@ impl<'a> Site<'a> {
         if !self.has_logged("mainstayctl recover")? {
             return Ok(false);
         }
-        let urls: Vec<_> = (0..size).map(peer_url).collect();
         let attempt = async |flag: Option<String>| {
-            let mut command = Command::new(tool(&self.job.server, "ctl"));
-            command.args(["recover", "--yes", "--peer-urls", &urls.join(",")]).args(flag);
+            let mut command = self.recover_command(0..size);
+            command.args(flag);
             self.run_tool(command, 2 * self.job.patience).await
         };
         // If the command asks the operator to decide, we do.
