@@ -6,7 +6,7 @@ use mainstay_types::LogPosition;
 
 use crate::Comparison::Agree;
 use crate::classify::classify;
-use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Report, Settings, Step, Wait};
+use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Report, Settings, Step};
 
 /// How long another cluster must be silent before it counts as stopped. A shorter silence could be
 /// just a restart.
@@ -34,9 +34,12 @@ pub struct Decision<'a> {
     pub peer: Option<&'a Report>,
     /// What that peer has revealed, for an operator. It may be empty.
     pub detail: String,
-    /// The running peers with this member's history, best first. A rebuild copies from them, and so
-    /// does an old copy that waits for a quorum.
+    /// The running peers with this member's history, best first. A rebuild copies from them.
     pub sources: Vec<&'a Report>,
+    /// The peers whose later writes an old copy should fetch before its step, best first. It must
+    /// not vote, but it can keep writes that only a minority still has. That saves them if the
+    /// operator goes on to roll back the other members too.
+    pub last_holders: Vec<&'a Report>,
     /// What each peer with this member's history has committed. A candidate that lacks one of these
     /// entries must not get this member's vote.
     pub commits: Vec<(&'a Report, LogPosition)>,
@@ -132,9 +135,10 @@ pub fn decide_with<'a>(
         facts,
         peer,
         detail,
-        sources: match case.step {
-            Step::Wait(Wait::NoQuorum) => last_holders(own, peers),
-            _ => fellows().filter(|it| it.is_running).collect(),
+        sources: fellows().filter(|it| it.is_running).collect(),
+        last_holders: match (facts.command, own.holds, case.step) {
+            (None, Holds::OldCopy, Step::Wait(_) | Step::Rejoin) => last_holders(own, peers),
+            _ => Vec::new(),
         },
         commits: fellows()
             .filter(|it| it.holds.keeps_promises() || it.has_writes_beyond(own))
@@ -144,16 +148,13 @@ pub fn decide_with<'a>(
     }
 }
 
-/// Returns the peers whose state the old copy `own` should fetch while it waits, best first.
-///
-/// It must not vote, but it can hold a second copy of writes that only a minority still has. That
-/// saves them if the operator goes on to roll back the other members too.
+/// Computes [`Decision::last_holders`].
 fn last_holders<'a>(own: &Report, peers: &'a [Report]) -> Vec<&'a Report> {
     let mut kin =
         Vec::from_iter(peers.iter().filter(|it| it.is_running && !it.has_forked_from(own)));
     let running = own.voters().filter(|seat| kin.iter().any(|it| it.member == seat.id)).count();
-    // After a mere election, the rejoin copies the state anyway.
-    if own.holds != Holds::OldCopy || running > own.voters().count() / 2 {
+    // With a quorum, the rejoin copies the state anyway.
+    if running > own.voters().count() / 2 {
         return Vec::new();
     }
     kin.retain(|it| it.seat(own.member).is_some() && it.contains(own) && it.has_writes_beyond(own));

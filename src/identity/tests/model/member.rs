@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_identity::{
     Address, Application, CASES, Case, Decision, EMPTY_ORIGIN, Grant, Holds, Intent, Order, Peer,
-    Report, Step, Wait, decide_with, grant,
+    Report, Step, decide_with, grant,
 };
 use mainstay_types::{ClusterId, HistoryName, NodeId, StoreId, Term};
 
@@ -128,14 +128,13 @@ impl World {
             (Step::Rejoin, Some(peer)) if peer.leads() => {
                 return self.rejoin(rules, host, own, peer);
             }
-            (Step::Rebuild | Step::Wait(Wait::NoQuorum), _) => {
-                self.rebuild(host, &decision.sources)
-            }
+            (Step::Wait(_), _) => self.rebuild(host, &decision.last_holders),
+            (Step::Rebuild, _) => self.rebuild(host, &decision.sources),
             (Step::Retire, _) => self.note(host, Finding::LostPromises),
             (Step::Halt, _) => self.note(host, Finding::Forked),
             (Step::Lead, _) => self.lead(host, own),
             (Step::Refuse(_), _) => self.restart(host, Stage::Failing),
-            (Step::Wait(_) | Step::Join | Step::Rejoin, _) => {}
+            (Step::Join | Step::Rejoin, _) => {}
         }
         Ok(())
     }

@@ -117,13 +117,16 @@ impl Recovery<'_> {
     /// Tries to replace the store of an old copy with the later state of one of the `sources`.
     /// Returns `true` on success. The member still must not vote.
     pub(super) async fn catch_up(&mut self, own: &Report, sources: &[&Report]) -> bool {
-        let Some(history) = own.history.as_ref().filter(|_| !sources.is_empty()) else {
+        // Once is enough. A source that goes on writing has a quorum, and would always be ahead.
+        let is_due = !self.has_caught_up && !sources.is_empty();
+        let Some(history) = own.history.as_ref().filter(|_| is_due) else {
             return false;
         };
         let Ok(mut identity) = self.identity() else { return false };
         self.answer_probes();
         identity.base.index = history.committed.max(history.last_write).next();
         let Ok(storage) = self.copy_from(sources, &identity).await else { return false };
+        self.has_caught_up = true;
         let (disk, stores) = (&*self.runtime.disk(), &self.repairs.paths.stores);
         let (dir, copied) = (storage.dir(), terms::stored(&storage));
         storage.close().wait();

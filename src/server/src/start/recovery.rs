@@ -66,6 +66,7 @@ pub(super) struct Recovery<'a> {
     /// Caches the result of `Recovery::identity`, which has to read the WAL.
     pub(super) identity: Option<rebuild::Identity>,
     pub(super) has_tried_own_rows: bool,
+    pub(super) has_caught_up: bool,
     pub(super) has_read_twice: bool,
     pub(super) began: Instant,
     pub(super) lock: Arc<Lock>,
@@ -146,6 +147,7 @@ impl<'a> Recovery<'a> {
             heard: BTreeSet::new(),
             identity: None,
             has_tried_own_rows: false,
+            has_caught_up: false,
             has_read_twice: false,
             began: runtime.now(),
             lock,
@@ -326,6 +328,9 @@ impl<'a> Recovery<'a> {
             // Close the files, which the step may move.
             found.booted = None;
         }
+        if self.catch_up(own, &decision.last_holders).await {
+            return Ok(());
+        }
         match step {
             // A fork has ended, but the store is damaged, so its rebuild comes first.
             Step::Open => Ok(self.repairs.update(|record| record.finding = None).await?),
@@ -339,7 +344,6 @@ impl<'a> Recovery<'a> {
             Step::Retire => self.condemn(Finding::LostPromises, detail).await,
             Step::Halt => self.condemn(Finding::Forked, detail).await,
             Step::Lead => self.lead(own, &peers.reports).await,
-            Step::Wait(Wait::NoQuorum) if self.catch_up(own, &decision.sources).await => Ok(()),
             Step::Wait(wait) => Err(Obstacle::Temporary(self.explain(wait, detail, peers))),
             Step::Refuse(Refusal::NoRepair) => {
                 let forced = self.config.force_new_cluster.then_some("--force-new-cluster is set");

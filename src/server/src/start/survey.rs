@@ -111,7 +111,10 @@ impl Recovery<'_> {
                 }
             }
         };
-        match is_intact {
+        // An old copy hurries at first, because its last source may be rolled back next.
+        let is_urgent =
+            own.holds == Holds::OldCopy && self.runtime.now() < self.began + 2 * RESTART_TIMEOUT;
+        match is_intact || is_urgent {
             true => timeout(self.runtime, RESTART_TIMEOUT, collect).await.unwrap_or_default(),
             false => collect.await,
         }
