@@ -101,6 +101,17 @@ pub fn decide_with<'a>(
         (class, detail) = (Peer::Ahead, "enough members respond for a quorum".to_owned());
     }
 
+    // A blank member must not complete the quorum of one history against another in its flags.
+    if matches!(class, Peer::Founding | Peer::Vacancy)
+        && let Some(host) = peer.filter(|it| it.leader.is_none())
+        && let Some((_, other)) = of(&[Peer::Unlisted]).find(|(_, it)| {
+            settings.names(&it.url) && it.has_forked_from(host) && it.has_writes_beyond(host)
+        })
+    {
+        let text = format!("the member at {} has writes that {} lacks", other.url, host.url);
+        (class, detail, peer) = (Peer::Starting, text, Some(*other));
+    }
+
     let now = clock.now;
     if class == Peer::Foreign {
         clock.foreign = Some((now, detail.clone()));
@@ -329,6 +340,22 @@ mod tests {
             let founding = Some(Founding { cluster: ClusterId(cluster), ..Founding::default() });
             let settings = Settings { founding, ..Settings::default() };
             let own = voter(1, Holds::Nothing);
+            assert_eq!(decide(&own, &settings, &peers, &mut Clock::default()).case.label, expected);
+        }
+    }
+
+    #[test]
+    fn a_blank_member_joins_a_restored_one_unless_its_flags_name_a_member_with_more() {
+        let origin = |name| Some(HistoryName(name));
+        let mut restored =
+            Report { origin: origin(7), url: "2".into(), ..voter(2, Holds::Everything) };
+        restored.seats[0].store = None;
+        let mut old = Report { origin: origin(8), url: "3".into(), ..voter(3, Holds::Everything) };
+        old.seats = vec![Seat { store: Some(StoreId(9)), ..old.seats[1].clone() }];
+        let (own, peers) = (voter(1, Holds::Nothing), [restored, old]);
+        for (listed, expected) in [(1..3, "added"), (1..4, "early")] {
+            let listed = listed.map(|it| vec![it.to_string()]).collect();
+            let settings = Settings { listed, ..Settings::default() };
             assert_eq!(decide(&own, &settings, &peers, &mut Clock::default()).case.label, expected);
         }
     }
