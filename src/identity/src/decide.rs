@@ -6,7 +6,7 @@ use mainstay_types::LogPosition;
 
 use crate::Comparison::Agree;
 use crate::classify::classify;
-use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Report, Settings, Step};
+use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Permit, Report, Settings, Step};
 
 /// How long another cluster must be silent before it counts as stopped. A shorter silence could be
 /// just a restart.
@@ -147,8 +147,8 @@ pub fn decide_with<'a>(
         peer,
         detail,
         sources: fellows().filter(|it| it.is_running).collect(),
-        last_holders: match (facts.command, own.holds, case.step) {
-            (None, Holds::OldCopy, Step::Wait(_) | Step::Rejoin) => last_holders(own, peers),
+        last_holders: match (facts.command, facts.permit, case.step) {
+            (None, Permit::Allowed, Step::Wait(_) | Step::Rejoin) => last_holders(own, peers),
             _ => Vec::new(),
         },
         commits: fellows()
@@ -165,10 +165,12 @@ fn last_holders<'a>(own: &Report, peers: &'a [Report]) -> Vec<&'a Report> {
         Vec::from_iter(peers.iter().filter(|it| it.is_running && !it.has_forked_from(own)));
     let running = own.voters().filter(|seat| kin.iter().any(|it| it.member == seat.id)).count();
     // With a quorum, the rejoin copies the state anyway.
-    if running > own.voters().count() / 2 {
+    if own.holds != Holds::OldCopy || running > own.voters().count() / 2 {
         return Vec::new();
     }
-    kin.retain(|it| it.seat(own.member).is_some() && it.contains(own) && it.has_writes_beyond(own));
+    // A directory in another place may be an operator's backup, which must stay as it is.
+    kin.retain(|it| it.seat(own.member).is_some_and(|seat| !seat.is_elsewhere(&own.place)));
+    kin.retain(|it| it.contains(own) && it.has_writes_beyond(own));
     kin.sort_by_key(|it| std::cmp::Reverse(it.committed()));
     kin
 }
@@ -236,7 +238,12 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     // If `own` has not applied a new voter yet, that one and a lost one may have been a quorum.
     let knows_voters = history.last_change.0 == 0;
     // Nobody votes for a candidate that lacks a committed write (`Decision::commits`).
-    let can_elect = able.len() > voters / 2 && able.iter().any(|it| !own.has_writes_beyond(it));
+    let is_electable = |it: &&Report| {
+        it.history
+            .as_ref()
+            .is_none_or(|it| it.position(it.last) >= history.position(history.committed))
+    };
+    let can_elect = able.len() > voters / 2 && able.iter().any(is_electable);
     // A sole voter learns from a peer that it is an old copy, so its list is not complete.
     voters > 1
         && !can_elect
@@ -357,6 +364,27 @@ mod tests {
             let listed = listed.map(|it| vec![it.to_string()]).collect();
             let settings = Settings { listed, ..Settings::default() };
             assert_eq!(decide(&own, &settings, &peers, &mut Clock::default()).case.label, expected);
+        }
+    }
+
+    #[test]
+    fn an_old_copy_catches_up_only_in_its_own_place_and_if_it_may_repair_itself() {
+        let (mut own, mut peer) = (voter(1, Holds::OldCopy), voter(2, Holds::Everything));
+        for it in [&mut own, &mut peer] {
+            log(it).spans[0].name = Some(HistoryName(7));
+        }
+        (log(&mut own).last, log(&mut own).writes) = (Index(5), 5);
+        (log(&mut peer).committed, peer.is_running) = (Index(10), true);
+        let peers = [peer];
+        for (place, permit, expected) in [
+            ("the volume", Permit::Allowed, 1),
+            ("the volume", Permit::Exhausted, 0),
+            ("a backup", Permit::Allowed, 0),
+        ] {
+            own.place = place.to_owned();
+            let settings = Settings { permit, ..Settings::default() };
+            let decision = decide(&own, &settings, &peers, &mut Clock::default());
+            assert_eq!(decision.last_holders.len(), expected, "{place}, {permit:?}");
         }
     }
 

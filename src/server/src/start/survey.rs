@@ -38,6 +38,14 @@ pub(super) struct Peers {
 }
 
 impl Peers {
+    /// Adds a later round. What a peer has revealed stays, even if it has restarted since.
+    fn update(&mut self, mut later: Self) {
+        self.reports.retain(|it| it.holds != Holds::Unknown);
+        later.reports.retain(|new| self.reports.iter().all(|old| old.url != new.url));
+        self.reports.append(&mut later.reports);
+        self.reports.sort_by(|a, b| a.url.cmp(&b.url));
+    }
+
     /// Returns `true` if no peer leads, and one is still reading its directory.
     fn may_learn_more(&self) -> bool {
         !self.reports.iter().any(Report::leads)
@@ -71,7 +79,7 @@ impl Recovery<'_> {
         while own.holds == Holds::Everything && peers.may_learn_more() && self.runtime.now() < until
         {
             self.runtime.sleep(RESTART_TIMEOUT / 20).await;
-            peers = self.ask(own).await;
+            peers.update(self.ask(own).await);
         }
         let seats = peers.reports.iter().flat_map(|it| &it.seats);
         self.heard.extend(seats.flat_map(|it| it.peer_urls.clone()));
