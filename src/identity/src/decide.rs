@@ -6,7 +6,9 @@ use mainstay_types::LogPosition;
 
 use crate::Comparison::Agree;
 use crate::classify::classify;
-use crate::{CASES, Case, Command, Facts, Holds, Order, Peer, Permit, Report, Settings, Step};
+use crate::{
+    CASES, Case, Command, Facts, History, Holds, Order, Peer, Permit, Report, Settings, Step,
+};
 
 /// How long another cluster must be silent before it counts as stopped. A shorter silence could be
 /// just a restart.
@@ -237,13 +239,12 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     let lacks_entries = watermarks().any(|(_, reached)| *reached > history.last);
     // If `own` has not applied a new voter yet, that one and a lost one may have been a quorum.
     let knows_voters = history.last_change.0 == 0;
-    // Nobody votes for a candidate that lacks a committed write (`Decision::commits`).
-    let is_electable = |it: &&Report| {
-        it.history
-            .as_ref()
-            .is_none_or(|it| it.position(it.last) >= history.position(history.committed))
-    };
-    let can_elect = able.len() > voters / 2 && able.iter().any(is_electable);
+    // Nobody votes for a candidate that lacks a committed write (`Decision::commits`). An empty log
+    // is no sign of a rollback, though: it may stand in for a volume that is not mounted.
+    let committed = history.position(history.committed);
+    let is_old = |log: &History| log.last.0 > 0 && log.position(log.last) < committed;
+    let can_elect =
+        able.len() > voters / 2 && !able.iter().all(|it| it.history.as_ref().is_some_and(is_old));
     // A sole voter learns from a peer that it is an old copy, so its list is not complete.
     voters > 1
         && !can_elect
@@ -270,7 +271,7 @@ mod tests {
     use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
 
     use super::*;
-    use crate::{Founding, History, Seat, Span};
+    use crate::{Founding, Seat, Span};
 
     fn span(index: u64, term: u64) -> Span {
         Span::unnamed(LogPosition::new(Index(index), Term(term)))
