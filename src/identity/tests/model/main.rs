@@ -53,6 +53,7 @@ fn openings(bound: Bound) -> Vec<Node> {
         // Two histories, of which `a` has the one without a quorum.
         &[(Isolate, A), (Revert, B | C)],
         &[(Isolate, A), (Revert, B | C), (Reconnect, A)],
+        &[(Isolate, A), (Unmount, B | C), (Reconnect, A)],
     ];
     let mut all = vec![
         Node::opening(Intent::New, &[(Start, A | B)], bound),

@@ -1,7 +1,7 @@
 //! The promises in the crate's documentation, checked against what really happened. Each message
 //! begins with the number of its promise.
 
-use mainstay_identity::{Decision, Holds, Intent, Permit, Step};
+use mainstay_identity::{Decision, Holds, Intent, Permit, Step, Wait};
 
 use crate::log::{Writes, each, host_of, place, url};
 use crate::world::{
@@ -84,9 +84,24 @@ impl World {
                 let files = self.directories().filter_map(|it| it.files.as_ref());
                 let left = files.fold(0, |all, it| all | self.protected(it));
                 let own = machine.dir.files.as_ref().map_or(0, Files::writes);
+                // Nobody can know of a member that has just gone on alone behind a blank duplicate.
+                let hides_leader =
+                    self.truth.has_begun_again && each(ALL).any(|it| self.route(it) != it);
                 ensure(
-                    left & !own == 0 || self.truth.is_split,
+                    left & !own == 0 || self.truth.is_split || hides_leader,
                     "3: a member goes on without writes that still exist",
+                )
+            }
+            Step::Wait(Wait::TwoHistories) if self.holds(host) == Holds::Fork => {
+                let agrees = |peer: &&usize| {
+                    let seat = || self.files(**peer).applied.members.at(address(host));
+                    self.is_running(**peer)
+                        && seat().is_some_and(|it| it.store == Some(self.files(host).store))
+                        && self.files(**peer).log.begins_with(&self.files(host).log)
+                };
+                ensure(
+                    peers.iter().filter(agrees).count() < 2,
+                    "6: a member waits after a fork has ended",
                 )
             }
             Step::Rebuild => ensure(flags.permit == Permit::Allowed, "5: a repair hides its cause"),
@@ -223,9 +238,7 @@ impl World {
         };
         // After a fork, or a command that chooses a history, one side has to give up its writes.
         let keeps_all = !truth.is_split && !truth.is_overruled && !truth.has_begun_again;
-        // A quorum of old copies does not wait for a member that can no longer vote.
-        let files = files().filter(|it| truth.reverted == 0 || !it.is_log_damaged);
-        let left = files.fold(0, |all, it| all | self.protected(it));
+        let left = files().fold(0, |all, it| all | self.protected(it));
         Debt { allows_recover: !heals, writes: if keeps_all { left } else { 0 } }
     }
 
