@@ -329,9 +329,7 @@ impl Operator {
             exit.contains("mainstayctl recover") || self.world.logs.names_recover(&name(i))
         };
         let is_asked = (0..self.size).filter(is_waiting).any(names_recover);
-        let ids = |list: &[pb::Member]| list.iter().map(|it| it.id).collect::<Vec<_>>();
-        let clusters: BTreeSet<_> = live.iter().map(|(_, list)| ids(list)).collect();
-        let is_split = clusters.len() > 1 && self.oracle().fork.is_some();
+        let is_split = live.iter().any(|it| it.1 != live[0].1) && self.oracle().fork.is_some();
         if !is_asked && !is_split {
             return false;
         }

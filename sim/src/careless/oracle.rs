@@ -253,7 +253,9 @@ impl Oracle {
         let (machine, name) = (&self.machines[i], &self.world.slots[i].name);
         let is_original = read.cluster_id == self.cluster_id;
         let is_fresh = machine.started_empty && !machine.has(Flag::WrongWalDir);
-        if is_original && is_fresh && machine.says_new() && machine.has_other_token() {
+        // An order of `recover` outranks the flags.
+        let wants_other = machine.says_new() && machine.has_other_token() && !self.has_recovered;
+        if is_original && is_fresh && wants_other {
             let text = format!("{name} was to create a cluster with another token, but has joined");
             self.report("settings-outrank-callers", &text);
         }

@@ -131,11 +131,14 @@ fn only_the_loss_of_most_logs_needs_a_command() {
         ("3 snapshot:2 write wait kill:1 wipe:1 revert:2", Exit::ByItself),
         ("3 snapshot:1,2,3 write wait partition:1,2 revert:1,3 wait revert:2", Exit::ByItself),
         ("2 wait wipe:2", Exit::ByItself),
-        ("3 snapshot:2,3 write wait kill:2,3 delete-log:1 revert:2,3 start:2,3", Exit::Recover),
+        (
+            "3 snapshot:2,3 write wait kill:2,3 delete-log:1 revert:2,3 start:2,3 write",
+            Exit::Recover,
+        ),
         ("3 wait wipe:1,2", Exit::Recover),
         ("3 wait delete-log:1,2", Exit::Recover),
     ] {
-        let mut plan = Plan::careless(1, steps.parse().unwrap());
+        let mut plan = Plan::careless(2, steps.parse().unwrap());
         // The log must still have its first segment.
         (plan.tuning.segment, plan.buggify) = (256 << 10, 0);
         let result = run::run_plan(plan, &Options::default());
