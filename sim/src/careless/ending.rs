@@ -26,8 +26,13 @@ const RECOVER_LIMIT: Duration = Duration::from_secs(300);
 pub(super) const REMOVED: &str = "removed from the cluster";
 
 /// Parts of the errors that tell the operator to give a member an empty directory.
-const REMEDIES: [&str; 4] =
-    [REMOVED, "replace this member", "member replace", "mainstayutl rebuild"];
+const REMEDIES: [&str; 5] = [
+    REMOVED,
+    "replace this member",
+    "member replace",
+    "mainstayutl rebuild",
+    "delete the old log first",
+];
 
 /// How a run came back to one healthy cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -215,7 +215,8 @@ impl Oracle {
         // A clone can only notice its original by calling their common address.
         let votes_twice = self.duplicate.is_some_and(|it| {
             let original = &self.machines[machine.member];
-            !is_member && it.is_clone && (it.address == Address::Same || !original.is_healthy)
+            let is_hidden = it.address == Address::Same || original.is_cut_off;
+            !is_member && it.is_clone && (is_hidden || !original.is_healthy)
         });
         if votes_again || votes_twice || machine.has(Flag::ForceNewCluster) {
             self.allow_fork(true);
@@ -300,7 +301,12 @@ impl Oracle {
             let ids = self.ids.entry(url).or_default();
             ids.insert(listed.id);
             let count = ids.len();
-            if count > 1 + REPAIRS_MAX * directories && self.fork.is_none() && !self.has_recovered {
+            // If half the voters are lost, the longest log goes on, which costs each another ID.
+            let per_repair = if self.size.is_multiple_of(2) { 2 } else { 1 };
+            if count > 1 + per_repair * REPAIRS_MAX * directories
+                && self.fork.is_none()
+                && !self.has_recovered
+            {
                 self.report("repairs-are-limited", &format!("{name} has had {count} member IDs"));
             }
             // While its address leads elsewhere, a member depends on connections that it had.
