@@ -80,7 +80,13 @@ impl Operator {
             Action::Recover => self.recover_in_haste(members).await,
             Action::Remove | Action::Replace | Action::Demote => {
                 for &i in members {
-                    if self.remove(i, self.stored_ids[i]).await && action != Action::Remove {
+                    let mut is_removed = self.remove(i, self.stored_ids[i]).await;
+                    if !is_removed {
+                        // The leader refuses until the voters have been connected for five seconds.
+                        self.pause(Action::DELAY).await;
+                        is_removed = self.remove(i, self.stored_ids[i]).await;
+                    }
+                    if is_removed && action != Action::Remove {
                         self.add_again(i, action == Action::Demote).await;
                     }
                 }
