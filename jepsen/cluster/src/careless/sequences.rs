@@ -1,7 +1,7 @@
 //! Runs the operator's sequences on both servers, and shrinks those in which etcd does better.
 //!
-//! Where etcd needs no command, neither may Mainstay, with one exception. If a majority has lost
-//! its logs, etcd may let those members vote again, which keeps all writes or silently loses some.
+//! Where etcd needs no command, neither may Mainstay, with one exception. If half the members or
+//! more have lost their logs, etcd may let them vote again, which keeps or loses writes by chance.
 //! Mainstay waits instead, and passes if it does as well after the command that it names. The
 //! report counts these sequences separately.
 
@@ -92,7 +92,9 @@ pub(super) async fn compare(runner: &Runner) -> Result<bool> {
 
     let total = cases.len();
     let asked = cases.iter().filter(|(case, _)| case.needs_consent()).count();
-    println!("\nIn {asked}, most logs were harmed, and only Mainstay needed a command.");
+    println!(
+        "\nIn {asked}, half the logs or more were harmed, and only Mainstay needed a command."
+    );
     cases.retain(|(case, _)| case.is_worse());
     cases.sort_by_key(|(case, is_confirmed)| (!is_confirmed, case.sequence.steps.len()));
     for (case, is_confirmed) in &cases {
