@@ -25,6 +25,9 @@ const RECOVER_LIMIT: Duration = Duration::from_secs(300);
 
 pub(super) const REMOVED: &str = "removed from the cluster";
 
+/// The advice of a blank member with `existing` that finds no cluster.
+const BEGIN_AGAIN: &str = "begin again with --initial-cluster-state=new";
+
 /// Parts of the errors that tell the operator to give a member an empty directory.
 const REMEDIES: [&str; 5] = [
     REMOVED,
@@ -95,7 +98,9 @@ impl Operator {
     pub(super) async fn end(&mut self, sequence: &Sequence) -> Option<Ending> {
         tracing::info!(target: "mainstay_operator", "Undo what can be undone.");
         self.undo().await;
-        let needs_no_command = heals_by_itself(sequence) && self.oracle().fork.is_none();
+        let needs_no_command = heals_by_itself(sequence)
+            && self.oracle().fork.is_none()
+            && !self.oracle().has_recovered;
         let (mut exit, mut remedies_left) = (Exit::ByItself, 2);
         loop {
             let settled = self.settle(sequence).await;
@@ -285,6 +290,15 @@ impl Operator {
     async fn follow_remedies(&mut self, sequence: &Sequence) -> bool {
         let did = |action| sequence.steps.iter().any(|it| it.action == action);
         let has_removed = self.oracle().has_removed || did(Action::SetFlag(Flag::ForceNewCluster));
+        let all = Vec::from_iter(0..self.size);
+        let finds_no_cluster =
+            |i: &usize| self.machine(*i).exit.as_ref().is_some_and(|it| it.contains(BEGIN_AGAIN));
+        if all.iter().all(finds_no_cluster) {
+            tracing::info!(target: "mainstay_operator", "Begin again.");
+            all.iter().for_each(|i| self.machine(*i).added_with = None);
+            self.restart(Action::Wipe, &all, 0).await;
+            return true;
+        }
         let mut has_followed = false;
         for i in 0..self.size {
             let live = self.live_members().await;
@@ -366,11 +380,7 @@ fn heals_by_itself(sequence: &Sequence) -> bool {
             | Action::Delete(_)
             | Action::RevertPart(_)
             | Action::Reuse => damaged.extend(step.members.iter().copied()),
-            Action::Restore(_)
-            | Action::Remove
-            | Action::Replace
-            | Action::Demote
-            | Action::Recover => return false,
+            Action::Restore(_) | Action::Remove | Action::Replace | Action::Demote => return false,
             // These can use up a member's repairs, or put its damage on another member's volume.
             Action::Swap
             | Action::Fill

@@ -130,6 +130,8 @@ fn only_the_loss_of_most_logs_needs_a_command() {
         ("3 snapshot:1,2,3 write wait revert-store:1,2,3", Exit::ByItself),
         ("3 snapshot:2 write wait kill:1 wipe:1 revert:2", Exit::ByItself),
         ("3 snapshot:1,2,3 write wait partition:1,2 revert:1,3 wait revert:2", Exit::ByItself),
+        // The writes pass from m2 to the waiting m1, and back.
+        ("3 snapshot:1,2,3 kill:3 write wait revert:1 wait revert:2 wait revert:1", Exit::ByItself),
         ("2 wait wipe:2", Exit::ByItself),
         (
             "3 snapshot:2,3 write wait kill:2,3 delete-log:1 revert:2,3 start:2,3 write",

@@ -50,6 +50,8 @@ pub struct Settings {
     /// `--force-new-cluster`.
     pub is_forced: bool,
     pub permit: Permit,
+    /// Whether the member can replace its store now. A running one cannot.
+    pub may_catch_up: bool,
     /// Whether this process has created the data directory.
     pub is_new: bool,
     /// Whether the member knows the URL of any other member.

@@ -6,9 +6,7 @@ use mainstay_types::LogPosition;
 
 use crate::Comparison::Agree;
 use crate::classify::classify;
-use crate::{
-    CASES, Case, Command, Facts, History, Holds, Order, Peer, Permit, Report, Settings, Step,
-};
+use crate::{CASES, Case, Command, Facts, History, Holds, Order, Peer, Report, Settings, Step};
 
 /// How long another cluster must be silent before it counts as stopped. A shorter silence could be
 /// just a restart.
@@ -36,12 +34,8 @@ pub struct Decision<'a> {
     pub peer: Option<&'a Report>,
     /// What that peer has revealed, for an operator. It may be empty.
     pub detail: String,
-    /// The running peers with this member's history, best first. A rebuild copies from them.
+    /// The peers from which `Rebuild` or `CatchUp` copies the state, best first.
     pub sources: Vec<&'a Report>,
-    /// The peers whose later writes an old copy should fetch before its step, best first. It must
-    /// not vote, but it can keep writes that only a minority still has. That saves them if the
-    /// operator goes on to roll back the other members too.
-    pub last_holders: Vec<&'a Report>,
     /// What each peer with this member's history has committed. A candidate that lacks one of these
     /// entries must not get this member's vote.
     pub commits: Vec<(&'a Report, LogPosition)>,
@@ -125,6 +119,7 @@ pub fn decide_with<'a>(
     }
     clock.heir_since = is_heir(own, peers).then(|| clock.heir_since.unwrap_or(now));
 
+    let last_holders = last_holders(own, peers);
     let facts = Facts {
         command: match own.order {
             Some(Order::Lead { .. }) => Some(Command::Lead),
@@ -136,6 +131,7 @@ pub fn decide_with<'a>(
         permit: settings.permit,
         peer: class,
         has_quorum: peer.is_some_and(Report::leads),
+        can_catch_up: settings.may_catch_up && !last_holders.is_empty(),
         is_everyone_here: match own.holds.is_blank() {
             true => is_everyone_blank(own, settings, peers),
             false => clock.heir_since.is_some_and(|since| now - since >= STUCK),
@@ -148,10 +144,9 @@ pub fn decide_with<'a>(
         facts,
         peer,
         detail,
-        sources: fellows().filter(|it| it.is_running).collect(),
-        last_holders: match (facts.command, facts.permit, case.step) {
-            (None, Permit::Allowed, Step::Wait(_) | Step::Rejoin) => last_holders(own, peers),
-            _ => Vec::new(),
+        sources: match case.step {
+            Step::CatchUp => last_holders,
+            _ => fellows().filter(|it| it.is_running).collect(),
         },
         commits: fellows()
             .filter(|it| it.holds.keeps_promises() || it.has_writes_beyond(own))
@@ -161,20 +156,26 @@ pub fn decide_with<'a>(
     }
 }
 
-/// Computes [`Decision::last_holders`].
+/// Returns the peers with committed writes that `own` lacks and Raft cannot spread, best first.
+///
+/// An old copy does not vote, so rolling members back one after the other ends the quorum. Unless
+/// each of them fetches the later writes, the operator's next step may destroy their last copy.
 fn last_holders<'a>(own: &Report, peers: &'a [Report]) -> Vec<&'a Report> {
-    let mut kin =
-        Vec::from_iter(peers.iter().filter(|it| it.is_running && !it.has_forked_from(own)));
-    let running = own.voters().filter(|seat| kin.iter().any(|it| it.member == seat.id)).count();
-    // With a quorum, the rejoin copies the state anyway.
-    if own.holds != Holds::OldCopy || running > own.voters().count() / 2 {
+    let is_old = |it: &Report| it.holds == Holds::OldCopy;
+    let is_kin = |it: &&Report| (it.is_running || is_old(it)) && !it.has_forked_from(own);
+    let mut kin = Vec::from_iter(peers.iter().filter(is_kin));
+    let all = || kin.iter().copied().chain([own]);
+    let able = own.voters().filter(|seat| all().any(|it| it.member == seat.id && !is_old(it)));
+    let has_quorum = able.count() > own.voters().count() / 2;
+    if !all().any(is_old) || ((has_quorum || !is_old(own)) && kin.iter().any(|it| it.leads())) {
         return Vec::new();
     }
     // A directory in another place may be an operator's backup, which must stay as it is.
     kin.retain(|it| it.seat(own.member).is_some_and(|seat| !seat.is_elsewhere(&own.place)));
-    kin.retain(|it| it.contains(own) && it.has_writes_beyond(own));
-    kin.sort_by_key(|it| std::cmp::Reverse(it.committed()));
-    kin
+    kin.retain(|it| it.order.is_none() && it.contains(own) && it.has_writes_beyond(own));
+    kin.sort_by_key(|it| std::cmp::Reverse((it.committed(), it.is_running)));
+    // The next leader will have these writes.
+    if has_quorum && kin.first().is_some_and(|it| it.is_running) { Vec::new() } else { kin }
 }
 
 /// Tells whether no other peer of the same history has a more recent member list. A leader that the
@@ -271,7 +272,7 @@ mod tests {
     use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
 
     use super::*;
-    use crate::{Founding, Seat, Span};
+    use crate::{Founding, Permit, Seat, Span};
 
     fn span(index: u64, term: u64) -> Span {
         Span::unnamed(LogPosition::new(Index(index), Term(term)))
@@ -378,14 +379,22 @@ mod tests {
         (log(&mut peer).committed, peer.is_running) = (Index(10), true);
         let peers = [peer];
         for (place, permit, expected) in [
-            ("the volume", Permit::Allowed, 1),
-            ("the volume", Permit::Exhausted, 0),
-            ("a backup", Permit::Allowed, 0),
+            ("the volume", Permit::Allowed, true),
+            ("the volume", Permit::Exhausted, false),
+            ("a backup", Permit::Allowed, false),
         ] {
             own.place = place.to_owned();
-            let settings = Settings { permit, ..Settings::default() };
+            let settings = Settings { permit, may_catch_up: true, ..Settings::default() };
             let decision = decide(&own, &settings, &peers, &mut Clock::default());
-            assert_eq!(decision.last_holders.len(), expected, "{place}, {permit:?}");
+            assert_eq!(decision.case.step == Step::CatchUp, expected, "{place}, {permit:?}");
+        }
+        // An intact member fetches only from an old copy. From any other peer, Raft does it.
+        let ([mut peer], settings) =
+            (peers, Settings { may_catch_up: true, ..Settings::default() });
+        (own.holds, own.place, peer.is_running) = (Holds::Everything, peer.place.clone(), false);
+        for (holds, expected) in [(Holds::OldCopy, "last-holder"), (Holds::Everything, "intact")] {
+            let peers = [Report { holds, ..peer.clone() }];
+            assert_eq!(decide(&own, &settings, &peers, &mut Clock::default()).case.label, expected);
         }
     }
 

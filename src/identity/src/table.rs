@@ -31,6 +31,8 @@ pub struct Facts {
     pub peer: Peer,
     /// Whether that peer is a leader, so that its cluster has a quorum.
     pub has_quorum: bool,
+    /// Whether a peer can send later writes of this history, which no quorum is there to spread.
+    pub can_catch_up: bool,
     /// For a blank member: all listed members respond, and none has data. For any other member: all
     /// voters are present and cannot elect a leader, and this member has the longest log.
     pub is_everyone_here: bool,
@@ -47,6 +49,8 @@ pub enum Step {
     Join,
     /// Replace the store with a peer's copy. The id stays.
     Rebuild,
+    /// Replace an intact store with a peer's later state. Whether the member may vote stays as is.
+    CatchUp,
     /// Get a new id from the leader, quarantine the files, and begin again as a learner.
     Rejoin,
     /// Stop, and record that the member must never vote with this directory again.
@@ -113,14 +117,21 @@ impl Facts {
             && matches!(self.peer, Successor | Elsewhere | Doubtful | Invited | Vacancy)
     }
 
+    fn catches_up(&self) -> bool {
+        let is_eligible = matches!(self.holds, Everything | OldCopy) && self.peer != Rival;
+        let is_allowed = self.is_automatic() && self.permit == Permit::Allowed;
+        is_allowed && is_eligible && !self.is_outdated() && self.can_catch_up
+    }
+
     fn is_heir(&self) -> bool {
-        let is_eligible = self.holds.is_whole() && self.permit != Permit::Off;
+        let is_eligible = self.holds.is_whole() && self.permit != Permit::Off && !self.catches_up();
         self.is_automatic() && !self.is_outdated() && is_eligible && self.is_everyone_here
     }
 
     /// None of the rules above applies, and the directory is one of `holds`.
     fn has(&self, holds: &[Holds]) -> bool {
-        self.is_automatic() && !self.is_outdated() && !self.is_heir() && holds.contains(&self.holds)
+        let is_decided = self.is_outdated() || self.catches_up() || self.is_heir();
+        self.is_automatic() && !is_decided && holds.contains(&self.holds)
     }
 
     fn needs_id(&self) -> bool {
@@ -204,8 +215,11 @@ pub const CASES: &[Case] = &[
     case("fork-ended", Step::Open,
         "After a fork, the peers have this member's history again.",
         |it| it.has(&[Fork]) && matches!(it.peer, Fellow | Ahead)),
+    case("last-holder", Step::CatchUp,
+        "Members were rolled back, and a peer has later writes that no quorum can spread.",
+        Facts::catches_up),
     case("all-present", Step::Lead,
-        "All voters are present, too few can vote, half have their files, and this log is longest.",
+        "All voters are present, none can be elected, half have files, and this log is longest.",
         Facts::is_heir),
 
     case("damaged-store", Step::Rebuild,
@@ -349,10 +363,11 @@ mod tests {
                                 permit,
                                 peer,
                                 has_quorum,
+                                can_catch_up: bits & 4 != 0,
                                 is_everyone_here,
                             }
                         };
-                        all.extend((0..4).flat_map(|bits| peers.map(|peer| facts(peer, bits))));
+                        all.extend((0..8).flat_map(|bits| peers.map(|peer| facts(peer, bits))));
                     }
                 }
             }
@@ -379,6 +394,7 @@ mod tests {
             Step::Bootstrap => "bootstraps",
             Step::Join => "joins",
             Step::Rebuild => "rebuilds",
+            Step::CatchUp => "fetches them first",
             Step::Rejoin => "rejoins",
             Step::Retire => "gives up its ID",
             Step::Halt => "stops serving",

@@ -71,7 +71,7 @@ fn wrong_step(label: &str) -> Step {
     match label {
         "intact" => Step::Wait(Wait::ForPeers),
         "copy-runs" | "outdated" | "forked" | "forced-by-mistake" | "recovering" => Step::Open,
-        "two-histories" => Step::Lead,
+        "two-histories" | "last-holder" => Step::Lead,
         "fork-ended" => Step::Wait(Wait::TwoHistories),
         "all-present" | "damaged-store" | "chosen" | "follows" => Step::Wait(Wait::NoQuorum),
         "lost-promises" | "invited" => Step::Join,

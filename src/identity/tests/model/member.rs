@@ -128,13 +128,12 @@ impl World {
             (Step::Rejoin, Some(peer)) if peer.leads() => {
                 return self.rejoin(rules, host, own, peer);
             }
-            (Step::Wait(_), _) => self.rebuild(host, &decision.last_holders),
-            (Step::Rebuild, _) => self.rebuild(host, &decision.sources),
+            (Step::Rebuild | Step::CatchUp, _) => self.rebuild(host, &decision.sources),
             (Step::Retire, _) => self.note(host, Finding::LostPromises),
             (Step::Halt, _) => self.note(host, Finding::Forked),
             (Step::Lead, _) => self.lead(host, own),
             (Step::Refuse(_), _) => self.restart(host, Stage::Failing),
-            (Step::Join | Step::Rejoin, _) => {}
+            (Step::Join | Step::Rejoin | Step::Wait(_), _) => {}
         }
         Ok(())
     }

@@ -84,7 +84,7 @@ impl World {
                 let files = self.directories().filter_map(|it| it.files.as_ref());
                 let left = files.fold(0, |all, it| all | self.protected(it));
                 let own = machine.dir.files.as_ref().map_or(0, Files::writes);
-                // Nobody can know of a member that has just gone on alone behind a blank duplicate.
+                // Nobody can know of a member that has just gone on alone behind a duplicate.
                 let hides_leader =
                     self.truth.has_begun_again && each(ALL).any(|it| self.route(it) != it);
                 ensure(
@@ -104,7 +104,9 @@ impl World {
                     "6: a member waits after a fork has ended",
                 )
             }
-            Step::Rebuild => ensure(flags.permit == Permit::Allowed, "5: a repair hides its cause"),
+            Step::Rebuild | Step::CatchUp => {
+                ensure(flags.permit == Permit::Allowed, "5: a repair hides its cause")
+            }
             Step::Join | Step::Rejoin => {
                 let Some(peer) = it.peer else { return Ok(()) };
                 let seat = peer.seat_at(&[url(address(host))]);

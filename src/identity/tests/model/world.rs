@@ -332,6 +332,7 @@ impl World {
             has_default_token: flags.token == DEFAULT_TOKEN,
             is_forced: flags.is_forced && !self.is_running(host),
             permit: if flags.is_forced { Permit::Off } else { flags.permit },
+            may_catch_up: !self.is_running(host),
             is_new: process.is_new,
             knows_peers: has_peers || lists_others,
             abandoned: dir.abandoned.clone(),

@@ -15,6 +15,7 @@ use tracing::{info, warn};
 
 use super::StartError;
 use super::addresses::look_up;
+use super::donor::Offer;
 use super::recovery::Recovery;
 
 /// The time limit for verifying a store that may still be usable. A supervisor would repeatedly
@@ -43,6 +44,7 @@ impl Recovery<'_> {
     /// permission.
     pub(super) async fn inspect(&mut self, distrusts_store: bool) -> Result<Found, StartError> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let mut offer = self.donor.withdraw().await;
         let mut opened = self.open(distrusts_store).await;
         if let Err(StartError::Boot(error)) = &opened
             && error.loss().is_some()
@@ -99,6 +101,12 @@ impl Recovery<'_> {
         let _ = datadir::claim_log(disk, paths, holds.keeps_promises());
         let first_level = datadir::first_level(disk, paths).min(self.config.supported_level());
         let store_level = report.cluster_level.max(first_level);
+        if holds == Holds::OldCopy && !rebuild::is_requested(disk, paths) {
+            *offer = report
+                .history
+                .as_ref()
+                .map(|it| Offer { own: report.member, committed: it.committed });
+        }
         Ok(Found { report: Report { holds, store_level, ..report }, booted, loss })
     }
 

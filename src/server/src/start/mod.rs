@@ -64,6 +64,7 @@ mod certificates;
 mod client_ports;
 mod corrupt_check;
 mod discovery;
+mod donor;
 mod early_ports;
 mod expiry;
 mod import;
@@ -373,12 +374,13 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags));
     let (mut peer_sockets, mut metrics_sockets, mut client_sockets) =
         (Vec::new(), Vec::new(), Vec::new());
+    let donor = donor::Donor::new(&runtime, &repairs.paths);
     for (url, listener) in config.listen_peer_urls.iter().zip(peer_listeners) {
         let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
         silence(&config).limit(&mut options.http2);
         options.connections = for_peers.clone();
         let mut socket = Port::new(listener, options);
-        socket.answer_peers(&runtime.for_peers(), &repairs);
+        socket.answer_peers(&runtime.for_peers(), &repairs, donor.clone());
         peer_sockets.push(socket);
     }
     for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
@@ -392,7 +394,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         client_sockets.push(Port::new(listener, options));
     }
     let probed = metrics_sockets.iter_mut().chain(&mut client_sockets).collect();
-    let recovery = Recovery::new(&config, &runtime, &repairs, probed).map_err(add_remedy)?;
+    let recovery = Recovery::new(&config, &runtime, &repairs, probed, donor).map_err(add_remedy)?;
     let (booted, settings) = boot(recovery).await.map_err(add_remedy)?;
     // Every peer that has called so far was rejected because this member was starting. From now
     // on, a call is only noted if the peer is starting itself, or disagrees with this member.

@@ -114,28 +114,34 @@ impl Recovery<'_> {
         Ok(rebuild::end_request(disk, paths)?)
     }
 
-    /// Tries to replace the store of an old copy with the later state of one of the `sources`.
-    /// Returns `true` on success. The member still must not vote.
-    pub(super) async fn catch_up(&mut self, own: &Report, sources: &[&Report]) -> bool {
-        // Once is enough. A source that goes on writing has a quorum, and would always be ahead.
-        let is_due = !self.has_caught_up && !sources.is_empty();
-        let Some(history) = own.history.as_ref().filter(|_| is_due) else {
-            return false;
-        };
-        let Ok(mut identity) = self.identity() else { return false };
+    /// Makes one attempt to replace the store with the later state of one of the `sources`. The log
+    /// and the repair record stay, so an old copy still must not vote.
+    pub(super) async fn catch_up(
+        &mut self,
+        own: &Report,
+        sources: &[&Report],
+    ) -> Result<(), Obstacle> {
+        let history = own.history.as_ref().expect("a whole directory has a history");
+        let mut identity = self.identity().map_err(|it| Obstacle::Temporary(it.to_string()))?;
         self.answer_probes();
         identity.base.index = history.committed.max(history.last_write).next();
-        let Ok(storage) = self.copy_from(sources, &identity).await else { return false };
-        self.has_caught_up = true;
+        let storage = self.copy_from(sources, &identity).await?;
         let (disk, stores) = (&*self.runtime.disk(), &self.repairs.paths.stores);
         let (dir, copied) = (storage.dir(), terms::stored(&storage));
         storage.close().wait();
+        self.runtime.crash_point("copy_complete");
         // Another process may have taken the source's place since its report.
-        let switched = copied.contains(history) && generations::switch(disk, stores, &dir).is_ok();
-        // This deletes the store that is not current, because the rejoin needs its room. After an
-        // error, the next start does that.
-        let _ = generations::current(disk, stores);
-        switched
+        if !copied.contains(history) {
+            disk.remove_dir_all(&dir)?;
+            return Err(Obstacle::Temporary("the copy has another history".to_owned()));
+        }
+        generations::switch(disk, stores, &dir)?;
+        self.runtime.crash_point("store_rebuilt");
+        // This deletes the old store, because a rejoin needs its room.
+        generations::current(disk, stores)?;
+        self.identity = None;
+        warn!("fetched the later writes of a peer, because members were rolled back");
+        Ok(())
     }
 
     /// Builds a new store from this member's own rows, which repairs a damaged index. Does nothing

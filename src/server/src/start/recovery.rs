@@ -36,6 +36,7 @@ use mainstay_types::{ClusterId, NodeId, StoreId};
 use mainstay_wal::WalOptions;
 use tracing::{info, warn};
 
+use super::donor::Donor;
 use super::early_ports::Port;
 use super::inspect::Found;
 use super::new_member::{Initial, founding, initial_members};
@@ -66,7 +67,9 @@ pub(super) struct Recovery<'a> {
     /// Caches the result of `Recovery::identity`, which has to read the WAL.
     pub(super) identity: Option<rebuild::Identity>,
     pub(super) has_tried_own_rows: bool,
-    pub(super) has_caught_up: bool,
+    /// The earliest time for another `Step::CatchUp`. A source that keeps writing is always ahead.
+    next_catch_up: Instant,
+    pub(super) donor: Donor,
     pub(super) has_read_twice: bool,
     pub(super) began: Instant,
     pub(super) lock: Arc<Lock>,
@@ -116,6 +119,7 @@ impl<'a> Recovery<'a> {
         runtime: &'a Runtime,
         repairs: &'a Arc<Repairs>,
         probe_ports: Vec<&'a mut Port>,
+        donor: Donor,
     ) -> Result<Self, StartError> {
         let (disk, paths) = (&*runtime.disk(), &repairs.paths);
         let lock = Arc::new(datadir::take(disk, paths)?);
@@ -147,7 +151,8 @@ impl<'a> Recovery<'a> {
             heard: BTreeSet::new(),
             identity: None,
             has_tried_own_rows: false,
-            has_caught_up: false,
+            next_catch_up: runtime.now(),
+            donor,
             has_read_twice: false,
             began: runtime.now(),
             lock,
@@ -177,6 +182,8 @@ impl<'a> Recovery<'a> {
             let peers = if is_just_made { Peers::default() } else { self.survey(&own).await };
             // An order may have arrived during the survey.
             let own = self.publish(&found);
+            self.settings.may_catch_up =
+                last_step != Some(Step::CatchUp) && self.next_catch_up <= self.runtime.now();
             clock.now = self.runtime.now().0;
             let decision = decide(&own, &self.settings, &peers.reports, &mut clock);
             self.remember(&decision).await;
@@ -198,6 +205,11 @@ impl<'a> Recovery<'a> {
             let is_optional = std::mem::take(&mut distrusts_store) && own.holds == Holds::Log;
             match done {
                 Ok(()) => rounds = 0,
+                Err(Obstacle::Temporary(why) | Obstacle::Permanent(why))
+                    if step == Step::CatchUp =>
+                {
+                    warn!(error = why, "the later writes of a peer were not fetched");
+                }
                 Err(Obstacle::Temporary(why) | Obstacle::Permanent(why)) if is_optional => {
                     warn!(error = why, "the store was not rebuilt");
                 }
@@ -327,9 +339,7 @@ impl<'a> Recovery<'a> {
         if !matches!(step, Step::Wait(_)) {
             // Close the files, which the step may move.
             found.booted = None;
-        }
-        if self.catch_up(own, &decision.last_holders).await {
-            return Ok(());
+            drop(self.donor.withdraw().await);
         }
         match step {
             // A fork has ended, but the store is damaged, so its rebuild comes first.
@@ -340,6 +350,16 @@ impl<'a> Recovery<'a> {
             }
             Step::Join => self.join(own, peer()).await,
             Step::Rebuild => self.rebuild(own, &decision.sources, &cause).await,
+            Step::CatchUp => {
+                // No peer may conclude from our old history that it has to go on alone.
+                self.repairs.set_report(Report { holds: Holds::Unknown, ..own.clone() });
+                let began = self.runtime.now();
+                let done = self.catch_up(own, &decision.sources).await;
+                // After a failure, leave the peers enough time to find that all are present.
+                let pause = if done.is_ok() { PAUSE } else { 30 * PAUSE };
+                self.next_catch_up = self.runtime.now() + pause + 4 * (self.runtime.now() - began);
+                done
+            }
             Step::Rejoin => self.rejoin(own, peer(), is_repair.then_some(&cause)).await,
             Step::Retire => self.condemn(Finding::LostPromises, detail).await,
             Step::Halt => self.condemn(Finding::Forked, detail).await,
@@ -368,7 +388,9 @@ impl<'a> Recovery<'a> {
                     warn!(address, error, "failed to get cluster response");
                 }
                 let text = "cannot fetch cluster info from peer urls: could not retrieve cluster \
-                            information from the given URLs";
+                            information from the given URLs. Start the other members. If none has \
+                            data, run `mainstayutl snapshot restore`, or begin again with \
+                            --initial-cluster-state=new";
                 Err(StartError::Bootstrap(text.to_owned()).into())
             }
         }
@@ -530,7 +552,7 @@ impl<'a> Recovery<'a> {
             self.show_import(ImportStage::Joining);
         }
         debug_assert_eq!(own.member, booted.id);
-        (booted, Settings { is_forced: false, ..self.settings })
+        (booted, Settings { is_forced: false, may_catch_up: false, ..self.settings })
     }
 
     /// Starts answering health probes, and publishes `repair` as the one in progress.

@@ -106,7 +106,8 @@ fn walk(
     Ok(at == log.base)
 }
 
-pub(super) fn close(machine: Machine) {
+/// Closes the store of `machine`, and waits until it can be opened again.
+pub fn close(machine: Machine) {
     let storage = machine.storage();
     drop(machine);
     storage.close().wait();

@@ -7,7 +7,7 @@ use mainstay_identity::{EMPTY_ORIGIN, History, Report, Seat, Span};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
-use mainstay_types::{ClusterId, HistoryName, NodeId, StoreId, Term};
+use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
 use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::{BootError, Booted, DataDirPaths, io};
@@ -121,8 +121,8 @@ pub fn of_remains(
         let own = report.seats.iter().find(|it| it.store.is_some() && it.store == report.store);
         report.member = own.map(|it| it.id).unwrap_or_default();
     }
-    if let Some(storage) = machine.map(|it| it.storage()) {
-        storage.close().wait();
+    if let Some(machine) = machine {
+        super::replay::close(machine);
     }
     (report, is_whole)
 }
@@ -153,6 +153,19 @@ pub(super) fn open_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Machin
     let dir = generations::peek(disk, &paths.stores).map_err(io(&paths.stores))?;
     let dir = dir.ok_or_else(|| StorageError::Missing(paths.stores.clone()))?;
     Ok(Machine::open(Storage::open(&dir, StorageOptions::default())?, MachineOptions::default())?)
+}
+
+/// Opens the store of a member that does not run, and applies its log up to `committed` in memory.
+pub fn committed_state(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    committed: Index,
+) -> Result<Machine, BootError> {
+    let mut machine = open_store(disk, paths)?;
+    for entry in salvaged_entries(disk, paths, &machine).iter().filter(|it| it.index <= committed) {
+        machine.try_apply(entry)?;
+    }
+    Ok(machine)
 }
 
 /// Returns the entries that follow the state of `machine`, up to the first damage in the log.
