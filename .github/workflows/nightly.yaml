@@ -13,6 +13,8 @@ jobs:
         command:
           - scripts/sim --seconds 7200
           - scripts/sim properties
+          - scripts/check docs
+          - scripts/long/oldest-rust
           - scripts/evidence mutants
           - scripts/evidence fuzzing tla
           - scripts/evidence 'faults-*'
