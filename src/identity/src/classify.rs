@@ -322,7 +322,9 @@ fn as_former_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
 
 /// Classifies a peer whose cluster has already used this member's `seat` with another directory.
 fn taken(own: &Report, peer: &Report, seat: &Seat) -> Class {
-    if seat.is_elsewhere(&own.place) {
+    // The member was created on its volume, but first served while that was not mounted.
+    let is_back = own.member == seat.id && seat.lies_beneath(&own.place);
+    if seat.is_elsewhere(&own.place) && !is_back {
         let text = format!("the data of this member was in {}, not in {}", seat.place, own.place);
         return (Peer::Elsewhere, text);
     }

@@ -399,6 +399,20 @@ mod tests {
     }
 
     #[test]
+    fn a_member_rejoins_when_its_volume_is_back_but_not_when_it_is_missing() {
+        let (root, volume) = ("/data on the volume at /", "/data on the volume at /data");
+        for (before, now, expected) in
+            [(root, volume, "lost-promises"), (volume, root, "misplaced")]
+        {
+            let own = Report { place: now.to_owned(), ..voter(1, Holds::OldCopy) };
+            let mut peers = [Report { leader: Some(NodeId(2)), ..voter(2, Holds::Everything) }];
+            peers[0].seats[0].place = before.to_owned();
+            let decision = decide(&own, &Settings::default(), &peers, &mut Clock::default());
+            assert_eq!(decision.case.label, expected);
+        }
+    }
+
+    #[test]
     fn an_election_among_removed_members_does_not_keep_them_serving() {
         let (mut own, mut peer) = (voter(1, Holds::Everything), voter(2, Holds::Everything));
         log(&mut own).push(Span { writes_before: Some(5), ..span(6, 3) });

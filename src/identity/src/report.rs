@@ -77,6 +77,17 @@ impl Seat {
     pub(crate) fn is_elsewhere(&self, place: &str) -> bool {
         !self.place.is_empty() && self.place != place
     }
+
+    /// Returns `true` if `place` has the same path on a volume that is mounted over this one, as
+    /// "/data on the volume at /data" is over "/data on the volume at /".
+    pub(crate) fn lies_beneath(&self, place: &str) -> bool {
+        self.place.split(" and ").zip(place.split(" and ")).all(|(below, above)| {
+            let mounts = below.rsplit_once(" at ").zip(above.rsplit_once(" at "));
+            let is_deeper =
+                mounts.is_some_and(|((_, below), (_, above))| above.len() > below.len());
+            below == above || (is_deeper && below.split(' ').next() == above.split(' ').next())
+        })
+    }
 }
 
 /// What a member holds, and what it knows about its cluster. What it cannot read is 0 or empty.
