@@ -81,12 +81,14 @@ impl Seat {
     /// Returns `true` if `place` has the same path on a volume that is mounted over this one, as
     /// "/data on the volume at /data" is over "/data on the volume at /".
     pub(crate) fn lies_beneath(&self, place: &str) -> bool {
-        self.place.split(" and ").zip(place.split(" and ")).all(|(below, above)| {
-            let mounts = below.rsplit_once(" at ").zip(above.rsplit_once(" at "));
-            let is_deeper =
-                mounts.is_some_and(|((_, below), (_, above))| above.len() > below.len());
-            below == above || (is_deeper && below.split(' ').next() == above.split(' ').next())
-        })
+        // A `--wal-dir` adds a second part.
+        self.place.split(" and ").count() == place.split(" and ").count()
+            && self.place.split(" and ").zip(place.split(" and ")).all(|(below, above)| {
+                let mounts = below.rsplit_once(" at ").zip(above.rsplit_once(" at "));
+                let is_deeper =
+                    mounts.is_some_and(|((_, below), (_, above))| above.len() > below.len());
+                below == above || (is_deeper && below.split(' ').next() == above.split(' ').next())
+            })
     }
 }
 
