@@ -213,16 +213,21 @@ fn make_unreadable(data: &Path, file: &Path, sector: usize) -> Result<()> {
     const IMAGE: &str = "/run/unreadable.img";
     const LAST: usize = (1 << 30) / SECTOR - 1;
     let (path, data, file) = (data.join(file), data.display(), file.display());
-    hosts::run(&format!("mkfs.ext4 -q -b {SECTOR} -d {data} {IMAGE} {}", LAST + 1))?;
-    for request in [format!("setb {LAST}"), format!("bmap /{file} {sector} {LAST}")] {
+    // Like the real volume, the copy must be a mounted folder, or the member would seem misplaced.
+    const ROOT: &str = "/run/unreadable";
+    fs::create_dir(ROOT)?;
+    hosts::run(&format!("cp -a {data} {ROOT}/volume"))?;
+    hosts::run(&format!("mkfs.ext4 -q -b {SECTOR} -d {ROOT} {IMAGE} {}", LAST + 1))?;
+    for request in [format!("setb {LAST}"), format!("bmap /volume/{file} {sector} {LAST}")] {
         harness::run(Command::new("debugfs").args(["-w", "-R", &request, IMAGE]))?;
     }
     // Exit code 1 means that e2fsck has corrected the block counts.
     let checked = Command::new("e2fsck").args(["-fy", IMAGE]).output()?;
     ensure!(matches!(checked.status.code(), Some(0 | 1)), "e2fsck: {checked:?}");
-    hosts::run(&format!("flock /dev/loop-control mount -o loop,noinit_itable {IMAGE} {data}"))?;
+    hosts::run(&format!("flock /dev/loop-control mount -o loop,noinit_itable {IMAGE} {ROOT}"))?;
+    hosts::run(&format!("mount --bind {ROOT}/volume {data}"))?;
     File::options().write(true).open(IMAGE)?.set_len(u64::try_from(LAST * SECTOR)?)?;
-    let device = Command::new("findmnt").args(["-no", "SOURCE", &data.to_string()]).output()?;
+    let device = Command::new("findmnt").args(["-no", "SOURCE", ROOT]).output()?;
     hosts::run(&format!("losetup --set-capacity {}", String::from_utf8(device.stdout)?.trim()))?;
     ensure!(fs::read(path).is_err(), "the file is still readable");
     Ok(())
