@@ -1,4 +1,4 @@
-//! ECDSA on the curve P-521, which ring does not have.
+//! ECDSA on the curve P-521, and with SHA-512 on any curve. Go accepts both, and ring neither.
 //!
 //! etcd's `--auto-tls` makes keys on this curve, and some certificate authorities do too. This
 //! module adds the curve to the provider of rustls for certificate chains, for the keys of the
@@ -10,9 +10,9 @@
 use std::sync::{Arc, LazyLock};
 
 use p521::SecretKey;
+use p521::ecdsa::DerSignature;
 use p521::ecdsa::signature::Signer as _;
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
-use p521::ecdsa::{DerSignature, Signature, VerifyingKey};
 use p521::pkcs8::DecodePrivateKey as _;
 use rustls::crypto::{CryptoProvider, KeyProvider, WebPkiSupportedAlgorithms};
 use rustls::sign::{Signer, SigningKey, public_key_to_spki};
@@ -48,21 +48,23 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
         };
         *algorithms = [*algorithms, own].concat().leak();
     }
-    // List the P-521 scheme last, as the least preferred. Otherwise, a TLS 1.2 peer might use its
-    // hash, SHA-512, with a key on another curve, which ring cannot verify.
+    // This scheme comes last, as the least preferred, because ring is much faster.
     mapping.push((SCHEME, &OWN[2..]));
     WebPkiSupportedAlgorithms { all: [ring.all, &OWN].concat().leak(), mapping: mapping.leak() }
 });
 
-static OWN: [&dyn SignatureVerificationAlgorithm; 3] =
-    [&Verification::Sha256, &Verification::Sha384, &Verification::Sha512];
+static OWN: [&dyn SignatureVerificationAlgorithm; 5] = [
+    &Verification { curve: alg_id::ECDSA_P521, hash: alg_id::ECDSA_SHA256 },
+    &Verification { curve: alg_id::ECDSA_P521, hash: alg_id::ECDSA_SHA384 },
+    &Verification { curve: alg_id::ECDSA_P521, hash: alg_id::ECDSA_SHA512 },
+    &Verification { curve: alg_id::ECDSA_P256, hash: alg_id::ECDSA_SHA512 },
+    &Verification { curve: alg_id::ECDSA_P384, hash: alg_id::ECDSA_SHA512 },
+];
 
-/// Verifies P-521 signatures. The variant selects the hash function.
 #[derive(Debug)]
-enum Verification {
-    Sha256,
-    Sha384,
-    Sha512,
+struct Verification {
+    curve: AlgorithmIdentifier,
+    hash: AlgorithmIdentifier,
 }
 
 impl SignatureVerificationAlgorithm for Verification {
@@ -72,26 +74,32 @@ impl SignatureVerificationAlgorithm for Verification {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
-        let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
-        let verified = match self {
-            Self::Sha256 => key.verify_prehash(&Sha256::digest(message), &signature),
-            Self::Sha384 => key.verify_prehash(&Sha384::digest(message), &signature),
-            Self::Sha512 => key.verify_prehash(&Sha512::digest(message), &signature),
+        let hash = match self.hash {
+            alg_id::ECDSA_SHA256 => Sha256::digest(message).to_vec(),
+            alg_id::ECDSA_SHA384 => Sha384::digest(message).to_vec(),
+            _ => Sha512::digest(message).to_vec(),
+        };
+        macro_rules! verify_on {
+            ($curve:ident) => {
+                $curve::ecdsa::VerifyingKey::from_sec1_bytes(public_key).and_then(|key| {
+                    key.verify_prehash(&hash, &$curve::ecdsa::Signature::from_der(signature)?)
+                })
+            };
+        }
+        let verified = match self.curve {
+            alg_id::ECDSA_P256 => verify_on!(p256),
+            alg_id::ECDSA_P384 => verify_on!(p384),
+            _ => verify_on!(p521),
         };
         verified.map_err(|_| InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        alg_id::ECDSA_P521
+        self.curve
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        match self {
-            Self::Sha256 => alg_id::ECDSA_SHA256,
-            Self::Sha384 => alg_id::ECDSA_SHA384,
-            Self::Sha512 => alg_id::ECDSA_SHA512,
-        }
+        self.hash
     }
 }
 

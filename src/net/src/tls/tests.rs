@@ -434,8 +434,12 @@ fn keys_on_p521_work_on_both_sides_and_in_both_versions() {
 }
 
 #[test]
-fn a_changed_signature_on_p521_is_rejected() {
-    let (leaf, ca) = (der(&fixture("p521.pem")), der(&fixture("p521-ca.pem")));
+fn signatures_that_ring_lacks_are_verified() {
+    ["p521", "p256-sha512", "p384-sha512"].into_iter().for_each(only_the_real_signature_passes);
+}
+
+fn only_the_real_signature_passes(name: &str) {
+    let [leaf, ca] = ["", "-ca"].map(|end| der(&fixture(&format!("{name}{end}.pem"))));
     let (algorithms, now) = (platform().cryptography.signature_verification_algorithms, platform());
     let verdict = |leaf: &CertificateDer<'_>| {
         let roots = [ca.clone()];
