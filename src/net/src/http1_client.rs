@@ -26,15 +26,30 @@ pub async fn fetch(
     tls: Option<&Arc<ClientTls>>,
     path: &str,
 ) -> io::Result<(String, Vec<u8>)> {
+    request(runtime, address, tls, &format!("GET {path}"), "", &[]).await
+}
+
+/// Like [`fetch`], for any method. `line` is the method and the path, and each of the `headers`
+/// ends with CRLF. The code 204 counts as a success too.
+pub async fn request(
+    runtime: &Runtime,
+    address: &Address,
+    tls: Option<&Arc<ClientTls>>,
+    line: &str,
+    headers: &str,
+    body: &[u8],
+) -> io::Result<(String, Vec<u8>)> {
     let stream = runtime.connect(address).await?;
     let host = match address {
         Address::Tcp { host, .. } => host.as_str(),
         Address::Unix(_) => "localhost",
     };
     // Use HTTP/1.0, so that the response has no chunked encoding.
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
+    let length = body.len();
+    let head = format!("{line} HTTP/1.0\r\nHost: {host}\r\nContent-Length: {length}\r\n{headers}");
+    let request = [head.as_bytes(), b"\r\n", body].concat();
     let response = match tls {
-        Some(tls) => exchange(tls.connect(host, stream).await?, &request).await?,
+        Some(tls) => exchange(tls.connect_http1(host, stream).await?, &request).await?,
         None => exchange(stream, &request).await?,
     };
     let wrong = || io::Error::new(io::ErrorKind::InvalidData, "the server did not send the page");
@@ -43,9 +58,9 @@ pub async fn fetch(
 
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: &str,
+    request: &[u8],
 ) -> io::Result<Vec<u8>> {
-    stream.write_all(request.as_bytes()).await?;
+    stream.write_all(request).await?;
     stream.flush().await?;
     // NB: etcd leaves the connection open after its response, so do not wait for EOF.
     let mut response = Vec::new();
@@ -63,9 +78,11 @@ async fn exchange(
 
 /// Tells whether a response has as many bytes as its head announces.
 fn is_complete(response: &[u8]) -> bool {
-    let Some((head, body)) = split(response) else { return false };
+    // The body of an error is of no interest.
+    let has_head = || response.windows(4).any(|bytes| bytes == b"\r\n\r\n");
+    let Some((head, body)) = split(response) else { return has_head() };
     let length = field(&head, "content-length").and_then(|text| text.parse().ok());
-    length.is_some_and(|length| body.len() >= length)
+    length.map_or(head.split(' ').nth(1) == Some("204"), |length| body.len() >= length)
 }
 
 /// Returns the value of a field in the head of a response.
@@ -79,7 +96,7 @@ fn split(response: &[u8]) -> Option<(String, Vec<u8>)> {
     let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
     let head = std::str::from_utf8(&response[..end]).ok()?;
     let code = head.strip_prefix("HTTP/1.")?.split(' ').nth(1)?;
-    (code == "200").then(|| (head.to_owned(), response[end + 4..].to_vec()))
+    matches!(code, "200" | "204").then(|| (head.to_owned(), response[end + 4..].to_vec()))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub mod tls;
 
 pub use caller::{ConnectionInfo, ConnectionMemory, origin};
 pub use channel::{Change, Channel, ChannelOptions, Page, was_not_sent};
-pub use http1_client::fetch;
+pub use http1_client::{fetch, request};
 pub use listener::body::RequestBody;
 pub use listener::serve::{Handler, Serving, serve, serve_on};
 pub use listener::threads::Threads;

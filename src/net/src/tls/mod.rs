@@ -419,11 +419,36 @@ impl ClientTls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
+        let stream = self.handshake(self.config()?, host, stream).await?;
+        if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+            let text = "the server does not support HTTP/2";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+        Ok(stream)
+    }
+
+    /// Like [`Self::connect`], without offering HTTP/2.
+    pub(super) async fn connect_http1<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        host: &str,
+        stream: S,
+    ) -> io::Result<tokio_rustls::client::TlsStream<S>> {
+        let mut config = (*self.config()?).clone();
+        config.alpn_protocols.clear();
+        self.handshake(Arc::new(config), host, stream).await
+    }
+
+    async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        config: Arc<rustls::ClientConfig>,
+        host: &str,
+        stream: S,
+    ) -> io::Result<tokio_rustls::client::TlsStream<S>> {
         // Strip the trailing dot of a fully qualified DNS name, because certificates omit it.
         let name = self.options.server_name.as_deref().unwrap_or(host).trim_end_matches('.');
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "not a server name"))?;
-        let connector = TlsConnector::from(self.config()?);
+        let connector = TlsConnector::from(config);
         let stream = connector.connect(name, stream).await.map_err(|error| {
             rejection(&error)
                 .map_or(error, |text| io::Error::new(io::ErrorKind::PermissionDenied, text))
@@ -431,12 +456,6 @@ impl ClientTls {
         // Checking after the handshake is safe: no request has been sent to the server yet.
         let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
         self.options.allowed.check(shown, self.bundle.is_some())?;
-        if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the server does not support HTTP/2",
-            ));
-        }
         Ok(stream)
     }
 
