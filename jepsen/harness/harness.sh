@@ -135,7 +135,8 @@ free_port() {
     local port
     for _ in {1..1000}; do
         port=$((20000 + RANDOM % 12000))
-        take_port $port && echo $port && return
+        # Beside an etcd, Mainstay also listens at its --switch-port-offset.
+        take_port $port && take_port $((port + 113)) && echo $port && return
     done
     echo "there is no free port" >&2
     return 1

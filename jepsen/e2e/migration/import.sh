@@ -5,7 +5,6 @@
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
-import() { "$mainstayutl" import --data-dir "$dir/data" "$@" 2>&1; }
 initial_cluster 1
 cluster_flags=(--data-dir "$dir/data" --bcrypt-cost 4)
 # facts FLAG…: prints everything that a client can see, except remaining TTLs and Raft terms.
@@ -42,15 +41,11 @@ e user grant-role anna reader >/dev/null
 e auth enable >/dev/null
 root=(--user root:secret)
 before=$(facts "${root[@]}")
-like "a running etcd is rejected" 'stop etcd first' "$(import)"
+rejects "a running etcd is rejected" 1 'stop etcd first' --data-dir "$dir/data"
 stop
-(cd "$dir/data" && find . -type f -exec sha256sum {} +) >"$dir/sums"
-like "the import" 'the data is converted' "$(import)"
-same "it changes no file of etcd" "" "$(env -C "$dir/data" sha256sum --quiet -c "$dir/sums" 2>&1)"
 start 1
 stop
-like "the log names the way back" 'return-to-etcd' "$(cat "$dir/m1.log")"
-like "a second import has nothing to do" 'belongs to Mainstay already' "$(import)"
+like "the log names the way back" 'switch --back' "$(cat "$dir/m1.log")"
 for flag in --force-new-cluster=false --force-new-cluster; do
     server=$etcd launch 1 "$flag"
     ended
@@ -83,18 +78,17 @@ rm -rf "$dir/data"
 server=$etcd start 1 --wal-dir "$dir/wal"
 for i in {1..30}; do e put "k$i" "$i"; done >/dev/null
 crash
-like "the import" 'the data is converted' "$(import --wal-dir "$dir/wal")"
 start 1 --wal-dir "$dir/wal"
 same "every acknowledged write is there" 30 "$(e get k --prefix --keys-only | grep -c k)"
-identity() { e get k -w json | jq .header.cluster_id; }
-before=$(identity)
-restore=$(c return-to-etcd final.db --etcd-version=3.7 2>&1 | grep etcdutl)
+e put k31 31 >/dev/null
 crash
+save() { "$mainstayutl" snapshot export final.db --data-dir data "$@" 2>&1; }
+like "an export without the log" 'Give --wal-dir' "$(save)"
+like "an export" 'Saved the state' "$(save --wal-dir wal)"
 rm -r "$dir"/{data,wal}
-DIR=$dir/data WAL_DIR=$dir/wal PATH=$reference:$PATH sh -c "$restore" >restore.log 2>&1
+"$etcdutl" snapshot restore final.db --data-dir data --wal-dir wal >restore.log 2>&1
 server=$etcd start 1 --wal-dir "$dir/wal"
-same "etcd has them after the return" 30 "$(e get k --prefix --keys-only | grep -c k)"
-same "no old member could join that cluster" new "$([ "$(identity)" = "$before" ] || echo new)"
+same "etcd has them after the export" 31 "$(e get k --prefix --keys-only | grep -c k)"
 stop
 
 echo "== an etcd 3.5 whose database lists removed members"
@@ -103,6 +97,8 @@ server=$old cluster 3
 e put k v >/dev/null
 sleep 0.5
 crash 1 2 3
+rejects "a cluster needs its etcd" 1 'etcd 3.5.*--etcd-programs.*etcd can start again' \
+    --data-dir m2.etcd --etcd-programs "$server"
 server=$old start 1 --force-new-cluster
 stop
 start 1

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes each step of the migration and of the rollback fail. After each failure, either etcd or
+# Makes each step of the migration of a single member fail. After each failure, either etcd or
 # Mainstay must serve all the data, and the error must say which. Also replays what installers do
 # with the data directory.
 set -uo pipefail
@@ -10,7 +10,7 @@ isolate
 data=$dir/disk/data
 initial_cluster 1
 cluster_flags=(--data-dir "$data" --max-txn-ops 1000 --heartbeat-interval 20 --election-timeout 200)
-mkdir disk small && mount -t tmpfs -o size=400m none disk && mount -t tmpfs -o size=64k none small
+mkdir disk && mount -t tmpfs -o size=400m none disk
 # Drop the capabilities that let root bypass file permissions.
 unprivileged="setpriv --bounding-set=-dac_override,-dac_read_search"
 
@@ -35,24 +35,11 @@ start_fails() {
     same "$1: Bitnami's script would keep the data" "" \
         "$(grep -E '"level":"fatal"|permanently removed|ID mismatch' m1.log)"
 }
-rehearse() { ${through:-} "$mainstayctl" rehearse --pid "$pid" --backup before.db "$@" 2>&1; }
-go_back() { ${through:-} "$mainstayctl" --endpoints "$client" return-to-etcd "$@" 2>&1; }
+go_back() { c switch --back "$@" 2>&1; }
 
-echo "== the rehearsal"
 server=$etcd start 1
 python3 "$here/fill.py" "$client" 5000 >/dev/null
 expected=$(state)
-unchanged='not ready: .*etcd is unchanged'
-like "a wrong flag" "no-such-flag.*$unchanged" "$(rehearse -- --no-such-flag)"
-fill_disk
-like "a full disk" "no space.*etcd is unchanged" "$(rehearse)"
-rm disk/filler
-chmod a-w "$data/member"
-like "a missing permission" "$unchanged" "$(through=$unprivileged rehearse)"
-chmod u+w "$data/member"
-for delay in 0.05 0.1 0.2; do _=$(through="timeout --foreground -s KILL $delay" rehearse); done
-like "a good rehearsal" 'm1 is ready.*Size.*as in etcd.*Pause' "$(rehearse)"
-serves "etcd after the rehearsals"
 crash
 
 echo "== the start"
@@ -73,12 +60,10 @@ done
 etcd_serves "a missing permission"
 
 server=$etcd start 1
-like "another rehearsal" 'is ready' "$(rehearse)"
 e del k/00001 --prefix >/dev/null
 e compaction --physical "$(e put last x -w json | jq .header.revision)" >/dev/null
 expected=$(state)
 crash
-: >m1.old.log
 for delay in 0.02 0.05 0.1 0.15 0.2 0.3; do
     launch 1
     sleep $delay
@@ -86,38 +71,38 @@ for delay in 0.02 0.05 0.1 0.15 0.2 0.3; do
 done
 start 1
 serves "Mainstay after kills"
-like "the rehearsal's rows are reused" 'reused-bytes":[1-9]' "$(cat m1.old.log m1.log)"
 
 echo "== the way back"
-version=--etcd-version=3.7
-like "a wrong version" '3.5, 3.6 or 3.7' "$(go_back final.db --etcd-version=3.4)"
-like "a small quota" 'Nothing has changed' "$(go_back final.db $version --quota-backend-bytes=9999)"
-serving='Nothing has changed|Mainstay serves again'
-like "a full disk" "$serving" "$(go_back small/final.db $version)"
-mkdir -m 500 closed
-like "no permission" "$serving" "$(through=$unprivileged go_back closed/final.db $version)"
-serves "Mainstay after failed returns"
-for delay in 0.05 0.1 0.2; do
-    _=$(through="timeout --foreground -s KILL $delay" go_back "killed$delay.db" $version)
-done
-like "a return after kills" 'has the final state' "$(go_back first.db $version)"
+like "a wrong version" '3.5, 3.6 or 3.7' "$(go_back --etcd-version=3.4)"
+like "doctor shows etcd's files" 'before-switch' "$(c doctor --verbose 2>&1)"
+rm -r "$data"/member/*/before-switch
 crash
-start 1
-like "the fence outlives a kill" 'fenced' "$(c put k v --command-timeout=1s 2>&1)"
-like "it stops reads" 'fenced' "$(c get k --consistency=s --command-timeout=30s 2>&1)"
-same "and readiness" 503 "$(curl -so /dev/null -w '%{http_code}' "$client/readyz")"
-same "but not liveness" 200 "$(curl -so /dev/null -w '%{http_code}' "$client/livez")"
-like "its metric" 'mainstay_fenced 1' "$(curl -s "$client/metrics")"
-like "an abort needs a statement" 'add --etcd-has-not-served' "$(go_back --abort)"
-like "an abort" 'Mainstay serves' "$(go_back --abort --etcd-has-not-served)"
-serves "Mainstay after an abort"
-restore=$(go_back final.db $version | grep etcdutl)
+start 1 --etcd-programs missing
+like "no etcd" 'nothing has changed.*no etcd is installed' "$(go_back)"
+crash
+start 1 --etcd-programs "$etcd" --experimental-max-learners 2
+like "a flag that etcd rejects" 'nothing has changed.*max-learners' "$(go_back)"
+crash
+through=$unprivileged start 1 --etcd-programs "$etcd" --auto-defrag=false
+chmod a-w "$data/member/switch"
+like "no permission" 'given up.*ermission' "$(go_back)"
+serves "Mainstay after a failed return"
+chmod u+w "$data/member/switch"
+like "the return" 'All members serve with etcd' "$(go_back)"
+serves "etcd after the return"
+chmod a-w "$data/member/switch"
+like "no permission on the way in" 'given up.*ermission' "$(c switch 2>&1)"
+serves "etcd after a failed switch"
+chmod u+w "$data/member/switch"
+like "the second switch" 'All members serve with Mainstay' "$(c switch 2>&1)"
+serves "Mainstay after the second switch"
+c snapshot save final.db >save.log 2>&1
 crash
 
 echo "== restores by etcd's tool, as in Kubespray, k0s, Talos and Bitnami's image"
 for program in "$etcd" "$server"; do
     rm -r "$data"
-    DIR=$data PATH=$reference:$PATH sh -c "$restore" >restore.log 2>&1 || die "the printed command"
+    "$etcdutl" snapshot restore final.db --data-dir "$data" >restore.log 2>&1 || die "the restore"
     server=$program start 1
     same "${program##*/} serves a restored directory" "$expected" "$(state)"
     crash

@@ -3,12 +3,9 @@
 //! conversion.
 //!
 //! After each power cut we check that:
-//! - etcd's files are unchanged, except that the barrier (which stops etcd from starting) may have
-//!   been added. A partial barrier is a failure.
-//! - If the directory is recognized as a Mainstay member, the import is complete, so a member can
-//!   never start on half of the data.
+//! - etcd's files are unchanged, or else etcd cannot start.
 //! - Running the import again gives exactly the result of an uninterrupted one: the same log, hard
-//!   state, data and barrier, and no leftover working directory.
+//!   state and data, and no leftover working directory.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,14 +14,12 @@ use std::sync::Arc;
 use mainstay_runtime::files::Files;
 use mainstay_runtime::{Disk, Memory};
 use mainstay_store::datadir::import::{self, ImportError, Options};
-use mainstay_store::datadir::takeover::{self, Progress};
-use mainstay_store::datadir::{self, DataDirPaths};
+use mainstay_store::datadir::{self, DataDirPaths, exchange};
 use mainstay_types::FormatLevel;
-use mainstay_wal::Wal;
 
 use super::member::{LOG, LogContent, RecoveryResult, close, image};
 use super::{Effort, Machine, Row, Trial, run_trial};
-use crate::etcd::{Cluster, Stopped, files_of_etcd};
+use crate::etcd::{Cluster, MEMBERS, files_of_etcd};
 use crate::runtime::disk::{HostDisk, Persistence};
 use crate::runtime::rng::Rng;
 
@@ -39,20 +34,17 @@ const SEED: u64 = 1;
 
 pub(super) fn run_row(effort: Effort) -> Row {
     let effort = Effort { deeper_each: effort.deeper_each * DEEPER_EACH_FACTOR, ..effort };
-    let cluster = Cluster::new(SEED);
-    let member = &cluster.stopped[0];
-    let template = Machine::new(None);
-    let earlier = cluster.earlier.iter().find(|it| it.id == member.id).expect("it has all members");
-    cluster.write(earlier, &template.root().join("data")).expect("the directory is new");
+    let (mut cluster, rng) = (Cluster::new(SEED), &mut Rng::new(SEED, "workload"));
+    let (template, earlier) = (Machine::new(None), cluster.capture(0, true, rng));
+    (0..20).for_each(|round| cluster.run([true; MEMBERS], round < 19, rng));
+    let member = &cluster.capture(0, true, rng);
+    cluster.write(&earlier, &template.root().join("data")).expect("the directory is new");
     start(&template.host.boot(), &paths(&template.host), false).expect("nothing crashes");
     template.host.freeze();
     cluster.write(member, &template.root().join("data")).expect("the directory is new");
     let etcd = files_of_etcd(&template.root());
     let whole = Machine::new(Some(&template.root()));
-    let imported = run(&whole.host, None);
-    let kept = imported.and_then(|()| check_raft_state(&whole.host, &cluster, member));
-    let result = kept.and_then(|()| ImportedState::of(&whole.host));
-    match result {
+    match run(&whole.host, None).and_then(|()| ImportedState::of(&whole.host)) {
         Ok(Some(seen)) => run_trial(&Import { etcd, seen }, &template, effort),
         Ok(None) => broken("the import made no member".to_owned()),
         Err(error) => broken(error),
@@ -69,23 +61,23 @@ fn paths(host: &HostDisk) -> DataDirPaths {
     DataDirPaths::new(&host.root().join("data"), None).on(&Files)
 }
 
-/// Mirrors the import steps of a member's startup. Without `has_majority`, it stops after the
+/// Mirrors the import steps of a member's startup. Without `completes`, it stops after the
 /// conversion and doesn't lock etcd out.
-fn start(disk: &dyn Disk, paths: &DataDirPaths, has_majority: bool) -> Result<(), ImportError> {
+fn start(disk: &dyn Disk, paths: &DataDirPaths, completes: bool) -> Result<(), ImportError> {
     let _lock = datadir::take(disk, paths)?;
-    match takeover::progress(disk, paths)? {
-        Progress::Done => return Ok(takeover::keep_etcd_out(disk, paths)?),
-        Progress::BarrierStands => return Ok(takeover::finish(disk, paths)?),
-        Progress::Pending => {}
+    if !exchange::belongs_to_etcd(disk, paths)? {
+        return Ok(());
     }
+    exchange::unlock_etcd(disk, paths)?;
     let options = Options::new(FormatLevel::NEWEST, Memory { machine: 1 << 30, limit: None });
-    let mut import = import::Import::open(disk, paths, options)?;
-    while import.result().is_none() {
+    let mut import = import::Import::open(disk, paths, options, None)?;
+    while !import.is_converted() {
         import = import.step()?;
     }
-    import.prepare(LOG, || 0x5eed)?;
-    if has_majority {
-        import.lock_out(|_| ())?;
+    if completes {
+        import.stage(|| 0x5eed)?;
+        exchange::commit(disk, paths)?;
+        exchange::resume(disk, paths)?;
     }
     Ok(())
 }
@@ -101,26 +93,10 @@ fn run(host: &Arc<HostDisk>, call: Option<u64>) -> Result<(), String> {
     done.map_err(|error| format!("the import fails: {error}"))
 }
 
-/// Checks that the imported log preserves the Raft state that `member` had persisted under etcd.
-fn check_raft_state(
-    host: &Arc<HostDisk>,
-    cluster: &Cluster,
-    member: &Stopped,
-) -> Result<(), String> {
-    let log = Wal::open(&host.boot(), &paths(host).log, LOG);
-    let compared = match log {
-        Ok((_, found)) => member.compare(cluster, &found),
-        Err(error) => Err(error.to_string()),
-    };
-    host.freeze();
-    compared
-}
-
 /// The result of an import, as the member finds it when it starts.
 struct ImportedState {
     log: LogContent,
     data: Vec<String>,
-    etcd: BTreeMap<String, Vec<u8>>,
 }
 
 impl ImportedState {
@@ -144,7 +120,7 @@ impl ImportedState {
         drop(booted.log);
         close(booted.machine);
         host.freeze();
-        Ok(Some(Self { log, data, etcd: files_of_etcd(host.root()) }))
+        Ok(Some(Self { log, data }))
     }
 
     fn check_equals(&self, other: &Self) -> Result<(), String> {
@@ -155,7 +131,7 @@ impl ImportedState {
         if let Some(differs) = differs {
             return Err(format!("the data (actual, expected) is {differs:?}"));
         }
-        if self.etcd == other.etcd { Ok(()) } else { Err("nothing keeps etcd out".to_owned()) }
+        Ok(())
     }
 }
 
@@ -183,18 +159,16 @@ impl Trial for Import {
     }
 
     fn recover(&self, host: &Arc<HostDisk>, (): &()) -> Result<RecoveryResult, String> {
-        let files = files_of_etcd(host.root());
-        if files != self.etcd && files != self.seen.etcd {
-            return Err("the files of etcd have changed".to_owned());
+        let is_locked = matches!(exchange::barrier(&Files, &paths(host)), Ok(Some(_)))
+            || datadir::is_db_file(&Files, &host.root().join("data/member/snap/db"));
+        if !is_locked && files_of_etcd(host.root()) != self.etcd {
+            return Err("etcd could start on files that have changed".to_owned());
         }
-        let recovery = match ImportedState::of(host)? {
-            Some(seen) => seen.check_equals(&self.seen).map(|()| RecoveryResult::Recovered)?,
-            None => RecoveryResult::Fresh,
-        };
+        let recovery = if is_locked { RecoveryResult::Recovered } else { RecoveryResult::Fresh };
         run(host, None)?;
         // Drop the page cache, to catch an import that relies on unsynced data.
         host.power_loss(Persistence::Nothing, &mut Rng::new(0, "again"));
-        if paths(host).log.join("takeover").exists() {
+        if exchange::is_pending(&Files, &paths(host)) {
             return Err("the second import leaves its working directory behind".to_owned());
         }
         let seen = ImportedState::of(host)?.ok_or("the second import made no member")?;

@@ -35,10 +35,10 @@ struct Metadata {
 pub(crate) fn write(cluster: &Cluster, member: &Stopped, data_dir: &Path) -> io::Result<()> {
     let (wal, snap) = (data_dir.join("member/wal"), data_dir.join("member/snap"));
     for dir in [&wal, &snap] {
-        if dir.exists() {
-            std::fs::remove_dir_all(dir)?;
-        }
         std::fs::create_dir_all(dir)?;
+        // `db` keeps its inode, because a new one would look like a defragmentation.
+        let mut old = std::fs::read_dir(dir)?.flatten().filter(|it| it.file_name() != "db");
+        old.try_for_each(|it| std::fs::remove_file(it.path()))?;
     }
     let mut log = WalWriter::new(cluster, member);
     for record in &member.records {
@@ -240,17 +240,17 @@ fn key_rows(state: &State, is_physically_compacted: bool) -> Rows {
 }
 
 fn database(cluster: &Cluster, member: &Stopped) -> Vec<u8> {
-    let entries = upto(&cluster.committed, member.applied);
+    let entries = upto(&cluster.group.committed, member.applied);
     let (state, term) = (State::after(entries), entries.last().map_or(0, |entry| entry.term));
     let hex = |id: &u64| format!("{id:x}").into_bytes();
     let lease = |(id, ttl): (i64, i64)| {
         let lease = leasepb::Lease { id, ttl, remaining_ttl: 0 };
         (id.to_be_bytes().to_vec(), lease.encode_to_vec())
     };
-    let alarm = |id: &u64| {
-        let alarm = pb::AlarmMember { member_id: *id, alarm: NOSPACE };
-        (alarm.encode_to_vec(), Vec::new())
+    let alarm = |alarm| {
+        move |id: &u64| (pb::AlarmMember { member_id: *id, alarm }.encode_to_vec(), Vec::new())
     };
+    let switches = state.attempts.iter().map(alarm(state::CORRUPT));
     let users = state.users.iter().map(|name| (name.clone().into_bytes(), state::user(name)));
     let auth_revision = state.users.len() as u64 + 1;
     let members = state.members.iter().map(|(id, member)| (hex(id), member.json(*id).into_bytes()));
@@ -271,7 +271,7 @@ fn database(cluster: &Cluster, member: &Stopped) -> Vec<u8> {
         }
     }
     let buckets: [(&[u8], Rows); 11] = [
-        (b"alarm", state.full.iter().map(alarm).collect()),
+        (b"alarm", state.full.iter().map(alarm(NOSPACE)).chain(switches).collect()),
         (
             b"auth",
             Rows::from([
@@ -312,8 +312,6 @@ pub fn files_of_etcd(root: &Path) -> BTreeMap<String, Vec<u8>> {
             let path = entry.expect("an entry").path();
             let name =
                 path.file_name().expect("an entry has a name").to_string_lossy().into_owned();
-            // The import renames etcd's `db`, and puts a directory in its place.
-            let name = name.replace("db.before-import", "db");
             if !name.ends_with(".tmp") && path.is_file() {
                 files.insert(name, std::fs::read(&path).expect("a file can be read"));
             }

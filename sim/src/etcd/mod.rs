@@ -1,27 +1,24 @@
-//! Generates the data directories of an etcd cluster whose members were stopped one by one, to test
-//! migration to Mainstay.
+//! A model of a running etcd cluster, to test the switch to Mainstay.
 //!
-//! No real etcd runs in the simulator. Mainstay and etcd never talk to each other, so only the
-//! files that a stopped member leaves behind matter:
-//! - [`raft`] is a small Raft model that produces plausible logs, terms, votes and commit indexes
-//!   for three members. They stop at different times, and the rest keep committing while they have
-//!   a quorum.
+//! No real etcd runs in the simulator. Mainstay only reads its files, starts it, kills it, and asks
+//! it to clear an alarm:
+//! - [`raft`] is a small Raft model with three members, which commit while they have a quorum.
 //! - [`state`] applies the log as etcd would, giving keys, leases, users, members and alarms.
 //! - [`files`] writes the WAL and the bbolt database in the format of the chosen etcd version.
+//! - [`child`] connects the model with a member's process.
 //!
 //! The files cover the awkward states of real members:
 //! - The log may end in entries that are uncommitted, or were overwritten on other members, and old
 //!   segments may have been purged.
-//! - If etcd was killed, the database may be behind the log, or even ahead of it.
-//! - A compaction may be unfinished.
+//! - The database may be behind the log, and a compaction may be unfinished.
 //!
-//! [`Stopped::compare`] checks that an import preserves the Raft state. The data is covered by the
-//! usual history checks, because the client history starts with etcd's operations
-//! ([`Cluster::completed`]).
+//! The usual history checks cover the data, because the client history starts with etcd's
+//! operations ([`Cluster::completed`]).
 //!
-//! We don't generate unapplied membership changes or damaged files, which the import rejects, nor
-//! snapshots sent from one etcd member to another.
+//! Left out: a commit of etcd in the middle of a read, snapshots between etcd members, and the way
+//! back. `jepsen/e2e/migration/switch.py` covers those with real processes.
 
+pub mod child;
 mod files;
 mod raft;
 mod state;
@@ -37,12 +34,10 @@ use checker::op::{
 use mainstay_raft::Payload;
 use mainstay_store::cluster::Member;
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_wal::Recovered;
 
 pub use self::files::files_of_etcd;
-use self::raft::{Entry, Group, HardState, Record, len, upto};
-use self::state::Request;
-pub use self::state::State;
+use self::raft::{Entry, Group, Record, len};
+pub use self::state::{Request, State};
 use crate::runtime::network::PEER_PORT;
 use crate::runtime::rng::Rng;
 
@@ -56,26 +51,20 @@ const LEASE_SECONDS: i64 = 3_600;
 /// The id of a learner that is added but never started.
 const LEARNER: u64 = 0x1ea4_0000_0000_0001;
 
-/// The generated history of an etcd cluster.
-#[derive(Clone, Debug)]
 pub struct Cluster {
     pub id: u64,
     pub version: &'static str,
-    /// The members' final states, in the order in which they stopped.
-    pub stopped: Vec<Stopped>,
-    /// The members' states at an earlier shutdown, after which etcd ran again.
-    pub earlier: Vec<Stopped>,
-    committed: Vec<Entry>,
-    leaders: BTreeMap<u64, u64>,
+    group: Group,
+    clients: Clients,
+    /// The last entry in each member's database.
+    applied: [u64; MEMBERS],
 }
 
-/// The on-disk state of a stopped etcd member.
+/// The on-disk state of an etcd member.
 #[derive(Clone, Debug)]
 pub struct Stopped {
-    pub name: String,
     pub id: u64,
     log: Vec<Entry>,
-    hard: HardState,
     records: Vec<Record>,
     /// The index of the last entry applied to the database (etcd's `consistent_index`).
     applied: u64,
@@ -204,25 +193,53 @@ impl Cluster {
 
         group.converge(rng);
         run_workload(&mut group, &mut clients, rng, 60);
-        run_admin_requests(&mut group, &ids, rng);
+        run_admin_requests(&mut group, &ids, version, rng);
         // Membership is fixed from here on, and every database has applied at least this much.
-        let frozen = len(&group.committed);
-        let pause = |i: usize| stop(&group, i, &names[i], frozen, &mut Rng::new(seed, &names[i]));
-        let earlier = (0..MEMBERS).map(pause).collect();
-        run_workload(&mut group, &mut clients, rng, 80);
+        let applied = [len(&group.committed); MEMBERS];
+        Self { id: cluster_id.0, version, group, clients, applied }
+    }
 
-        let mut order: Vec<usize> = (0..MEMBERS).collect();
-        let mut stopped = Vec::new();
-        while !order.is_empty() {
-            let i = order.swap_remove(rng.index(order.len()));
-            stopped.push(stop(&group, i, &names[i], frozen, rng));
-            group.stop(i);
-            if !order.is_empty() {
-                run_workload(&mut group, &mut clients, rng, 40);
-            }
+    /// Takes a few random steps on the members that are `up`. Clients write only if `is_busy`.
+    pub fn run(&mut self, up: [bool; MEMBERS], is_busy: bool, rng: &mut Rng) {
+        (0..MEMBERS).for_each(|i| self.group.set_up(i, up[i]));
+        match up.iter().filter(|it| **it).count() {
+            1.. if is_busy => run_workload(&mut self.group, &mut self.clients, rng, 6),
+            2.. => self.group.converge(rng),
+            _ => {}
         }
-        let Group { committed, leaders, .. } = group;
-        Self { id: cluster_id.0, version, stopped, earlier, committed, leaders }
+    }
+
+    /// Proposes an operator's request, which may get lost.
+    pub fn propose(&mut self, request: Request) {
+        self.group.propose(Arc::new(request));
+    }
+
+    /// Returns the slot of the member `id`.
+    pub fn slot_of(&self, id: u64) -> Option<usize> {
+        self.group.peers.iter().position(|it| it.id == id)
+    }
+
+    pub fn committed(&self) -> u64 {
+        len(&self.group.committed)
+    }
+
+    /// Returns the current files of member `i`. Unless `is_settled`, its database may lag.
+    pub fn capture(&mut self, i: usize, is_settled: bool, rng: &mut Rng) -> Stopped {
+        let peer = self.group.peers[i].clone();
+        let mut member = Stopped {
+            id: peer.id,
+            log: peer.log,
+            records: peer.records,
+            applied: peer.hard.commit,
+            is_physically_compacted: is_settled || rng.chance(800_000),
+            is_purged: rng.chance(500_000),
+        };
+        if !is_settled {
+            let stored = member.snapshot().unwrap_or_default().max(self.applied[i]);
+            member.applied = rng.between(stored, member.applied);
+        }
+        self.applied[i] = member.applied;
+        member
     }
 
     /// Writes `member`'s files into `data_dir`, replacing any earlier etcd files.
@@ -235,17 +252,17 @@ impl Cluster {
 
     /// Returns the state after all committed entries.
     pub fn state(&self) -> State {
-        State::after(&self.committed)
+        State::after(&self.group.committed)
     }
 
     /// Returns the committed client operations with their responses, in log order.
     pub fn completed(&self) -> Vec<Completed> {
         let mut state = State::default();
         let mut completed = Vec::new();
-        for entry in &self.committed {
+        for entry in &self.group.committed {
             let reply = state.apply(&entry.request);
             if let (Request::Client(_, operation), Some(mut reply)) = (&*entry.request, reply) {
-                let member = self.leaders.get(&entry.term).copied().unwrap_or_default();
+                let member = self.group.leaders.get(&entry.term).copied().unwrap_or_default();
                 if let Ok(reply) = &mut reply {
                     let revision = reply.header().revision;
                     *reply.header_mut() = Header { revision, member, term: entry.term };
@@ -254,23 +271,6 @@ impl Cluster {
             }
         }
         completed
-    }
-
-    /// Returns the operations that are in some member's log but were never committed. Mainstay may
-    /// still commit them after the import.
-    pub fn pending(&self) -> Vec<Operation> {
-        let mut found = BTreeMap::new();
-        for entry in self.stopped.iter().flat_map(|member| &member.log) {
-            if let Request::Client(number, operation) = &*entry.request {
-                found.insert(*number, operation.clone());
-            }
-        }
-        for entry in &self.committed {
-            if let Request::Client(number, _) = &*entry.request {
-                found.remove(number);
-            }
-        }
-        found.into_values().collect()
     }
 }
 
@@ -283,13 +283,14 @@ fn run_workload(group: &mut Group, clients: &mut Clients, rng: &mut Rng, steps_m
 
 /// Commits some operator requests: adds a learner (and usually removes it again), adds a user, and
 /// sometimes raises a NOSPACE alarm.
-fn run_admin_requests(group: &mut Group, ids: &[u64], rng: &mut Rng) {
+fn run_admin_requests(group: &mut Group, ids: &[u64], version: &str, rng: &mut Rng) {
     let mut requests = vec![Request::AddLearner(LEARNER, peer_url("m4"))];
     if rng.chance(700_000) {
         requests.push(Request::Remove(LEARNER));
     }
     requests.push(Request::User("anna".to_owned()));
-    if rng.chance(200_000) {
+    // With that alarm, etcd 3.5 cannot switch.
+    if rng.chance(200_000) && version != VERSIONS[0] {
         requests.push(Request::NoSpaceAlarm(*rng.pick(ids)));
     }
     for request in requests {
@@ -297,34 +298,6 @@ fn run_admin_requests(group: &mut Group, ids: &[u64], rng: &mut Rng) {
         group.propose(Arc::new(request));
         group.converge(rng);
     }
-}
-
-/// Captures the files of member `i` as if it stopped now. Half of the time it is killed, so its
-/// database may lag behind its commit index, though never behind `frozen`. If its whole log is
-/// committed and the others have committed more, a kill instead leaves the database ahead of the
-/// log, because etcd applies entries while it is still writing them.
-fn stop(group: &Group, i: usize, name: &str, frozen: u64, rng: &mut Rng) -> Stopped {
-    let peer = group.peers[i].clone();
-    let (commit, all) = (peer.hard.commit, len(&group.committed));
-    let mut member = Stopped {
-        name: name.to_owned(),
-        id: peer.id,
-        log: peer.log,
-        hard: peer.hard,
-        records: peer.records,
-        applied: commit,
-        is_physically_compacted: rng.chance(500_000),
-        is_purged: rng.chance(500_000),
-    };
-    let follows = len(&member.log) < all && commit == len(&member.log);
-    if rng.chance(500_000) {
-        let stored = member.snapshot().unwrap_or_default().max(frozen);
-        member.applied = match follows {
-            true => rng.between(len(&member.log) + 1, all),
-            false => rng.between(stored, commit),
-        };
-    }
-    member
 }
 
 impl Stopped {
@@ -335,88 +308,5 @@ impl Stopped {
             _ => None,
         };
         self.records.iter().rev().find_map(index)
-    }
-
-    /// Checks the imported Raft log `found` against this member's state under etcd.
-    ///
-    /// # Errors
-    /// If the owner, term, vote, commit index or entries differ, or if the log starts after the
-    /// applied index.
-    pub fn compare(&self, cluster: &Cluster, found: &Recovered) -> Result<(), String> {
-        let owner = (found.metadata.cluster, found.metadata.member);
-        if owner != (cluster.id, self.id) {
-            return Err(format!("the log belongs to {owner:x?}"));
-        }
-        let (hard, last) = (found.hard_state, found.last());
-        let applied = upto(&cluster.committed, self.applied);
-        let term = self.hard.term.max(applied.last().map_or(0, |entry| entry.term));
-        let vote = if term == self.hard.term { self.hard.vote } else { 0 };
-        if (hard.term.0, hard.vote.map_or(0, |vote| vote.0)) != (term, vote) {
-            return Err(format!("its promise is {hard:?}, but it was {:?}", self.hard));
-        }
-        let commit = self.hard.commit.max(self.applied);
-        if hard.commit.0 != commit {
-            return Err(format!("{} is committed, but it was {commit}", hard.commit));
-        }
-        if last.index.0 != len(&self.log).max(self.applied) {
-            return Err(format!("the log ends at {last}, but it had {} entries", self.log.len()));
-        }
-        let known = |index: u64| {
-            let place = usize::try_from(index).ok()?.checked_sub(1)?;
-            self.log.get(place).map(|entry| entry.term)
-        };
-        for record in &found.entries {
-            if known(record.index.0) != Some(record.term.0) {
-                return Err(format!("it had another entry than {}@{}", record.index, record.term));
-            }
-        }
-        let begin = found.mark.as_ref().map_or(0, |mark| mark.position.index.0);
-        if begin > self.applied {
-            return Err(format!("the log begins at {begin}, after the store at {}", self.applied));
-        }
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Guards against a model that never produces the difficult cases.
-    #[test]
-    fn histories_differ_in_everything_that_an_import_reads() {
-        let mut seen = BTreeMap::<&str, u32>::new();
-        for seed in 0..100 {
-            let cluster = Cluster::new(seed);
-            let mut terms = Vec::new();
-            for member in &cluster.stopped {
-                let log = len(&member.log);
-                let committed = len(&cluster.committed);
-                let mut note = |what, holds| *seen.entry(what).or_default() += u32::from(holds);
-                note("uncommitted tail", log > committed);
-                note(
-                    "lost tail",
-                    !upto(&cluster.committed, log.min(committed))
-                        .iter()
-                        .zip(&member.log)
-                        .all(|(a, b)| a.term == b.term),
-                );
-                note("database behind", member.applied < member.hard.commit);
-                note("database ahead", member.applied > log);
-                note("vote for another", ![0, member.id].contains(&member.hard.vote));
-                note("segments", member.records.iter().any(|record| matches!(record, Record::Cut)));
-                terms.push(member.hard.term);
-            }
-            let state = cluster.state();
-            let mut note = |what, holds| *seen.entry(what).or_default() += u32::from(holds);
-            note("other terms", terms[0] != terms[2]);
-            note("leases", state.store.leases().next().is_some());
-            note("leases with keys", state.store.leases_with_keys().next().is_some());
-            note("compacted", state.store.compacted() > 1);
-            note("alarm", !state.full.is_empty());
-            note("learner", state.members.len() > MEMBERS);
-            note("pending", !cluster.pending().is_empty());
-        }
-        assert!(seen.values().all(|times| *times > 0), "{seen:?}");
     }
 }

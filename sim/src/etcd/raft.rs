@@ -123,10 +123,9 @@ impl Group {
         (0..self.peers.len()).filter(|i| self.peers[*i].is_up).collect()
     }
 
-    /// Stops member `i` permanently.
-    pub(crate) fn stop(&mut self, i: usize) {
-        self.peers[i].is_up = false;
-        self.leader = self.leader.filter(|leader| *leader != i);
+    pub(crate) fn set_up(&mut self, i: usize, is_up: bool) {
+        self.peers[i].is_up = is_up;
+        self.leader = self.leader.filter(|leader| is_up || *leader != i);
     }
 
     /// Makes a random member campaign. Each other member misses the request with probability 0.15.
@@ -230,10 +229,11 @@ impl Group {
                 }
             }
             let all = len(&self.committed);
-            if self
-                .up()
-                .iter()
-                .all(|i| self.peers[*i].hard.commit == all && len(&self.peers[*i].log) == all)
+            if self.leader.is_some()
+                && self
+                    .up()
+                    .iter()
+                    .all(|i| self.peers[*i].hard.commit == all && len(&self.peers[*i].log) == all)
             {
                 return;
             }

@@ -15,6 +15,7 @@ use crate::world::endpoint::CLIENT_PORT;
 
 /// The protobuf value of `AlarmType::NOSPACE`.
 pub(crate) const NOSPACE: i32 = 1;
+pub(crate) const CORRUPT: i32 = 2;
 
 /// The content of a log entry. Except in `Client`, a `u64` is a member id.
 #[derive(Clone, Debug)]
@@ -34,6 +35,11 @@ pub enum Request {
     Version(&'static str),
     /// Raises the NOSPACE alarm for a member.
     NoSpaceAlarm(u64),
+    /// Raises or clears the CORRUPT alarm of a switch.
+    SwitchAlarm {
+        attempt: u64,
+        is_raised: bool,
+    },
     /// Adds a user without a password.
     User(String),
 }
@@ -106,6 +112,12 @@ impl Request {
                 request.alarm =
                     Some(pb::AlarmRequest { action, member_id: *member_id, alarm: NOSPACE });
             }
+            Self::SwitchAlarm { attempt, is_raised } => {
+                use pb::alarm_request::AlarmAction::{Activate, Deactivate};
+                let action = if *is_raised { Activate } else { Deactivate }.into();
+                request.alarm =
+                    Some(pb::AlarmRequest { action, member_id: *attempt, alarm: CORRUPT });
+            }
             Self::User(name) => {
                 let options = Some(authpb::UserAddOptions { no_password: true });
                 let name = name.clone();
@@ -175,6 +187,8 @@ pub struct State {
     pub store: Etcd,
     /// The ids of the members with a NOSPACE alarm.
     pub full: BTreeSet<u64>,
+    /// The switches whose alarms are raised.
+    pub attempts: BTreeSet<u64>,
     /// User names. No user has a password or a role.
     pub users: BTreeSet<String>,
     pub members: BTreeMap<u64, Member>,
@@ -213,6 +227,10 @@ impl State {
             }
             Request::Version(version) => self.version = version,
             Request::NoSpaceAlarm(id) => self.full.extend([*id]),
+            Request::SwitchAlarm { attempt, is_raised: true } => self.attempts.extend([*attempt]),
+            Request::SwitchAlarm { attempt, .. } => self.attempts.retain(|it| it != attempt),
+            // The request fails, so the history does not need it.
+            Request::Client(..) if !self.attempts.is_empty() => {}
             Request::User(name) => self.users.extend([name.clone()]),
             Request::Client(_, operation) if !self.full.is_empty() && takes_space(operation) => {
                 return Some(Err("etcdserver: mvcc: database space exceeded".to_owned()));

@@ -1,28 +1,29 @@
-//! A rolling replacement of a three-member etcd cluster. First, the operator tries Mainstay on each
-//! member alone and goes back to etcd. Starts are interrupted by kills and power cuts at random
-//! disk calls. At the end, one member gets its old etcd directory back.
+//! A careless operator switches a three-member etcd cluster to Mainstay while clients write. During
+//! the first attempts, members are killed at random disk calls, lose power, are cut off, or get
+//! the old image back, and the operator adds users and clears the alarm by hand. At the end, one
+//! member gets its old etcd directory back.
 //!
-//! No real etcd runs here: [`crate::etcd`] generates the directories of stopped members, in states
-//! that Raft could have produced. The client history starts with the operations that etcd served,
-//! so the usual checker covers the handover: no acknowledged write may be lost, and revisions must
-//! continue.
+//! [`crate::etcd`] plays etcd. The client history starts with the operations that etcd served, so
+//! the usual checker covers the switch: no acknowledged write may be lost.
 
 use std::time::Duration;
 
 use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
+use mainstay_identity::switch::Attempt;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_wal::{Wal, WalOptions};
+use mainstay_runtime::files::Files;
+use mainstay_store::datadir::{self, DataDirPaths, exchange};
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
-use crate::etcd::{Cluster, MEMBERS, Stopped, files_of_etcd};
+use crate::etcd::{Cluster, MEMBERS, Request};
 use crate::invariants::Violation;
 use crate::run::Options;
 use crate::runtime::disk::Persistence;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
 use crate::workload::number;
 use crate::world::Phase;
 use crate::world::endpoint::{Endpoint, Response};
@@ -31,8 +32,11 @@ use crate::world::endpoint::{Endpoint, Response};
 const ETCD_PROCESS: u64 = 2;
 const READER_PROCESS: u64 = 3;
 
-/// Roughly the number of disk calls in a start that includes an import.
-const CALLS_MAX: u64 = 250;
+/// Roughly the number of disk calls from the alarm to the end of a switch.
+const CALLS_MAX: u64 = 400;
+
+/// How often the simulated etcd takes its steps and writes its files.
+const TICK: Duration = Duration::from_millis(50);
 
 /// Runs [`replace`] for five seeds.
 pub(super) fn run(options: &Options) -> Held {
@@ -47,59 +51,148 @@ pub(super) fn run(options: &Options) -> Held {
 pub fn replace(seed: u64, options: &Options) -> Held {
     let plan = calm(u32::try_from(MEMBERS).expect("a few"), seed);
     play(plan, options, async move |scene| {
-        let cluster = Cluster::new(seed);
-        let mut rng = Rng::new(seed, "replacement");
-        let names = std::mem::take(&mut scene.names);
-        begin_history(scene, &cluster);
-        for member in cluster.earlier.iter().chain(&cluster.stopped) {
-            try_and_go_back(scene, &cluster, member, &mut rng).await?;
+        let (cluster, rng) = (Cluster::new(seed), Rng::new(seed, "switch"));
+        let mut run = Run { cluster, rng, recorded: 0, is_rolled_back: [true; MEMBERS] };
+        run.tick(scene, true)?;
+        let old = run.cluster.capture(0, true, &mut run.rng);
+        let mut attempts = 0;
+        while !run.settle(scene).await? {
+            attempts += 1;
+            must(attempts < 8, "even a calm switch is given up")?;
+            run.attempt(scene, /* is_careless */ attempts < 4).await?;
         }
-        for member in &cluster.stopped {
-            let i = scene.at(&member.name);
-            for _ in 0..rng.below(4) {
-                interrupted_start(scene, i, &mut rng).await;
-            }
-            scene.world.start(i).await;
-            scene.names.push(member.name.clone());
-            if scene.names.len() == 1 {
-                // The first member has no majority, so it must wait for the second.
-                sleep(rng.duration(Duration::ZERO, Duration::from_secs(5))).await;
-                let phase = scene.world.phase(i);
-                must(!matches!(phase, Phase::Ended(_)), format!("the first one: {phase:?}"))?;
-                continue;
-            }
-            scene.all_serve(Duration::from_secs(60)).await?;
-            if scene.names.len() == 2 {
-                clear_alarms(scene, &cluster).await?;
-            }
-            for name in scene.names.clone() {
-                scene.put_until_done(&name, "new", Duration::from_secs(20)).await?;
-            }
-        }
-        scene.names = names;
+        let Run { cluster, .. } = run;
+        clear_alarms(scene, &cluster).await?;
         let mut endpoint = scene.world.endpoint("reader");
         for name in scene.names.clone() {
+            scene.put_until_done(&name, "new", Duration::from_secs(20)).await?;
             compare(scene, &cluster, &name, &mut endpoint).await?;
         }
-        // The cluster has bound this member id to the imported directory by now, so a second import
-        // of the old etcd directory must not be admitted.
-        let member = rng.pick(&cluster.stopped);
-        let i = scene.at(&member.name);
         scene.settle().await;
-        scene.world.wipe(i).await;
-        try_and_go_back(scene, &cluster, member, &mut rng).await?;
-        scene.world.wipe(i).await;
-        scene.world.start(i).await;
+        scene.world.wipe(0).await;
+        cluster.write(&old, &scene.world.slots[0].disk.data_dir()).expect("the disk is empty");
+        for _ in 0..60 {
+            restart(scene, 0).await;
+            sleep(Duration::from_millis(500)).await;
+        }
         scene.all_serve(Duration::from_secs(90)).await
     })
 }
 
-/// Records the operations of etcd's clients in the history.
-fn begin_history(scene: &Scene, cluster: &Cluster) {
+async fn restart(scene: &Scene, i: usize) {
+    if !matches!(scene.world.phase(i), Phase::Starting | Phase::Serving) {
+        scene.world.kill(i).await;
+        scene.world.start(i).await;
+    }
+}
+
+/// Returns `true` if etcd would accept the directory of slot `i`.
+fn is_open_to_etcd(scene: &Scene, i: usize) -> bool {
+    let paths = DataDirPaths::new(&scene.world.slots[i].disk.data_dir(), None);
+    !datadir::is_db_file(&Files, &paths.store_id())
+        && matches!(exchange::barrier(&Files, &paths), Ok(None))
+}
+
+struct Run {
+    cluster: Cluster,
+    rng: Rng,
+    /// How many of etcd's operations are in the history.
+    recorded: usize,
+    /// The machines that have etcd's own image.
+    is_rolled_back: [bool; MEMBERS],
+}
+
+impl Run {
+    /// Lets etcd work, and returns the machines on which it runs.
+    fn tick(&mut self, scene: &Scene, is_busy: bool) -> Result<[bool; MEMBERS], Violation> {
+        let mut up = [false; MEMBERS];
+        for (i, is_up) in up.iter_mut().enumerate() {
+            let mut child = lock(scene.world.slots[i].etcd.get_or_init(Default::default));
+            let is_child = child.running.is_some() && scene.world.phase(i) == Phase::Starting;
+            *is_up = (is_child || self.is_rolled_back[i]) && is_open_to_etcd(scene, i);
+            must(*is_up || !is_child, "a member runs an etcd that it has locked out")?;
+            for request in child.requests.drain(..).filter(|it| it.starts_with(b"POST /raft ")) {
+                for attempt in self.cluster.state().attempts {
+                    let lift = Request::SwitchAlarm { attempt, is_raised: false };
+                    let (_, wanted) = lift.encode(self.cluster.version);
+                    if request.windows(wanted.len()).any(|it| it == wanted) {
+                        self.cluster.propose(lift);
+                    }
+                }
+            }
+        }
+        self.cluster.run(up, is_busy, &mut self.rng);
+        record_history(scene, &self.cluster, &mut self.recorded);
+        for i in (0..MEMBERS).filter(|i| up[*i]) {
+            let files = self.cluster.capture(i, !is_busy, &mut self.rng);
+            let written = self.cluster.write(&files, &scene.world.slots[i].disk.data_dir());
+            written.expect("the run's temporary directory is writable");
+        }
+        Ok(up)
+    }
+
+    /// Raises the alarm, as the command does, but without its checks.
+    async fn attempt(&mut self, scene: &Scene, is_careless: bool) -> Act {
+        let attempt = Attempt::new(self.cluster.committed().into(), self.rng.below(256)).0;
+        let (world, begin) = (&scene.world, self.rng.below(20));
+        let faults_ppm = if is_careless { *self.rng.pick(&[30_000, 100_000, 250_000]) } else { 0 };
+        for tick in 0..begin + 10 + self.rng.below(100) {
+            if tick == begin {
+                self.cluster.propose(Request::SwitchAlarm { attempt, is_raised: true });
+            }
+            let is_busy = is_careless && self.rng.chance(800_000);
+            self.tick(scene, is_busy)?;
+            sleep(TICK).await;
+            if tick < begin || !self.rng.chance(faults_ppm) {
+                continue;
+            }
+            let (i, other) = (self.rng.index(MEMBERS), self.rng.index(MEMBERS));
+            match self.rng.below(12) {
+                0..3 => world.slots[i].disk.crash_in(self.rng.between(1, CALLS_MAX)),
+                3 if !self.is_rolled_back[i] => {
+                    world.power_loss(i, *self.rng.pick(&Persistence::ALL)).await
+                }
+                4 => world.network.cut(world.slots[i].host, world.slots[other].host),
+                5 | 6 => self.cluster.propose(Request::User(format!("user-{attempt}-{tick}"))),
+                7 => self.cluster.propose(Request::SwitchAlarm { attempt, is_raised: false }),
+                8 if !std::mem::replace(&mut self.is_rolled_back[i], true) => {
+                    world.power_loss(i, *self.rng.pick(&Persistence::ALL)).await;
+                }
+                _ if !self.is_rolled_back[i] => restart(scene, i).await,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends all faults, and waits until all members serve. Returns `true` if they run Mainstay.
+    async fn settle(&mut self, scene: &Scene) -> Result<bool, Violation> {
+        scene.world.network.heal_all();
+        self.is_rolled_back = [false; MEMBERS];
+        for _ in 0..600 {
+            for i in 0..MEMBERS {
+                scene.world.slots[i].disk.crash_in(u64::MAX);
+                restart(scene, i).await;
+            }
+            sleep(2 * TICK).await;
+            if self.tick(scene, false)? == [true; MEMBERS]
+                && self.cluster.state().attempts.is_empty()
+            {
+                return Ok(false);
+            } else if (0..MEMBERS).all(|i| scene.world.phase(i) == Phase::Serving) {
+                return Ok(true);
+            }
+        }
+        Err(Violation::new("switch-ends", "the members do not all serve with one program"))
+    }
+}
+
+/// Records the new operations of etcd's clients in the history.
+fn record_history(scene: &Scene, cluster: &Cluster, recorded: &mut usize) {
     let record = |node, what| scene.history.record(ETCD_PROCESS, node, what);
-    for completed in cluster.completed() {
-        let member = cluster.stopped.iter().find(|member| member.id == completed.member);
-        let node = member.map_or(0, |member| number(&member.name));
+    for completed in cluster.completed().into_iter().skip(*recorded) {
+        *recorded += 1;
+        let node = cluster.slot_of(completed.member).map_or(0, |i| number(&scene.names[i]));
         record(node, What::Invoke(completed.operation));
         record(
             node,
@@ -109,53 +202,6 @@ fn begin_history(scene: &Scene, cluster: &Cluster) {
             },
         );
     }
-    for operation in cluster.pending() {
-        record(0, What::Invoke(operation));
-        record(0, What::Info("the member was stopped".to_owned()));
-    }
-}
-
-/// Starts slot `i`, and kills it or cuts its power at a random disk call or within 3 s.
-async fn interrupted_start(scene: &Scene, i: usize, rng: &mut Rng) {
-    scene.world.start(i).await;
-    scene.world.slots[i].disk.crash_in(rng.between(1, CALLS_MAX));
-    sleep(rng.duration(Duration::ZERO, Duration::from_secs(3))).await;
-    if rng.chance(300_000) {
-        scene.world.kill(i).await;
-    } else {
-        scene.world.power_loss(i, *rng.pick(&Persistence::ALL)).await;
-    }
-}
-
-/// Starts Mainstay on etcd's files in a situation where it must not take them over. Checks that
-/// they stay unchanged, and that the log it prepares preserves etcd's Raft state.
-async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: &mut Rng) -> Act {
-    let i = scene.at(&member.name);
-    let disk = &scene.world.slots[i].disk;
-    let data_dir = disk.root().join("data");
-    let written = cluster.write(member, &data_dir);
-    must(written.is_ok(), format!("the files of etcd: {written:?}"))?;
-    let files = files_of_etcd(disk.root());
-    interrupted_start(scene, i, rng).await;
-    let waits = rng.chance(700_000);
-    if waits {
-        scene.world.start(i).await;
-        let phase = scene.wait_for_exit(i, Duration::from_secs(5)).await;
-        must(!matches!(phase, Phase::Ended(_)), format!("{}: {phase:?}", member.name))?;
-    }
-    scene.world.power_loss(i, Persistence::Nothing).await;
-    must(files_of_etcd(disk.root()) == files, format!("etcd is locked out of {}", member.name))?;
-    if !waits {
-        return Ok(());
-    }
-    let prepared =
-        DataDirPaths::new(&data_dir, None).on(&mainstay_runtime::files::Files).log.join("takeover");
-    let log = Wal::open(&disk.boot(), &prepared, WalOptions::default());
-    disk.freeze();
-    let (_, found) = log.map_err(|error| Violation::new("scenario", error.to_string()))?;
-    member
-        .compare(cluster, &found)
-        .map_err(|text| Violation::new("import-keeps-promises", format!("{}: {text}", member.name)))
 }
 
 /// Clears the alarms inherited from etcd. Some may be gone already, because a member clears its own
@@ -200,12 +246,7 @@ async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mu
             return Err(Violation::new("lost-write", text));
         }
     }
-    let revoked = |id: i64| {
-        let mut unsure = cluster.pending().into_iter();
-        unsure
-            .any(|operation| matches!(operation, Operation::LeaseRevoke(revoke) if revoke.id == id))
-    };
-    for (id, ttl) in state.store.leases().filter(|(id, _)| !revoked(*id)) {
+    for (id, ttl) in state.store.leases() {
         let question = Operation::LeaseTimeToLive(LeaseTimeToLive { id, keys: true });
         let reply = ask(scene, endpoint, name, question).await?;
         let lives =

@@ -92,6 +92,8 @@ pub struct Slot {
     pub disk: Arc<HostDisk>,
     /// Clock, disk speed and CPU settings, which the nemesis may change during the run.
     pub machine: Arc<Mutex<Machine>>,
+    /// The installed etcd, if there is one.
+    pub etcd: std::sync::OnceLock<Arc<Mutex<crate::etcd::child::Child>>>,
     node: NodeId,
     state: Arc<Mutex<State>>,
     /// Held while a process is started or torn down, so that concurrent faults don't interleave.
@@ -236,6 +238,7 @@ impl World {
                 machine,
                 node,
                 state,
+                etcd: Default::default(),
                 turn: tokio::sync::Mutex::default(),
             });
         }

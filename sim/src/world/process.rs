@@ -1,7 +1,7 @@
 //! Starts a member's process with the plan's flags, tears it down, and records why it exited.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use madsim::runtime::NodeHandle;
@@ -15,6 +15,7 @@ use super::endpoint::{CLIENT_PORT, PROBE_PORT};
 use super::{
     COMPARING_SEED, End, InProcess, Phase, Slot, State, World, open_stores, scheme, token,
 };
+use crate::etcd::child::{Child, SimLauncher};
 use crate::runtime::SimRuntime;
 use crate::runtime::cpu::{self};
 use crate::runtime::disk::Persistence;
@@ -80,11 +81,19 @@ impl World {
         let node: NodeHandle = self.handle.get_node(slot.node).expect("it was made at the start");
         let state = slot.state.clone();
         let workload_rng = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
-        let in_process = self.in_process;
+        let (in_process, etcd) = (self.in_process, slot.etcd.get().cloned());
+        etcd.iter().for_each(|child| lock(child).running = None);
         drop(node.spawn(async move {
             let thread = runtime.thread(Executor::Serve);
-            let serving =
-                serve(config, Runtime::new(runtime), stopped, &state, in_process, workload_rng);
+            let serving = serve(
+                config,
+                Runtime::new(runtime),
+                etcd,
+                stopped,
+                &state,
+                in_process,
+                workload_rng,
+            );
             let serving = cpu::run_on(thread, Box::pin(serving));
             let end = crate::runtime::work::counted(serving).await;
             let mut state = lock(&state);
@@ -206,12 +215,14 @@ impl World {
 async fn serve(
     config: config::Config,
     runtime: Runtime,
+    etcd: Option<Arc<Mutex<Child>>>,
     stopped: oneshot::Receiver<()>,
     state: &Mutex<State>,
     in_process: InProcess,
     workload_rng: Rng,
 ) -> End {
-    let starting = mainstay_server::start(config, runtime);
+    let launcher = etcd.map(|child| Arc::new(SimLauncher { runtime: runtime.clone(), child }) as _);
+    let starting = mainstay_server::start_with(config, runtime, launcher);
     let mut stopped = std::pin::pin!(async {
         // Only an explicit send is a stop request. A dropped sender is not.
         if stopped.await.is_err() {

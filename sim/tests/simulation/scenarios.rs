@@ -92,7 +92,7 @@ scenarios! {
     a_leader_with_a_wrong_value_is_named_and_rebuilt = "wrong-value-of-the-leader",
     a_lock_has_one_owner_while_leaders_change = "locks",
     a_new_member_takes_no_identity_from_a_member_that_lags = "replaced-while-one-lags",
-    the_members_of_an_etcd_cluster_are_replaced_one_by_one = "from-etcd",
+    an_etcd_cluster_switches_to_mainstay = "from-etcd",
     a_fenced_cluster_serves_nothing_and_keeps_its_leases = "fence",
     a_follower_reads_and_renews_in_one_round_trip = "one-round-trip",
     a_read_replica_serves_everything_but_nothing_stale = "read-replica",
@@ -148,7 +148,7 @@ fn an_archive_tells_the_truth_under_all_faults() {
 }
 
 #[test]
-fn an_etcd_cluster_is_replaced_whenever_its_members_stop() {
+fn a_careless_switch_loses_no_write() {
     for seed in 10..20 {
         if let Err(failure) = from_etcd::replace(seed, &Options::default()) {
             panic!("{failure}");

@@ -211,14 +211,12 @@ pub enum Op {
     RevisionJump {
         revision: Revision,
     },
-    /// After an import from etcd, chooses the member whose state all others adopt. Only the first
-    /// such entry takes effect.
+    /// Has no effect. It may be in a log from a migration with release 0.3.0.
     StateOffer {
         /// The member whose state is adopted.
         member: NodeId,
     },
-    /// After an import from etcd, asks the leader for a snapshot of the state that the cluster has
-    /// adopted.
+    /// Has no effect. It may be in a log from a migration with release 0.3.0.
     StateWanted {
         /// The member that asks.
         member: NodeId,

@@ -140,6 +140,34 @@ impl Slot {
     }
 }
 
+/// Our own flags, for choices that etcd does not offer.
+pub(super) const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page \
+    etcd-programs format-level-max founder from-archive join memory-budget-bytes read-replica \
+    scrub-interval serving-threads switch-port-offset";
+
+/// The values that etcd must not get. With the second one, etcd 3.5 refuses to start on v2 keys.
+pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 2] =
+    [("initial-cluster-state", "unanimous"), ("v2-deprecation", "write-only-drop-data")];
+
+/// Returns the valid arguments `args` in a form that etcd accepts for a member with data.
+pub fn for_etcd(args: &[String]) -> Vec<String> {
+    struct Kept(Vec<String>);
+    impl goflag::Flags for Kept {
+        fn is_boolean(&self, name: &str) -> Option<bool> {
+            Raw::default().is_boolean(name)
+        }
+
+        fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+            let is_ours = OURS.split_whitespace().any(|it| it == name)
+                || VALUES_NOT_FOR_ETCD.contains(&(name, value));
+            self.0.extend((!is_ours).then(|| format!("--{name}={value}")));
+            Ok(())
+        }
+    }
+    let mut kept = Kept(Vec::new());
+    goflag::cut(args, &mut kept).map_or_else(|_| args.to_vec(), |_| kept.0)
+}
+
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
@@ -564,6 +592,14 @@ pub(super) const FLAGS: &[Flag] = &[
         Int(|r| &mut r.distributed_tracing_sampling_rate),
         Fills("tracing"),
         "Number of sampled spans out of a million."),
+    flag("etcd-programs", MAINTENANCE, List(|r| &mut r.etcd_programs),
+        Fills("etcd_programs"),
+        "Paths of the etcd programs that may run until `mainstayctl switch`; by default, those in \
+         /usr/libexec/mainstay and the etcd on the PATH."),
+    flag("switch-port-offset", MAINTENANCE, Uint32(|r| &mut r.switch_port_offset),
+        Fills("switch_port_offset"),
+        "While etcd runs, Mainstay listens this far above each client and peer port. It must be \
+         equal on all members."),
     flag("scrub-interval", MAINTENANCE, Duration(|r| &mut r.scrub_interval),
         Fills("scrub_interval"),
         "Interval at which the member reads its store and its log from the disk to find damage; 0 \

@@ -188,6 +188,9 @@ raw! {
     distributed_tracing_service_name: String = "etcd",
     distributed_tracing_instance_id: String = "",
     distributed_tracing_sampling_rate: i64 = 0,
+    etcd_programs: Vec<String> = Vec::new(),
+    // A round number would hit the ports of a second etcd on the same host.
+    switch_port_offset: u32 = 113_u32,
     scrub_interval: Nanoseconds = 86_400 * SECOND,
     corrupt_check_time: Nanoseconds = 300 * SECOND,
     compact_hash_check_time: Nanoseconds = 60 * SECOND,

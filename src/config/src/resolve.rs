@@ -318,6 +318,14 @@ fn assemble(
         auto_compaction,
         compaction_batch_limit: or_default(raw.compaction_batch_limit, 1_000),
         compaction_sleep_interval: or_millis(raw.compaction_sleep_interval, 10),
+        etcd_programs: raw
+            .etcd_programs
+            .iter()
+            .filter(|it| !it.is_empty())
+            .map(Into::into)
+            .collect(),
+        is_from_file: !raw.config_file.is_empty(),
+        switch_port_offset: raw.switch_port_offset,
         scrub_interval: duration_or_none(raw.scrub_interval),
         corrupt_check_time: duration_or_none(raw.corrupt_check_time),
         compact_hash_check_time: duration(raw.compact_hash_check_time),

@@ -171,6 +171,11 @@ pub struct Config {
     pub compaction_sleep_interval: Duration,
     /// The interval at which the members compare all their keys. `None` means never.
     pub corrupt_check_time: Option<Duration>,
+    /// Empty means the usual places.
+    pub etcd_programs: Vec<PathBuf>,
+    pub switch_port_offset: u32,
+    /// Whether the settings come from `--config-file`.
+    pub is_from_file: bool,
     /// The interval at which the member checks its store and WAL for damage. `None` means never.
     pub scrub_interval: Option<Duration>,
     /// The interval at which the members compare the hashes of their compactions, if the feature

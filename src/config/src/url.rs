@@ -103,6 +103,13 @@ impl Url {
         Url::parse(&text).expect("a scheme and an address of parsed URLs make a URL")
     }
 
+    /// Returns the URL at which Mainstay listens while etcd has this one: the port is `offset`
+    /// higher. Returns `None` if there is no such port.
+    pub fn beside(&self, offset: u32) -> Option<Url> {
+        let port = u16::try_from(u32::from(self.port()?).checked_add(offset)?).ok()?;
+        Url::parse(&format!("{}:{port}", self.as_str().rsplit_once(':')?.0)).ok()
+    }
+
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }

@@ -8,6 +8,7 @@
 //! ends the process with the same signal, so that the parent process sees how it ended.
 
 mod crash_and_restart;
+mod etcd_child;
 #[cfg(target_os = "linux")]
 mod fdatasync_hook;
 mod from_archive;
@@ -26,7 +27,7 @@ use mainstay_gateway as gateway;
 use mainstay_member::common::StopReason;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
-use mainstay_server::{StartError, start};
+use mainstay_server::{StartError, start_with};
 use mainstay_store::datadir::DataDirPaths;
 
 #[global_allocator]
@@ -40,7 +41,7 @@ const LOG: ProcessLog =
 enum End {
     Exit(u8),
     Signal(&'static str),
-    /// The program starts again, to repair its data directory.
+    /// The program starts again, to repair its data directory or to run etcd.
     Restart,
 }
 
@@ -148,7 +149,8 @@ fn main() -> ExitCode {
         if gives_back {
             memory::give_back(&runtime);
         }
-        run(runtime, config)
+        let etcd = Arc::new(etcd_child::Etcd::new(config.etcd_programs.clone(), &args[1..]));
+        run(runtime, config, etcd)
     });
     let end = end.unwrap_or_else(|error| {
         logging::fatal("the runtime could not be started", &error.to_string());
@@ -213,7 +215,7 @@ fn gateway(args: &[String]) -> ExitCode {
 
 /// Starts the member, and runs it until it stops or a signal arrives. Returns how the process
 /// should end.
-async fn run(runtime: Runtime, config: config::Config) -> End {
+async fn run(runtime: Runtime, config: config::Config, etcd: Arc<etcd_child::Etcd>) -> End {
     let signal = match stop_signal() {
         Ok(signal) => signal,
         Err(error) => {
@@ -241,13 +243,18 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
         config::texts(&config.advertise_client_urls).join(", "),
         std::path::absolute(&config.data_dir).unwrap_or_default().display()
     );
-    let starting = start(config, runtime);
+    let starting = start_with(config, runtime.clone(), Some(etcd.clone()));
     let mut server = tokio::select! {
         biased;
-        name = &mut signal => return End::Signal(name),
+        name = &mut signal => {
+            return etcd.end(&runtime, Some(name)).await.unwrap_or(End::Signal(name));
+        }
         started = starting => match started {
             Ok(server) => server,
             Err(StartError::Stopped(StopReason::Repair(_))) => return End::Restart,
+            Err(StartError::EtcdExited) => {
+                return etcd.end(&runtime, None).await.unwrap_or(End::Exit(1));
+            }
             Err(error) => {
                 if let Some(message) = error.log_message() {
                     logging::fatal(message, &error.to_string());

@@ -7,7 +7,7 @@
 //! notify. An error is logged but has no other effect, because the server works without a manager.
 //!
 //! NB: The variable stays in the environment, so the process still has it after it executes itself
-//! again for a repair. The only child, `mainstayctl archive restore`, does not use it.
+//! again for a repair.
 
 use std::io;
 #[cfg(target_os = "linux")]
@@ -27,6 +27,31 @@ pub(crate) fn ready() {
 pub(crate) fn stopping() {
     if let Err(error) = tell("STOPPING=1") {
         tracing::warn!(%error, "failed to notify systemd of the stop");
+    }
+}
+
+/// Passes on the notifications of a child, because systemd only accepts those of the main process.
+pub(crate) struct Relay(UnixDatagram);
+
+impl Relay {
+    /// Makes `command` notify the relay. Returns `None` if there is no service manager.
+    pub(crate) fn attach(command: &mut std::process::Command) -> io::Result<Option<Self>> {
+        #[cfg(target_os = "linux")]
+        if std::env::var_os("NOTIFY_SOCKET").is_some() {
+            let name = format!("mainstay-{}", std::process::id());
+            let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+            command.env("NOTIFY_SOCKET", format!("@{name}"));
+            return socket.set_nonblocking(true).map(|()| Some(Self(socket)));
+        }
+        Ok(None)
+    }
+
+    /// Any local user can send to an abstract socket, so only etcd's one message gets through.
+    pub(crate) fn pass_on(&self) {
+        let mut message = [0; 7];
+        if self.0.recv(&mut message).is_ok() && message == *b"READY=1" {
+            ready();
+        }
     }
 }
 

@@ -57,7 +57,7 @@ pub use hash::{FileHash, hash_kv, hash_rows};
 pub use page::KEY_BYTES_MAX;
 pub use read::{FileError, Image};
 pub use status::{FileStatus, key_row, status};
-pub use wal::{EtcdWal, MemberLog, ReadOptions, WalEntry};
+pub use wal::{Beginning, EtcdWal, MemberLog, ReadOptions, WalEntry};
 pub use write::{Changed, Layout, Writer};
 
 /// The length of the hash at the end of a backup.

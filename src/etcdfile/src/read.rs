@@ -20,6 +20,9 @@ const DEPTH_MAX: usize = 48;
 /// than 2 GB.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 
+/// Bounds the memory for a database whose length is not checked.
+const LIVE_BYTES_MAX: u64 = 1 << 40;
+
 /// The number of bytes that the hash computation reads at a time.
 const HASHED_BYTES: usize = 1 << 20;
 
@@ -38,6 +41,9 @@ pub enum FileError {
         /// The kind of the damage.
         why: &'static str,
     },
+    /// Only for [`Image::open_live`]: open the file again.
+    #[error("etcd has changed its database during the read")]
+    Changed,
     /// The hash at the end does not match the file.
     #[error("expected sha256 {}, got {}", decimal(expected), decimal(got))]
     Hash {
@@ -66,6 +72,7 @@ pub struct Image {
     /// The length of the file without the hash.
     body_bytes: u64,
     has_hash: bool,
+    is_live: bool,
     meta: Meta,
 }
 
@@ -80,9 +87,21 @@ impl Image {
         let has_hash = len % SECTOR_BYTES == HASH_BYTES as u64;
         let body_bytes = if has_hash { len - HASH_BYTES as u64 } else { len };
         let meta = Meta { page_bytes: 0, root: 0, pages: 0, transaction: 0 };
-        let mut image = Self { file, path, body_bytes, has_hash, meta };
+        let mut image = Self { file, path, body_bytes, has_hash, is_live: false, meta };
         image.meta = image.find_meta()?;
         Ok(image)
+    }
+
+    /// Opens the last commit of a database that etcd is writing.
+    ///
+    /// bbolt never overwrites a page of its last commit. So whatever was read before the next meta
+    /// page appears is valid, and any later read fails with [`FileError::Changed`].
+    pub fn open_live(file: Box<dyn DiskFile>, path: String) -> Result<Self, FileError> {
+        // The file may grow between a look at its length and one at its meta pages.
+        let meta = Meta { page_bytes: 0, root: 0, pages: 0, transaction: 0 };
+        let (body_bytes, has_hash) = (LIVE_BYTES_MAX, false);
+        let image = Self { file, path, body_bytes, has_hash, is_live: true, meta };
+        Ok(Self { meta: image.find_meta()?, ..image })
     }
 
     pub fn has_hash(&self) -> bool {
@@ -180,7 +199,7 @@ impl Image {
         let Some(meta) = newest else {
             let mut head = [0; HEADER_BYTES + 4];
             let foreign = self.body_bytes >= head.len() as u64
-                && self.read_into(0, &mut head).is_ok()
+                && self.read_raw(0, &mut head).is_ok()
                 && Meta::is_big_endian(&head[HEADER_BYTES..]);
             return Err(self.damaged(
                 0,
@@ -209,12 +228,27 @@ impl Image {
             return Ok(None);
         }
         let mut bytes = [0; BYTES];
-        self.read_into(offset, &mut bytes)?;
+        self.read_raw(offset, &mut bytes)?;
         let header = Header::decode(&bytes).filter(|header| header.flags == Kind::Meta as u16);
         Ok(header.and_then(|_| Meta::decode(&bytes[HEADER_BYTES..])))
     }
 
     fn read_into(&self, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
+        self.read_raw(offset, buffer)?;
+        if self.is_live {
+            // Commits alternate between the two meta pages. If the next one is torn or half
+            // written, the other one tells whether we have missed a commit.
+            let meta = |number: u64| self.meta_at(number % 2 * u64::from(self.meta.page_bytes));
+            let own = self.meta.transaction;
+            let found = meta(own ^ 1)?.map_or_else(|| meta(own), |next| Ok(Some(next)))?;
+            if found.is_none_or(|it| it.transaction > own) {
+                return Err(FileError::Changed);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_raw(&self, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         match self.file.read_at(buffer, offset) {
             Ok(read) if read == buffer.len() => Ok(()),
             Ok(read) => Err(self.damaged(offset + read as u64, "the file is cut off")),

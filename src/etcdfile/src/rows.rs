@@ -125,6 +125,11 @@ impl MetaBucket {
         Some(())
     }
 
+    /// Returns `true` if etcd has yet to delete some compacted rows.
+    pub fn is_compacting(&self) -> bool {
+        self.finished < self.scheduled
+    }
+
     /// Returns the compact revision, which is the oldest revision that can be read. Returns `None`
     /// if there was no compaction.
     pub fn compact(&self) -> Option<Revision> {

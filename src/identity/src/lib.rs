@@ -28,6 +28,7 @@ mod grant;
 mod history;
 mod recover;
 mod report;
+pub mod switch;
 mod table;
 mod wire;
 

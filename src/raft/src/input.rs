@@ -57,10 +57,6 @@ pub enum Input {
     },
     /// The snapshot from `Ready::install` is durable, and the machine now uses it.
     SnapshotInstalled(SnapshotMeta),
-    /// The driver has replaced the machine's state with this snapshot, but has kept the log. The
-    /// snapshot must end between the last applied entry and the last one delivered in
-    /// `Ready::committed`.
-    StateReplaced(SnapshotMeta),
     /// The node may drop the log up to and including this index from memory. It keeps entries that
     /// are not applied. Peers that still need dropped entries get a snapshot.
     Trim(Index),

@@ -185,7 +185,6 @@ impl Node {
             Input::PeerCopies(peer, at) => self.on_peer_copies(peer, at),
             Input::SnapshotSent { to, ok, at } => self.on_snapshot_sent(to, ok, at),
             Input::SnapshotInstalled(meta) => self.on_snapshot_installed(meta),
-            Input::StateReplaced(meta) => self.on_state_replaced(meta),
             Input::Retained(from) => self.retained = from,
             Input::Opening(command) => {
                 self.opening = Payload::Command(command);

@@ -21,7 +21,6 @@
 //! | `lost 1 2`, `unreachable 1 2` | n1's connection to n2 broke; a message from n1 to n2 could not be delivered |
 //! | `snapshot 1 2`, `sent 1 2 ok` | n2's driver has staged n1's state; n1 gets the report about the transfer |
 //! | `install 2` | n2 has installed the snapshot |
-//! | `copy 1 2` | n2's machine, which lags, gets n1's state, and n2's log stays |
 //! | `status 1`, `log 1` | shows the state of the node; shows its log |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -444,14 +443,6 @@ impl Interpreter for Stage {
                 let at = self.host(id(node)).applied.index;
                 let (to, ok) = (id(peer), *outcome == "ok");
                 self.step(id(node), Input::SnapshotSent { to, ok, at });
-            }
-            ("copy", [from, to]) => {
-                let host = self.host(id(from));
-                let meta = SnapshotMeta { position: host.applied, conf_state: host.conf.clone() };
-                let host = self.host(id(to));
-                (host.applied, host.conf) = (meta.position, meta.conf_state.clone());
-                host.delivered.retain(|entry| entry.index > meta.position.index);
-                self.step(id(to), Input::StateReplaced(meta));
             }
             ("install", [node]) => {
                 let host = self.host(id(node));

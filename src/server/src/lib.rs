@@ -37,4 +37,4 @@
 
 mod start;
 
-pub use start::{Server, StartError, check_config, start};
+pub use start::{EtcdProgram, Launcher, Server, StartError, check_config, start, start_with};

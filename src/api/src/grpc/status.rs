@@ -111,7 +111,7 @@ pub(crate) fn status(error: &ServeError) -> Status {
 }
 
 /// The error message of a fenced cluster: one that has stopped serving in order to return to etcd.
-pub(crate) const FENCED: &str = "mainstay: the cluster is fenced; see mainstayctl return-to-etcd";
+pub(crate) const FENCED: &str = "mainstay: the cluster is fenced; it is switching back to etcd";
 
 const LEARNER_NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";

@@ -4,8 +4,7 @@
 //! paths and messages are the same as in etcd. [`gateway`] serves the gRPC API as JSON, and
 //! [`access`] decides which web pages may use a client port. [`short_bodies`] makes sure that a
 //! client sees a response that comes early. [`clean_paths`] corrects paths such as `//health`.
-//! [`status`] is a page for people. [`stranded_etcd`] stops an etcd that has lost its quorum to
-//! Mainstay.
+//! [`status`] is a page for people.
 //!
 //! Invariant: a probe runs the same code as a client's request, with a real range and a real read
 //! barrier. So a member that cannot serve clients never reports that it is healthy.
@@ -18,7 +17,6 @@ mod health;
 pub(crate) mod metrics;
 pub mod short_bodies;
 pub mod status;
-mod stranded_etcd;
 
 use std::sync::Arc;
 
@@ -51,11 +49,7 @@ pub fn routes(local: LocalMember) -> Router {
 pub fn repair_routes(repairs: Arc<Repairs>) -> Router {
     let respond = move |uri: Uri| {
         let is_serializable = uri.query().is_some_and(|it| it.contains("serializable=true"));
-        let reason = match (repairs.import(), repairs.progress()) {
-            (Some(_), _) => "IMPORT IN PROGRESS",
-            (None, Some(_)) => "REPAIR IN PROGRESS",
-            (None, None) => "START IN PROGRESS",
-        };
+        let reason = repairs.progress().map_or("START IN PROGRESS", |_| "REPAIR IN PROGRESS");
         let failed = |body: String| (StatusCode::SERVICE_UNAVAILABLE, body).into_response();
         std::future::ready(match uri.path() {
             "/metrics" => metrics::repair_metrics::text(&repairs).into_response(),
@@ -78,7 +72,6 @@ pub fn peer_routes(local: LocalMember) -> Router {
     Router::new()
         .route("/version", any(version))
         .route("/members", any(members))
-        .route("/raft/stream/{kind}/{id}", any(stranded_etcd::stream))
         .fallback(unknown_peer_path)
         .with_state(local)
 }

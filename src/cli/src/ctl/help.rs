@@ -10,7 +10,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Cluster", "setup member move-leader upgrade downgrade compaction defrag"),
     ("Backup", "snapshot archive make-mirror"),
     ("Access", "auth user role"),
-    ("Migration", "rehearse replace-etcd return-to-etcd"),
+    ("Migration", "switch"),
     ("Other", "help options completion version"),
 ];
 

@@ -13,7 +13,7 @@
 mod archives;
 mod buckets;
 pub(crate) mod cli;
-mod commands;
+pub(crate) mod commands;
 pub(crate) mod completion;
 mod consistency;
 pub(crate) mod failure;

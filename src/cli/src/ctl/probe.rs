@@ -112,15 +112,9 @@ impl Seen {
         Repair::of(self.scrape()?)
     }
 
-    /// If the member is still importing etcd's data, returns its stage: `converting`, `waiting` or
-    /// `joining`.
-    pub(crate) fn import_stage(&self) -> Option<&str> {
-        import_stage(self.scrape()?)
-    }
-
-    /// Tells whether the member serves no clients because of its repair or its import.
+    /// Tells whether the member serves no clients because of its repair.
     pub(crate) fn is_away_for_repair(&self) -> bool {
-        self.status.is_err() && (self.repair().is_some() || self.import_stage().is_some())
+        self.status.is_err() && self.repair().is_some()
     }
 
     /// Returns the member's stats since the oldest of the `earlier` probes. Probes from before the
@@ -325,12 +319,7 @@ impl<'s> Prober<'s> {
         };
         for seen in &mut members {
             seen.metrics = readings.remove(&seen.id()).or(seen.metrics.take());
-            if let Some(stage) = seen.import_stage().map(units::printable) {
-                seen.status = Err(Silence {
-                    reason: format!("it replaces etcd, and is {stage}"),
-                    is_denied: false,
-                });
-            } else if seen.runs_without_leader()
+            if seen.runs_without_leader()
                 && let Err(silence) = &mut seen.status
             {
                 *silence =
@@ -434,15 +423,10 @@ impl<'s> Prober<'s> {
         // A member under repair or import may report no id, so match its metrics by URL.
         let metrics =
             tried.filter(|_| status.is_err()).and_then(|it| it.metrics.clone()).filter(|it| {
-                it.scrape.value("etcd_server_id").is_none()
-                    && (Repair::of(&it.scrape).is_some() || import_stage(&it.scrape).is_some())
+                it.scrape.value("etcd_server_id").is_none() && Repair::of(&it.scrape).is_some()
             });
         Seen { member: member.clone(), endpoint, status, metrics }
     }
-}
-
-fn import_stage(metrics: &Scrape) -> Option<&str> {
-    metrics.label("mainstay_import_info", None, "stage")
 }
 
 /// Makes up a member for an endpoint, for use when the member list is unknown.

@@ -13,8 +13,7 @@ use mainstay_etcdfile::rows::MetaBucket;
 use mainstay_etcdfile::{Image, status};
 use mainstay_runtime::{Disk, Lock, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
-use mainstay_store::datadir::import::Import;
-use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, takeover};
+use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, exchange};
 use mainstay_store::machine::backup::{RestoreError, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::FormatLevel;
@@ -362,7 +361,7 @@ fn check_room(
 fn lock_old(disk: &dyn Disk, paths: &DataDirPaths) -> Outcome<Option<Lock>> {
     if !disk.exists(&paths.member) {
         return Ok(None);
-    } else if takeover::progress(disk, paths).is_ok_and(|it| it == takeover::Progress::Pending) {
+    } else if exchange::belongs_to_etcd(disk, paths).unwrap_or(false) {
         // etcd does not take the lock used below, so that lock cannot prove that etcd has stopped.
         return Err(failed("the data directory is one of etcd: stop etcd, and move it away"));
     }
@@ -433,21 +432,6 @@ fn make(
     let log = WalOptions::default();
     datadir::restore(&*runtime.disk(), paths, member, log, random, crash_point, fill)?;
     Ok(summary)
-}
-
-/// Runs an import of etcd's data to completion, and logs the progress every second.
-pub(crate) fn convert(runtime: &Runtime, mut import: Import) -> Outcome<Import> {
-    let mut reported = runtime.now();
-    while import.result().is_none() {
-        import = import.step().map_err(failed)?;
-        if (runtime.now() - reported).as_secs() > 0 {
-            reported = runtime.now();
-            let done = import.pass().converted_bytes + import.pass().reused_bytes;
-            let fields = serde_json::json!({ "bytes": done, "file-bytes": import.source_bytes() });
-            log(runtime, LogLevel::Info, "converting", &fields);
-        }
-    }
-    Ok(import)
 }
 
 /// Prints a log line on standard error, with etcdutl's columns. `fields` is a JSON object.

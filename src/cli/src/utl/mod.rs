@@ -5,7 +5,7 @@
 //! - `snapshot restore FILE` creates the data directory of a new cluster's member. Backups of etcd
 //!   work as well, because both servers use the same format. FILE can also be a data directory that
 //!   does not start, whose data is then salvaged.
-//! - `import --data-dir DIR` converts the data of a stopped etcd member before the server's start.
+//! - `snapshot export FILE` saves the data of a stopped member as a backup.
 //! - `hashkv PATH` computes the hash of the keys in a data directory, a backup or a database of
 //!   etcd. `endpoint hashkv` returns the same number for the same revision.
 //! - `defrag` shrinks the store of a stopped member. `mainstayctl defrag` does it while the member
@@ -25,7 +25,6 @@
 
 mod defrag;
 mod hashkv;
-mod import;
 mod rebuild;
 mod snapshot;
 
@@ -73,7 +72,6 @@ pub fn definition() -> Command {
         .subcommand(hashkv::definition())
         .subcommand(defrag::migration())
         .subcommand(rebuild::definition())
-        .subcommand(import::definition())
         .subcommand(snapshot::definition())
         .subcommand(completion::definition())
         .subcommand(Command::new("version").about("Prints the version"))
@@ -95,9 +93,9 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
         Some(("defrag", sub_matches)) => defrag::run(runtime, sub_matches),
         Some(("migrate", sub_matches)) => defrag::run_migration(disk, sub_matches),
         Some(("hashkv", sub_matches)) => hashkv::run(disk, sub_matches),
-        Some(("import", sub_matches)) => import::run(runtime, sub_matches),
         Some(("snapshot", group)) => match group.subcommand() {
             Some(("status", sub_matches)) => snapshot::run_status(disk, sub_matches),
+            Some(("export", sub_matches)) => snapshot::run_export(runtime, sub_matches),
             Some(("restore", sub_matches)) => snapshot::run_restore(runtime, sub_matches),
             _ => Ok(help_of(&definition, ["snapshot"])),
         },

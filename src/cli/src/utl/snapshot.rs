@@ -1,4 +1,4 @@
-//! `snapshot status` and `snapshot restore`.
+//! `snapshot status`, `snapshot export` and `snapshot restore`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,11 +7,15 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_config::LogLevel;
 use mainstay_etcdfile::{FileStatus, Image, status};
 use mainstay_runtime::{Disk, OpenMode, Runtime};
+use mainstay_store::cluster::Version;
+use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::exchange::belongs_to_etcd;
 use mainstay_store::datadir::salvage::Source;
 use serde_json::Value;
 
 use super::{failed, log, open, shown};
 use crate::ctl::cli::{Args, integer, switch, text};
+use crate::ctl::commands::switch::etcd_minor;
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::printer::{Lines, Object, Printable, Style};
 use crate::ctl::restore::{Restore, with_flags};
@@ -25,6 +29,17 @@ pub(super) fn definition() -> Command {
         .about("Looks at backups, and makes data directories of them")
         .infer_subcommands(true)
         .subcommand(Command::new("status").about("Prints the statistics of a backup").arg(file()))
+        .subcommand(
+            Command::new("export")
+                .about("Saves a stopped member's data as a backup, which etcd can restore too")
+                .arg(file())
+                .arg(text("data-dir", "the member's data directory, which does not change"))
+                .arg(text("wal-dir", "the member's --wal-dir, if it has one"))
+                .arg(
+                    text("etcd-version", "the oldest etcd that may restore it")
+                        .default_value("3.5"),
+                ),
+        )
         .subcommand(
             with_flags(Command::new("restore"))
                 .about("Restores a snapshot to a new data directory")
@@ -162,8 +177,9 @@ fn salvage(
     removals.add(move || std::fs::remove_dir_all(&dir));
     drop(removals);
     let backup = scratch.path().join("backup");
-    let salvaged =
-        source.save(&*disk, scratch.path(), &backup).map_err(|error| unsalvaged(path, error))?;
+    let salvaged = source
+        .save(&*disk, scratch.path(), &backup, None)
+        .map_err(|error| unsalvaged(path, error))?;
     // Release the source's lock, because `--replace` may be about to move that very directory.
     drop(source);
     let file = disk.open(&backup, OpenMode::Read).map_err(failed)?;
@@ -182,6 +198,44 @@ fn salvage(
                 --mark-compacted";
     log(runtime, LogLevel::Warn, text, &fields);
     Ok(())
+}
+
+/// Writes a backup of a stopped member. Its scratch files lie beside the backup, so that the file
+/// appears by a rename, and only when it is complete.
+pub(super) fn run_export(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let (target, dir) = (path(matches, "export")?, Path::new(matches.string("data-dir")));
+    let version = etcd_minor(matches.string("etcd-version"))?.map(|it| Version::new(3, it, 0));
+    let wal_dir = Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
+    let (disk, unfinished) = (&*runtime.disk(), Unfinished::new(runtime)?);
+    if belongs_to_etcd(disk, &DataDirPaths::new(dir, wal_dir)).unwrap_or(false) {
+        return Err(failed("this directory is etcd's, so etcd's own tools can use it"));
+    }
+    let source = Source::find(disk, dir, wal_dir).map_err(|error| unsalvaged(dir, error))?;
+    let source =
+        source.ok_or_else(|| Failure::bad_args("--data-dir must name a data directory"))?;
+    if target.exists() {
+        return Err(failed(format!("{} exists. Delete it, or use another name", target.display())));
+    } else if !source.has_log(disk) && wal_dir.is_none() {
+        return Err(failed(
+            "the log is missing, and it has the last writes. Give --wal-dir. If the log is lost, \
+             give an empty directory",
+        ));
+    }
+    let folder = std::path::absolute(target).map_err(failed)?.with_file_name("");
+    let scratch = tempfile::tempdir_in(&folder).map_err(failed)?;
+    let (backup, leftover) = (scratch.path().join("backup"), scratch.path().to_owned());
+    unfinished.hold().add(move || std::fs::remove_dir_all(&leftover));
+    log(runtime, LogLevel::Info, "exporting", &serde_json::json!({ "data-dir": dir }));
+    let saved = source.save(disk, scratch.path(), &backup, version);
+    let last = saved.map_err(|error| unsalvaged(dir, error))?.last.0;
+    disk.rename(&backup, target).and_then(|()| disk.sync_dir(&folder)).map_err(failed)?;
+    unfinished.keep();
+    let text = format!(
+        "Saved the state up to log entry {last} at {}. A member may lag, so export several, and \
+         restore the one with the highest entry.\n",
+        target.display()
+    );
+    Ok(text.into_bytes())
 }
 
 fn unsalvaged(path: &Path, error: impl std::fmt::Display) -> Failure {

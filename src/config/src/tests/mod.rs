@@ -35,10 +35,6 @@ const FLAGS: &str = "name data-dir wal-dir snapshot-count heartbeat-interval ele
      compaction-batch-limit compaction-sleep-interval watch-progress-notify-interval \
      downgrade-check-time bootstrap-defrag-threshold-megabytes max-learners \
      snapshot-catchup-entries unsafe-no-fsync force-new-cluster config-file version";
-/// Our own flags, for choices that etcd does not offer.
-const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page \
-                    format-level-max founder from-archive join memory-budget-bytes read-replica \
-                    scrub-interval serving-threads";
 /// Flags of older releases. etcd accepts and ignores them.
 const OLD: &str = "cluster-active-size cluster-remove-delay cluster-sync-interval config force \
                    max-result-buffer max-retry-attempts peer-heartbeat-interval \
@@ -101,14 +97,14 @@ fn urls(texts: &[&str]) -> Vec<Url> {
 fn every_flag_of_the_contract_exists_and_no_other() {
     let known: BTreeSet<&str> = flags::FLAGS.iter().map(|flag| flag.name).collect();
     let contract: BTreeSet<&str> =
-        [FLAGS, OURS, OLD].into_iter().flat_map(str::split_whitespace).collect();
+        [FLAGS, crate::flags::OURS, OLD].into_iter().flat_map(str::split_whitespace).collect();
     assert_eq!(known, contract);
     assert_eq!(flags::FLAGS.len(), contract.len(), "a flag is there twice");
     for name in OLD.split_whitespace() {
         config(&format!("--{name} --{name}=x"));
     }
     let help = rejection("--help").stdout;
-    for name in FLAGS.split_whitespace().chain(OURS.split_whitespace()) {
+    for name in FLAGS.split_whitespace().chain(crate::flags::OURS.split_whitespace()) {
         assert!(help.contains(&format!("  --{name} '")), "{name}");
     }
 }
@@ -419,10 +415,11 @@ fn the_files_of_this_module_import_one_another_without_a_circle() {
 fn the_server_reads_the_public_fields_of_the_configuration() {
     let source = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |name: &str| std::fs::read_to_string(source.join(name)).expect("the file exists");
-    let users = ["server/src/start", "daemon/src", "cli/src/ctl"].map(|dir| {
-        let files = std::fs::read_dir(source.join(dir)).expect("the folder exists").flatten();
-        files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect::<String>()
-    });
+    let users =
+        ["server/src/start", "server/src/start/switch", "daemon/src", "cli/src/ctl"].map(|dir| {
+            let files = std::fs::read_dir(source.join(dir)).expect("the folder exists").flatten();
+            files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect::<String>()
+        });
     let (users, settings) = (users.concat(), read("config/src/settings.rs"));
     let fields = settings.split_once("pub struct Config {").expect("it is there").1;
     let fields = fields.split_once("\n}").expect("the struct ends").0;

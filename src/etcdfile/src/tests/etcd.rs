@@ -61,3 +61,20 @@ fn what_etcd_wrote_reads_back_from_what_we_write() {
         assert!(read(&write(&content)).expect("sound") == content);
     }
 }
+
+#[test]
+fn a_live_database_is_read_only_until_its_next_commit() {
+    use mainstay_runtime::{Disk as _, OpenMode};
+    let (disk, path) = (mainstay_runtime::mem_disk::MemDisk::default(), "/snap/db".as_ref());
+    disk.create_dir_all("/snap".as_ref()).unwrap();
+    let file = disk.open(path, OpenMode::Create).unwrap();
+    let bytes = include_bytes!("../fixtures/etcd-3.6.db");
+    let open = || crate::Image::open_live(disk.open(path, OpenMode::Read).unwrap(), String::new());
+    file.write_at(bytes, 0).unwrap();
+    // Tear the meta page of the last commit, so that the one before it counts.
+    file.write_at(&[0; 64], open().unwrap().commit()[0] % 2 * 4096).unwrap();
+    let image = open().unwrap();
+    assert!(image.walk().is_ok());
+    file.write_at(bytes, 0).unwrap();
+    assert!(matches!(image.walk(), Err(crate::FileError::Changed)));
+}

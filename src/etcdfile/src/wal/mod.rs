@@ -27,6 +27,7 @@ mod fields;
 mod members;
 #[cfg(test)]
 pub(crate) mod tests;
+mod write;
 
 use std::path::Path;
 
@@ -36,6 +37,7 @@ use mainstay_types::{ClusterId, Index, LogPosition, NodeId, Term};
 
 use self::fields::{Fields, number, put_bytes, put_number};
 pub use self::members::MemberLog;
+pub use self::write::Beginning;
 use super::read::FileError;
 
 const METADATA: u64 = 1;
@@ -46,6 +48,8 @@ const SNAPSHOT: u64 = 5;
 
 /// A record type that etcd does not know. On reading it, etcd refuses to start and changes nothing.
 const UNKNOWN_TO_ETCD: u64 = 0x4d53;
+
+const BARRIER_TEXT: &[u8] = b"Mainstay has taken over this member. etcd must not start here again.";
 
 /// The number of bytes that the reader reads at a time.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -138,7 +142,15 @@ impl EtcdWal {
         options: ReadOptions,
     ) -> Result<Self, FileError> {
         let shown = || dir.display().to_string();
-        let names = segments(disk, dir)?;
+        let mut names = segments(disk, dir)?;
+        if options.is_live {
+            // The kill before a barrier may have torn the last record of the real log.
+            names.pop_if(|last| {
+                let (mut head, file) =
+                    ([0; 256], disk.open(&dir.join(last.text()), OpenMode::Read));
+                file.and_then(|it| it.read_at(&mut head, 0)).is_ok() && Self::is_barrier(&head)
+            });
+        }
         // Start at the last segment that began at or before `after`. A new leader may have
         // overwritten that entry in a later segment, but those segments are read too.
         let Some(mut first) = names.iter().rposition(|name| name.index <= after.0) else {
@@ -216,11 +228,16 @@ impl EtcdWal {
     pub fn barrier(&self, after: Index) -> (String, Vec<u8>) {
         let number = self.last_segment.saturating_add(1);
         let name = SegmentName { number, index: self.last(after).0.saturating_add(1) };
-        let text = b"Mainstay has taken over this member. etcd must not start here again.";
         let mut bytes = frame(CHECKSUM, self.checksum, None);
-        let checksum = crc32c::crc32c_append(self.checksum, text);
-        bytes.extend(frame(UNKNOWN_TO_ETCD, checksum, Some(text)));
+        let checksum = crc32c::crc32c_append(self.checksum, BARRIER_TEXT);
+        bytes.extend(frame(UNKNOWN_TO_ETCD, checksum, Some(BARRIER_TEXT)));
         (name.text(), bytes)
+    }
+
+    /// Returns `true` if `segment` is the beginning of a [`Self::barrier`]. The text begins too
+    /// early in it to be a client's value.
+    pub fn is_barrier(segment: &[u8]) -> bool {
+        segment.windows(BARRIER_TEXT.len()).take(48).any(|part| part == BARRIER_TEXT)
     }
 }
 
@@ -444,11 +461,15 @@ impl Reading {
         let (index, term) = (fields.number(1).ok_or(FORM)?, fields.number(2).ok_or(FORM)?);
         let conf_state = fields.bytes(3).ok_or(FORM)?;
         fields.end().ok_or(FORM)?;
-        if (index == 0) != (term == 0) || (index > 0 && conf_state.is_none()) {
+        // etcd 3.4 writes no configuration, and its records stay until their segment is purged.
+        let is_of_3_4 = index > 0 && conf_state.is_none();
+        if (index == 0) != (term == 0) || (is_of_3_4 && term > u32::MAX.into()) {
             return Err(FORM);
         }
         self.wal.snapshot = self.wal.snapshot.max(Index(index));
-        self.wal.members.snapshot(Index(index), conf_state.unwrap_or_default()).ok_or(FORM)?;
+        if !is_of_3_4 {
+            self.wal.members.snapshot(Index(index), conf_state.unwrap_or_default()).ok_or(FORM)?;
+        }
         // A local snapshot ends at an entry of the log. If the log lacks that entry, the snapshot
         // came from the leader and replaces the log.
         let position = LogPosition::new(Index(index), Term(term));

@@ -18,7 +18,7 @@ pub use authentication::{Authentication, Credentials, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
 pub use lineage::Lineage;
-pub use repair_state::{ImportStage, Repairs};
+pub use repair_state::Repairs;
 pub use status::NodeStatus;
 
 /// How to replace a member that must not vote again.

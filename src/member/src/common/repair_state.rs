@@ -31,7 +31,7 @@ const CALLERS_MAX: usize = 32;
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
 /// The repair record of the data directory, the member's report, and the progress of the current
-/// repair or import.
+/// repair.
 pub struct Repairs {
     runtime: Runtime,
     pub paths: DataDirPaths,
@@ -59,24 +59,13 @@ struct State {
     record: Record,
     progress: Option<Progress>,
     callers: BTreeSet<String>,
-    import: Option<ImportStage>,
+    retired: Vec<String>,
     /// What the start has found in the directory.
     report: Report,
     /// When a peer with another history was last seen.
     conflict: Option<Instant>,
     /// The quarantined folders that only an operator may delete.
     kept: Vec<PathBuf>,
-}
-
-/// The progress of a member that is taking over etcd's data directory and does not serve yet.
-#[derive(Clone, Debug)]
-pub enum ImportStage {
-    /// It converts etcd's data.
-    Converting,
-    /// It waits for a majority. The string tells its peers who it is.
-    Waiting(String),
-    /// It has locked etcd out, and may still need the state of another member.
-    Joining,
 }
 
 /// A repair that runs or waits.
@@ -273,12 +262,13 @@ impl Repairs {
         self.state().progress.clone()
     }
 
-    pub fn import(&self) -> Option<ImportStage> {
-        self.state().import.clone()
+    /// Returns the paths of the files from etcd's time that still exist.
+    pub fn retired(&self) -> Vec<String> {
+        self.state().retired.clone()
     }
 
-    pub fn show_import(&self, stage: ImportStage) {
-        self.state().import = Some(stage);
+    pub fn show_retired(&self, paths: Vec<String>) {
+        self.state().retired = paths;
     }
 
     /// Publishes which repair is running, if any, and resets its progress.

@@ -112,11 +112,7 @@ impl Driver {
     /// entries.
     pub(super) fn receive(&mut self, messages: Vec<Envelope>) {
         for Envelope { from, to, term, message } in messages {
-            // Exempt a member that is still completing an import from etcd. It may need more
-            // entries before it can apply any, so dropping them could block it for ever.
-            let is_full = || {
-                self.imported.is_none() && self.consensus.memory().is_full(self.consensus.node())
-            };
+            let is_full = || self.consensus.memory().is_full(self.consensus.node());
             match message {
                 // Drop the append. The leader treats it as lost, and retries after its next
                 // heartbeat.

@@ -36,7 +36,6 @@
 //! - [`requests`] keeps the callers that wait for a proposal, a read or a lease, and responds.
 //! - [`membership`] tracks this member's place in the cluster, and transfers leadership.
 //! - [`snapshots`] sends, receives and installs snapshots.
-//! - [`imported`] brings members that were taken over from etcd to one state.
 
 mod applying;
 mod consensus;
@@ -44,7 +43,6 @@ mod dispatch;
 mod ending;
 pub mod event;
 mod file_check;
-mod imported;
 mod membership;
 pub(crate) mod requests;
 mod settings;
@@ -83,7 +81,6 @@ use self::consensus::Consensus;
 use self::consensus::log_memory::LogMemory;
 use self::consensus::wal_writer::WalWriter;
 use self::file_check::FileCheck;
-use self::imported::Imported;
 use self::membership::leader_transfer::Transfers;
 use self::membership::member_state::MemberState;
 use self::requests::backpressure::{Admitted, Load};
@@ -129,9 +126,6 @@ pub struct Driver {
     snapshots: Snapshots,
     defragmentation: Defragmentation,
     file_check: FileCheck,
-    /// Set after an import from etcd, until this member has adopted the one state that all members
-    /// continue from.
-    imported: Option<Imported>,
     transfers: Transfers,
     handover: Handover,
     member: MemberState,
@@ -204,7 +198,6 @@ impl Driver {
             ),
             snapshots: Snapshots::new(runtime, stores, reading, events.clone(), metrics.clone()),
             consensus: Consensus::new(node, wal, transport, metrics, memory),
-            imported: Imported::of(&machine),
             transfers: Transfers::default(),
             handover: Handover::new(settings.election_ticks, events.clone()),
             member: MemberState::new(settings.id, &machine.reader(), status),
@@ -364,12 +357,9 @@ impl Driver {
         });
         self.transfers.expire(now);
         self.member.tick(self.consensus.node(), &self.settings);
-        if self.imported.is_none() {
-            self.handover.tick(&self.consensus, self.applier.reader());
-        }
+        self.handover.tick(&self.consensus, self.applier.reader());
         self.snapshots.tick(&mut self.applier, &self.settings);
         self.snapshots.keep_entries_for_copies(&mut self.consensus);
-        self.seek_state(now);
         if self.file_check.start_if_due(now, self.applier.reader().members().level()) {
             self.consensus.wal().check_files();
         }
@@ -400,9 +390,6 @@ impl Driver {
         self.snapshots.check();
         self.defragmentation.check();
         self.transfers.check(node);
-        if let Some(imported) = &self.imported {
-            imported.check(applied);
-        }
         if !self.applier.is_lent() {
             self.member.check(self.applier.reader());
         }
@@ -478,8 +465,7 @@ impl Driver {
         let until = clock.now() + PUMP_TIME;
         let enough = |long| buggify!("driver_pumps_once") || (long && clock.now() >= until);
         self.work();
-        self.apply_parked(until);
-        self.pump_until(enough) && !self.has_parked_work() && !self.applier.has_work()
+        self.pump_until(enough) && !self.applier.has_work()
     }
 
     /// Processes `Ready`s until none is left or `enough` returns true. `enough` is called after
@@ -534,16 +520,12 @@ impl Driver {
         self.consensus.send_and_write(&mut ready);
         if let Some(meta) = ready.install.take() {
             match self.snapshots.take_staged(&meta) {
-                Some(state) => self.snapshots.switch_store(
-                    state,
-                    /* keeps_log */ false,
-                    &mut self.applier,
-                ),
+                Some(state) => self.snapshots.switch_store(state, &mut self.applier),
                 None => self.fail("the core asked for a snapshot that is not staged"),
             }
         }
         if delivers {
-            self.committed(std::mem::take(&mut ready.committed));
+            self.with_machine(Task::Apply(std::mem::take(&mut ready.committed).into()));
         }
         self.pending_requests.on_read_indexes(&ready, self.applier.applied().index, now);
         for rejected in ready.rejected {
@@ -668,7 +650,6 @@ impl Driver {
             self.pending_requests.term_began(applied.position.term);
             self.propose_again();
         }
-        self.serve_wanted_states(&applied.states_wanted, last);
         if applied.membership_changed {
             self.members_changed();
         }
@@ -689,16 +670,5 @@ impl Driver {
 
     fn alarms_changed(&mut self) {
         self.member.alarms_changed(self.applier.reader(), &self.settings.metrics);
-    }
-
-    /// Applies committed entries, or holds them back until an import from etcd is complete.
-    fn committed(&mut self, entries: Vec<Entry>) {
-        match &mut self.imported {
-            None => self.with_machine(Task::Apply(entries.into())),
-            Some(imported) => {
-                imported.park(entries);
-                self.use_arrived_state();
-            }
-        }
     }
 }

@@ -187,7 +187,7 @@ impl DriverLink {
     }
 
     /// Makes the member stop and start again, so that its start carries out an order.
-    pub(crate) fn restart(&self, reason: &str) {
+    pub fn restart(&self, reason: &str) {
         // An error means that the driver has stopped already.
         let _ = self.events.send(Event::Restart(reason.to_owned()));
     }

@@ -29,7 +29,7 @@ impl Periodic {
     }
 
     /// Returns the member, unless it is gone.
-    pub(crate) fn now(&self) -> Option<LocalMember> {
+    pub fn now(&self) -> Option<LocalMember> {
         self.member.upgrade()
     }
 

@@ -64,10 +64,6 @@ pub fn number_in(headers: &tonic::metadata::MetadataMap, name: &str) -> Option<u
 /// that a rejoining member is about to create.
 pub const STORE_HEADER: &str = "mainstay-store";
 
-/// The header by which a member reports that it has converted etcd's data, and is waiting for a
-/// majority to do the same.
-pub const IMPORT_HEADER: &str = "mainstay-import";
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
     /// The URLs of the peer. They are tried one after the other.

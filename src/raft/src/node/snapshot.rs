@@ -32,9 +32,6 @@
 //!   entries contradicted the snapshot and were never committed.
 //! - Nothing is appended or delivered during an installation, and there is only one installation at
 //!   a time.
-//! - A driver may also replace the state of the machine while the log stays, with `StateReplaced`.
-//!   It needs this if its own state does not count (`driver/imported/mod.rs`). The node
-//!   acknowledges appends during the transfer, and it keeps every entry that it has acknowledged.
 //! - Always step `SnapshotSent`, even if the stream broke. Until then, the peer gets only
 //!   heartbeats.
 
@@ -79,18 +76,6 @@ impl Node {
         if let Some(leader) = self.leader {
             self.accept(leader, position.index);
         }
-    }
-
-    pub(super) fn on_state_replaced(&mut self, meta: SnapshotMeta) {
-        let SnapshotMeta { position, conf_state } = meta;
-        let (applied, delivered) = (self.applied, self.delivered);
-        assert!(
-            applied <= position.index && position.index <= delivered,
-            "a state at {position} for a machine at {applied} that was given {delivered}"
-        );
-        assert!(self.log.holds(position), "a state at {position}, which is not in the log");
-        self.applied = position.index;
-        self.adopt(conf_state);
     }
 
     pub(super) fn on_peer_copies(&mut self, peer: NodeId, at: Index) {

@@ -3,9 +3,6 @@
 //!
 //! It is the comparison of [`corruption`], at this member's own revision. A peer that does not
 //! respond in time is left out, so members that restart together do not wait for each other.
-//!
-//! A member whose data was just imported from etcd skips the check, because all members are about
-//! to get copies of one state.
 
 use std::time::Duration;
 

@@ -16,8 +16,8 @@ use axum::body::Body;
 use axum::extract::Request;
 use http::{Response, StatusCode};
 use mainstay_api::grpc::identity::IdentityApi;
-use mainstay_member::common::{ImportStage, Repairs};
-use mainstay_member::transport::{IMPORT_HEADER, STORE_HEADER};
+use mainstay_member::common::Repairs;
+use mainstay_member::transport::STORE_HEADER;
 use mainstay_net::grpc::{Grpc, Split};
 use mainstay_net::{Options, Protocols, Serving, serve};
 use mainstay_proto::internal::PeerBatch;
@@ -86,7 +86,7 @@ impl Port {
 
 /// Rejects a peer's call, and records the peer's URLs if it opens a Raft stream. The response's
 /// headers give the store id of the directory to create, so that the leader can verify a request to
-/// rejoin. They also say whether the member waits to complete an import.
+/// rejoin.
 async fn reject(call: Request, repairs: Arc<Repairs>) -> Response<Body> {
     if call.uri().path().ends_with("/Exchange") {
         let decoder = mainstay_proto::Codec::<(), PeerBatch>::default().decoder();
@@ -99,9 +99,6 @@ async fn reject(call: Request, repairs: Arc<Repairs>) -> Response<Body> {
     let state = if repairs.progress().is_some() { "being repaired" } else { "starting" };
     let mut status = Status::unavailable(format!("the member is {state}"));
     status.metadata_mut().insert(STORE_HEADER, repairs.record().new_store.into());
-    if let Some(ImportStage::Waiting(badge)) = repairs.import() {
-        status.metadata_mut().insert(IMPORT_HEADER, badge.parse().expect("it is ASCII"));
-    }
     status.into_http()
 }
 

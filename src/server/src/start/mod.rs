@@ -39,12 +39,11 @@ use mainstay_runtime::{
     Address, BoxFuture, Disk, Executor, Listener, Lock, LogLimit, Runtime, latest, timeout,
 };
 use mainstay_storage::Storage;
-use mainstay_store::cluster::Membership;
+use mainstay_store::cluster::{Membership, Version};
 use mainstay_store::datadir::force_new_cluster::stand_alone;
 use mainstay_store::datadir::import::ImportError;
 use mainstay_store::datadir::salvage::Loss;
-use mainstay_store::datadir::takeover::{self, Progress};
-use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths};
+use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths, exchange};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
@@ -56,6 +55,7 @@ use self::early_ports::Port;
 use self::publish::publish;
 use self::recovery::Recovery;
 use self::services::{client_grpc, client_http, http_service, peer_service};
+pub use self::switch::{EtcdProgram, Launcher};
 use self::tokens::token_kind;
 
 mod addresses;
@@ -78,6 +78,7 @@ mod services;
 mod srv;
 mod startup_log;
 mod survey;
+mod switch;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -105,6 +106,14 @@ pub enum StartError {
     /// logged.
     #[error("failed to join discovery cluster ({0})")]
     Discovery(String),
+    /// The etcd that this process has run as its child has exited.
+    #[error("etcd has exited")]
+    EtcdExited,
+    #[error(
+        "this directory belongs to a cluster of {0}, which must keep running until `mainstayctl \
+         switch`. Name that program with --etcd-programs, or use the image mainstay/migration"
+    )]
+    NeedsEtcd(String),
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The settings for tokens are not valid.
@@ -162,6 +171,10 @@ pub enum StartError {
 }
 
 impl StartError {
+    fn needs_etcd(version: Option<Version>) -> Self {
+        Self::NeedsEtcd(version.map_or("etcd".to_owned(), |it| format!("etcd 3.{}", it.minor)))
+    }
+
     /// Returns the part of the data directory that this error reports as lost.
     fn loss(&self) -> Option<Loss> {
         match self {
@@ -298,19 +311,34 @@ impl Server {
 /// NB: The future is boxed so that the server's code is generated in this crate. An `async fn`
 /// would be compiled in the crate that uses its future.
 pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Server, StartError>> {
-    let (disk, data_dir, wal_dir) =
-        (runtime.disk(), config.data_dir.clone(), config.wal_dir.clone());
-    let progress =
-        move || takeover::progress(&*disk, &DataDirPaths::new(&data_dir, wal_dir.as_deref())).ok();
+    start_with(config, runtime, None)
+}
+
+/// Like [`start`]. With a `launcher`, the member can take part in `mainstayctl switch`. On the
+/// directory of an etcd cluster, this then runs etcd, and returns only after the switch.
+pub fn start_with(
+    config: Config,
+    runtime: Runtime,
+    launcher: Option<Arc<dyn Launcher>>,
+) -> BoxFuture<'static, Result<Server, StartError>> {
+    let (disk, paths) =
+        (runtime.disk(), DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
     Box::pin(async move {
-        let before = progress();
-        assemble_server(config, runtime).await.map_err(|error| {
-            // If the directory was still being imported from etcd, tell the operator which server
-            // can use it now.
-            let advice = match (before, progress()) {
-                (None | Some(Progress::Done), _) | (_, None) => return error,
-                _ if matches!(error, StartError::Stopped(StopReason::Repair(_))) => return error,
-                (_, Some(Progress::Pending)) => {
+        let was_etcds = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
+        assemble_server(config, runtime, launcher).await.map_err(|error| {
+            if !was_etcds
+                || matches!(
+                    error,
+                    StartError::Stopped(StopReason::Repair(_)) | StartError::EtcdExited
+                )
+            {
+                return error;
+            }
+            let advice = match (
+                exchange::belongs_to_etcd(&*disk, &paths),
+                exchange::barrier(&*disk, &paths),
+            ) {
+                (Ok(true), Ok(None) | Err(_)) => {
                     "The files of etcd are unchanged, so etcd can start again"
                 }
                 _ => "etcd is locked out, and Mainstay has all data. Start Mainstay again",
@@ -331,8 +359,15 @@ pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError
 }
 
 /// Performs the steps of a start, in the order given in the module docs.
-async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server, StartError> {
+async fn assemble_server(
+    mut config: Config,
+    runtime: Runtime,
+    launcher: Option<Arc<dyn Launcher>>,
+) -> Result<Server, StartError> {
     addresses::use_default_host(&mut config, &runtime);
+    if let Some(launcher) = &launcher {
+        switch::parent::run(&config, &runtime, &**launcher).await?;
+    }
     let mut tls = Certificates::load(&config, &runtime)?;
     // As in etcd, the member starts anyway. The list may arrive later.
     if let Err(error) = certificates::check_revocation_lists(&config) {
@@ -410,9 +445,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         "starting etcd server"
     );
     let store_id = booted.store_id;
-    let checks = !settings.is_new
-        && booted.machine.imported_from().is_none()
-        && config.feature_gates.enabled(Feature::InitialCorruptCheck);
+    let checks = !settings.is_new && config.feature_gates.enabled(Feature::InitialCorruptCheck);
     let (member, driver) =
         assemble(&config, &runtime, booted, &repairs, tokens).map_err(add_remedy)?;
     let local = member.local[0].clone();
@@ -424,12 +457,14 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     start_corruption_checks(&config, &runtime, &local);
 
     start_repair_tasks(&local, settings);
+    let board = switch::Board::new(&config, &runtime, tls.dial.clone());
+    launcher.into_iter().for_each(|it| switch::back::start(&config, &local, &board, it));
 
     let mut peers = Vec::new();
     for (url, socket) in config.listen_peer_urls.iter().zip(peer_sockets) {
         let (listener, mut options) = socket.hand_over().await;
         options.budget = Some(local.budget().clone());
-        let service = peer_service(&runtime.for_peers(), &local, &member);
+        let service = peer_service(&runtime.for_peers(), &local, &member, board.routes());
         info!(address = url.address(), "serving peer traffic");
         peers.push(serve(&runtime.for_peers(), listener, options, service));
     }
@@ -494,7 +529,10 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             serve_on(&threads, listener, options, services)
         } else {
             let only_grpc = port.traffic == Traffic::Grpc;
-            let http = http.map(|routes| if only_grpc { axum::Router::new() } else { routes });
+            let http =
+                http.map(
+                    |routes| if only_grpc { board.routes() } else { routes.merge(board.routes()) },
+                );
             let both = grpc.iter().cloned().zip(http);
             let services = both.map(|(grpc, routes)| Split::new(grpc, routes)).collect();
             serve_on(&threads, listener, options, services)

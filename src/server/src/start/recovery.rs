@@ -22,7 +22,7 @@ use mainstay_identity::{
     Clock, Decision, Holds, Intent, Order, Peer, Permit, Refusal, Report, Settings, Step, Wait,
     decide,
 };
-use mainstay_member::common::{ImportStage, Repairs, Shares, StopReason};
+use mainstay_member::common::{Repairs, Shares, StopReason};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_runtime::{Instant, Lock, Runtime};
@@ -534,7 +534,7 @@ impl<'a> Recovery<'a> {
 
     /// Prepares the state that the running member takes over from its start.
     async fn leave(
-        mut self,
+        self,
         booted: Booted,
         own: &Report,
         decision: &Decision<'_>,
@@ -548,9 +548,6 @@ impl<'a> Recovery<'a> {
         }
         self.repairs.show_conflict(decision.conflict.as_deref(), self.heard.clone());
         self.repairs.show(self.repairs.record().unfinished);
-        if booted.machine.imported_from().is_some() {
-            self.show_import(ImportStage::Joining);
-        }
         debug_assert_eq!(own.member, booted.id);
         (booted, Settings { is_forced: false, may_catch_up: false, ..self.settings })
     }
@@ -559,12 +556,6 @@ impl<'a> Recovery<'a> {
     pub(super) fn show(&mut self, repair: Option<Repair>) {
         self.answer_probes();
         self.repairs.show(repair);
-    }
-
-    /// Starts answering health probes, and publishes the stage of the import.
-    pub(super) fn show_import(&mut self, stage: ImportStage) {
-        self.repairs.show_import(stage);
-        self.answer_probes();
     }
 
     pub(super) fn answer_probes(&mut self) {

@@ -139,6 +139,7 @@ pub(super) fn peer_service(
     runtime: &Runtime,
     local: &LocalMember,
     member: &Assembled,
+    pages: axum::Router,
 ) -> Split<Grpc<axum::Router>, axum::Router> {
     let service = PeerApi::new(
         local.clone(),
@@ -153,5 +154,8 @@ pub(super) fn peer_service(
     let identity = IdentityApi { repairs: local.repairs().clone(), local: Some(local.clone()) };
     let routes = tonic::service::Routes::new(peer).add_service(IdentityServer::new(identity));
     let routes = routes.prepare().into_axum_router();
-    Split::new(Grpc::new(runtime, &PEER_SERVICES, routes), http::peer_routes(local.clone()))
+    Split::new(
+        Grpc::new(runtime, &PEER_SERVICES, routes),
+        http::peer_routes(local.clone()).merge(pages),
+    )
 }

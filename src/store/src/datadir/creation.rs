@@ -71,7 +71,9 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// that was interrupted may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
     let own = ["lock", OLD_LOG, LOG, "store", "store-id", "level-3", "snap", "wal", "db.new"];
-    let is_own = |name: &str| own.contains(&name) || RECORDS.contains(&name);
+    let is_own = |name: &str| {
+        own.contains(&name) || name == super::exchange::FOLDER || RECORDS.contains(&name)
+    };
     let paths = &paths.on(disk);
     Ok([&paths.member, &paths.snap()].iter().all(|dir| is_unused(disk, dir, is_own))
         && !exists(disk, paths)

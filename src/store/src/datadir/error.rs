@@ -106,20 +106,6 @@ pub enum BootError {
          `mainstayutl snapshot restore` again", .0.display()
     )]
     Unrestored(PathBuf),
-    /// The member was imported from etcd and still waits for a peer's copy of the keys, so it
-    /// cannot start a new cluster.
-    #[error(
-        "this member has not received the keys since its import from etcd. Use a member that left \
-         etcd later"
-    )]
-    Placeholder,
-    /// etcd may have run on the directory after its data was taken over.
-    #[error(
-        "{}: the files of etcd have changed since this member was taken over from it. If etcd has \
-         run here \
-         meanwhile, it has voted as this member", .0.display()
-    )]
-    Revived(PathBuf),
     /// etcd has created a cluster of its own in the directory of a member.
     #[error(
         "etcd has run in the data directory of this member and has written its own data. To \

@@ -35,7 +35,7 @@ const SKIPPED_TERMS: u64 = 1_000;
 /// If the disk returns an error, or if the log has an entry of a newer release.
 pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), BootError> {
     let is_alone = booted.restored.conf_state.members() == BTreeSet::from([booted.id]);
-    if is_alone && booted.machine.imported_from().is_none() {
+    if is_alone {
         return Ok(());
     }
     take_over(booted, random(), |other| Change::Remove(other.id), None)?;
@@ -83,10 +83,7 @@ fn take_over(
     dismiss: impl Fn(&Member) -> Change,
     last: Option<Change>,
 ) -> Result<(), BootError> {
-    if booted.machine.is_placeholder() {
-        return Err(BootError::Placeholder);
-    }
-    let (own, imported) = (booted.id, booted.machine.imported_from());
+    let own = booted.id;
     for entry in &booted.restored.entries {
         booted.machine.try_apply(entry)?;
     }
@@ -95,12 +92,6 @@ fn take_over(
     let promotes = member.learner.then_some(Change::Promote(own));
     let others = members.members().filter(|other| other.id != own);
     let changes = promotes.into_iter().chain(others.map(dismiss)).chain(last);
-    // After an import from etcd, all members adopt the state that one of them offers. If this
-    // member still waits for that offer, it must make the offer itself, as no other remains.
-    let offer = imported.map(|member| {
-        let (id, op) = (RequestId::anonymous(0), Op::StateOffer { member });
-        Payload::Command(Command::own(id, op).encode())
-    });
     let opening = match members.level() >= FormatLevel::NAMED_HISTORIES {
         true => Payload::Command(terms::opening(name)),
         false => Payload::Empty,
@@ -108,7 +99,7 @@ fn take_over(
     let changes = changes.map(|change| Payload::ConfChange(conf_change(&change, None)));
     let last = booted.restored.entries.last().map_or(booted.restored.base, Entry::position);
     let term = booted.restored.hard_state.term.max(last.term).next();
-    let payloads = [opening].into_iter().chain(offer).chain(changes);
+    let payloads = [opening].into_iter().chain(changes);
     let entry = |(index, payload): (u64, _)| Entry { term, index: index.into(), payload };
     let added = Vec::from_iter((last.index.0 + 1..).zip(payloads).map(entry));
     append(booted, &added)?;

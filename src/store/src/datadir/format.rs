@@ -11,7 +11,7 @@ use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::FormatLevel;
 use mainstay_wal as wal;
 
-use super::{BootError, DataDirPaths, LAYOUT_LEVEL, LOG, takeover};
+use super::{BootError, DataDirPaths, LAYOUT_LEVEL, LOG};
 use crate::machine::{Machine, MachineOptions};
 
 /// The folder in which release 0.3.0 keeps the WAL until its cluster has reached level 3.
@@ -82,7 +82,7 @@ pub(super) fn adopt(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErr
     if !is_proven && stored_level(disk, paths).map_or(has_old_log, |it| it < FormatLevel::OLDEST) {
         return Err(StorageError::TooOld(paths.member.clone()).into());
     }
-    if has_old_log || names.iter().any(|name| paths.log.join(name) == takeover::aside(paths)) {
+    if has_old_log {
         let moved = disk.rename(&old, &paths.log).and_then(|()| disk.sync_dir(&paths.member));
         moved.map_err(|error| BootError::OldLog { path: old, error })?;
     }
@@ -135,14 +135,6 @@ mod tests {
         let (_dir, paths) = real_directory(&[SEGMENT, "level-3"]);
         take(&Files, &paths).expect("it is supported");
         assert!(paths.log.join("0000000000000001.raft").exists());
-    }
-
-    #[test]
-    fn an_unfinished_import_is_no_member_and_keeps_its_staged_log() {
-        let (_dir, paths) = real_directory(&["log/takeover/0000000000000001.raft"]);
-        assert!(!exists(&Files, &paths), "etcd may still run here");
-        take(&Files, &paths).expect("the import can continue");
-        assert!(takeover::aside(&paths).join("0000000000000001.raft").exists());
     }
 
     #[test]

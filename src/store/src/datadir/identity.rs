@@ -79,7 +79,7 @@ impl Identity {
 
 /// Overwrites `path` in place. That is atomic for a text that fits into one sector, and it works on
 /// a full disk.
-fn overwrite(disk: &dyn Disk, path: &Path, text: &str) -> Result<(), BootError> {
+pub(super) fn overwrite(disk: &dyn Disk, path: &Path, text: &str) -> Result<(), BootError> {
     let write = || {
         let mode = if disk.exists(path) { OpenMode::Write } else { OpenMode::Create };
         let file = disk.open(path, mode)?;

@@ -1,31 +1,36 @@
-//! Imports the data directory of a stopped etcd member.
+//! Converts the data directory of a stopped etcd member.
 //!
 //! An [`Import`] checks etcd's files, and converts them in `member/import`. It holds etcd's lock
 //! and changes none of etcd's files, so etcd can start again as soon as the import is dropped. Only
-//! [`Import::lock_out`] ends that ([`takeover`]). A rehearsal does the same with a backup of the
-//! running member, and leaves its conversion for the real import.
+//! [`Import::stage`] locks etcd out, and [`exchange`] does the rest.
 //!
-//! The member keeps its ids, its term, its vote and its log. So the members of a running cluster
-//! can be replaced one after the other. Mainstay and etcd members cannot talk to each other, and
-//! the side with the majority serves.
+//! The member keeps its ids and its term. Its log begins like that of a restored member: without
+//! entries, at a position of term 1 that is the same on all members.
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use mainstay_budget::Budget;
-use mainstay_command as command;
-use mainstay_etcdfile::rows::MetaBucket;
+use mainstay_command::{self as command, AlarmAction, AuthOp, Command, Op, Outcome};
 use mainstay_etcdfile::{EtcdWal, FileError, Image, ReadOptions, WalEntry};
+use mainstay_identity::switch::{Attempt, Promise, Stage};
+use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Disk, Lock, Memory, OpenMode};
-use mainstay_storage::Storage;
-use mainstay_types::{FormatLevel, Index, LogPosition};
-use mainstay_wal::{HardState, WalOptions, WalRecord};
+use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_types::{FormatLevel, Index, LogPosition, Term};
+use mainstay_wal::{HardState, Wal, WalOptions};
 
-use super::takeover::{self, Barrier, EtcdState};
-use super::{BootError, DataDirPaths, io};
+use super::force_new_cluster::flush;
+use super::identity::{self, Identity};
+use super::{BootError, DataDirPaths, LOG_MARK, exchange, io, live_etcd, replay};
+use crate::cluster::alarms;
 use crate::machine::backup::{
-    Conversion, EtcdMember, Pass, RestoreError, TakeoverError, Workspace,
+    Conversion, EtcdMember, Outline, Pass, RestoreError, TakeoverError, Workspace,
 };
 use crate::machine::{Machine, MachineOptions};
+
+/// The size of the first WAL segment. It is small, because clients wait while it is written.
+const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// The advice if etcd has to repair its files first.
 const REPAIR: &str = "Start etcd on this directory once, and stop it with SIGTERM when it serves";
@@ -71,93 +76,95 @@ impl Options {
     }
 }
 
+/// Says that an import is part of a cluster's switch.
+#[derive(Clone, Copy, Debug)]
+pub struct Switch {
+    pub attempt: Attempt,
+    /// The run of etcd that has just ended (see [`live_etcd::Preparation`]).
+    pub run: u64,
+}
+
 /// An import in progress. The caller must hold the lock of the data directory.
 pub struct Import {
     workspace: Workspace,
     paths: DataDirPaths,
     options: Options,
     image: Image,
+    wal: EtcdWal,
+    /// Its position is that of the new store.
     member: EtcdMember,
+    attempt: Attempt,
+    /// The commands in etcd's log that its database lacks. A switch has none.
+    tail: Vec<Bytes>,
     conversion: Conversion,
-    /// The stopped member's Raft state, and the lock on etcd's database. `None` in a rehearsal (a
-    /// trial import), where etcd is still running.
-    stopped: Option<(EtcdState, Lock)>,
+    _lock: Lock,
+}
+
+pub(super) fn workspace(disk: &dyn Disk, paths: &DataDirPaths, options: &Options) -> Workspace {
+    let (dir, memory_bytes) = (paths.member.join("import"), options.memory.usable());
+    Workspace { disk: disk.share(), dir, level: options.level, memory_bytes }
+}
+
+/// Takes the lock on which etcd blocks before it opens its log.
+fn lock_etcd(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, ImportError> {
+    let path = paths.db();
+    disk.lock(&path).map_err(|error| match error.kind() {
+        std::io::ErrorKind::WouldBlock => {
+            ImportError::Rejected(format!("{} is in use: stop etcd first", path.display()))
+        }
+        _ => io(&path)(error).into(),
+    })
 }
 
 impl Import {
-    /// Begins or continues the import of a directory whose takeover is
-    /// [pending](takeover::Progress::Pending).
+    /// Begins or continues the import of a directory that [belongs to
+    /// etcd](exchange::belongs_to_etcd).
     pub fn open(
         disk: &dyn Disk,
         paths: &DataDirPaths,
         options: Options,
+        switch: Option<Switch>,
     ) -> Result<Self, ImportError> {
         let path = paths.db();
         let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
-        // etcd blocks on this lock before it opens its log, so holding it keeps etcd from starting.
-        let lock = disk.lock(&path).map_err(|error| match error.kind() {
-            std::io::ErrorKind::WouldBlock => {
-                ImportError::Rejected(format!("{} is in use: stop etcd first", path.display()))
+        let (_lock, image) =
+            (lock_etcd(disk, paths)?, Image::open(file, path.display().to_string())?);
+        let outline = Outline::read(&image)?;
+        let wal = read_log(disk, &outline, paths.wal())?;
+        let mut member = vet(disk, paths, &outline, &wal, &options)?;
+        let mut tail = tail(&wal, member.applied)?;
+        if switch.is_some() || !outline.attempts.is_empty() {
+            outline.check_stoppable()?;
+            let has_alarm = switch.is_none_or(|it| outline.attempts.contains(&it.attempt));
+            if !has_alarm || !tail.drain(..).all(|it| is_void_during_alarm(&it)) {
+                let text = "the users, members or alarms of etcd have changed during the switch";
+                return Err(ImportError::Rejected(text.to_owned()));
             }
-            _ => io(&path)(error).into(),
-        })?;
-        let image = Image::open(file, path.display().to_string())?;
-        let (member, wal) = read(disk, &image, paths.wal(), /* is_live */ false)?;
-        check_v2(disk, paths, &member, &wal, &options)?;
-        let source = format!("{:?} {} {}", image.commit(), member.applied, wal.checksum);
-        let stopped = Some((state(&wal, member.applied)?, lock));
-        Ok(Self { stopped, ..Self::new(disk, paths, options, image, member, &source)? })
-    }
+        }
+        let source = switch.and_then(|it| Conversion::live_source(it.run, &outline.facts));
+        let source = source
+            .unwrap_or_else(|| format!("{:?} {} {}", image.commit(), member.applied, wal.checksum));
+        let attempt = switch.map_or(Attempt::new(member.applied.index, 0), |it| it.attempt);
+        let wal = EtcdWal { term: wal.term.max(member.applied.term), ..wal };
+        member.applied = LogPosition::new(attempt.start(), Term(1));
 
-    /// Begins a rehearsal (a trial import) with a backup of the running member. `nonce` is a random
-    /// number that identifies this backup as the source of the conversion.
-    pub fn rehearse(
-        disk: &dyn Disk,
-        paths: &DataDirPaths,
-        options: Options,
-        backup: Image,
-        nonce: u64,
-    ) -> Result<Self, ImportError> {
-        let (member, wal) = read(disk, &backup, paths.wal(), /* is_live */ true)?;
-        check_v2(disk, paths, &member, &wal, &options)?;
-        Self::new(disk, paths, options, backup, member, &nonce.to_string())
-    }
-
-    /// Opens the conversion in `member/import`. `source` identifies the state of etcd that is
-    /// converted.
-    fn new(
-        disk: &dyn Disk,
-        paths: &DataDirPaths,
-        options: Options,
-        image: Image,
-        member: EtcdMember,
-        source: &str,
-    ) -> Result<Self, ImportError> {
-        let (dir, memory_bytes) = (paths.member.join("import"), options.memory.usable());
-        let workspace = Workspace { disk: disk.share(), dir, level: options.level, memory_bytes };
-        let opened = check_space(disk, paths, 0).and_then(|()| {
-            Ok(Conversion::open(workspace.clone(), source).map_err(BootError::from)?)
+        let (workspace, paths) = (workspace(disk, paths, &options), paths.clone());
+        let opened = check_space(disk, &paths, 0).and_then(|()| {
+            Ok(Conversion::open(workspace.clone(), &source).map_err(BootError::from)?)
         });
         let conversion = opened.inspect_err(|_| drop(workspace.clear()))?;
-        Ok(Self {
-            workspace,
-            paths: paths.clone(),
-            options,
-            image,
-            member,
-            conversion,
-            stopped: None,
-        })
+        Ok(Self { workspace, paths, options, image, wal, member, attempt, tail, conversion, _lock })
     }
 
     pub fn member(&self) -> &EtcdMember {
         &self.member
     }
 
-    /// Returns `true` if etcd has neither voted nor received an entry since the directory was made,
-    /// as after `etcdutl snapshot restore`.
-    pub fn is_unused(&self) -> bool {
-        self.stopped.as_ref().is_some_and(|(state, _)| state.hard_state.term.0 == 1)
+    /// Returns `true` if no other member can have a write that this one lacks: it is the only one,
+    /// or it has never run since `etcdutl snapshot restore`.
+    pub fn needs_no_peers(&self) -> bool {
+        self.member.membership.members().count() == 1
+            || (self.wal.term == Term(1) && self.wal.entries.is_empty())
     }
 
     pub fn pass(&self) -> &Pass {
@@ -169,12 +176,11 @@ impl Import {
         self.image.used_bytes()
     }
 
-    /// Returns the store once it is converted and has passed all checks.
-    pub fn result(&self) -> Option<&Storage> {
-        self.conversion.result()
+    pub fn is_converted(&self) -> bool {
+        self.conversion.result().is_some()
     }
 
-    /// Does a fraction of a second of work. Call it until there is a [`Import::result`].
+    /// Does a fraction of a second of work. Call it until [`Import::is_converted`].
     ///
     /// # Errors
     /// If Mainstay could not serve this member. The conversion is deleted then, because etcd may
@@ -186,62 +192,157 @@ impl Import {
 
     fn try_step(mut self) -> Result<Self, ImportError> {
         self.conversion = self.conversion.step(&self.image, &self.member)?;
-        // A member with peers may have to receive a peer's store, so require space for a second
-        // copy.
-        let copy = self.result().filter(|_| self.member.membership.members().count() > 1);
-        check_space(&*self.workspace.disk, &self.paths, copy.map_or(0, Storage::used_bytes))?;
-        self.result().map_or(Ok(()), |storage| self.check_limits(storage))?;
+        check_space(&*self.workspace.disk, &self.paths, 0)?;
+        if let Some(storage) = self.conversion.result() {
+            check_quota(&self.options, storage, &self.image)?;
+        }
         Ok(self)
     }
 
-    /// Checks that the member fits into its quota and its memory.
-    fn check_limits(&self, storage: &Storage) -> Result<(), ImportError> {
-        let machine = Machine::open(storage.clone(), MachineOptions::default());
-        let reader = machine.map_err(BootError::from)?.reader();
-        let (quota, used) = (self.options.quota_bytes.unwrap_or(u64::MAX), storage.quota_bytes());
-        // Reject only if etcd's database was below the quota. A store that was already full must
-        // start, so that the operator can delete keys.
-        if used >= quota && self.source_bytes() < quota {
-            return Err(ImportError::Rejected(format!(
-                "the converted store counts as {used} bytes, and the quota is {quota}. Raise \
-                 --quota-backend-bytes"
-            )));
-        }
-        let entries = self.stopped.iter().flat_map(|(state, _)| &state.entries);
-        let needed = entries.map(|it| it.data.len()).sum::<usize>()
-            + reader.lease_bytes()
-            + reader.auth_bytes();
-        if needed > Budget::default_bytes(self.options.memory) {
-            return Err(ImportError::Rejected(format!(
-                "the leases, users and unapplied entries need {needed} bytes of memory. Raise the \
-                 memory limit"
-            )));
-        }
-        Ok(())
+    /// Stages Mainstay's directory, and places the barrier that locks etcd out.
+    /// [`exchange::unlock_etcd`] undoes both. `random` gives the store id and the WAL's salt.
+    pub fn stage(self, random: impl FnMut() -> u64) -> Result<Promise, ImportError> {
+        let Self { conversion, member, attempt, tail, options, wal, .. } = self;
+        let digest = conversion.state_hash(&member).map_err(RestoreError::from)?;
+        let mut promise = Promise { attempt, digest, revision: 0 };
+        let index = Outline::read(&self.image)?.facts.index;
+        stage_member(&*self.workspace.disk, &self.paths, (&wal, index), random, |dir| {
+            conversion.finish(member.applied, dir).map_err(BootError::from)?;
+            let storage = Storage::open(dir, StorageOptions::default()).map_err(BootError::from)?;
+            let machine = Machine::open(storage, MachineOptions::default());
+            let mut machine = machine.map_err(BootError::from)?;
+            let needed = machine.reader().lease_bytes() + machine.reader().auth_bytes();
+            let applied = check_memory(&options, needed).and_then(|()| apply(&mut machine, tail));
+            promise.revision = machine.reader().revision().0;
+            replay::close(machine);
+            Ok((promise, Some(applied?)))
+        })?;
+        Ok(promise)
     }
+}
 
-    /// Writes the store id and the new log. etcd can still start afterwards. The first result of
-    /// `random` becomes the store id.
-    pub fn prepare(&self, log: WalOptions, random: impl FnMut() -> u64) -> Result<(), BootError> {
-        let (state, _) = self.stopped.as_ref().expect("a rehearsal takes nothing over");
-        super::findings::forget(&*self.workspace.disk, &self.paths)?;
-        takeover::prepare(&*self.workspace.disk, &self.paths, state, log, random)
-    }
+/// Like [`Import::stage`], for a member whose peers have switched without it. It begins without
+/// data, and gets their state in a snapshot. It may keep its id, because it has promised nothing in
+/// Mainstay's log.
+pub fn stage_follower(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    options: &Options,
+    promise: Promise,
+    random: impl FnMut() -> u64,
+) -> Result<(), ImportError> {
+    let (_lock, index) = (lock_etcd(disk, paths)?, live_etcd::outline(disk, paths)?.facts.index);
+    let how = ReadOptions { since_snapshot: false, is_live: true };
+    let wal = EtcdWal::read_with(disk, paths.wal(), index, how)?;
+    workspace(disk, paths, options).clear().map_err(io(&paths.member))?;
+    stage_member(disk, paths, (&wal, index), random, |dir| {
+        Storage::create(dir, StorageOptions::default()).map_err(BootError::from)?.close().wait();
+        Ok((promise, None))
+    })
+}
 
-    /// Completes the import after [`Import::prepare`]. From then on, the directory belongs to
-    /// Mainstay, and etcd can never start on it. After an error, [`takeover::progress`] tells
-    /// whether etcd still can.
-    pub fn lock_out(self, crash_point: impl Fn(&'static str)) -> Result<(), BootError> {
-        let (state, _lock) = self.stopped.expect("a rehearsal takes nothing over");
-        let fill = |dir: &Path| Ok(self.conversion.finish(state.applied, dir)?);
-        takeover::lock_out(&*self.workspace.disk, &self.paths, &state.barrier, crash_point, fill)
+/// Stages a member in the place of the etcd that has `wal` and has applied it up to `index`. `fill`
+/// makes the store, and returns its position unless it is empty.
+fn stage_member(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    (wal, index): (&EtcdWal, Index),
+    mut random: impl FnMut() -> u64,
+    fill: impl FnOnce(&Path) -> Result<(Promise, Option<LogPosition>), ImportError>,
+) -> Result<(), ImportError> {
+    exchange::stage(disk, paths, |new| {
+        let (store_id, cluster, salt) = (random().max(1), wal.cluster.0, random());
+        disk.create_dir_all(&new.stores).map_err(io(&new.stores))?;
+        identity::write(disk, new, Identity { store_id, cluster, salt, mark: *LOG_MARK })?;
+        let dir = generations::fresh(disk, &new.stores).map_err(io(&new.stores))?;
+        let (promise, position) = fill(&dir)?;
+        generations::switch(disk, &new.stores, &dir).map_err(io(&new.stores))?;
+        // Some clients take a lower term as the sign of a stale member.
+        let begin =
+            position.map(|it| (it, HardState { term: wal.term, vote: None, commit: it.index }));
+        let options = WalOptions { segment_bytes: FIRST_SEGMENT_BYTES, ..WalOptions::default() };
+        let log = Wal::create(disk, new.wal(), options, (cluster, wal.member.0), salt, begin);
+        log.and_then(Wal::close).map_err(BootError::from)?;
+        identity::publish(disk, new, LOG_MARK)?;
+        Ok::<_, ImportError>(Stage::Switched(promise))
+    })?;
+    if exchange::barrier(disk, paths)?.is_none() {
+        exchange::write_whole(disk, paths.wal(), &wal.barrier(index))?;
     }
+    Ok(())
+}
+
+/// Applies the commands that etcd's database lacks, and returns the position after them.
+///
+/// # Errors
+/// If Mainstay rejects one, because the rules of etcd's releases differ and it may have been
+/// acknowledged.
+fn apply(machine: &mut Machine, tail: Vec<Bytes>) -> Result<LogPosition, ImportError> {
+    for command in tail {
+        let (index, payload) = (machine.applied().index.next(), Payload::Command(command));
+        let applied = machine.try_apply(&Entry { term: Term(1), index, payload });
+        for (_, outcome) in applied.map_err(BootError::from)?.outcomes {
+            if let Outcome::Rejected(why, _) = outcome {
+                return Err(ImportError::Unclean(format!(
+                    "etcd has not stored the outcome of a request that Mainstay would reject \
+                     ({why:?})"
+                )));
+            }
+        }
+    }
+    flush(machine)?;
+    Ok(machine.applied())
+}
+
+/// Returns `true` if `command` changes nothing that a switch carries over while etcd has the alarm
+/// CORRUPT.
+fn is_void_during_alarm(command: &Bytes) -> bool {
+    Command::decode(command).is_ok_and(|it| match it.op {
+        Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Compact { .. } => true,
+        Op::LeaseGrant { .. } | Op::LeaseRevoke { .. } => true,
+        Op::Auth(AuthOp::Authenticate { .. }) | Op::MemberAttributes { .. } => true,
+        Op::Alarm { action: AlarmAction::Activate, alarm: alarms::CORRUPT, member } => {
+            Attempt::of(member).is_some()
+        }
+        Op::Alarm { action, .. } => action == AlarmAction::Get,
+        _ => false,
+    })
+}
+
+/// Fails only if etcd's database was below the quota. A store that was already full must start, so
+/// that the operator can delete keys.
+pub(super) fn check_quota(
+    options: &Options,
+    storage: &Storage,
+    source: &Image,
+) -> Result<(), ImportError> {
+    let (quota, used) = (options.quota_bytes.unwrap_or(u64::MAX), storage.quota_bytes());
+    if used >= quota && source.used_bytes() < quota {
+        return Err(ImportError::Rejected(format!(
+            "the converted store counts as {used} bytes, and the quota is {quota}. Raise \
+             --quota-backend-bytes"
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn check_memory(options: &Options, needed: usize) -> Result<(), ImportError> {
+    if needed > Budget::default_bytes(options.memory) {
+        return Err(ImportError::Rejected(format!(
+            "the leases and users need {needed} bytes of memory. Raise the memory limit"
+        )));
+    }
+    Ok(())
 }
 
 /// Checks that the store's disk has room for `bytes`, and that the store's and the log's disks keep
 /// enough space for etcd or Mainstay to run.
-pub fn check_space(disk: &dyn Disk, paths: &DataDirPaths, bytes: u64) -> Result<(), ImportError> {
-    for (dir, bytes) in [(&paths.member, bytes), (&*paths.log, 0)] {
+pub(super) fn check_space(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    bytes: u64,
+) -> Result<(), ImportError> {
+    for (dir, bytes) in [(&*paths.member, bytes), (paths.wal(), 0)] {
         // The reserve is enough for two WAL segments and a few commits of the store.
         let reserve = (disk.size_bytes(dir).map_err(io(dir))? / 8 + (24 << 20)).min(192 << 20);
         let (free, needed) = (disk.free_bytes(dir).map_err(io(dir))?, bytes + reserve);
@@ -294,42 +395,40 @@ fn has_v2_keys(disk: &dyn Disk, path: PathBuf) -> Result<bool, BootError> {
     Ok(start[..len.map_err(io(&path))?].windows(NODE.len()).any(|part| part == NODE))
 }
 
-/// Reads the member from etcd's database and log. If the database's membership is unreliable, it is
-/// reconciled with the log's. `is_live` says that etcd is still writing the log.
-fn read(
-    disk: &dyn Disk,
-    image: &Image,
-    log: &Path,
-    is_live: bool,
-) -> Result<(EtcdMember, EtcdWal), ImportError> {
-    if takeover::segments(disk, log)?.is_empty() {
-        return Err(ImportError::Rejected(format!(
-            "{} has no log of etcd. Check --wal-dir",
-            log.display()
-        )));
-    }
-    let index = MetaBucket::read(image)?.index;
-    if index == Index(0) {
+/// Reads the log of a stopped etcd.
+fn read_log(disk: &dyn Disk, outline: &Outline, log: &Path) -> Result<EtcdWal, ImportError> {
+    outline.check_version()?;
+    if exchange::segments(disk, log)?.is_empty() {
+        let text = format!("{} has no log of etcd. Check --wal-dir", log.display());
+        return Err(ImportError::Rejected(text));
+    } else if outline.facts.index == Index(0) {
         return Err(TakeoverError::NoPosition.into());
     }
-    let read = |since_snapshot| {
-        let read = EtcdWal::read_with(disk, log, index, ReadOptions { since_snapshot, is_live });
-        read.map_err(|error| match error {
-            FileError::Damaged { .. } => ImportError::Unclean(error.to_string()),
-            _ => error.into(),
-        })
-    };
-    let mut wal = read(false)?;
-    let mut member = EtcdMember::read(image, wal.member, wal.cluster)?;
-    if !member.has_reliable_members() {
-        wal = read(true)?;
-        member.reconcile_members(&wal.members)?;
-    }
-    Ok((member, wal))
+    let how = ReadOptions { since_snapshot: !outline.has_reliable_members(), is_live: false };
+    EtcdWal::read_with(disk, log, outline.facts.index, how).map_err(|error| match error {
+        FileError::Damaged { .. } => ImportError::Unclean(error.to_string()),
+        _ => error.into(),
+    })
 }
 
-/// Returns the hard state and the unapplied entries of a member whose database ends at `applied`.
-fn state(wal: &EtcdWal, applied: LogPosition) -> Result<EtcdState, ImportError> {
+/// Checks that Mainstay can take this member over. If the database's membership is unreliable, it
+/// is reconciled with the log's.
+pub(super) fn vet(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    outline: &Outline,
+    wal: &EtcdWal,
+    options: &Options,
+) -> Result<EtcdMember, ImportError> {
+    let mut member = EtcdMember::of(outline, wal.member, wal.cluster)?;
+    if !outline.has_reliable_members() {
+        member.reconcile_members(&wal.members)?;
+    }
+    check_v2(disk, paths, &member, wal, options).map(|()| member)
+}
+
+/// Returns the unapplied commands of a member whose database ends at `applied`.
+fn tail(wal: &EtcdWal, applied: LogPosition) -> Result<Vec<Bytes>, ImportError> {
     if wal.snapshot > applied.index {
         let text = format!("the database ends at {applied}, before the snapshot {}", wal.snapshot);
         return Err(ImportError::Unclean(text));
@@ -340,54 +439,36 @@ fn state(wal: &EtcdWal, applied: LogPosition) -> Result<EtcdState, ImportError> 
         let text = format!("the log has entry {position} where the database has {applied}");
         return Err(ImportError::Unclean(text));
     }
-    let entries: Vec<_> = wal.entries.iter().map(record).collect::<Result<_, _>>()?;
-    let last = entries.last().map_or(applied, |entry| LogPosition::new(entry.index, entry.term));
+    let last = wal.entries.last().map_or(applied, |entry| entry.position);
     if wal.commit > last.index {
         let text = format!("the log ends at {last}, but {} is committed", wal.commit);
         return Err(ImportError::Unclean(text));
     }
-    let (name, bytes) = wal.barrier(applied.index);
-    let stored = HardState { term: wal.term, vote: wal.vote, commit: wal.commit };
-    Ok(EtcdState {
-        id: wal.member,
-        cluster_id: wal.cluster,
-        applied,
-        hard_state: takeover::hard_state(stored, applied, last),
-        entries,
-        barrier: Barrier { name, bytes },
-    })
+    let commands = wal.entries.iter().filter(|it| !it.data.is_empty()).map(convert);
+    commands.filter(|it| !it.as_ref().is_ok_and(Bytes::is_empty)).collect()
 }
 
-/// Converts an unapplied etcd entry to a record of our WAL. Membership changes are rejected.
-fn record(entry: &WalEntry) -> Result<WalRecord, ImportError> {
+/// Converts an unapplied entry. The result is empty if the entry has no effect.
+fn convert(entry: &WalEntry) -> Result<Bytes, ImportError> {
     let position = entry.position;
     let reject = |why: String| ImportError::Unclean(format!("log entry {position} {why}"));
     if entry.is_conf_change {
         return Err(reject("changes the members, and etcd has not applied it".to_owned()));
     }
-    let data = if entry.data.is_empty() {
-        entry.data.clone()
-    } else {
-        command::from_etcd(&entry.data)
-            .map_err(|error| reject(format!("cannot be applied by Mainstay ({error})")))?
-    };
-    Ok(WalRecord { index: position.index, term: position.term, kind: NORMAL, data })
+    command::from_etcd(&entry.data)
+        .map_err(|error| reject(format!("cannot be applied by Mainstay ({error})")))
 }
-
-/// The kind of an entry with a command or without content.
-const NORMAL: u8 = 0;
 
 #[cfg(test)]
 mod tests {
     use mainstay_runtime::mem_disk::MemDisk;
-    use mainstay_types::Term;
 
     use super::*;
 
     const LOG: &str = "/wal/0000000000000000-0000000000000000.wal";
 
     /// Reads a member of etcd from the files of a stopped one.
-    fn member(database: &[u8], log: &[u8]) -> Result<(EtcdMember, EtcdState), ImportError> {
+    fn member(database: &[u8], log: &[u8]) -> Result<(EtcdMember, EtcdWal), ImportError> {
         let disk = MemDisk::default();
         disk.create_dir_all(Path::new("/wal")).expect("made");
         for (path, bytes) in [("/wal/db", database), (LOG, log)] {
@@ -395,8 +476,11 @@ mod tests {
             file.write_at(bytes, 0).expect("written");
         }
         let file = disk.open(Path::new("/wal/db"), OpenMode::Read).expect("it is there");
-        let (member, wal) = read(&disk, &Image::open(file, "db")?, Path::new("/wal"), false)?;
-        state(&wal, member.applied).map(|state| (member, state))
+        let outline = Outline::read(&Image::open(file, "db")?)?;
+        let wal = read_log(&disk, &outline, Path::new("/wal"))?;
+        let mut member = EtcdMember::of(&outline, wal.member, wal.cluster)?;
+        member.reconcile_members(&wal.members)?;
+        Ok((member, wal))
     }
 
     const DATABASE_35: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.5.db");
@@ -409,11 +493,11 @@ mod tests {
     #[test]
     fn members_of_etcd_3_5_and_3_6_are_read() {
         for (database, log) in [(DATABASE_35, LOG_35), (DATABASE_36, LOG_36)] {
-            let (member, state) = member(database, log).expect("it can be taken over");
+            let (member, wal) = member(database, log).expect("it can be taken over");
             assert!(member.membership.members().map(|it| &it.name).eq(["m1"]));
-            assert_eq!(state.applied, LogPosition::new(Index(18), Term(2)));
-            assert_eq!((state.id.0, state.hard_state.commit), (0x2e12_59d4_15f2_a040, Index(18)));
-            assert!(state.entries.is_empty(), "applied entries take no memory");
+            assert_eq!(member.applied, LogPosition::new(Index(18), Term(2)));
+            assert_eq!((member.id.0, wal.commit), (0x2e12_59d4_15f2_a040, Index(18)));
+            assert!(wal.entries.is_empty(), "applied entries take no memory");
         }
     }
 
@@ -421,15 +505,9 @@ mod tests {
     fn a_list_of_members_that_raft_does_not_know_is_rejected() {
         // The last snapshot record of the log says that another member votes.
         let own = 0x2e12_59d4_15f2_a040_u64;
-        let (_, state) = member(DATABASE_35, LOG_35).expect("it can be taken over");
-        assert_eq!(state.id.0, own);
+        let (member, _) = member(DATABASE_35, LOG_35).expect("it can be taken over");
+        assert_eq!(member.id.0, own);
         let mut log = mainstay_etcdfile::MemberLog::default();
-        let image = Image::open(
-            Box::new(mainstay_runtime::mem_disk::ReadOnlyFile(DATABASE_35.to_vec())),
-            "db",
-        );
-        let image = image.expect("sound");
-        let member = EtcdMember::read(&image, state.id, state.cluster_id).expect("sound");
         let said = |log: &mainstay_etcdfile::MemberLog| match member.clone().reconcile_members(log)
         {
             Ok(()) => String::new(),

@@ -1,6 +1,6 @@
 //! Where the files of a data directory are, and their move to etcd's paths at format level 4.
 //!
-//! | in `member/` | level 4 | level 3, blank, or being imported |
+//! | in `member/` | level 4 | level 3, blank, or etcd's |
 //! |---|---|---|
 //! | the WAL, without `--wal-dir` | `wal/*.wal` | `raft/*.raft` |
 //! | the store | `snap/store` | `store` |
@@ -36,7 +36,7 @@ use super::creation::VOLUME_NAMES;
 use super::identity::{self, Identity};
 use super::{
     BootError, LOG, LOG_MARK, MOVING_MARK, RESTORED_MARK, STORE_ID, findings, io, is_unused,
-    salvage, takeover,
+    markers, salvage,
 };
 
 /// The format level from which a directory has etcd's layout.
@@ -47,7 +47,7 @@ pub(super) const RECORDS: [&str; 3] = [findings::FILE, "rebuild", "scrub"];
 
 /// The files that only level 3 has. NB: `store-id` must be removed last, because [`settle`] needs
 /// it to recognize an interrupted reset.
-const LEVEL_3_FILES: [&str; 3] = [takeover::DESCRIPTION, "level-3", STORE_ID];
+const LEVEL_3_FILES: [&str; 3] = [markers::TAKEN_OVER, "level-3", STORE_ID];
 
 /// The paths of a data directory.
 ///
@@ -249,8 +249,8 @@ fn prepare(disk: &dyn Disk, paths: &DataDirPaths, own: Identity) -> Result<(), B
 
 /// Moves whatever is left in the places of level 3 to those of level 4.
 fn move_files(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    // After an import, etcd's segments are still there. They move in ascending order, so the
-    // barrier is the last one to go.
+    // After an import by 0.3.0, etcd's segments are still there. They move in ascending order, so
+    // the barrier is the last one to go.
     for name in disk.list(paths.wal()).unwrap_or_default() {
         if name.ends_with(".tmp") || (name.ends_with(".wal") && !wal::is_segment(&name)) {
             relocate(
@@ -336,7 +336,7 @@ fn set_aside(
 
 /// Moves a file, or merges a folder into `to`. A file is durable in its new place before it leaves
 /// the old one, so the call can be repeated after a crash.
-fn relocate(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
+pub(super) fn relocate(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
     let [source, target] = [from, to].map(|path| path.parent().expect("it is in a folder"));
     let sync = || [target, source].iter().try_for_each(|dir| disk.sync_dir(dir).map_err(io(dir)));
     create_durably(disk, target)?;

@@ -8,7 +8,10 @@
 use mainstay_runtime::{Disk, OpenMode};
 use tracing::warn;
 
-use super::{BootError, DataDirPaths, takeover};
+use super::{BootError, DataDirPaths};
+
+/// The file in `member/` with which release 0.3.0 has marked an import from etcd.
+pub(super) const TAKEN_OVER: &str = "taken-over";
 
 const README: &str = "This member runs Mainstay. This directory keeps etcd from starting \
                       here.\nFor a backup, run `mainstayctl snapshot save FILE`.\n";
@@ -29,7 +32,7 @@ pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErr
         return Ok(());
     }
     let has_database = has_etcd_database(disk, paths);
-    if has_database && !disk.exists(&paths.member.join(takeover::DESCRIPTION)) {
+    if has_database && !disk.exists(&paths.member.join(TAKEN_OVER)) {
         return Err(BootError::SharedWithEtcd(snap));
     }
     let write = || {
@@ -70,7 +73,7 @@ mod tests {
                 std::fs::write(paths.db(), "etcd").expect("written");
             }
             if is_imported {
-                std::fs::write(paths.member.join(takeover::DESCRIPTION), "").expect("written");
+                std::fs::write(paths.member.join(TAKEN_OVER), "").expect("written");
             } else if has_database {
                 assert!(matches!(place(&Files, &paths), Err(BootError::SharedWithEtcd(_))));
                 std::fs::rename(&snap, dir.path().join("away")).expect("moved");
@@ -78,8 +81,8 @@ mod tests {
             place(&Files, &paths).expect("placed");
             assert!(paths.db().is_dir() && paths.member.join("wal").is_dir());
             assert_eq!(snap.join("db.before-import").exists(), is_imported);
-            let _ = std::fs::remove_file(paths.member.join(takeover::DESCRIPTION));
-            assert_eq!(takeover::progress(&Files, &paths).ok(), Some(takeover::Progress::Done));
+            let _ = std::fs::remove_file(paths.member.join(TAKEN_OVER));
+            assert_eq!(super::super::exchange::belongs_to_etcd(&Files, &paths).ok(), Some(false));
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The data directory of a member, and the start from it.
 //!
 //! - `layout` says where the files are, and `identity` checks that they belong together.
-//! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
+//! - [`import`] converts the directory of a stopped etcd member, [`live_etcd`] prepares that beside
+//!   a running one, and [`export`] is the way back. [`exchange`] puts their results in place.
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
 //! - [`replay`] computes a missing or outdated store from the member's own log.
 //! - [`findings`] records what is wrong with the directory, and keeps the data from before a
@@ -70,12 +71,15 @@
 
 mod creation;
 mod error;
+pub mod exchange;
+pub mod export;
 pub mod findings;
 pub mod force_new_cluster;
 mod format;
 mod identity;
 pub mod import;
 mod layout;
+pub mod live_etcd;
 mod markers;
 mod open_log;
 pub mod presence;
@@ -83,7 +87,6 @@ pub mod rebuild;
 pub mod replay;
 pub mod report;
 pub mod salvage;
-pub mod takeover;
 
 use std::path::Path;
 
@@ -151,6 +154,9 @@ pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
 pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
     disk.create_dir_all(&paths.member).map_err(io(&paths.member))?;
     let lock = lock(disk, paths)?;
+    if exchange::is_pending(disk, paths) {
+        exchange::resume(disk, paths)?;
+    }
     layout::settle(disk, paths)?;
     if paths.is_level_3() {
         format::adopt(disk, paths)?;
@@ -526,7 +532,7 @@ mod tests {
             let path = Path::new("/d").join(path);
             disk.create_dir_all(path.parent().expect("a directory")).expect("made");
             disk.open(&path, OpenMode::CreateNew).expect("made");
-            assert_eq!(takeover::progress(&disk, &paths).ok(), Some(takeover::Progress::Pending));
+            assert_eq!(exchange::belongs_to_etcd(&disk, &paths).ok(), Some(true));
         }
     }
 
@@ -630,7 +636,7 @@ mod tests {
             let error = check_fresh(&disk, &paths).expect_err("it has a store");
             assert_eq!(error.loss(), Some(salvage::Loss::Promises));
             assert!(!is_restorable(&disk, &paths).expect("read"));
-            assert_eq!(takeover::progress(&disk, &paths).ok(), Some(takeover::Progress::Done));
+            assert_eq!(exchange::belongs_to_etcd(&disk, &paths).ok(), Some(false));
         }
     }
 }

@@ -41,9 +41,7 @@ pub fn run(disk: &dyn Disk, paths: &DataDirPaths, log: Identity) -> Result<bool,
         _ => None,
     };
     let from = old.as_ref().map(Machine::applied).unwrap_or_default();
-    // An imported member may have adopted another member's state since, which the log doesn't show.
-    let is_imported = old.as_ref().is_some_and(|it| it.imported_from().is_some());
-    if is_imported || from.index >= log.base.index || !walk(disk, paths, log, from, |_| Ok(()))? {
+    if from.index >= log.base.index || !walk(disk, paths, log, from, |_| Ok(()))? {
         old.into_iter().for_each(close);
         return Ok(false);
     }

@@ -32,8 +32,7 @@ pub fn seats(members: &Membership) -> Vec<Seat> {
 /// Describes the applied state: the members, the revision and the history.
 pub fn of_state(reader: &Reader) -> Report {
     let members = reader.members();
-    // An imported state may be a placeholder without keys, which must not pass for an empty one.
-    let writes = if reader.is_imported() { u64::MAX } else { reader.writes() };
+    let writes = reader.writes();
     Report {
         cluster: members.cluster_id(),
         seats: seats(&members),
@@ -132,10 +131,11 @@ pub fn of_remains(
 pub fn origin(machine: &Machine) -> Option<HistoryName> {
     let reader = machine.reader();
     // The entries of a bootstrap or a restore have term 1, and an election gives a higher one.
-    if machine.applied().term != Term(1) || machine.is_placeholder() {
+    if machine.applied().term != Term(1) {
         return None;
     }
-    if reader.writes() == 0 && !reader.is_imported() {
+    let is_imported = machine.applied().index.0 > mainstay_identity::switch::INDEX_GAP;
+    if reader.writes() == 0 && !is_imported {
         return Some(EMPTY_ORIGIN);
     }
     let mut hasher = twox_hash::XxHash3_64::new();
@@ -144,7 +144,7 @@ pub fn origin(machine: &Machine) -> Option<HistoryName> {
     numbers.into_iter().chain(leases).for_each(|it| hasher.write(&it.to_be_bytes()));
     // `etcdutl` and `mainstayutl` make different states from one backup: the leases get other
     // marks, so they would expire on only some of the members.
-    hasher.write_u8(reader.is_imported().into());
+    hasher.write_u8(is_imported.into());
     HistoryName::new(hasher.finish())
 }
 

@@ -21,6 +21,7 @@ use mainstay_wal::{self as wal, WalError};
 
 use super::format::{OLD_LOG, has_old_log};
 use super::{BootError, DataDirPaths, STORE_ID, io};
+use crate::cluster::Version;
 use crate::codec::records;
 use crate::machine::backup::{Backup, BackupError, Piece};
 use crate::machine::{Machine, MachineError, MachineOptions};
@@ -63,8 +64,7 @@ impl BootError {
             | Self::LostTail { .. }
             | Self::LogGone { .. }
             | Self::NoIdentity(_)
-            | Self::Mixed { is_same_cluster: true, .. }
-            | Self::Revived(_) => Some(Loss::Promises),
+            | Self::Mixed { is_same_cluster: true, .. } => Some(Loss::Promises),
 
             Self::Io { path, error } if matches!(error.kind(), InvalidData | NotFound) => {
                 let is_store = path.ends_with("member/store") || path.ends_with("snap/store");
@@ -82,7 +82,11 @@ impl BootError {
                 | StorageError::Corruption(_) => Some(Loss::Store),
                 _ => None,
             },
-            Self::Machine(MachineError::Level(_) | MachineError::OtherCluster { .. }) => None,
+            Self::Machine(
+                MachineError::Level(_)
+                | MachineError::UnfinishedImport
+                | MachineError::OtherCluster { .. },
+            ) => None,
             Self::Machine(_) => Some(Loss::Store),
             _ => None,
         }
@@ -167,8 +171,14 @@ impl Source {
         Ok(Some(Self { store, log, _lock: lock }))
     }
 
+    pub fn has_log(&self, disk: &dyn Disk) -> bool {
+        let names = self.log.as_ref().and_then(|dir| disk.list(dir).ok());
+        names.is_some_and(|names| names.iter().any(|name| wal::is_segment(name)))
+    }
+
     /// Salvages the data into the new file `backup`. It copies the store into the empty directory
     /// `scratch`, applies the log's readable entries there, and writes a backup of the result.
+    /// With a `version`, the backup is for that release of etcd.
     ///
     /// # Errors
     /// If the store is damaged, or if the disk returns an error.
@@ -177,13 +187,14 @@ impl Source {
         disk: &dyn Disk,
         scratch: &Path,
         backup: &Path,
+        version: Option<Version>,
     ) -> Result<Salvaged, SalvageError> {
         copy(disk, &self.store, &scratch.join(DATA_FILE))?;
         let storage = Storage::open(scratch, StorageOptions::default()).map_err(BootError::from)?;
         let mut machine =
             Machine::open(storage, MachineOptions::default()).map_err(BootError::from)?;
         let store = machine.applied();
-        if store.index == Index(0) || machine.is_placeholder() {
+        if store.index == Index(0) {
             return Err(SalvageError::Empty);
         }
         if let Some(dir) = self.log.as_ref().filter(|dir| disk.exists(dir)) {
@@ -195,19 +206,32 @@ impl Source {
                 machine.try_apply(entry).map_err(BootError::from)?;
             }
         }
-        let file = disk.open(backup, OpenMode::CreateNew).map_err(io(backup))?;
-        let (mut steps, mut offset) = (Backup::new(&machine.reader())?, 0);
-        loop {
-            match steps.step()? {
-                Piece::Nothing => {}
-                Piece::Bytes(bytes) => {
-                    file.write_at(&bytes, offset).map_err(io(backup))?;
-                    offset += bytes.len() as u64;
+        let mut steps = Backup::new(&machine.reader())?;
+        version.into_iter().for_each(|it| steps.set_version(it));
+        write_backup(disk, steps, backup)?;
+        Ok(Salvaged { store: store.index, last: machine.applied().index })
+    }
+}
+
+/// Writes `backup` into the new file `path`, and syncs it.
+pub(super) fn write_backup(
+    disk: &dyn Disk,
+    mut backup: Backup,
+    path: &Path,
+) -> Result<(), SalvageError> {
+    let (file, mut offset) = (disk.open(path, OpenMode::CreateNew).map_err(io(path))?, 0);
+    loop {
+        match backup.step()? {
+            Piece::Nothing => {}
+            Piece::Bytes(bytes) => {
+                file.write_at(&bytes, offset).map_err(io(path))?;
+                offset += bytes.len() as u64;
+            }
+            Piece::Hash(hash) => {
+                if backup.has_hash() {
+                    file.write_at(&hash, offset).map_err(io(path))?;
                 }
-                Piece::Hash(hash) => {
-                    file.write_at(&hash, offset).map_err(io(backup))?;
-                    return Ok(Salvaged { store: store.index, last: machine.applied().index });
-                }
+                return Ok(file.sync_data().map_err(io(path))?);
             }
         }
     }

@@ -90,6 +90,8 @@ pub enum MachineError {
     Row(#[from] RowError),
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
+    #[error("release 0.3.0 has begun to replace etcd here. Finish the migration with that release")]
+    UnfinishedImport,
     #[error("the data belongs to cluster {stored}, not to {asked}: check --data-dir and --wal-dir")]
     OtherCluster {
         /// The cluster of the data.
@@ -169,8 +171,6 @@ pub struct Applied {
     pub leases: Vec<lease::Change>,
     /// The new tokens and permission changes, for the token table and for rechecking watches.
     pub auth: Vec<auth::Change>,
-    /// The members imported from etcd that have asked for a copy of the cluster's state.
-    pub states_wanted: Vec<NodeId>,
     /// Whether the members, their addresses, or the cluster's version or level have changed.
     pub membership_changed: bool,
     pub alarms_changed: bool,
@@ -265,22 +265,6 @@ impl Machine {
     /// Returns the Raft configuration after the applied entries. The Raft node starts with it.
     pub fn conf_state(&self) -> ConfState {
         self.shared.read().conf_state.clone()
-    }
-
-    /// Returns the etcd member whose database this state was imported from. Returns `None` without
-    /// an import, or once the cluster has chosen one imported state for all members. The caller
-    /// must not apply entries before that choice.
-    ///
-    /// NB: Members may have imported at different log positions. They must not close that gap by
-    /// applying the entries themselves, because etcd may have applied them differently.
-    pub fn imported_from(&self) -> Option<NodeId> {
-        self.shared.read().imported
-    }
-
-    /// Tells whether the state is a temporary stand-in without keys, used during an import from
-    /// etcd (see [`snapshot::Sender::placeholder`]). No entry may be applied to it.
-    pub fn is_placeholder(&self) -> bool {
-        self.shared.read().is_placeholder
     }
 
     /// Returns a reader for other threads. It always shows the current state, even after a snapshot

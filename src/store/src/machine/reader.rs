@@ -86,14 +86,11 @@ impl Reader {
         changes.max((self.with_leases(Leases::len) > 0).into())
     }
 
-    /// Tells whether this state comes from etcd, and the members have not chosen one state yet.
-    pub(crate) fn is_imported(&self) -> bool {
-        self.shared.read().imported.is_some()
-    }
+    pub(crate) const LEASE_BYTES: usize = 256;
 
     /// Estimates the memory of the leases, including the deadlines that a leader tracks for them.
     pub fn lease_bytes(&self) -> usize {
-        256 * self.shared.read().leases.len()
+        Self::LEASE_BYTES * self.shared.read().leases.len()
     }
 
     pub fn alarms(&self) -> Vec<Alarm> {

@@ -21,13 +21,8 @@ use crate::mvcc::Store;
 /// In table `Cluster`: Raft's configuration, in etcd's JSON form.
 pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
 
-/// In table `Cluster`: the id of the etcd member from which this state was imported. It is removed
-/// when the cluster has chosen which imported state all members adopt.
+/// In table `Cluster`: release 0.3.0 keeps this row until all members have adopted one state.
 const ROW_IMPORTED: &[u8] = b"imported";
-
-/// In table `Cluster`: marks a temporary state with members but no keys, used during an import from
-/// etcd.
-pub(super) const ROW_PLACEHOLDER: &[u8] = b"placeholder";
 
 /// The state that readers see.
 pub(super) struct State {
@@ -39,9 +34,6 @@ pub(super) struct State {
     /// The cached result of [`Auth::bytes`], which has to visit all users and roles.
     pub auth_bytes: usize,
     pub conf_state: ConfState,
-    /// See [`Machine::imported_from`](super::Machine::imported_from).
-    pub imported: Option<NodeId>,
-    pub is_placeholder: bool,
 }
 
 pub(super) struct LockedState(RwLock<State>);
@@ -87,30 +79,13 @@ impl State {
                 decode_conf_state(&row).ok_or(RowError { table: Table::Cluster, key })?
             }
         };
-        let imported = match view.try_get(Table::Cluster, ROW_IMPORTED)? {
-            None => None,
-            Some(row) => {
-                let key = Bytes::from_static(ROW_IMPORTED);
-                let id = <[u8; 8]>::try_from(&row[..]);
-                let id = id.map_err(|_| RowError { table: Table::Cluster, key })?;
-                Some(NodeId(u64::from_be_bytes(id)))
-            }
-        };
-        let is_placeholder = view.try_get(Table::Cluster, ROW_PLACEHOLDER)?.is_some();
+        if view.try_get(Table::Cluster, ROW_IMPORTED)?.is_some() {
+            return Err(MachineError::UnfinishedImport);
+        }
         drop(view);
         level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
-        Ok(Self {
-            store,
-            leases,
-            membership,
-            alarms,
-            auth_bytes: auth.bytes(),
-            auth,
-            conf_state,
-            imported,
-            is_placeholder,
-        })
+        Ok(Self { store, leases, membership, alarms, auth_bytes: auth.bytes(), auth, conf_state })
     }
 
     /// Checks the stored cluster id against `asked`, and adopts `asked` if none is stored. If
@@ -138,7 +113,6 @@ impl State {
         assert!(loaded.leases == self.leases, "leases in memory and in the tables differ");
         assert_eq!(loaded.alarms, self.alarms, "alarms in memory and in the tables differ");
         assert!(loaded.auth == self.auth, "users and roles in memory and in the tables differ");
-        assert_eq!(loaded.imported, self.imported, "the marks of an imported state differ");
         assert_eq!(loaded.conf_state, self.conf_state, "configurations differ");
         if loaded.membership.cluster_id().0 != 0 {
             assert_eq!(loaded.membership, self.membership, "members in memory and tables differ");
@@ -169,16 +143,6 @@ impl State {
             assert!(self.leases.get(lease).is_some(), "{key:?} hangs on {lease}, which is gone");
         }
     }
-}
-
-/// Returns the row that marks an imported state.
-pub(super) fn imported(from: NodeId) -> Write {
-    Write::put(Table::Cluster, ROW_IMPORTED, Bytes::copy_from_slice(&from.0.to_be_bytes()))
-}
-
-/// Removes the row that marks an imported state.
-pub(super) fn not_imported() -> Write {
-    Write::delete(Table::Cluster, ROW_IMPORTED)
 }
 
 pub(super) fn conf_state_row(state: &ConfState) -> Write {

@@ -40,10 +40,8 @@ impl Inventory {
                 | ["store", "CURRENT" | "OWNER"] => {}
                 ["repair" | "scrub"] | [_, "quarantine", ..] => {}
                 // After an import, etcd's files remain.
-                ["taken-over" | "db.before-import"] | ["wal", "before-import", _] => {}
+                ["switch", "ballot"] | ["before-switch", _] | ["wal", "before-switch", _] => {}
                 [folder, ..] if folder.starts_with("replaced.") => {}
-                ["wal", name] if name.ends_with(".wal") && name.contains('-') => {}
-                [name] if name.ends_with(".snap") => {}
                 ["store", _, "transfer"] => found.transfer_markers += 1,
                 ["store", "CURRENT.new"] => found.unfinished_current_files += 1,
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {

@@ -36,7 +36,7 @@ table! { rejections, Rejection:
     NoSpace => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     Corrupt => DataLoss, "etcdserver: corrupt cluster";
     Damaged => DataLoss, "etcdserver: corrupt cluster";
-    Fenced => Unavailable, "mainstay: the cluster is fenced; see mainstayctl return-to-etcd";
+    Fenced => Unavailable, "mainstay: the cluster is fenced; it is switching back to etcd";
     PermissionDenied => PermissionDenied, "etcdserver: permission denied";
     UserEmpty => InvalidArgument, "etcdserver: user name is empty";
     AuthOldRevision => InvalidArgument, "etcdserver: revision of auth store is old";

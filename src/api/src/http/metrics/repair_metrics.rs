@@ -1,6 +1,6 @@
 //! The metrics of repairs. A member has them even while it has no store.
 
-use mainstay_member::common::{ImportStage, Repairs};
+use mainstay_member::common::Repairs;
 use mainstay_store::datadir::findings::Repair;
 
 use super::page::Page;
@@ -19,6 +19,11 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     page.gauge("mainstay_history_conflict", help, u8::from(repairs.has_conflict()));
     let help = "The folders with old files that may have the only copy of some writes.";
     page.gauge("mainstay_quarantine_kept", help, repairs.kept() as u64);
+    let retired = repairs.retired().join(" ");
+    if !retired.is_empty() {
+        let help = "The files from etcd's time that this member still has.";
+        page.family(("mainstay_etcd_files_info", "gauge", help), [([("paths", &*retired)], 1)]);
+    }
     let Some(progress) = progress else { return };
     let obstacle = progress.obstacle.as_deref().unwrap_or_default();
     page.family(
@@ -35,14 +40,5 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
 pub(in crate::http) fn text(state: &Repairs) -> String {
     let mut page = Page::default();
     repairs(&mut page, state);
-    if let Some(stage) = state.import() {
-        let stage = match stage {
-            ImportStage::Converting => "converting",
-            ImportStage::Waiting(_) => "waiting",
-            ImportStage::Joining => "joining",
-        };
-        let help = "How far the import from etcd has come.";
-        page.family(("mainstay_import_info", "gauge", help), [([("stage", stage)], 1)]);
-    }
     page.into_text()
 }

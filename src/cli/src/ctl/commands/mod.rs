@@ -14,12 +14,10 @@ mod kv;
 mod lease;
 mod mirror;
 mod recover;
-mod rehearse;
 mod replace;
-mod replace_etcd;
-mod return_to_etcd;
 mod setup;
 mod snapshot;
+pub(crate) mod switch;
 mod sync;
 mod top;
 mod txn;
@@ -69,12 +67,10 @@ pub(crate) fn all() -> Vec<Command> {
         basic::options(),
         kv::put(),
         recover::definition(),
-        rehearse::definition(),
-        replace_etcd::definition(),
-        return_to_etcd::definition(),
         auth::role(),
         setup::definition(),
         snapshot::group().alias("s"),
+        switch::definition(),
         top::definition(),
         txn::definition().alias("t"),
         history::undelete(),
@@ -149,9 +145,7 @@ pub(crate) async fn dispatch(
         ("undelete", _) => history::run_undelete(&shell, sub_matches).await?,
         ("top", _) => top::run(&shell, sub_matches).await?,
         ("doctor", _) => return doctor::run(&shell, sub_matches, environment).await,
-        ("replace-etcd", _) => replace_etcd::run(&shell, sub_matches, environment).await?,
-        ("rehearse", _) => rehearse::run(&shell, sub_matches).await?,
-        ("return-to-etcd", _) => return_to_etcd::run(&shell, sub_matches).await?,
+        ("switch", _) => switch::run(&shell, sub_matches).await?,
         ("make-mirror", _) => mirror::run(&shell, sub_matches).await?,
         ("move-leader", _) => cluster::run_move_leader(&shell, sub_matches).await?,
         ("downgrade", action) => cluster::run_downgrade(&shell, sub_matches, action).await?,

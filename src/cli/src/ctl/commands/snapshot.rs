@@ -4,13 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
-use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::SnapshotResponse;
 use mainstay_runtime::{DiskFile, Instant, OpenMode, timeout};
 use sha2::{Digest, Sha256};
 
 use crate::ctl::cli::{Args, arguments, command};
-use crate::ctl::failure::{Failure, Outcome, exit, failed};
+use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::size;
 use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
@@ -20,9 +19,6 @@ const HASH_BYTES: usize = 32;
 
 /// A backup is a multiple of this size, followed by the hash.
 const SECTOR_BYTES: u64 = 512;
-
-/// The space to leave free for a server that may use the same disk.
-const SPARE_BYTES: u64 = 128 << 20;
 
 /// The pause between two lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,24 +84,6 @@ pub(super) fn publish(shell: &Shell, path: &Path) -> Outcome {
     disk.rename(&part, path).and_then(|()| disk.sync_dir(directory(path))).map_err(|error| {
         interrupted(format!("could not rename {} to {} ({error})", part.display(), path.display()))
     })
-}
-
-/// Returns the size of a member's backup in bytes. It checks that the backup can be saved at `path`
-/// without filling the disk, which may be the member's own.
-pub(super) async fn measure(shell: &Shell, client: &Client, path: &Path) -> Outcome<u64> {
-    // Read only the first chunk of a backup, which reports how many bytes remain.
-    let first = client.snapshot(shell.globals.command_timeout).await?.next().await?;
-    let bytes = first.map_or(0, |piece| piece.blob.len() as u64 + piece.remaining_bytes);
-    let (disk, dir) = (shell.runtime.disk(), directory(path));
-    let cannot = |why: String| failed(format!("the backup cannot go to {}: {why}", path.display()));
-    let free = tempfile::tempfile_in(dir).and_then(|_| disk.free_bytes(dir));
-    match free.map_err(|error| cannot(error.to_string()))? {
-        _ if path.is_dir() => Err(cannot("it is a directory".to_owned())),
-        free if free < bytes + SPARE_BYTES => {
-            Err(cannot(format!("it has {}, and the disk has {} free", size(bytes), size(free))))
-        }
-        _ => Ok(bytes),
-    }
 }
 
 /// Returns the parent directory of `path`, or `.` for a bare file name.

@@ -211,11 +211,6 @@ impl Applier {
         }
     }
 
-    /// Tells whether the worker is idle and no task is queued.
-    pub(super) fn is_idle(&self) -> bool {
-        !self.is_lent() && self.tasks.is_empty()
-    }
-
     /// Tells whether the next task can run now. An `Apply` task has to wait while unflushed changes
     /// fill their memory pool.
     pub(super) fn has_work(&self) -> bool {

@@ -306,12 +306,6 @@ impl Consensus {
         self.wal.submit(HandOver { mark: Some(mark), ..HandOver::default() });
     }
 
-    /// Notes that another member's state has replaced this member's own, while the log stays as it
-    /// is.
-    pub(super) fn state_replaced(&mut self, meta: SnapshotMeta) {
-        self.node.step(Input::StateReplaced(meta));
-    }
-
     /// Trims the WAL up to `below`. Those entries must be durable in the store. Once every
     /// `trim_every` applied entries, also trims the in-memory log. Returns whether it did the
     /// latter.

@@ -3,11 +3,9 @@
 use mainstay_runtime::buggify;
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::terms;
-use tracing::info;
 
 use super::{Arrived, Opened, Staged};
 use crate::driver::Driver;
-use crate::driver::imported::Imported;
 
 impl Driver {
     /// Stages an arrived snapshot and tells the core, which decides at once whether to install it.
@@ -30,10 +28,6 @@ impl Driver {
             self.snapshots.remove(state.storage);
             return;
         }
-        let Some(state) = self.keep_state(state) else {
-            let _ = staged.send(());
-            return;
-        };
         self.snapshots.stage(state);
         self.consensus.receive([envelope]);
         // An error means that the sender has given up, so nobody needs the response.
@@ -44,9 +38,9 @@ impl Driver {
     }
 
     /// Finishes installing a snapshot whose directory is now the current one: replaces the
-    /// machine's store, and resets the WAL unless `keeps_log` is set.
+    /// machine's store, and resets the WAL.
     pub(in crate::driver) fn install(&mut self, opened: Opened) {
-        let Opened { state: Staged { meta, storage }, keeps_log, switched } = opened;
+        let Opened { state: Staged { meta, storage }, switched } = opened;
         if let Err(error) = switched {
             self.fail(&format!("a snapshot could not be put in force: {error}"));
             return;
@@ -62,25 +56,6 @@ impl Driver {
         self.snapshots.remove(old);
         self.applier.restore_watchers();
 
-        if keeps_log {
-            let at = meta.position.index;
-            self.settings.metrics.snapshot_install.set(0);
-            self.consensus.state_replaced(meta);
-            if let Some(imported) = &mut self.imported {
-                imported.state_replaced(at, self.applier.machine());
-            }
-            info!(index = at.0, "took over the state of the cluster");
-            self.pending_requests.open_reads(at);
-            self.members_changed();
-            self.alarms_changed();
-            return;
-        }
-        // Restart the import tracking, because the snapshot covers all parked entries. If the
-        // snapshot is itself an imported state, the `StateOffer` follows in the log.
-        let before = std::mem::replace(&mut self.imported, Imported::of(self.applier.machine()));
-        if let Some(useless) = before.and_then(Imported::into_arrived) {
-            self.snapshots.remove(useless.storage);
-        }
         self.consensus.restart_wal(meta, terms::stored(self.applier.reader().store().storage()));
         self.members_changed();
         self.alarms_changed();

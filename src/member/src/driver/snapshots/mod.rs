@@ -67,9 +67,6 @@ pub struct Arrived {
 /// A staged snapshot after the attempt to make its directory the current store.
 pub struct Opened {
     pub(super) state: Staged,
-    /// Whether the WAL is kept instead of reset. That happens only after an import from etcd (see
-    /// [`imported`](super::imported)).
-    pub(super) keeps_log: bool,
     pub(super) switched: std::io::Result<()>,
 }
 
@@ -145,11 +142,7 @@ impl Snapshots {
             return;
         }
         let machine = applier.machine();
-        // An imported state is sent as a placeholder, a snapshot without keys. See `imported`.
-        let sender = match machine.imported_from() {
-            Some(_) => Sender::placeholder(machine),
-            None => Sender::new(machine),
-        };
+        let sender = Sender::new(machine);
         let header = sender.header();
         let at = header.position.index;
         consensus.keep_entries_for(to, at);
@@ -283,7 +276,7 @@ impl Snapshots {
 
     /// Makes a staged store the current one on disk. Afterwards, the driver gets
     /// [`Event::SnapshotOpened`].
-    pub(super) fn switch_store(&self, state: Staged, keeps_log: bool, applier: &mut Applier) {
+    pub(super) fn switch_store(&self, state: Staged, applier: &mut Applier) {
         info!(index = state.meta.position.index.0, "installing a snapshot");
         self.metrics.snapshot_install.set(1);
         let (disk, stores) = (self.runtime.disk(), self.stores.clone());
@@ -295,7 +288,7 @@ impl Snapshots {
             runtime.crash_point("snapshot_before_switch");
             let switched = generations::switch(&*disk, &stores, &state.storage.dir());
             runtime.crash_point("snapshot_switched");
-            let opened = Opened { state, keeps_log, switched };
+            let opened = Opened { state, switched };
             let _ = events.send(Event::SnapshotOpened(Box::new(opened)));
         });
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_command::{AlarmAction, FenceChange, Outcome, Rejection, RequestId};
+use mainstay_identity::switch::Attempt;
 use mainstay_raft::ConfChange;
 use mainstay_storage::Write;
 use mainstay_types::FormatLevel;
@@ -123,6 +124,12 @@ impl Step<'_> {
         writes: &mut Vec<Write>,
     ) -> Result<(), Rejection> {
         let mut state = self.machine.shared.write();
+        // The members are exporting their list for etcd. The changes of `recover` have no request.
+        if state.membership.fence().is_some_and(|it| Attempt::of(it.id).is_some())
+            && conf::request(change).is_some()
+        {
+            return Err(Rejection::Fenced);
+        }
         let mut membership = (*state.membership).clone();
         membership.apply(read, writes).map_err(|error| conf::rejection(error, read))?;
         let conf_state = state.conf_state.changed(change).map_err(|error| {

@@ -15,7 +15,7 @@ use mainstay_storage::{Damage, Write};
 use mainstay_types::{FormatLevel, HistoryName, LeaseId, LogPosition};
 
 use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
-use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables, terms};
+use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, terms};
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{Alarm, ChangeError, MembershipError, alarms, level};
 use crate::lease::{self, Change};
@@ -426,15 +426,8 @@ impl Step<'_> {
                 self.begin_term(Some(*name));
                 self.done()
             }
-            Op::StateOffer { .. } => {
-                assert!(!self.machine.is_placeholder(), "a state without keys is chosen");
-                let imported = self.machine.shared.write().imported.take();
-                self.commit_tables(imported.map(|_| tables::not_imported()).into_iter().collect());
-                self.done()
-            }
-            Op::StateWanted { member } => {
+            Op::StateOffer { .. } | Op::StateWanted { .. } => {
                 self.commit_tables(Vec::new());
-                self.out.states_wanted.push(*member);
                 self.done()
             }
             Op::Auth(op) => self.change_auth(op),

@@ -1,6 +1,6 @@
 //! Converts the database of an etcd member in steps, and reuses the rows of an earlier conversion.
 //!
-//! The earlier one may be a rehearsal, an interrupted start, or a start after which etcd ran again.
+//! The earlier one may have followed a running etcd, or belong to an interrupted start.
 //! Its directory has an unfinished store, and a file with the digest of each converted row. One
 //! pass over etcd's rows brings the store up to date:
 //!
@@ -17,14 +17,15 @@
 //! - The file of digests exists only while the store has a checkpoint.
 
 use std::collections::VecDeque;
+use std::hash::Hasher as _;
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_command::RowId;
-use mainstay_etcdfile::Image;
 use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
+use mainstay_etcdfile::{FileError, Image};
 use mainstay_runtime::{Disk, DiskFile, OpenMode};
 use mainstay_storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
 use mainstay_types::{FormatLevel, LeaseId, LogPosition, Revision};
@@ -43,6 +44,12 @@ const DIGESTS: &str = "digests";
 /// A step reads at most about this many bytes of rows.
 const STEP_BYTES: usize = 128 << 20;
 
+/// The same for a step beside a running etcd, whose syncs queue behind our writes.
+const FOLLOW_BYTES: u64 = 4 << 20;
+
+/// How many commits of a running etcd one step reads from, at most.
+const FOLLOW_COMMITS: usize = 256;
+
 /// A row's revision (8 bytes), sub-revision (4) and content hash (8). It shows whether an already
 /// converted row can be reused. All numbers are big-endian, so digests sort like their rows.
 type Digest = [u8; 20];
@@ -56,6 +63,10 @@ pub struct Pass {
     pub converted_bytes: u64,
     /// The bytes of the rows that were reused from an earlier conversion.
     pub reused_bytes: u64,
+    /// The number of rows so far.
+    pub rows: u64,
+    /// The sum of the hashes of their digests.
+    hash: u64,
     /// The key, in etcd's database, of the last row that this scan has converted or reused.
     done: Vec<u8>,
     /// The offset in the file of digests at which the comparison continues.
@@ -119,10 +130,72 @@ impl Conversion {
     pub fn open(workspace: Workspace, source: &str) -> Result<Self, StorageError> {
         let mut this = Self::resume(&workspace).map_or_else(|| Self::create(workspace), Ok)?;
         this.loader.compress_by(mvcc::user_key);
-        if this.at.pass.source != source {
-            this.at.pass = Pass { source: source.to_owned(), ..Pass::default() };
-        }
+        this.set_source(source);
         Ok(this)
+    }
+
+    fn set_source(&mut self, source: &str) {
+        if self.at.pass.source != source {
+            self.at.pass = Pass { source: source.to_owned(), ..Pass::default() };
+        }
+    }
+
+    /// Names the rows of one `run` of etcd between two compactions. etcd only appends to them, so a
+    /// pass can continue in a later commit. Returns `None` while etcd is deleting rows.
+    pub fn live_source(run: u64, facts: &MetaBucket) -> Option<String> {
+        (!facts.is_compacting()).then(|| format!("run {run} at {:?}", facts.compact()))
+    }
+
+    /// Converts the next rows of a running etcd, whose last commit `open` returns. Also returns
+    /// whether it has reached the last row.
+    pub fn follow(
+        mut self,
+        run: u64,
+        open: impl Fn() -> Result<Image, FileError>,
+    ) -> Result<(Self, bool), RestoreError> {
+        let (mut digests, mut bytes_left) = (Vec::new(), FOLLOW_BYTES);
+        let before = self.at.encode();
+        let mut attempt = || {
+            let image = open()?;
+            let facts = MetaBucket::read(&image)?;
+            let Some(source) = Self::live_source(run, &facts) else { return Ok(false) };
+            self.set_source(&source);
+            self.take_rows(&image, &facts, &mut digests, &mut bytes_left)
+        };
+        let is_cut_short = |it: &_| matches!(it, Err(RestoreError::File(FileError::Changed)));
+        match (0..FOLLOW_COMMITS).map(|_| attempt()).find(|it| !is_cut_short(it)).transpose() {
+            Ok(is_current) => {
+                self.write_digests(&digests)?;
+                if self.at.encode() != before || self.loader.needs_checkpoint(true) {
+                    self.loader.checkpoint(&self.at.encode())?;
+                }
+                Ok((self, is_current == Some(true)))
+            }
+            Err(error) => Ok((self.start_over(error)?, false)),
+        }
+    }
+
+    /// Returns the store, which may be incomplete.
+    pub fn storage(&self) -> &Storage {
+        self.loader.storage()
+    }
+
+    /// Returns a hash of the complete result, without reading its rows again. Members with equal
+    /// states get equal hashes, unless etcd was in the middle of a compaction.
+    pub fn state_hash(&self, member: &EtcdMember) -> Result<u64, Corruption> {
+        let (mut hasher, view) = (XxHash3_64::with_seed(self.at.pass.hash), self.storage().view());
+        // etcd 3.5 may keep stale members, so their rows can differ even after our corrections.
+        let is_exact = |it: &Table| !matches!(it, Table::Members | Table::MembersRemoved);
+        for table in SMALL_TABLES.into_iter().filter(is_exact) {
+            for (key, value) in view.read_table(table)?.iter().filter(|(it, _)| !stays(table, it)) {
+                [table.name().as_bytes(), key, value].into_iter().for_each(|it| hasher.write(it));
+            }
+        }
+        for it in member.membership.members() {
+            hasher
+                .write(format!("{} {} {}", it.id.0, it.learner, it.peer_urls.join(" ")).as_bytes());
+        }
+        Ok(hasher.finish())
     }
 
     /// Reopens an earlier conversion. Returns `None` if it is missing, unreadable or in another
@@ -164,27 +237,38 @@ impl Conversion {
     pub fn step(mut self, image: &Image, member: &EtcdMember) -> Result<Self, RestoreError> {
         match self.try_step(image, member) {
             Ok(()) => Ok(self),
-            Err(error) if self.is_resumed && !matches!(error, RestoreError::File(_)) => {
-                tracing::info!(%error, "an earlier conversion does not fit; converting everything");
-                let (workspace, source) = (self.workspace.clone(), self.at.pass.source.clone());
-                drop(self);
-                workspace.clear().map_err(StorageError::from)?;
-                Ok(Self::open(workspace, &source)?)
-            }
-            Err(error) => Err(error),
+            Err(error) => self.start_over(error),
         }
+    }
+
+    /// Begins again with an empty store, if an earlier conversion may have caused `error`.
+    fn start_over(self, error: RestoreError) -> Result<Self, RestoreError> {
+        if !self.is_resumed || matches!(error, RestoreError::File(_)) {
+            return Err(error);
+        }
+        tracing::info!(%error, "an earlier conversion does not fit; converting everything");
+        let (workspace, source) = (self.workspace.clone(), self.at.pass.source.clone());
+        drop(self);
+        workspace.clear().map_err(StorageError::from)?;
+        Ok(Self::open(workspace, &source)?)
+    }
+
+    fn write_digests(&mut self, digests: &[Digest]) -> Result<(), StorageError> {
+        if !digests.is_empty() {
+            self.digests.write_at(digests.as_flattened(), self.at.digest_bytes)?;
+            self.digests.sync_data()?;
+            self.at.digest_bytes += digests.as_flattened().len() as u64;
+        }
+        Ok(())
     }
 
     /// Converts the next rows and writes a checkpoint. After the last row, it builds all other
     /// tables.
     fn try_step(&mut self, image: &Image, member: &EtcdMember) -> Result<(), RestoreError> {
         let (facts, mut digests) = (MetaBucket::read(image)?, Vec::new());
-        let has_all_rows = self.take_rows(image, &facts, &mut digests)?;
-        if !digests.is_empty() {
-            let written = self.digests.write_at(digests.as_flattened(), self.at.digest_bytes);
-            written.and_then(|()| self.digests.sync_data()).map_err(StorageError::from)?;
-            self.at.digest_bytes += digests.as_flattened().len() as u64;
-        }
+        let mut bytes_left = self.workspace.memory_bytes.min(STEP_BYTES) as u64;
+        let has_all_rows = self.take_rows(image, &facts, &mut digests, &mut bytes_left)?;
+        self.write_digests(&digests)?;
         if !has_all_rows {
             return Ok(self.loader.checkpoint(&self.at.encode())?);
         }
@@ -213,13 +297,13 @@ impl Conversion {
         image: &Image,
         facts: &MetaBucket,
         digests: &mut Vec<Digest>,
+        bytes_left: &mut u64,
     ) -> Result<bool, RestoreError> {
         let (compact, end) = (facts.compact(), id_of(&self.at.end));
         let mut stored = StoredRows::after(id_of(&self.at.pass.done));
         let (mut importer, mut unread) = (RowImporter::new(compact), VecDeque::new());
         let mut gap_check = GapCheck::above(compact.unwrap_or_default());
         gap_check.skip_to(id_of(&self.at.pass.done));
-        let mut bytes_left = self.workspace.memory_bytes.min(STEP_BYTES) as u64;
         for found in image.walk()?.bucket(rows::KEY)?.after(&self.at.pass.done) {
             let row = SourceRow::new(image, found?)?;
             let (id, bytes) = (row.id, (row.key.len() + row.value.len()) as u64);
@@ -230,23 +314,27 @@ impl Conversion {
                 return Ok(false);
             }
             gap_check.see(id)?;
+            let digest = digest(&row);
             // Rows after `end` are new. All others must already be stored with the same content.
             if Some(id) > end {
                 row.add(&mut importer, &mut self.loader)?;
-                digests.push(digest(&row));
+                digests.push(digest);
                 row.key[..].clone_into(&mut self.at.end);
                 self.at.pass.converted_bytes += bytes;
-            } else if stored.ids.pop_front() == Some(id)
-                && self.has_digest(digest(&row), &mut unread)?
-            {
+            } else if stored.ids.pop_front() == Some(id) && self.has_digest(digest, &mut unread)? {
                 self.finish_compaction(&row, facts)?;
                 self.at.pass.reused_bytes += bytes;
             } else {
                 return Err(Corruption::MissingRow(id).into());
             }
             row.key[..].clone_into(&mut self.at.pass.done);
-            bytes_left = bytes_left.saturating_sub(bytes);
-            if bytes_left == 0 || self.loader.needs_checkpoint(/* adds_plain_rows */ true) {
+            self.at.pass.rows += 1;
+            // Only some releases of etcd keep the tombstones at the compact revision.
+            if !row.is_tombstone || Some(id.main) > compact {
+                self.at.pass.hash = self.at.pass.hash.wrapping_add(XxHash3_64::oneshot(&digest));
+            }
+            *bytes_left = bytes_left.saturating_sub(bytes);
+            if *bytes_left == 0 || self.loader.needs_checkpoint(/* adds_plain_rows */ true) {
                 return Ok(false);
             }
         }

@@ -18,7 +18,7 @@
 //! | `meta` | position, compact revision | compact revision |
 //!
 //! **Importing** ([`Conversion`]). The store of an etcd member becomes the store of the same
-//! member. So it keeps all buckets listed above, and etcd's applied position.
+//! member. So it keeps all buckets listed above.
 //!
 //! # Invariants
 //! - HashKV has the same result for the file, for the member that saved it, and for a member that
@@ -38,7 +38,7 @@ pub use conversion::{Conversion, Pass, Workspace};
 pub use hash::FullHash;
 pub use receive::{RestoreError, Restored, restore};
 pub use send::{Backup, BackupError, Piece};
-pub use take_over::{EtcdMember, TakeoverError};
+pub use take_over::{EtcdMember, Outline, TakeoverError};
 
 /// The storage version in the files. etcd 3.6 and later versions accept it. Earlier versions ignore
 /// it.

@@ -217,6 +217,9 @@ pub(super) fn take_alarms(image: &Image, loader: &mut BulkLoader) -> Result<usiz
         let (key, _, offset) = found?;
         let stored = etcdserverpb::AlarmMember::decode(key);
         let stored = stored.map_err(|_| image.damaged(offset, "an unreadable alarm"))?;
+        if super::take_over::attempt_of(&stored).is_some() {
+            continue;
+        }
         let mut writes = Vec::new();
         alarms.activate(Alarm { kind: stored.alarm, member: stored.member_id }, &mut writes);
         add(loader, writes)?;

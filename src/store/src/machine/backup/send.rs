@@ -13,7 +13,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::{NAME_BYTES_MAX, STORAGE_VERSION};
-use crate::cluster::{Alarms, Membership};
+use crate::cluster::{Alarms, Membership, Version};
 use crate::lease::Leases;
 use crate::machine::Reader;
 use crate::machine::tables::ROW_CONF_STATE;
@@ -84,7 +84,8 @@ pub struct Backup {
     gap_check: GapCheck,
     /// The layout of the file. It is `None` during the first pass, which only measures the rows.
     layout: Option<Layout>,
-    hasher: Sha256,
+    /// `None` for a database, which has no hash at its end.
+    hasher: Option<Sha256>,
 }
 
 impl Backup {
@@ -115,8 +116,38 @@ impl Backup {
             after: Vec::new(),
             gap_check: GapCheck::above(facts.compact.unwrap_or_default()),
             layout: None,
-            hasher: Sha256::new(),
+            hasher: Some(Sha256::new()),
         })
+    }
+
+    /// Names `version` as the cluster's, so that this etcd can start on the restored backup. Call
+    /// it before the first step.
+    pub fn set_version(&mut self, version: Version) {
+        self.bucket(rows::CLUSTER).insert(ROW_VERSION.into(), version.to_string().into());
+        if version.minor < 6 {
+            self.bucket(rows::META).remove(rows::STORAGE_VERSION);
+        }
+    }
+
+    /// Produces the `member/snap/db` of an etcd at `position` instead of a backup. Call it before
+    /// the first step.
+    pub(crate) fn make_database(&mut self, position: LogPosition, version: Option<Version>) {
+        version.into_iter().for_each(|it| self.set_version(it));
+        for (key, number) in
+            [(rows::CONSISTENT_INDEX, position.index.0), (rows::TERM, position.term.0)]
+        {
+            self.bucket(rows::META).insert(key.into(), number.to_be_bytes().to_vec().into());
+        }
+        self.hasher = None;
+    }
+
+    pub(crate) fn has_hash(&self) -> bool {
+        self.hasher.is_some()
+    }
+
+    fn bucket(&mut self, wanted: &[u8]) -> &mut BTreeMap<Bytes, Bytes> {
+        let found = self.small.iter_mut().find(|(name, _)| *name == wanted);
+        &mut found.expect("a backup has all of etcd's buckets").1
     }
 
     pub fn revision(&self) -> Revision {
@@ -136,7 +167,7 @@ impl Backup {
     /// If the store is damaged, or if a name is too long for the format.
     pub fn step(&mut self) -> Result<Piece, BackupError> {
         let Some(mut writer) = self.writer.take() else {
-            return Ok(Piece::Hash(std::mem::take(&mut self.hasher).finalize().into()));
+            return Ok(Piece::Hash(self.hasher.clone().unwrap_or_default().finalize().into()));
         };
         let measures = self.layout.is_none();
         if self.next_rows(measures, |row| writer.row_within(row.room, row.key(), row.value))? {
@@ -172,7 +203,7 @@ impl Backup {
         if bytes.is_empty() {
             return Piece::Nothing;
         }
-        self.hasher.update(&bytes);
+        self.hasher.iter_mut().for_each(|hasher| hasher.update(&bytes));
         Piece::Bytes(bytes)
     }
 

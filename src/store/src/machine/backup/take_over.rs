@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use mainstay_etcdfile::rows::{self, MetaBucket};
 use mainstay_etcdfile::{FileError, Image, MemberLog};
+use mainstay_identity::switch::Attempt;
 use mainstay_proto::etcdserverpb;
 use mainstay_raft::ConfState;
 use mainstay_storage::{BulkLoader, Table, Write};
@@ -54,6 +55,8 @@ pub enum TakeoverError {
         "the alarm CORRUPT is on: members of this cluster have different data. Repair it first"
     )]
     Corrupt,
+    #[error("the alarm NOSPACE is on. Free some space, and run `etcdctl alarm disarm`")]
+    Full,
 }
 
 /// The identity, applied position and membership of a stopped etcd member.
@@ -67,64 +70,106 @@ pub struct EtcdMember {
     pub(crate) corrections: Vec<Write>,
 }
 
-impl EtcdMember {
-    /// Reads the member `own` from etcd's database `image`, and checks that it can be imported.
-    ///
-    /// # Errors
-    /// If it cannot.
-    pub fn read(image: &Image, own: NodeId, cluster_id: ClusterId) -> Result<Self, TakeoverError> {
-        let facts = MetaBucket::read(image)?;
-        let Some(term) = facts.term.filter(|term| term.0 > 0 && facts.index.0 > 0) else {
-            return Err(TakeoverError::NoPosition);
-        };
-        let mut found = Vec::new();
-        let mut walk = image.walk()?;
+/// The few rows of etcd's database that say which member this is, and whether it can be taken over.
+#[derive(Clone, Debug)]
+pub struct Outline {
+    pub facts: MetaBucket,
+    pub membership: Membership,
+    /// The switches whose alarms stop etcd's writes. Only concurrent commands make it several.
+    pub attempts: Vec<Attempt>,
+    /// The size of the database in bytes.
+    pub bytes: u64,
+    /// The kinds of all other alarms.
+    pub alarms: Vec<i32>,
+    pub is_downgrading: bool,
+}
+
+impl Outline {
+    pub fn read(image: &Image) -> Result<Self, FileError> {
+        let (mut walk, mut found, mut is_downgrading) = (image.walk()?, Vec::new(), false);
         for (bucket, table) in TABLES {
             for row in walk.bucket(bucket)? {
                 let (key, value, offset) = row?;
                 if table == Table::Cluster && &key[..] == b"downgrade" {
                     let json: Value = serde_json::from_slice(&value)
                         .map_err(|_| image.damaged(offset, "unreadable facts about a downgrade"))?;
-                    if json.get("enabled").and_then(Value::as_bool).unwrap_or(false) {
-                        return Err(TakeoverError::Downgrade);
-                    }
+                    is_downgrading = json["enabled"] == true;
+                } else {
+                    found.push((table, key, value));
                 }
-                found.push((table, key, value));
             }
         }
+        let membership = Membership::load(found.into_iter())
+            .map_err(|_| image.damaged(0, "an unreadable member or cluster version"))?;
+        let (mut attempts, mut alarms) = (Vec::new(), Vec::new());
         for row in walk.bucket(rows::ALARM)? {
             let (key, _, offset) = row?;
             let alarm = etcdserverpb::AlarmMember::decode(key);
             let alarm = alarm.map_err(|_| image.damaged(offset, "an unreadable alarm"))?;
-            if alarm.alarm == alarms::CORRUPT {
-                return Err(TakeoverError::Corrupt);
+            // The id of a real member can look like an attempt by chance.
+            match attempt_of(&alarm).filter(|it| membership.member(NodeId(it.0)).is_none()) {
+                Some(attempt) => attempts.push(attempt),
+                None => alarms.push(alarm.alarm),
             }
         }
-        let mut membership = Membership::load(found.into_iter())
-            .map_err(|_| image.damaged(0, "an unreadable member or cluster version"))?;
-        membership.set_cluster_id(cluster_id);
-        // A cluster that etcd's tools have just restored may have no version yet.
-        if let Some(version) = membership.version().filter(|it| !VERSIONS.contains(it)) {
-            return Err(TakeoverError::Version(version));
+        let (facts, bytes) = (MetaBucket::read(image)?, image.used_bytes());
+        Ok(Self { facts, membership, attempts, bytes, alarms, is_downgrading })
+    }
+
+    /// Fails if the cluster has a version that cannot be taken over. A cluster that etcd's tools
+    /// have just restored may have none yet.
+    pub fn check_version(&self) -> Result<(), TakeoverError> {
+        let unknown = self.membership.version().filter(|it| !VERSIONS.contains(it));
+        unknown.map_or(Ok(()), |version| Err(TakeoverError::Version(version)))
+    }
+
+    /// Returns `true` if this version of etcd keeps the authoritative member list in its database.
+    pub fn has_reliable_members(&self) -> bool {
+        self.membership.version() >= Some(MEMBERS_IN_DATABASE)
+    }
+
+    /// Fails if the alarm of a switch might not stop all writes. In etcd 3.5, raising or clearing
+    /// NOSPACE cancels the effect of CORRUPT.
+    pub fn check_stoppable(&self) -> Result<(), TakeoverError> {
+        let is_3_5 = self.membership.version() == Some(VERSIONS[0]);
+        if is_3_5 && self.alarms.contains(&alarms::NOSPACE) {
+            Err(TakeoverError::Full)
+        } else {
+            Ok(())
         }
+    }
+}
+
+/// Returns the switch that has raised `alarm`, if any.
+pub(super) fn attempt_of(alarm: &etcdserverpb::AlarmMember) -> Option<Attempt> {
+    Attempt::of(alarm.member_id).filter(|_| alarm.alarm == alarms::CORRUPT)
+}
+
+impl EtcdMember {
+    /// Describes the member `own`.
+    ///
+    /// # Errors
+    /// If it cannot be imported.
+    pub fn of(outline: &Outline, own: NodeId, cluster: ClusterId) -> Result<Self, TakeoverError> {
+        outline.check_version()?;
+        let (facts, mut membership) = (&outline.facts, outline.membership.clone());
+        let Some(term) = facts.term.filter(|term| term.0 > 0 && facts.index.0 > 0) else {
+            return Err(TakeoverError::NoPosition);
+        };
+        if outline.is_downgrading {
+            return Err(TakeoverError::Downgrade);
+        } else if outline.alarms.contains(&alarms::CORRUPT) {
+            return Err(TakeoverError::Corrupt);
+        }
+        membership.set_cluster_id(cluster);
         membership.member(own).ok_or(TakeoverError::NotMember(own.0))?;
-        Ok(Self {
-            id: own,
-            applied: LogPosition::new(facts.index, term),
-            membership,
-            corrections: Vec::new(),
-        })
+        let applied = LogPosition::new(facts.index, term);
+        Ok(Self { id: own, applied, membership, corrections: Vec::new() })
     }
 
     /// Tells whether the cluster's version has the v2 API and the v2 proxy.
     pub fn has_v2(&self) -> bool {
         self.membership.version() == Some(VERSIONS[0])
-    }
-
-    /// Tells whether the cluster's etcd version keeps the member list in its database
-    /// authoritative.
-    pub fn has_reliable_members(&self) -> bool {
-        self.membership.version() >= Some(MEMBERS_IN_DATABASE)
     }
 
     /// Checks that etcd's database lists the same voters and learners as its Raft `log`. The
@@ -170,8 +215,8 @@ impl EtcdMember {
         Ok(())
     }
 
-    /// Imports everything except the keys (members, users, alarms and leases), and marks the store
-    /// as imported. Returns the ids of the leases.
+    /// Imports everything except the keys (members, users, alarms and leases). Returns the ids of
+    /// the leases.
     ///
     /// The cluster starts directly at the format level `level`, because it never needs to roll back
     /// to an earlier Mainstay release.
@@ -183,11 +228,8 @@ impl EtcdMember {
     ) -> Result<BTreeSet<LeaseId>, RestoreError> {
         take_alarms(image, loader)?;
         take_users(image, loader)?;
-        let mut writes = vec![
-            tables::conf_state_row(&self.conf_state()),
-            tables::imported(self.id),
-            self.membership.cluster_row(),
-        ];
+        let mut writes =
+            vec![tables::conf_state_row(&self.conf_state()), self.membership.cluster_row()];
         self.membership.clone().raise_level(level, &mut writes);
         let mut walk = image.walk()?;
         for (bucket, table) in TABLES {

@@ -6,11 +6,10 @@ use std::ops::Bound;
 use bytes::Bytes;
 use mainstay_runtime::buggify;
 use mainstay_storage::{Damage, SentBlock, Table};
-use mainstay_types::{FormatLevel, Revision};
+use mainstay_types::FormatLevel;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
 use crate::machine::Machine;
-use crate::machine::tables::ROW_PLACEHOLDER;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
 
 /// The approximate size of a snapshot chunk. A chunk with one large row may be larger.
@@ -109,23 +108,6 @@ impl Sender {
         let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
         let cursor = Cursor { chunks: 0, tally, stage, table_rows: 0, next, gap_check };
         Self { store, hold, header, tables, last, cursor, earlier: VecDeque::new() }
-    }
-
-    /// Starts a snapshot without keys, for use during an import from etcd. It has only the log
-    /// position and the membership. That lets its receiver acknowledge new entries while the full
-    /// snapshot is still being copied.
-    pub fn placeholder(machine: &Machine) -> Self {
-        assert!(machine.imported_from().is_some(), "a receiver would serve the placeholder");
-        let mut sender = Self::new(machine);
-        let Self { header, tables, cursor, .. } = &mut sender;
-        (header.revision, header.compact_revision, header.store_bytes) = (Revision(1), None, 0);
-        tables.retain(|it| {
-            matches!(it.table, Table::Members | Table::MembersRemoved | Table::Cluster)
-        });
-        let (key, value) = (Bytes::from_static(ROW_PLACEHOLDER), Bytes::new());
-        tables.push(TableRow { table: Table::Cluster, key, value });
-        cursor.tally = Tally::begin(header);
-        Self { last: mvcc::last_row_key(Revision(1)), ..sender }
     }
 
     /// Returns the snapshot's header. It is also used to offer the snapshot to the receiver.

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use mainstay_command::{DeleteRange, KeyRange, Op, Put, Range, Txn, TxnOp};
 use mainstay_etcdfile::rows::MEMBERS;
 use mainstay_etcdfile::{FileHash, Image, hash_kv, status};
-use mainstay_raft::Entry;
 use mainstay_runtime::mem_disk::ReadOnlyFile;
 use mainstay_types::{FormatLevel, LeaseId, NodeId, Revision, Term};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::super::backup::{
-    Backup, Conversion, EtcdMember, Pass, Piece, RestoreError, TakeoverError, Workspace, restore,
+    Backup, Conversion, EtcdMember, Outline, Pass, Piece, RestoreError, TakeoverError, Workspace,
+    restore,
 };
 use super::super::{Machine, MachineOptions};
 use super::properties::{any_log, physical_compaction};
-use super::{CLUSTER, World, bytes, command};
+use super::{CLUSTER, World, bytes};
 use crate::mvcc::Store;
 
 const ETCD_3_4: &[u8] = include_bytes!("../../../../etcdfile/src/fixtures/etcd-3.4.db");
@@ -239,29 +239,24 @@ fn a_bumped_revision_has_the_hashes_of_etcd() {
 }
 
 #[test]
-fn a_member_of_etcd_goes_on_where_it_stood_after_the_cluster_has_chosen_its_state() {
+fn a_member_of_etcd_goes_on_where_it_stood() {
     let image = image(ETCD_3_7);
     let mut walk = image.walk().unwrap();
     let (key, ..) = walk.bucket(MEMBERS).unwrap().next().unwrap().unwrap();
     let id = NodeId(u64::from_str_radix(std::str::from_utf8(&key).unwrap(), 16).unwrap());
-    let member = EtcdMember::read(&image, id, CLUSTER).unwrap();
-    let error = EtcdMember::read(&image, NodeId(1), CLUSTER).unwrap_err();
+    let member = EtcdMember::of(&Outline::read(&image).unwrap(), id, CLUSTER).unwrap();
+    let error = EtcdMember::of(&Outline::read(&image).unwrap(), NodeId(1), CLUSTER).unwrap_err();
     assert!(matches!(error, TakeoverError::NotMember(1)), "{error}");
     let old = Image::open(Box::new(ReadOnlyFile(ETCD_3_4.to_vec())), "old").unwrap();
-    let version = EtcdMember::read(&old, id, CLUSTER).unwrap_err();
+    let version = EtcdMember::of(&Outline::read(&old).unwrap(), id, CLUSTER).unwrap_err();
     assert!(!matches!(version, TakeoverError::File(_)), "{version}");
 
     let dir = TempDir::new().unwrap();
-    let mut machine = finish(convert(&dir, &image, &member, "1"), &dir, &member);
-    assert_eq!((machine.applied(), machine.imported_from()), (member.applied, Some(id)));
+    let machine = finish(convert(&dir, &image, &member, "1"), &dir, &member);
+    assert_eq!(machine.applied(), member.applied);
     assert!(machine.conf_state().voters.iter().eq([&id]));
     let (plain, _other) = made_of(ETCD_3_7, 0);
     assert_eq!(told(&machine), told(&plain));
-    let (index, term) = (member.applied.index.next(), member.applied.term);
-    let payload = command(1, Op::StateOffer { member: id });
-    machine.apply(&[Entry { term, index, payload }]);
-    assert_eq!(machine.imported_from(), None);
-    machine.check();
 }
 
 proptest! {

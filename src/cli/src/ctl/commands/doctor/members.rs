@@ -31,7 +31,7 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         check
             .add(Error, runbook::FENCED, "The cluster is fenced for its return to etcd.".to_owned())
             .why("It serves no keys and no leases until etcd takes its place.")
-            .step("If you want to stay, lift the fence", facts.command("return-to-etcd --abort"));
+            .step("See what the members wait for", facts.command("switch --back"));
         return Ok(());
     }
     let denied =
@@ -105,7 +105,7 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 }
 
 /// Reports the automatic repairs that are running, are blocked, or have ended recently. Also
-/// reports the members that are still importing etcd's data.
+/// reports the members that still have etcd's old files.
 fn repairs(facts: &Facts, check: &mut Check) {
     let members = &facts.now.members;
     let lacks_store =
@@ -121,11 +121,14 @@ fn repairs(facts: &Facts, check: &mut Check) {
     }
     for seen in members {
         let name = seen.name();
-        if let Some(stage) = seen.import_stage() {
+        let files =
+            seen.scrape().and_then(|it| it.label("mainstay_etcd_files_info", None, "paths"));
+        if let Some(paths) = files.map(units::printable) {
             check
-                .add(Warning, runbook::IMPORT, format!("{name} replaces etcd, and is {stage}."))
-                .why("It serves when a majority runs Mainstay. Until then, no other may fail.")
-                .step("Go on. This names the next step", facts.command("replace-etcd"));
+                .add(Note, runbook::ETCD_FILES, format!("{name} keeps etcd's old files: {paths}."))
+                .why(
+                    "They hold old values until you delete them, or the member has run for a week.",
+                );
         }
         if let Some(notice) = facts.stats(seen).kept(&name) {
             check
@@ -598,10 +601,7 @@ pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         {
             finding
                 .why("Mainstay and etcd do not talk to each other, so only one side serves.")
-                .step(
-                    "Finish the replacement. This names the next step",
-                    facts.command("replace-etcd"),
-                );
+                .step("Finish the replacement. This names the next step", facts.command("switch"));
         } else {
             finding.why("Mixed versions are only meant for the time of an upgrade.");
             upgrade(finding, &members.values().flatten().copied().collect::<Vec<_>>());

@@ -33,7 +33,6 @@ use std::io::IsTerminal;
 
 use clap::{ArgMatches, Command};
 
-pub(super) use self::facts::CommandLine;
 use self::facts::Facts;
 use self::report::{Check, Finding, Gap, Report, Severity};
 use crate::ctl::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};

@@ -28,7 +28,7 @@ runbooks! {
     FENCED = "setup.md#the-cluster-is-fenced",
     FILES = "setup.md#the-file-limit-is-low",
     FULL_DISK = "full-disk.md",
-    IMPORT = "setup.md#a-member-is-replacing-etcd",
+    ETCD_FILES = "setup.md#old-files-of-etcd",
     KEPT = "damaged-member.md#old-files-are-kept",
     LAGGING = "unstable.md#a-member-lags-or-hangs",
     LOST_MEMBER = "lost-member.md",

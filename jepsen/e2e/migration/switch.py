@@ -1,0 +1,236 @@
+#!/usr/bin/env python3
+"""A careless operator switches real clusters between etcd and Mainstay while a client writes.
+
+Each sequence rolls Mainstay out, and switches several times. During each switch, one mistake
+happens at a random step. Once it is undone, all members must serve all acknowledged writes with one
+program. SEEDS=FIRST-LAST chooses the sequences, and FROM the releases of etcd.
+"""
+
+import contextlib
+import http.client
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import threading
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import harness
+from harness import b64
+
+MEMBERS = (1, 2, 3)
+FAILURES = (OSError, http.client.HTTPException, ValueError)
+# The log lines that mark the steps of a switch, by the program that it leaves.
+STEPS = {
+    "etcd": ("alarm raised", "stopping etcd for", "voted for the", "switched from etcd"),
+    "Mainstay": ("the fence for", "exporting the state", "switches back", "running etcd until"),
+}
+
+
+def until(condition, seconds=90, pause=0.1):
+    """Returns the first true result of `condition`, or None."""
+    end = time.time() + seconds
+    while time.time() < end:
+        with contextlib.suppress(*FAILURES):
+            if result := condition():
+                return result
+        time.sleep(pause)
+
+
+class Cluster:
+    def __init__(self, seed, etcd):
+        self.rng, self.etcd, self.dir = random.Random(seed), etcd, Path(harness.dir, str(seed))
+        self.net = f"127.{1 + os.getpid() % 250}.{seed % 250}"
+        self.processes, self.acknowledged, self.steps = {}, set(), []
+        # The members that run with a mistake in their command line.
+        self.astray = set()
+        self.is_done = False
+        self.dir.mkdir()
+
+    def url(self, n, port=2379):
+        return f"http://{self.net}.{n}:{port}"
+
+    def start(self, n, *flags, program=None):
+        self.kill(n)
+        members = ",".join(f"m{m}={self.url(m, 2380)}" for m in MEMBERS)
+        command = [program] if program else [harness.server, f"--etcd-programs={self.etcd}"]
+        command += [f"--name=m{n}", f"--data-dir={self.dir}/m{n}", f"--initial-cluster={members}"]
+        command += [f"--{it}-client-urls={self.url(n)}" for it in ("listen", "advertise")]
+        command += [
+            f"--{it}-peer-urls={self.url(n, 2380)}" for it in ("listen", "initial-advertise")
+        ]
+        command += [f"--wal-dir={self.dir}/wal"] * (n == 3)
+        with open(self.dir / f"m{n}.log", "a") as log:
+            self.processes[n] = harness.spawn(
+                [*command, *flags], stderr=log, start_new_session=True
+            )
+        (self.astray.add if program or flags else self.astray.discard)(n)
+
+    def kill(self, n):
+        if process := self.processes.pop(n, None):
+            process.kill()
+            process.wait()
+
+    def post(self, n, path, body):
+        url, body = f"{self.url(n)}/v3/{path}", json.dumps(body).encode()
+        return json.load(urllib.request.urlopen(url, body, timeout=3))
+
+    def write(self, n):
+        key = b64(f"k/{time.time_ns()}")
+        response = self.post(n, "kv/put", {"key": key, "value": key})
+        self.acknowledged.add(key)
+        return response["header"]["revision"]
+
+    def keep_writing(self):
+        while not self.is_done:
+            with contextlib.suppress(*FAILURES):
+                self.write(random.choice(MEMBERS))
+            time.sleep(0.03)
+
+    def program(self, n):
+        page = urllib.request.urlopen(self.url(n, 2380) + "/members", timeout=3)
+        return "Mainstay" if page.headers["server"] else "etcd"
+
+    def command(self, *flags):
+        command = [harness.ctl, "switch", f"--endpoints={self.url(2)}", *flags]
+        with open(self.dir / "command.log", "a") as log:
+            return harness.spawn(command, stdout=log, stderr=log)
+
+    def settle(self):
+        """Undoes all mistakes, checks the data, and returns the program that serves."""
+
+        def read():
+            for n in MEMBERS:
+                if n in self.astray or n not in self.processes or self.processes[n].poll():
+                    self.start(n)
+            revision = [self.write(n) for n in MEMBERS][-1]
+            wanted, everything = set(self.acknowledged), {"key": b64("k/"), "range_end": b64("k0")}
+            for n in MEMBERS:
+                found = self.post(n, "kv/range", everything).get("kvs", [])
+                assert wanted <= {it["key"] for it in found}, f"m{n} lacks writes"
+            at = {"revision": revision}
+            hashes = {self.post(n, "maintenance/hashkv", at)["hash"] for n in MEMBERS}
+            programs = {self.program(n) for n in MEMBERS}
+            return len(hashes) == len(programs) == 1 and programs.pop()
+
+        program = until(read)
+        assert program, "the members do not all serve equal data"
+        return program
+
+    def count(self, text):
+        return sum((self.dir / f"m{n}.log").read_text().count(text) for n in MEMBERS)
+
+    # The mistakes. Each gets some members, and the flags of the command that is running.
+
+    def kill_members(self, members, _flags):
+        for n in members:
+            self.kill(n)
+        if len(members) == 1:
+            other = members[0] % 3 + 1
+            assert until(lambda: self.write(other), 40), "two of three members do not serve"
+
+    def roll_back(self, members, _flags):
+        for n in members:
+            self.start(n, program=self.etcd)
+
+    def wrong_directory(self, members, _flags):
+        wrong = f"{self.dir}/wrong{len(self.steps)}"
+        self.start(members[0], f"--data-dir={wrong}", f"--wal-dir={wrong}/wal")
+
+    def freeze(self, members, _flags):
+        os.killpg(self.processes[members[0]].pid, signal.SIGSTOP)
+        time.sleep(self.rng.choice((1, 7)))
+        os.killpg(self.processes[members[0]].pid, signal.SIGCONT)
+
+    def add_roles(self, members, _flags):
+        added = set()
+        for n in members * 10:
+            with contextlib.suppress(*FAILURES):
+                name = str(time.time_ns())
+                self.post(n, "auth/role/add", {"name": name})
+                added.add(name)
+        self.settle()
+        for n in MEMBERS:
+            listed = until(lambda n=n: self.post(n, "auth/role/list", {}))
+            assert added <= set(listed.get("roles", [])), f"m{n} lacks roles"
+
+    def repeat_command(self, _members, flags):
+        self.command(*flags).wait()
+
+    def careless_switch(self, program):
+        mistakes = [self.kill_members, self.roll_back] * 2
+        mistakes += [self.wrong_directory, self.freeze, self.add_roles, self.repeat_command]
+        mistake, step = self.rng.choice(mistakes), self.rng.choice(STEPS[program])
+        members = self.rng.sample(MEMBERS, self.rng.choice((1, 1, 2, 3)))
+        self.steps.append(f"{program}: {mistake.__name__} {members} at '{step}'")
+        with contextlib.suppress(*FAILURES):
+            self.post(1, "kv/compaction", {"revision": self.write(1)})
+        flags, before = ["--back"] * (program == "Mainstay"), self.count(step)
+        command = self.command(*flags)
+        until(lambda: self.count(step) > before or command.poll() is not None, pause=0.01)
+        command.kill()
+        time.sleep(self.rng.random() * 0.05)
+        mistake(members, flags)
+        time.sleep(self.rng.choice((0, 1, 3)))
+
+    def run(self):
+        for n in MEMBERS:
+            self.start(n, program=self.etcd)
+        assert until(lambda: all(self.write(n) for n in MEMBERS)), "etcd does not start"
+        threading.Thread(target=self.keep_writing, daemon=True).start()
+        assert self.command().wait() == 1, "a switch before the rollout"
+        # The log of m1 moves to another disk.
+        self.kill(1)
+        wal, fast = self.dir / "m1/member/wal", self.dir / "fast"
+        wal.symlink_to(wal.rename(fast))
+        assert self.settle() == "etcd", "the rollout has changed the program"
+        for _ in range(2):
+            self.careless_switch(self.settle())
+        before = self.settle()
+        self.steps.append(f"{before}: no mistake")
+        # After a wrong directory, a repair may have kept files, and the command asks for this.
+        for folder in list(self.dir.glob("**/quarantine")):
+            shutil.rmtree(folder, ignore_errors=True)
+        flags = ["--back"] * (before == "Mainstay")
+        assert until(lambda: self.command(*flags).wait() == 0, pause=1), "the command fails"
+        assert self.settle() != before, "the command has not switched"
+        for process in self.processes.values():
+            process.terminate()
+        assert [it.wait() for it in self.processes.values()] == [-signal.SIGTERM] * 3, "SIGTERM"
+        assert not list(self.dir.glob("m?/member/import")), "a conversion keeps old values"
+        assert wal.is_symlink() and any(fast.glob("*.wal")), "the log has left its disk"
+
+
+def sequence(seed):
+    release, etcd = releases[seed % len(releases)]
+    cluster, failure = Cluster(seed, etcd), ""
+    try:
+        cluster.run()
+    except AssertionError as error:
+        logs = Path(f"{harness.dir}-{seed}")
+        logs.mkdir()
+        for log in cluster.dir.glob("*.log"):
+            shutil.copy(log, logs)
+        failure = f"{error}; the logs are in {logs}"
+    cluster.is_done = True
+    for n in MEMBERS:
+        cluster.kill(n)
+    shutil.rmtree(cluster.dir, ignore_errors=True)
+    harness.check(f"seed {seed}, etcd {release}: {'; '.join(cluster.steps)}", not failure, failure)
+
+
+def build(release):
+    script = Path(__file__).resolve().parents[3] / "scripts/etcd"
+    return release, subprocess.check_output([script, release], text=True).strip() + "/etcd"
+
+
+releases = [build(it) for it in os.environ.get("FROM", "3.5 3.7").split()]
+first, last = map(int, os.environ.get("SEEDS", "1-4").split("-"))
+with ThreadPoolExecutor(int(os.environ.get("CLUSTERS", "4"))) as pool:
+    list(pool.map(sequence, range(first, last + 1)))
+harness.end()

@@ -1,0 +1,136 @@
+//! Finds the installed etcd programs, and runs one as a child. To a supervisor, the two processes
+//! behave like etcd alone: signals go down, and the exit status and notifications come up.
+
+use std::io;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mainstay_runtime::Runtime;
+use mainstay_server::{EtcdProgram, Launcher};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::{End, notify};
+
+/// Where the image for migrations has its programs.
+const BUNDLED: &str = "/usr/libexec/mainstay";
+
+pub(crate) struct Etcd {
+    /// The value of `--etcd-programs`.
+    given: Vec<PathBuf>,
+    args: Vec<String>,
+    running: Mutex<Option<(Child, Option<notify::Relay>)>>,
+}
+
+impl Etcd {
+    /// `args` are the arguments of this process, without the program's name.
+    pub(crate) fn new(given: Vec<PathBuf>, args: &[String]) -> Self {
+        Self { given, args: mainstay_config::for_etcd(args), running: Mutex::default() }
+    }
+
+    fn running(&self) -> MutexGuard<'_, Option<(Child, Option<notify::Relay>)>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns each real etcd with its minor version.
+    fn installed(&self) -> impl Iterator<Item = (PathBuf, u64)> {
+        let mut paths = self.given.clone();
+        if paths.is_empty() {
+            paths.extend((5..=7).map(|minor| Path::new(BUNDLED).join(format!("etcd-3.{minor}"))));
+            let dirs = std::env::var_os("PATH").unwrap_or_default();
+            paths.extend(std::env::split_paths(&dirs).map(|dir| dir.join("etcd")));
+            paths.retain(|path| path.is_absolute() && path.is_file());
+        }
+        paths.into_iter().filter_map(|path| {
+            let output = Command::new(&path).arg("--version").output();
+            let output = output
+                .inspect_err(|error| tracing::warn!(?path, %error, "cannot run etcd"))
+                .ok()?;
+            // Mainstay may itself be installed as `etcd`.
+            let text =
+                String::from_utf8(output.stdout).ok().filter(|it| !it.contains("mainstay"))?;
+            let minor = text.strip_prefix("etcd Version: 3.")?.split('.').next()?.parse().ok()?;
+            (5..=7).contains(&minor).then_some((path, minor))
+        })
+    }
+
+    /// Passes the `signal` on, if any, and waits for the child. Returns how it has ended, or `None`
+    /// if there is none.
+    pub(crate) async fn end(&self, runtime: &Runtime, signal: Option<&str>) -> Option<End> {
+        let (mut child, _relay) = self.running().take()?;
+        if let (Some(name), Ok(None)) = (signal, child.try_wait()) {
+            let signal = if name == "interrupt" { Signal::INT } else { Signal::TERM };
+            kill_process(Pid::from_child(&child), signal).ok()?;
+        }
+        loop {
+            let Some(status) = child.try_wait().ok()? else {
+                runtime.sleep(Duration::from_millis(10)).await;
+                continue;
+            };
+            return Some(match status.signal() {
+                Some(libc::SIGINT) => End::Signal("interrupt"),
+                Some(libc::SIGTERM) => End::Signal("terminated"),
+                // As shells and container runtimes report it.
+                Some(number) => End::Exit(128 + number as u8),
+                None => End::Exit(status.code().unwrap_or(1) as u8),
+            });
+        }
+    }
+}
+
+impl Launcher for Etcd {
+    fn programs(&self) -> Vec<EtcdProgram> {
+        let describe = |(path, minor)| {
+            // etcd parses all flags before it prints its version.
+            let output = Command::new(path).args(&self.args).arg("--version").output().ok()?;
+            let errors = String::from_utf8_lossy(&output.stderr);
+            let objection = errors.lines().next().filter(|_| !output.status.success());
+            Some(EtcdProgram { minor, objection: objection.map(str::to_owned) })
+        };
+        self.installed().filter_map(describe).collect()
+    }
+
+    fn start(&self, minor: u64) -> io::Result<()> {
+        let (path, _) = self.installed().find(|it| it.1 == minor).ok_or(io::ErrorKind::NotFound)?;
+        let mut command = Command::new(path);
+        command.args(&self.args).stdin(Stdio::null());
+        for (flag, value) in mainstay_config::VALUES_NOT_FOR_ETCD {
+            let name = format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
+            if std::env::var(&name).is_ok_and(|it| it == value) {
+                command.env_remove(name);
+            }
+        }
+        let relay = notify::Relay::attach(&mut command)?;
+        #[cfg(target_os = "linux")]
+        {
+            use rustix::process::{getpid, getppid, set_parent_process_death_signal};
+            let parent = Some(getpid());
+            // NB: The signal comes when the calling *thread* exits, so that must not be a worker.
+            // SAFETY: The closure makes only two system calls.
+            unsafe {
+                command.pre_exec(move || {
+                    set_parent_process_death_signal(Some(Signal::KILL))?;
+                    if getppid() == parent { Ok(()) } else { Err(io::ErrorKind::Other.into()) }
+                });
+            }
+        }
+        *self.running() = Some((command.spawn()?, relay));
+        Ok(())
+    }
+
+    fn has_exited(&self) -> bool {
+        self.running().as_mut().is_some_and(|(child, relay)| {
+            relay.iter().for_each(notify::Relay::pass_on);
+            !matches!(child.try_wait(), Ok(None))
+        })
+    }
+
+    fn kill(&self) {
+        if let Some((mut child, _)) = self.running().take() {
+            // If this fails, the import finds etcd's lock taken.
+            let _ = child.kill().and_then(|()| child.wait());
+        }
+    }
+}

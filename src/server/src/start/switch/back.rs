@@ -1,0 +1,221 @@
+//! The part of a running member in a switch: the way back to etcd, and the end of etcd's old files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_command::{Fence, FenceChange, Op};
+use mainstay_config::{ClusterState, Config};
+use mainstay_identity::switch::{Attempt, Stage, Status, Step, way_back};
+use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::Periodic;
+use mainstay_member::maintenance::corruption::clear_alarm;
+use mainstay_runtime::{Executor, timeout};
+use mainstay_store::datadir::report::seats;
+use mainstay_store::datadir::{exchange, export};
+use mainstay_types::NodeId;
+use tracing::{info, warn};
+
+use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
+
+/// How often a member looks for a fence.
+const GLANCE: Duration = Duration::from_millis(250);
+
+/// How long a member must have run before it deletes etcd's old files.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// About how many bytes of etcd's database are exported, and then loaded by etcd, in a millisecond.
+const BYTES_PER_MILLI: u64 = 100_000;
+
+/// Publishes the member's status, and starts its tasks.
+pub(in crate::start) fn start(
+    config: &Config,
+    local: &LocalMember,
+    board: &Arc<Board>,
+    launcher: Arc<dyn Launcher>,
+) {
+    let (runtime, paths) = (local.runtime(), &local.repairs().paths);
+    let mut ballot = exchange::ballot(&*runtime.disk(), paths).unwrap_or_default();
+    if !matches!(ballot.stage, Stage::Switched(_)) {
+        ballot.stage = Stage::Untouched;
+    }
+    let (member, cluster, process) =
+        (local.id().0, local.cluster_id().0, local.repairs().report().process);
+    *board.status() = Status { member, cluster, process, ballot, ..Status::default() };
+    let (weak_board, weak, config) =
+        (Arc::downgrade(board), Periodic::new(local), Arc::new(config.clone()));
+    let _ = board.checker.set(Box::new(move || {
+        let (found, config, launcher) =
+            (weak_board.upgrade().zip(weak.now()), config.clone(), launcher.clone());
+        Box::pin(async move {
+            let Some((board, local)) = found else { return Status::default() };
+            let links = board.broken_links(&seats(&local.reader().members())).await;
+            let worker = local.runtime().worker("switch");
+            let checked = worker.ask(move || check(&config, &local, &*launcher, links));
+            checked.await.unwrap_or_default()
+        })
+    }));
+    drop(runtime.spawn(Executor::Serve, "switch back", run(Periodic::new(local), board.clone())));
+    drop(runtime.spawn(Executor::Serve, "old files", end_old_files(Periodic::new(local))));
+}
+
+/// Checks that etcd could take this member's place.
+fn check(
+    config: &Config,
+    local: &LocalMember,
+    launcher: &dyn Launcher,
+    obstacles: Vec<String>,
+) -> Status {
+    let (mut status, mut programs) =
+        (Status { obstacles, ..Status::default() }, launcher.programs());
+    // The cluster keeps the version of the etcd that it came from.
+    let origin = local.reader().members().version().map(|it| it.minor);
+    programs.sort_by_key(|it| std::cmp::Reverse((Some(it.minor) == origin, it.minor)));
+    status.etcd_minors =
+        programs.iter().filter(|it| it.objection.is_none()).map(|it| it.minor).collect();
+    let has_revocations =
+        config.client_tls.crl_file.is_some() || config.peer_tls.crl_file.is_some();
+    let is_unanimous = config.initial_cluster_state == ClusterState::Unanimous;
+    let obstacle = match programs.first() {
+        None => "no etcd is installed. Use the image for migrations, or set --etcd-programs".into(),
+        Some(it) if status.etcd_minors.is_empty() => {
+            format!("etcd 3.{}: {}", it.minor, it.objection.as_deref().unwrap_or_default())
+        }
+        _ if config.is_from_file && has_revocations => {
+            "etcd ignores `crl-file` in a configuration file. Use flags instead of the file".into()
+        }
+        _ if config.is_from_file && is_unanimous => {
+            "etcd rejects `initial-cluster-state: unanimous`. Change it to `existing`".into()
+        }
+        _ if config.force_new_cluster => "--force-new-cluster is still set".into(),
+        _ if local.repairs().kept() > 0 => {
+            "it keeps old files in quarantine. `mainstayctl doctor` says what to do".into()
+        }
+        _ => {
+            let (disk, paths) = (local.runtime().disk(), &local.repairs().paths);
+            match export::check(&*disk, paths, local.reader(), config.quota_backend_bytes) {
+                Ok(etcd_bytes) => {
+                    let elections = 2 * config.election_timeout.as_millis() as u64;
+                    let pause_millis = elections + etcd_bytes / BYTES_PER_MILLI;
+                    return Status { etcd_bytes, pause_millis, ..status };
+                }
+                Err(error) => error.to_string(),
+            }
+        }
+    };
+    status.obstacles.push(obstacle);
+    status
+}
+
+/// Carries out the decisions of [`way_back`], until the member restarts as etcd's parent.
+async fn run(mut member: Periodic, board: Arc<Board>) {
+    let (runtime, disk) = (member.runtime().clone(), member.runtime().disk());
+    let (mut pause, mut last_complete) = (Duration::ZERO, runtime.now());
+    while let Some(local) = member.after(pause).await {
+        let (members, paths) = (local.reader().members(), &local.repairs().paths);
+        let (fence, is_first) = (members.fence(), pause.is_zero());
+        let attempt = fence.and_then(|it| Attempt::of(it.id));
+        board.status().attempt = attempt;
+        if is_first && let Stage::Returned(promise) = exchange::staged(&*disk, paths) {
+            board.status().exported = Some(promise);
+        }
+        // The alarm of a second command may arrive after the first one has switched.
+        let alarms = local.reader().alarms().into_iter().map(|it| NodeId(it.member));
+        for id in alarms.filter(|id| Attempt::of(id.0).is_some() && members.member(*id).is_none()) {
+            drop(timeout(&runtime, PEER_TIMEOUT, clear_alarm(&local, id)).await);
+        }
+        pause = if attempt.is_some() { 2 * POLL } else { GLANCE };
+        if attempt.is_none() && board.status().exported.is_none() {
+            last_complete = runtime.now();
+            continue;
+        }
+        let seats = seats(&members);
+        let round = board.survey(&seats).await;
+        let has_fence = |it: &Status| attempt.is_some() && it.attempt == attempt;
+        if round.absent(&seats).is_empty() && round.present.iter().all(has_fence) {
+            last_complete = runtime.now();
+        }
+        let is_late = runtime.now() > last_complete + PATIENCE;
+        let facts = round.facts(local.reader().applied().index, is_late);
+        let new = match way_back(&facts, fence.is_some_and(|it| it.is_released)) {
+            Step::Serve if is_late && local.status().leader.is_some() => {
+                board.status().exported = None;
+                // The next export deletes whatever an error leaves behind.
+                drop(exchange::discard(&*disk, paths));
+                continue;
+            }
+            Step::Vote(attempt) => {
+                vote(&local, &board, attempt).await;
+                last_complete = runtime.now();
+                continue;
+            }
+            Step::Commit => match exchange::commit(&*disk, paths) {
+                Ok(()) => return local.driver().restart("the cluster switches back to etcd"),
+                Err(error) => return local.driver().restart(&error.to_string()),
+            },
+            Step::Release => fence.map(|it| Fence { is_released: true, ..it }),
+            Step::Lift(attempt) => {
+                let absent = round.absent(&seats).join(", ");
+                let why = match absent.is_empty() {
+                    true => "the members did not agree on a state".to_owned(),
+                    false => format!("{absent} did not respond"),
+                };
+                refuse(&board, attempt, why);
+                None
+            }
+            Step::Serve | Step::Wait | Step::Refuse(_) | Step::Follow(_) => continue,
+        };
+        // The next decision sees the outcome.
+        let proposed = local.propose(Op::FenceChange(FenceChange { expected: fence, new }));
+        drop(timeout(&runtime, PEER_TIMEOUT / 4, proposed).await);
+    }
+}
+
+async fn vote(local: &LocalMember, board: &Board, attempt: Attempt) {
+    info!(attempt = attempt.0, "exporting the state for etcd");
+    board.status().exported = None;
+    let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
+    let (reader, own, worker) =
+        (local.reader().clone(), local.id(), local.runtime().worker("export"));
+    let staged = worker.ask(move || {
+        export::stage(&*disk, &paths, &reader, own, attempt)
+            .map(|()| exchange::staged(&*disk, &paths))
+    });
+    match staged.await {
+        Some(Ok(Stage::Returned(promise))) => board.status().exported = Some(promise),
+        Some(Err(error)) => refuse(board, attempt, error.to_string()),
+        _ => refuse(board, attempt, "the export cannot be read".to_owned()),
+    }
+}
+
+/// The refusal need not be durable, because the log decides.
+fn refuse(board: &Board, attempt: Attempt, why: String) {
+    let mut status = board.status();
+    if !status.has_refused(attempt) {
+        warn!(reason = why, "giving up the switch back; Mainstay goes on");
+        status.ballot.refuse(attempt);
+        status.refusal = why;
+    }
+}
+
+/// Shows etcd's old files in the metrics, and deletes them after [`RETENTION`], because they keep
+/// values that an operator has erased since.
+async fn end_old_files(mut member: Periodic) {
+    let (runtime, mut pause) = (member.runtime().clone(), Duration::ZERO);
+    let until = runtime.now() + RETENTION;
+    while let Some(local) = member.after(std::mem::replace(&mut pause, PATIENCE)).await {
+        let (disk, paths) = (runtime.disk(), local.repairs().paths.clone());
+        let retired = exchange::retired(&*disk, &paths);
+        local.repairs().show_retired(retired.iter().map(|it| it.display().to_string()).collect());
+        if retired.is_empty() {
+            return;
+        } else if runtime.now() > until && local.status().leader.is_some() {
+            let worker = runtime.worker("old files");
+            if let Some(Err(error)) =
+                worker.ask(move || exchange::delete_retired(&*disk, &paths)).await
+            {
+                return warn!(%error, "the old files of etcd were not deleted");
+            }
+            info!(?retired, "deleted the old files of etcd");
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Carries out `mainstayctl switch`. [`mainstay_identity::switch`] explains it, and decides.
+//!
+//! - [`parent`] runs etcd as a child until the cluster switches to Mainstay.
+//! - [`back`] is the task of a running member that hands its state back to etcd.
+//! - The [`Board`] shows this member's status to the others, and fetches theirs.
+
+pub(super) mod back;
+pub(super) mod parent;
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::get;
+use futures_util::future::join_all;
+use mainstay_config::{Config, Url};
+use mainstay_identity::Seat;
+use mainstay_identity::switch::{CHECK_PATH, Facts, STATUS_PATH, Status};
+use mainstay_member::transport::grpc::target;
+use mainstay_net::fetch;
+use mainstay_net::tls::ClientTls;
+use mainstay_runtime::{BoxFuture, Instant, Runtime, timeout};
+use mainstay_types::Index;
+
+/// The pause between two decisions while an attempt is open.
+const POLL: Duration = Duration::from_millis(25);
+
+/// How long an attempt waits for a member. Kubernetes' controllers exit after 10 s without writes.
+const PATIENCE: Duration = Duration::from_secs(4);
+
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An installed etcd.
+#[derive(Clone, Debug)]
+pub struct EtcdProgram {
+    /// 6 for etcd 3.6.
+    pub minor: u64,
+    /// Its error message, if it rejects this member's flags.
+    pub objection: Option<String>,
+}
+
+/// Runs etcd with the settings of this process. The methods may block briefly.
+pub trait Launcher: Send + Sync {
+    fn programs(&self) -> Vec<EtcdProgram>;
+
+    /// Starts the program with this minor version as a child that dies with this process.
+    fn start(&self, minor: u64) -> io::Result<()>;
+
+    /// Returns `true` if the child has exited by itself.
+    fn has_exited(&self) -> bool;
+
+    /// Kills the child, if there is one, and waits until it has released its files and ports.
+    fn kill(&self);
+}
+
+/// Makes the slow checks, whose results it returns in a status that is otherwise empty.
+type Checker = Box<dyn Fn() -> BoxFuture<'static, Status> + Send + Sync>;
+
+pub(super) struct Board {
+    runtime: Runtime,
+    dial: Option<Arc<ClientTls>>,
+    port_offset: u32,
+    status: Mutex<Status>,
+    checker: OnceLock<Checker>,
+    /// The last result of `checker`, and until when it is reused. Any client may ask for a check,
+    /// so checks must not take more than a fraction of the time.
+    checked: tokio::sync::Mutex<Option<(Status, Instant)>>,
+}
+
+impl Board {
+    pub(super) fn new(
+        config: &Config,
+        runtime: &Runtime,
+        dial: Option<Arc<ClientTls>>,
+    ) -> Arc<Self> {
+        let (status, checker, checked) = Default::default();
+        let (runtime, port_offset) = (runtime.clone(), config.switch_port_offset);
+        Arc::new(Self { runtime, dial, port_offset, status, checker, checked })
+    }
+
+    fn status(&self) -> MutexGuard<'_, Status> {
+        self.status.lock().expect("a panic with this lock held ends the process")
+    }
+
+    pub(super) fn routes(self: &Arc<Self>) -> Router {
+        let json = |status: &Status| serde_json::to_string(status).expect("it is a plain record");
+        let (board, checked) = (self.clone(), self.clone());
+        Router::new()
+            .route(STATUS_PATH, get(move || async move { json(&board.status()) }))
+            .route(CHECK_PATH, get(move || async move { json(&checked.check().await) }))
+    }
+
+    async fn check(&self) -> Status {
+        let mut checked = self.checked.lock().await;
+        let began = self.runtime.now();
+        if let Some(checker) = self.checker.get()
+            && checked.as_ref().is_none_or(|(_, until)| *until <= began)
+        {
+            let (found, now) = (checker().await, self.runtime.now());
+            *checked = Some((found, now + 3 * (now - began)));
+        }
+        let (found, own) =
+            (checked.clone().map(|it| it.0).unwrap_or_default(), self.status().clone());
+        Status {
+            obstacles: [own.obstacles, found.obstacles].concat(),
+            etcd_minors: [own.etcd_minors, found.etcd_minors].concat(),
+            etcd_bytes: own.etcd_bytes + found.etcd_bytes,
+            pause_millis: own.pause_millis + found.pause_millis,
+            ..own
+        }
+    }
+
+    /// Fetches the head and the body of a peer's page.
+    async fn page(&self, url: &str, path: &str) -> Result<(String, Vec<u8>), String> {
+        let (address, tls) =
+            target(url, self.dial.as_ref()).map_err(|it| it.message().to_owned())?;
+        let page = fetch(&self.runtime, &address, tls.as_ref(), path);
+        let page = timeout(&self.runtime, PEER_TIMEOUT, page).await;
+        page.unwrap_or(Err(io::ErrorKind::TimedOut.into())).map_err(|it| format!("{url}: {it}"))
+    }
+
+    /// Fetches the status of `seat`, whichever program has its ports. Only that member counts, and
+    /// for our own seat, only this process.
+    async fn ask(&self, seat: &Seat) -> Result<Status, String> {
+        let own = self.status().clone();
+        let beside =
+            |url: &String| Some(Url::parse(url).ok()?.beside(self.port_offset)?.to_string());
+        let mut urls = Vec::from_iter(seat.peer_urls.iter().filter_map(beside));
+        urls.extend(seat.peer_urls.clone());
+        // Peers usually run the same program.
+        if !own.runs_etcd {
+            urls.reverse();
+        }
+        let is_genuine = |it: &Status| {
+            (it.cluster, it.member) == (own.cluster, seat.id.0)
+                && (it.member != own.member || it.process == own.process)
+        };
+        let mut first_error = None;
+        for url in urls {
+            let page = self.page(&url, STATUS_PATH).await;
+            match page.map(|(_, body)| serde_json::from_slice(&body).ok().filter(is_genuine)) {
+                Ok(Some(status)) => return Ok(status),
+                Ok(None) => first_error.get_or_insert(format!("{url}: another process responds")),
+                Err(error) => first_error.get_or_insert(error),
+            };
+        }
+        Err(first_error.unwrap_or_default())
+    }
+
+    async fn survey(&self, seats: &[Seat]) -> Round {
+        let seats = || seats.iter().filter(|it| takes_part(it));
+        let present = match seats().count() {
+            // A sole member works even if its peer URL leads nowhere.
+            1 => vec![self.status().clone()],
+            _ => join_all(seats().map(|it| self.ask(it))).await.into_iter().flatten().collect(),
+        };
+        Round {
+            present,
+            own: self.status().clone(),
+            voters: seats().filter(|it| !it.is_learner).map(|it| it.id.0).collect(),
+            members: seats().map(|it| it.id.0).collect(),
+        }
+    }
+
+    /// Describes each link to one of the `seats` that does not work. Unlike Mainstay, etcd works
+    /// with a member that no peer can dial.
+    async fn broken_links(&self, seats: &[Seat]) -> Vec<String> {
+        let links = seats
+            .iter()
+            .filter(|it| takes_part(it) && seats.len() > 1)
+            .map(|it| self.broken_link(it));
+        join_all(links).await.into_iter().flatten().collect()
+    }
+
+    async fn broken_link(&self, seat: &Seat) -> Option<String> {
+        let pages = join_all(seat.peer_urls.iter().map(|url| self.page(url, "/version"))).await;
+        let error = match pages.into_iter().reduce(Result::or)? {
+            Ok(_) => self.ask(seat).await.err()?,
+            Err(error) => error,
+        };
+        let advice = "Open the port, or correct the URL with `member update`";
+        Some(format!("it cannot reach {} at {error}. {advice}", seat.name))
+    }
+}
+
+fn takes_part(seat: &Seat) -> bool {
+    !seat.is_learner || seat.has_served
+}
+
+/// The result of asking all members once.
+struct Round {
+    own: Status,
+    present: Vec<Status>,
+    voters: Vec<u64>,
+    members: Vec<u64>,
+}
+
+impl Round {
+    fn facts(&self, applied: Index, is_late: bool) -> Facts<'_> {
+        let Self { own, present, voters, members } = self;
+        Facts { own, present, voters, members, applied, is_late }
+    }
+
+    /// Returns the names of the `seats` that have not responded.
+    fn absent<'a>(&self, seats: &'a [Seat]) -> Vec<&'a str> {
+        let is_absent = |seat: &&Seat| self.present.iter().all(|it| it.member != seat.id.0);
+        seats.iter().filter(|it| takes_part(it)).filter(is_absent).map(|it| &*it.name).collect()
+    }
+}

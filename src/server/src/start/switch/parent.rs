@@ -1,0 +1,590 @@
+//! Runs etcd as a child on the directory of an etcd cluster, until that cluster switches.
+//!
+//! etcd has the member's ports, so the parent listens beside each of them, with the same TLS
+//! settings. It learns etcd's state from the files, and therefore needs no credentials.
+//!
+//! Invariant: whatever goes wrong in the preparation, etcd keeps running. It is only killed for a
+//! vote, or because the cluster has switched without it.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mainstay_config::{ClusterState, Config, Url, texts};
+use mainstay_identity::Seat;
+use mainstay_identity::switch::{Attempt, Ballot, Promise, Stage, Status, Step, way_in};
+use mainstay_member::common::StopReason;
+use mainstay_member::transport::grpc::target;
+use mainstay_net::{Connections, Endpoint, Options, Serving, request, serve};
+use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
+use mainstay_proto::{etcdserverpb as pb, raftpb};
+use mainstay_runtime::{Disk, Instant, LogLimit, Runtime, Worker, timeout};
+use mainstay_store::cluster::Version;
+use mainstay_store::datadir::import::{self, Import, ImportError};
+use mainstay_store::datadir::live_etcd::{self, Inspection, Preparation};
+use mainstay_store::datadir::{self, DataDirPaths, exchange};
+use mainstay_store::machine::backup::Outline;
+use mainstay_types::Revision;
+use prost::Message as _;
+use tracing::{info, warn};
+
+use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
+use crate::start::certificates::Certificates;
+use crate::start::client_ports::{Traffic, client_ports};
+use crate::start::import::options;
+use crate::start::services::http_service;
+use crate::start::survey::read_etcd;
+use crate::start::{StartError, check_config, listen};
+
+/// How often the parent looks at etcd's database. etcd commits at the same rate.
+const GLANCE: Duration = Duration::from_millis(100);
+
+/// How often it asks its peers, and converts the new rows, while no attempt is open.
+const IDLE: Duration = Duration::from_secs(2);
+
+/// The preparation rests this many times as long as it has worked, to leave etcd its disk and CPU.
+const REST_FACTOR: u32 = 4;
+
+/// The limit on connections to the parent's ports.
+const CONNECTIONS_MAX: usize = 64;
+
+/// Runs etcd if the directory needs that. Returns when Mainstay may use the directory.
+///
+/// # Errors
+/// [`StartError::EtcdExited`] if the child has exited.
+pub(in crate::start) async fn run(
+    config: &Config,
+    runtime: &Runtime,
+    launcher: &dyn Launcher,
+) -> Result<(), StartError> {
+    let (disk, paths) =
+        (runtime.disk(), DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
+    if exchange::is_pending(&*disk, &paths) {
+        let _lock = datadir::lock(&*disk, &paths)?;
+        exchange::resume(&*disk, &paths)?;
+    }
+    // The rest of the start reports any error about the directory.
+    let has_etcd_data = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
+    let is_added =
+        config.initial_cluster_state == ClusterState::Existing && !datadir::exists(&*disk, &paths);
+    if !has_etcd_data && (!is_added || launcher.programs().is_empty()) {
+        return Ok(());
+    }
+    disk.create_dir_all(&paths.member).map_err(|it| StartError::Bootstrap(it.to_string()))?;
+    let _lock = datadir::lock(&*disk, &paths)?;
+    let tls = Certificates::load(config, runtime);
+    let board = Board::new(config, runtime, tls.as_ref().ok().and_then(|it| it.dial.clone()));
+    let (worker, view, preparation) = (runtime.worker("switch"), Arc::default(), Arc::default());
+    let parent =
+        Parent { config, runtime, launcher, disk, paths, board, worker, view, preparation };
+    let ballot = parent.recall()?;
+    match parent.choose(has_etcd_data, &ballot).await? {
+        Choice::Mainstay => return Ok(()),
+        Choice::Etcd { minor } => parent.begin(ballot, Some(minor))?,
+        Choice::EndOfSwitch => parent.begin(ballot, None)?,
+    }
+    let ports = parent.listen(&tls).await;
+    tokio::select! {
+        biased;
+        decided = parent.decide() => decided?,
+        never = parent.prepare() => match never {},
+    }
+    // The peers may still need our vote, so the ports close last.
+    parent.on_worker(exchange::resume).await??;
+    join_all(ports.into_iter().map(|it| it.shutdown(Duration::ZERO))).await;
+    info!(way_back = "mainstayctl switch --back", "switched from etcd to Mainstay");
+    Ok(())
+}
+
+enum Choice {
+    Mainstay,
+    Etcd {
+        minor: u64,
+    },
+    /// No fitting etcd is installed, but the member may not need one any more.
+    EndOfSwitch,
+}
+
+struct Parent<'a> {
+    config: &'a Config,
+    runtime: &'a Runtime,
+    launcher: &'a dyn Launcher,
+    disk: Arc<dyn Disk>,
+    paths: DataDirPaths,
+    board: Arc<Board>,
+    /// Does all work on the conversion, one job after the other.
+    worker: Worker,
+    view: Arc<Mutex<View>>,
+    /// `None` while etcd is stopped.
+    preparation: Arc<Mutex<Option<Preparation>>>,
+}
+
+/// What the parent knows about its etcd.
+#[derive(Clone, Default)]
+struct View {
+    outline: Option<Outline>,
+    inspection: Inspection,
+    /// When the log was inspected, and for which members and alarms in the database.
+    inspected: Option<(Instant, String)>,
+    /// Why the last step of the preparation has failed.
+    obstacle: Option<String>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("a panic with this lock held ends the process")
+}
+
+impl Parent<'_> {
+    async fn on_worker<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&dyn Disk, &DataDirPaths) -> T + Send + 'static,
+    ) -> Result<T, StartError> {
+        let (disk, paths) = (self.disk.clone(), self.paths.clone());
+        let done = self.worker.ask(move || job(&*disk, &paths)).await;
+        done.ok_or(StartError::Stopped(StopReason::Stopped))
+    }
+
+    /// Reads the ballot, and brings it into line with the files.
+    fn recall(&self) -> Result<Ballot, StartError> {
+        let mut ballot = exchange::ballot(&*self.disk, &self.paths)?;
+        match ballot.stage {
+            // An operator has deleted the barrier, so etcd may have run.
+            Stage::Promised(it) if exchange::barrier(&*self.disk, &self.paths)?.is_none() => {
+                ballot.refuse(it.attempt);
+            }
+            // An operator has put other files into `wal` and `snap`.
+            Stage::Switched(_) => ballot = Ballot::default(),
+            _ => {}
+        }
+        Ok(ballot)
+    }
+
+    async fn choose(&self, has_etcd_data: bool, ballot: &Ballot) -> Result<Choice, StartError> {
+        self.look().await?;
+        let View { outline, inspection, .. } = locked(&self.view).clone();
+        outline.iter().try_for_each(Outline::check_version).map_err(ImportError::from)?;
+        let mut version = outline.as_ref().and_then(|it| it.membership.version());
+        let is_alone = inspection.seats.len() == 1
+            || outline.is_some_and(|it| it.membership.members().count() == 1);
+        let programs = self.launcher.programs();
+        let (is_untouched, is_new) =
+            (ballot.stage == Stage::Untouched, !has_etcd_data || inspection.is_unused);
+        if is_alone && is_untouched {
+            return Ok(Choice::Mainstay);
+        } else if !programs.is_empty() && (is_new || version.is_none()) {
+            match self.version_of_peers(&inspection.seats).await {
+                None if is_new && (is_untouched || !has_etcd_data) => return Ok(Choice::Mainstay),
+                of_peers => version = of_peers.or(version),
+            }
+        }
+        // Only an operator who names a single program may upgrade etcd with it.
+        let wanted = version.filter(|_| self.config.etcd_programs.len() != 1).map(|it| it.minor);
+        let minors = programs.iter().map(|it| it.minor);
+        let minors =
+            BTreeSet::from_iter(minors.filter(|it| wanted.is_none_or(|wanted| *it == wanted)));
+        if let [minor] = Vec::from_iter(minors)[..] {
+            return Ok(Choice::Etcd { minor });
+        }
+        let has_voted = |it: &Ballot| matches!(it.stage, Stage::Promised(_) | Stage::Switched(_));
+        let is_underway = has_voted(ballot)
+            || (!is_new
+                && self
+                    .board
+                    .survey(&inspection.seats)
+                    .await
+                    .present
+                    .iter()
+                    .any(|it| has_voted(&it.ballot)));
+        // The import refuses the directory of a cluster, and names the etcd that it needs.
+        Ok(if is_underway { Choice::EndOfSwitch } else { Choice::Mainstay })
+    }
+
+    /// Returns the cluster version of the peers, if some of them respond and all of those run etcd.
+    async fn version_of_peers(&self, seats: &[Seat]) -> Option<Version> {
+        let listed = self.config.initial_cluster.iter().flat_map(|(_, urls)| texts(urls));
+        let urls = Vec::from_iter(listed.chain(seats.iter().flat_map(|it| it.peer_urls.clone())));
+        let pages = join_all(urls.iter().map(|url| self.board.page(url, "/members"))).await;
+        let mut version = None;
+        for (url, page) in urls.iter().zip(pages) {
+            let Ok((head, body)) = page else { continue };
+            read_etcd(url, &head, &body)?;
+            let Ok((_, body)) = self.board.page(url, "/version").await else { continue };
+            let json: serde_json::Value = serde_json::from_slice(&body).ok()?;
+            let minor = |name: &str| json[name].as_str()?.split('.').nth(1)?.parse().ok();
+            version = minor("etcdcluster").or(minor("etcdserver")).map(|it| Version::new(3, it, 0));
+        }
+        version
+    }
+
+    /// Publishes the first status, and starts etcd unless a promise forbids that.
+    fn begin(&self, mut ballot: Ballot, minor: Option<u64>) -> Result<(), StartError> {
+        if ballot.stage == Stage::Untouched {
+            ballot.stage = Stage::Etcd;
+        }
+        // etcd must start even on a full disk. A promise then fails in the same way.
+        let _ = exchange::save(&*self.disk, &self.paths, &ballot);
+        let is_promised = matches!(ballot.stage, Stage::Promised(_));
+        let mut status = self.board.status();
+        (status.ballot, status.etcd_minors) = (ballot, Vec::from_iter(minor));
+        (status.process, status.runs_etcd) = (self.runtime.random_u64(), true);
+        drop(status);
+        let (board, view, config) =
+            (Arc::downgrade(&self.board), self.view.clone(), self.config.clone());
+        let _ = self.board.checker.set(Box::new(move || {
+            let (board, view) = (board.upgrade().expect("it calls us"), locked(&view).clone());
+            let settings = check_config(&config, &board.runtime).err().map(|it| it.to_string());
+            let alarm =
+                view.outline.and_then(|it| it.check_stoppable().err()).map(|it| it.to_string());
+            let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+            let memory = live_etcd::check_memory(
+                &*board.runtime.disk(),
+                &paths,
+                &options(&config, &board.runtime),
+            );
+            let own = [
+                settings,
+                alarm,
+                memory.err().map(|it| it.to_string()),
+                view.inspection.obstacle,
+                view.obstacle,
+            ];
+            Box::pin(async move {
+                let links = board.broken_links(&view.inspection.seats).await;
+                Status {
+                    obstacles: own.into_iter().flatten().chain(links).collect(),
+                    ..Status::default()
+                }
+            })
+        }));
+        if is_promised || minor.is_none() { Ok(()) } else { self.start_etcd() }
+    }
+
+    fn minor(&self) -> Result<u64, StartError> {
+        self.board.status().etcd_minors.first().copied().ok_or(StartError::needs_etcd(None))
+    }
+
+    fn start_etcd(&self) -> Result<(), StartError> {
+        exchange::unlock_etcd(&*self.disk, &self.paths)?;
+        let minor = self.minor()?;
+        info!(version = format!("3.{minor}"), "running etcd until `mainstayctl switch`");
+        let started = self.launcher.start(minor);
+        started
+            .map_err(|error| StartError::Bootstrap(format!("etcd cannot be started: {error}")))?;
+        let (options, run) = (options(self.config, self.runtime), self.runtime.random_u64());
+        *locked(&self.preparation) = Some(Preparation::new(&*self.disk, &self.paths, options, run));
+        self.board.status().preparing = "starting etcd".to_owned();
+        Ok(())
+    }
+
+    /// Kills etcd, and returns the name of its run. After SIGTERM, it would take seconds.
+    async fn kill_etcd(&self) -> Result<u64, StartError> {
+        self.launcher.kill();
+        let preparation = self.preparation.clone();
+        self.on_worker(move |_, _| locked(&preparation).take().map_or(0, |mut it| it.close())).await
+    }
+
+    /// Brings the view and the status up to date with etcd's files. Those of a member that is
+    /// starting may not be readable yet.
+    async fn look(&self) -> Result<(), StartError> {
+        let Ok(outline) = live_etcd::outline(&*self.disk, &self.paths) else { return Ok(()) };
+        let Outline { membership, alarms, is_downgrading, .. } = &outline;
+        let (key, now) =
+            (format!("{membership:?} {alarms:?} {is_downgrading}"), self.runtime.now());
+        let View { inspected, mut inspection, .. } = locked(&self.view).clone();
+        let is_outdated = inspected.is_none_or(|(at, known)| {
+            known != key || (inspection.obstacle.is_some() && now > at + 5 * IDLE)
+        });
+        if is_outdated {
+            let (outline, options) = (outline.clone(), options(self.config, self.runtime));
+            let read = self
+                .on_worker(move |disk, paths| live_etcd::inspect(disk, paths, &outline, &options));
+            match read.await? {
+                Ok(found) => inspection = found,
+                Err(error) => inspection.obstacle = Some(error.to_string()),
+            }
+            locked(&self.view).inspected = Some((now, key));
+        }
+        let (mut status, mut view) = (self.board.status(), locked(&self.view));
+        (status.member, status.cluster) = (inspection.member.0, inspection.cluster.0);
+        if status.attempt != outline.attempts.first().copied() {
+            let lifted = status.attempt.filter(|it| !outline.attempts.contains(it));
+            (status.lifted, status.is_frozen) = (lifted.or(status.lifted), false);
+        }
+        (status.attempt, status.etcd_bytes) = (outline.attempts.first().copied(), outline.bytes);
+        (view.outline, view.inspection) = (Some(outline), inspection);
+        Ok(())
+    }
+
+    /// Asks the peers and carries out the decisions, until the exchange of the files is committed.
+    async fn decide(&self) -> Result<(), StartError> {
+        let log = LogLimit::new(self.runtime, 15 * IDLE);
+        let (mut next_round, mut waits_since) = (self.runtime.now(), None);
+        loop {
+            self.runtime.sleep(if waits_since.is_some() { POLL } else { GLANCE }).await;
+            if self.launcher.has_exited() {
+                return Err(StartError::EtcdExited);
+            }
+            self.look().await?;
+            let (View { outline, inspection, .. }, now) =
+                (locked(&self.view).clone(), self.runtime.now());
+            let Some(outline) = outline else { continue };
+            if outline.attempts.is_empty() && waits_since.is_none() && now < next_round {
+                continue;
+            }
+            let mut round = self.board.survey(&inspection.seats).await;
+            next_round = self.runtime.now() + IDLE;
+            // Equal flags give equal ids, so this etcd may have been set up again since a switch.
+            round.present.retain(|it| match it.ballot.stage {
+                Stage::Switched(it) => {
+                    live_etcd::ends_by(&*self.disk, &self.paths, Revision(it.revision))
+                }
+                _ => true,
+            });
+            let is_late = waits_since.is_some_and(|since| now > since + PATIENCE);
+            let (step, absent) = (
+                way_in(&round.facts(outline.facts.index, is_late)),
+                round.absent(&inspection.seats),
+            );
+            waits_since =
+                matches!(step, Step::Wait | Step::Vote(_)).then(|| waits_since.unwrap_or(now));
+            match step {
+                Step::Serve | Step::Lift(_) if self.minor().is_err() => {
+                    return self.minor().map(drop);
+                }
+                Step::Serve | Step::Release => self.tidy(&round.own, &outline).await?,
+                Step::Wait if is_late => {
+                    log.log("", "", |_, _| {
+                        let barrier = exchange::barrier(&*self.disk, &self.paths).ok().flatten();
+                        warn!(
+                            ?absent,
+                            barrier = %barrier.unwrap_or_default().display(),
+                            "the switch is undecided, so etcd stays stopped until more members \
+                             respond. If they are lost for good, delete the barrier and restart"
+                        );
+                    });
+                    self.runtime.sleep(5 * GLANCE).await;
+                }
+                Step::Wait => {}
+                Step::Vote(attempt) => self.vote(attempt).await?,
+                Step::Refuse(attempt) => {
+                    let why = match (absent.join(", "), &round.own.preparing) {
+                        (names, _) if !names.is_empty() => format!("{names} did not respond"),
+                        (_, work) if !work.is_empty() => format!("it was still {work}"),
+                        _ => "the members did not agree on a state".to_owned(),
+                    };
+                    self.refuse(attempt, why).await?;
+                }
+                Step::Lift(attempt) => self.lift(attempt).await,
+                Step::Commit => return Ok(exchange::commit(&*self.disk, &self.paths)?),
+                Step::Follow(promise) => return self.follow(promise).await,
+            }
+        }
+    }
+
+    /// Deletes Mainstay's old files once etcd has committed an entry after a switch back. That
+    /// cannot wait, because the next rollout may remove this program.
+    async fn tidy(&self, own: &Status, outline: &Outline) -> Result<(), StartError> {
+        if let Stage::Returned(promise) = own.ballot.stage
+            && outline.facts.index > promise.attempt.start()
+            && let Err(error) = self.on_worker(exchange::delete_retired).await?
+        {
+            warn!(%error, "the files of Mainstay were not deleted");
+        }
+        Ok(())
+    }
+
+    async fn vote(&self, attempt: Attempt) -> Result<(), StartError> {
+        info!(attempt = attempt.0, "stopping etcd for the switch");
+        let switch = import::Switch { attempt, run: self.kill_etcd().await? };
+        let (options, runtime) = (options(self.config, self.runtime), self.runtime.clone());
+        let staged = self.on_worker(move |disk, paths| {
+            let mut import = Import::open(disk, paths, options, Some(switch))?;
+            while !import.is_converted() {
+                import = import.step()?;
+            }
+            import.stage(|| runtime.random_u64())
+        });
+        let promise = match staged.await? {
+            Ok(promise) => promise,
+            Err(error) => return self.refuse(attempt, error.to_string()).await,
+        };
+        let ballot =
+            Ballot { stage: Stage::Promised(promise), ..self.board.status().ballot.clone() };
+        exchange::save(&*self.disk, &self.paths, &ballot)?;
+        self.board.status().ballot = ballot;
+        info!(digest = promise.digest, revision = promise.revision, "voted for the switch");
+        Ok(())
+    }
+
+    async fn refuse(&self, attempt: Attempt, why: String) -> Result<(), StartError> {
+        warn!(reason = why, "giving up the switch; etcd goes on");
+        let mut ballot = self.board.status().ballot.clone();
+        let has_promised = matches!(ballot.stage, Stage::Promised(_));
+        ballot.refuse(attempt);
+        self.board.status().refusal = why;
+        match exchange::save(&*self.disk, &self.paths, &ballot) {
+            Ok(()) => self.board.status().ballot = ballot,
+            Err(error) if has_promised => return Err(error.into()),
+            // Peers must not rely on a refusal that a restart would forget.
+            Err(_) => self.lift(attempt).await,
+        }
+        let is_stopped = locked(&self.preparation).is_none();
+        if is_stopped { self.start_etcd() } else { Ok(()) }
+    }
+
+    async fn follow(&self, promise: Promise) -> Result<(), StartError> {
+        warn!("the cluster has switched without this member, which now gets a copy of its state");
+        self.kill_etcd().await?;
+        let (options, runtime) = (options(self.config, self.runtime), self.runtime.clone());
+        let followed = self.on_worker(move |disk, paths| {
+            import::stage_follower(disk, paths, &options, promise, || runtime.random_u64())?;
+            Ok::<_, ImportError>(exchange::commit(disk, paths)?)
+        });
+        Ok(followed.await??)
+    }
+
+    /// Proposes to clear the alarm in the way that a follower forwards a request: as a Raft message
+    /// to a peer port. That needs no password, so it works after the command has died. A proposal
+    /// may get lost, and the next decision then repeats it.
+    async fn lift(&self, attempt: Attempt) {
+        let Inspection { member, cluster, seats, .. } = locked(&self.view).inspection.clone();
+        let (action, alarm) = (AlarmAction::Deactivate.into(), pb::AlarmType::Corrupt.into());
+        let command = pb::InternalRaftRequest {
+            header: Some(pb::RequestHeader { id: attempt.0, ..Default::default() }),
+            alarm: Some(pb::AlarmRequest { action, member_id: attempt.0, alarm }),
+            ..Default::default()
+        };
+        let entry =
+            raftpb::Entry { data: Some(command.encode_to_vec().into()), ..Default::default() };
+        let version = format!("3.{}.0", self.minor().unwrap_or_default());
+        let headers = format!(
+            "X-Etcd-Cluster-ID: {:x}\r\nX-Server-From: {:x}\r\nX-Server-Version: {version}\r\n\
+             X-Min-Cluster-Version: 3.0.0\r\n",
+            cluster.0, member.0
+        );
+        let urls =
+            seats.iter().flat_map(|it| it.peer_urls.iter().map(|url| (it.id.0, url.clone())));
+        let urls = Vec::from_iter(urls);
+        // Any member will do, and the one at our own URL may not be reachable from here.
+        let Some((to, url)) = urls.get(self.runtime.random_u64() as usize % urls.len().max(1))
+        else {
+            return;
+        };
+        let message = Proposal { kind: PROPOSAL, to: *to, from: member.0, entries: vec![entry] };
+        if let Ok((address, tls)) = target(url, self.board.dial.as_ref()) {
+            let body = message.encode_to_vec();
+            let sent = request(self.runtime, &address, tls.as_ref(), "POST /raft", &headers, &body);
+            drop(timeout(self.runtime, PEER_TIMEOUT / 2, sent).await);
+        }
+    }
+
+    /// Keeps the conversion up to date.
+    async fn prepare(&self) -> Infallible {
+        let log = LogLimit::new(self.runtime, 15 * IDLE);
+        loop {
+            let (before, began) = (self.board.status().clone(), self.runtime.now());
+            let (preparation, is_readable) = (self.preparation.clone(), before.member != 0);
+            let step = move || {
+                locked(&preparation).as_mut().filter(|_| is_readable).map(Preparation::step)
+            };
+            let result = self.worker.ask(step).await.flatten();
+            let mut rest = (self.runtime.now() - began) * REST_FACTOR;
+            let error = result.as_ref().and_then(|it| it.as_ref().err()).map(ToString::to_string);
+            locked(&self.view).obstacle.clone_from(&error);
+            match result {
+                Some(Ok((pass, true))) => {
+                    let is_fit = locked(&self.view).inspection.obstacle.is_none();
+                    let mut status = self.board.status();
+                    status.is_frozen =
+                        is_fit && before.attempt.is_some() && status.attempt == before.attempt;
+                    // The rest is an election, and a pass over the index of the keys.
+                    let election = self.config.election_timeout.as_millis() as u64;
+                    (status.preparing, status.pause_millis) =
+                        (String::new(), election + pass.rows / 1000);
+                    if !before.preparing.is_empty() {
+                        log.log("", "done", |_, _| info!("prepared for `mainstayctl switch`"));
+                    }
+                    rest = rest.max(IDLE);
+                }
+                Some(Ok((pass, false))) => {
+                    let megabytes = (pass.converted_bytes + pass.reused_bytes) / 1_000_000;
+                    self.board.status().preparing = format!("converting, at {megabytes} MB");
+                    log.log("", "", |_, _| info!(megabytes, "converting the data of etcd"));
+                    // Clients are waiting.
+                    if before.attempt.is_some() {
+                        rest = Duration::ZERO;
+                    }
+                }
+                Some(Err(_)) => {
+                    log.log("", "error", |_, _| warn!(error, "this member cannot switch yet"));
+                    rest = 5 * IDLE;
+                }
+                None => rest = GLANCE,
+            }
+            let until = self.runtime.now() + rest.max(POLL / 5);
+            while self.runtime.now() < until && self.board.status().attempt == before.attempt {
+                self.runtime.sleep(POLL.min(until - self.runtime.now())).await;
+            }
+        }
+    }
+
+    /// Serves the status beside each of etcd's ports. It tries each port only once, because a later
+    /// attempt could take it from a neighbour that is restarting.
+    async fn listen(&self, tls: &Result<Certificates, StartError>) -> Vec<Serving> {
+        let mut wanted: Vec<(Url, Options)> = Vec::new();
+        match tls {
+            Ok(tls) => {
+                for url in &self.config.listen_peer_urls {
+                    wanted
+                        .push((url.clone(), Options::new(Endpoint::Peer, tls.peer_security(url))));
+                }
+                let clients = client_ports(self.config, tls).into_iter();
+                let clients = clients.filter(|it| it.traffic != Traffic::Http);
+                wanted.extend(clients.map(|it| (it.url.clone(), it.options(self.config))));
+            }
+            Err(error) => {
+                warn!(%error, "this member cannot switch: Mainstay rejects its TLS files")
+            }
+        }
+        let (config, mut ports) = (self.config, Vec::new());
+        let etcds = [
+            &config.listen_peer_urls,
+            &config.listen_client_urls,
+            &config.listen_client_http_urls,
+            &config.listen_metrics_urls,
+        ];
+        let is_free = |url: &Url| etcds.into_iter().flatten().all(|it| it.port() != url.port());
+        for (url, mut options) in wanted {
+            let Some(beside) = url.beside(config.switch_port_offset).filter(is_free) else {
+                continue;
+            };
+            options.connections = Connections::at_most(CONNECTIONS_MAX);
+            match listen(self.runtime, &[beside]).await {
+                Ok(mut listeners) => {
+                    let service = http_service(self.runtime, self.board.routes());
+                    ports.push(serve(self.runtime, listeners.remove(0), options, service));
+                }
+                Err(error) => warn!(%error, "this member cannot switch; see --switch-port-offset"),
+            }
+        }
+        ports
+    }
+}
+
+/// `MsgProp` in etcd's `raftpb.MessageType`.
+const PROPOSAL: u64 = 2;
+
+/// The fields of etcd's `raftpb.Message` that a proposal needs.
+#[derive(prost::Message)]
+struct Proposal {
+    #[prost(uint64, tag = "1")]
+    kind: u64,
+    #[prost(uint64, tag = "2")]
+    to: u64,
+    #[prost(uint64, tag = "3")]
+    from: u64,
+    #[prost(message, repeated, tag = "7")]
+    entries: Vec<raftpb::Entry>,
+}
