@@ -190,6 +190,7 @@ check_beside_etcd() {
     inside systemctl start mainstay >/dev/null
     same "no empty store responds for etcd" "failed 78" \
         "$(property ActiveState) $(property ExecMainStatus)"
+    check_migration
     works "Mainstay restores the backup" inside sh \
         -ec 'mainstayutl snapshot restore /tmp/etcd.db --data-dir /var/lib/mainstay/default
         chown -R mainstay: /var/lib/mainstay; systemctl start mainstay'
@@ -202,4 +203,46 @@ check_beside_etcd() {
     inside ln -sf /opt/etcd /usr/bin/etcd
     works "the last removal" inside dpkg --remove mainstay
     same "an operator's own link stays" /opt/etcd "$(inside readlink /usr/bin/etcd)"
+}
+
+# follow LABEL: runs a block of docs/install.md.
+follow() {
+    local commands
+    commands=$(sed -n "/<!-- package-check: $1 -->/,/^\`\`\`$/p" "$repository/docs/install.md" |
+        sed '1,2d; $d')
+    works "the manual: $1" inside sh -c "${commands:-false}"
+}
+
+# The unit still has the strict filter of check_hardening, which its child etcd inherits.
+check_migration() {
+    step "a migration"
+    local cluster=node1=http://localhost:2380,other=http://localhost:3380
+    local other=(--name=other --data-dir=/tmp/second "--initial-cluster=$cluster"
+        --{listen,advertise}-client-urls=http://localhost:3379
+        --{listen,initial-advertise}-peer-urls=http://localhost:3380)
+    # Debian 12 has etcd 3.4, which is too old.
+    install "$reference/etcd" "$root/usr/bin"
+    rm -r "$root/var/lib/etcd/default"
+    lines ETCD_INITIAL_{CLUSTER=$cluster,ADVERTISE_PEER_URLS=http://localhost:2380} \
+        ETCD_{HEARTBEAT_INTERVAL=50,ELECTION_TIMEOUT=500} >"$root/etc/default/etcd"
+    inside systemd-run --quiet --unit second etcd "${other[@]}"
+    works "a cluster of etcd" inside sh -c 'systemctl start etcd && etcdctl put moved yes'
+    inside systemctl stop second
+    inside systemd-run --quiet --unit parent --service-type notify mainstay "${other[@]}"
+    follow "roll out"
+    same "the installed etcd is the unit's child" /usr/bin/etcd \
+        "$(inside sh -c "readlink /proc/\$(grep -slx 'PPid:.$(property MainPID)' \
+            /proc/[0-9]*/status | cut -d/ -f3)/exe")"
+    works "the switch" inside mainstayctl switch
+    same "Mainstay has the data" yes "$(value moved)"
+    works "the switch back" inside mainstayctl switch --back
+    same "no server made a forbidden call" 0 "$(property NRestarts)"
+    follow "roll back"
+    same "a stop with a child is no failure" success "$(property Result)"
+    same "etcd has the data" yes "$(value moved)"
+    inside systemctl kill --signal KILL parent
+    inside systemctl kill --signal KILL etcd
+    inside systemctl stop etcd
+    : >"$root/etc/default/etcd"
+    step "the package after Debian's etcd"
 }

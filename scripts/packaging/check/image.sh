@@ -27,6 +27,7 @@ check_image() {
     mkdir -p "$rootfs/proc" "$dir/volumes"
     check_alone
     check_compose
+    check_migration_image
     [ "$failures" = "$before" ] || tail -n 15 "$dir"/*.log
 }
 
@@ -72,6 +73,23 @@ check_compose() {
     same "another member has it" b "$(ctl 3 get --print-value-only a)"
     same "the server runs without root" 65532 "$(stat -c %u "$dir/volumes/m1/m1.etcd")"
     for n in 1 2 3; do works "m$n stops" stop_container $n; done
+}
+
+# Adds the last layer of the image for migrations to the container of check_alone.
+check_migration_image() {
+    step "the image for migrations"
+    local archive=("$packages"/new/*.migration.tar)
+    tar -xOf "${archive[0]}" manifest.json >"$dir/manifest.json"
+    like "a name for kubeadm" '/mainstay/migration/etcd:3\.' "$(field manifest '.[0].RepoTags[0]')"
+    tar -xOf "${archive[0]}" "$(field manifest '.[0].Layers[-1]')" | tar -xC "$rootfs"
+    same "the older servers" "$(lines 3.5 3.6)" "$(cat "$rootfs"/usr/libexec/mainstay/etcd-3.[56])"
+    # Every container runtime provides this device, which becomes the standard input of etcd.
+    install -D /dev/null "$rootfs/dev/null" && mount --bind /dev/null "$dir/root-alone/dev/null"
+    start_container alone
+    until_true 60 page "${networks[alone]}" localhost:2379/readyz
+    works "the switch to the image's etcd" ctl alone switch --back
+    same "etcd has the data" b "$(ctl alone get --print-value-only a)"
+    works "SIGTERM ends both servers with 0" stop_container alone
 }
 
 field() { jq -r "$2" "$dir/$1.json"; }
