@@ -73,8 +73,6 @@ impl Hub {
     /// revisions were never published. So the watchers that need them become unsynced, and catch up
     /// from history.
     pub fn restore(&mut self, revision: Revision) {
-        // A snapshot can lower the revision only on a member that was just imported from etcd, and
-        // that member has no streams yet.
         assert!(
             revision >= self.revision || self.streams.is_empty(),
             "a snapshot goes back from {} to {revision}",

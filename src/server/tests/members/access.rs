@@ -110,7 +110,6 @@ const PAGES: &[(&str, &str)] = &[
     ("/readyz/{check}", "/readyz/linearizable_read"),
     ("/version", "/version"),
     ("/members", "/members"),
-    ("/raft/stream/{kind}/{id}", "/raft/stream/message/1"),
     ("/metrics", "/metrics"),
     ("/debug/vars", "/debug/vars"),
     ("/debug/requests", "/debug/requests"),
