@@ -62,6 +62,8 @@ pub fn replace(seed: u64, options: &Options) -> Held {
             run.attempt(scene, /* is_careless */ attempts < 4).await?;
         }
         let Run { cluster, .. } = run;
+        // After a power cut, a proposal can still get lost on a connection that is dead.
+        sleep(Duration::from_secs(10)).await;
         clear_alarms(scene, &cluster).await?;
         let mut endpoint = scene.world.endpoint("reader");
         for name in scene.names.clone() {
