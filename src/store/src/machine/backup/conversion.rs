@@ -109,7 +109,12 @@ impl Workspace {
             disk.remove_file(&digests)?;
             disk.sync_dir(&self.dir)?;
         }
-        if disk.exists(&self.dir) { disk.remove_dir_all(&self.dir) } else { Ok(()) }
+        if !disk.exists(&self.dir) {
+            return Ok(());
+        }
+        disk.remove_dir_all(&self.dir)?;
+        // After a switch, nothing would delete the rows again if a power cut brought them back.
+        self.dir.parent().map_or(Ok(()), |parent| disk.sync_dir(parent))
     }
 }
 
