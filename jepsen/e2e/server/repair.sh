@@ -263,10 +263,13 @@ forced_cluster() {
     local id
     three
     id=$(id_of 1)
+    # m1 must miss no election, because only members with its history exit when it calls.
+    c move-leader "$(id_of 2)" --endpoints="${clients[2]},${clients[3]}" >/dev/null
+    c put key value >/dev/null
     stop 1
     launch 1 --force-new-cluster
     soon "the flag waits for the others to stop" 'would split the cluster' cat m1.log
-    stop 1 2 3
+    crash 1 2 3
     start 1 --force-new-cluster
     launch 2
     launch 3
