@@ -108,6 +108,13 @@ class Cluster:
             for n in MEMBERS:
                 if n in self.astray or n not in self.processes or self.processes[n].poll():
                     self.start(n)
+                elif "mount the volume" in self.log_of_process(n):
+                    # Right after a switch, the cluster does not know where the data lies. So the
+                    # member may have rejoined in the wrong directory, and now names this command.
+                    urls = ",".join(self.url(m, 2380) for m in MEMBERS)
+                    recover = [harness.ctl, "recover", "--yes", f"--peer-urls={urls}"]
+                    if subprocess.run(recover, capture_output=True).returncode == 0:
+                        self.steps.append("recover")
             revision = [self.write(n) for n in MEMBERS][-1]
             wanted, everything = set(self.acknowledged), {"key": b64("k/"), "range_end": b64("k0")}
             for n in MEMBERS:
@@ -121,6 +128,9 @@ class Cluster:
         program = until(read)
         assert program, "the members do not all serve equal data"
         return program
+
+    def log_of_process(self, n):
+        return (self.dir / f"m{n}.log").read_text().rpartition('"Running: "')[2]
 
     def count(self, text):
         return sum((self.dir / f"m{n}.log").read_text().count(text) for n in MEMBERS)
