@@ -108,7 +108,7 @@ class Cluster:
             for n in MEMBERS:
                 if n in self.astray or n not in self.processes or self.processes[n].poll():
                     self.start(n)
-                elif "mount the volume" in self.log_of_process(n):
+                elif self.is_misplaced(n):
                     # Right after a switch, the cluster does not know where the data lies. So the
                     # member may have rejoined in the wrong directory, and now names this command.
                     urls = ",".join(self.url(m, 2380) for m in MEMBERS)
@@ -129,8 +129,9 @@ class Cluster:
         assert program, "the members do not all serve equal data"
         return program
 
-    def log_of_process(self, n):
-        return (self.dir / f"m{n}.log").read_text().rpartition('"Running: "')[2]
+    def is_misplaced(self, n):
+        log = (self.dir / f"m{n}.log").read_text().rpartition('"Running: "')[2]
+        return "mount the volume" in log and "rejoining under" not in log
 
     def count(self, text):
         return sum((self.dir / f"m{n}.log").read_text().count(text) for n in MEMBERS)
