@@ -109,7 +109,7 @@ class Cluster:
                 if n in self.astray or n not in self.processes or self.processes[n].poll():
                     self.start(n)
                 elif self.is_misplaced(n):
-                    # Right after a switch, the cluster does not know where the data lies. So the
+                    # Right after a switch, the cluster does not know where the data lies, so the
                     # member may have rejoined in the wrong directory, and now names this command.
                     urls = ",".join(self.url(m, 2380) for m in MEMBERS)
                     recover = [harness.ctl, "recover", "--yes", f"--peer-urls={urls}"]

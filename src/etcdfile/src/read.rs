@@ -94,7 +94,7 @@ impl Image {
 
     /// Opens the last commit of a database that etcd is writing.
     ///
-    /// bbolt never overwrites a page of its last commit. So whatever was read before the next meta
+    /// bbolt never overwrites a page of its last commit, so whatever was read before the next meta
     /// page appears is valid, and any later read fails with [`FileError::Changed`].
     pub fn open_live(file: Box<dyn DiskFile>, path: String) -> Result<Self, FileError> {
         // The file may grow between a look at its length and one at its meta pages.

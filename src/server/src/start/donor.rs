@@ -1,6 +1,6 @@
 //! Sends the state of an old copy to a peer that is older still ([`Step::CatchUp`]).
 //!
-//! An old copy has no Raft node, but it may be the last holder of some writes. So its temporary
+//! An old copy has no Raft node, but it may be the last holder of some writes, so its temporary
 //! peer port serves `Peer/CopyState` straight from the closed store. A transfer cannot be resumed.
 //!
 //! [`Step::CatchUp`]: mainstay_identity::Step::CatchUp

@@ -18,7 +18,7 @@
 //! | `meta` | position, compact revision | compact revision |
 //!
 //! **Importing** ([`Conversion`]). The store of an etcd member becomes the store of the same
-//! member. So it keeps all buckets listed above.
+//! member, so it keeps all buckets listed above.
 //!
 //! # Invariants
 //! - HashKV has the same result for the file, for the member that saved it, and for a member that
