@@ -98,7 +98,7 @@ else
     ended
     same "a failed write ends the process with" 1 "$code"
     like "and says why" 'the member has stopped.*the store.s file system: Input/output error' \
-        "$(tail -1 "$dir/lied.log")"
+        "$(grep 'has stopped' "$dir/lied.log")"
     start lied --data-dir "$small/etcd"
     same "with room it starts again, with everything acknowledged" yes \
         "$([ "$(holds c/)" -ge "$filled" ] && echo yes)"
