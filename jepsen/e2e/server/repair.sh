@@ -346,6 +346,23 @@ one_volume_returns() {
     whole
 }
 
+# The forced member has missed an election, so the histories differ although nobody has written.
+forced_after_election() {
+    local n
+    three
+    stop 1
+    for n in 2 3; do
+        at=2 until_true 30 c move-leader "$(at=2 id_of $n)" \
+            --endpoints="${clients[2]},${clients[3]}" || die "m$n does not lead"
+    done
+    crash 2 3
+    start 1 --force-new-cluster
+    for n in 2 3; do launch $n; done
+    for n in 2 3; do soon "m$n stops" 'has removed this member' cat m$n.log; done
+    like "they take no write" Error "$(at=2 c put key other 2>&1)"
+    same "the new cluster does" OK "$(at=1 c put key later)"
+}
+
 # `data.mdb` is readable, but every fdatasync on it fails with EIO.
 unwritable_store() {
     local through earlier
@@ -367,4 +384,4 @@ unwritable_store() {
 cases wiped_first_member running_member crash_without_damage restored_directory watched_repair \
     all_damaged turned_off corrected_directories rolled_back_sole_voter foreign_log new_cluster \
     moved_member forced_cluster restored_with_another_token one_volume_returns unwritable_store \
-    first_member_with_a_new_token
+    first_member_with_a_new_token forced_after_election

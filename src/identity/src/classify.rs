@@ -226,7 +226,7 @@ fn as_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
             None if has_own_writes && own.leader.is_some() => bystander(peer),
             None if has_own_writes => rival(peer),
             // The handshake stops a removed member only if it has the same history.
-            None if is_fork && peer.has_writes_beyond(own) => {
+            None if is_fork => {
                 (Peer::Rival, format!("the cluster at {} has removed this member", peer.url))
             }
             None => (Peer::Unlisted, String::new()),
