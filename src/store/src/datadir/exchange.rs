@@ -61,14 +61,11 @@ pub fn belongs_to_etcd(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, Bo
 
 fn read_ballot(disk: &dyn Disk, dir: &Path) -> Result<Ballot, BootError> {
     let (path, mut bytes) = (dir.join(BALLOT), [0; BALLOT_BYTES]);
-    if disk.exists(&path) {
-        let read = disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
-        read.map_err(io(&path))?;
-    }
-    // A crash may have interrupted the first write.
-    if bytes.contains(&0) {
+    if !disk.exists(&path) {
         return Ok(Ballot::default());
     }
+    let read = disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
+    read.map_err(io(&path))?;
     serde_json::from_slice(&bytes).map_err(|error| io(&path)(error.into()))
 }
 
@@ -76,12 +73,21 @@ fn write_ballot(disk: &dyn Disk, dir: &Path, ballot: &Ballot) -> Result<(), Boot
     let json = serde_json::to_string(ballot).expect("plain records always serialise");
     assert!(json.len() <= BALLOT_BYTES, "the ballot must fit into one sector: {json}");
     create_durably(disk, dir)?;
-    identity::overwrite(disk, &dir.join(BALLOT), &format!("{json:BALLOT_BYTES$}"))
+    let (path, text) = (dir.join(BALLOT), format!("{json:BALLOT_BYTES$}"));
+    if disk.exists(&path) {
+        return identity::overwrite(disk, &path, &text);
+    }
+    write_whole(disk, dir, &(BALLOT.to_owned(), text.into()))
 }
 
-/// Reads the member's ballot. A directory that has none gets the default.
+/// Reads the member's ballot. A directory that has none gets the default. A damaged ballot counts
+/// as a promise if etcd is locked out, because peers may have relied on one.
 pub fn ballot(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Ballot, BootError> {
-    read_ballot(disk, &folder(paths))
+    read_ballot(disk, &folder(paths)).or_else(|error| match staged(disk, paths) {
+        _ if barrier(disk, paths)?.is_none() => Ok(Ballot::at(Stage::Etcd)),
+        Stage::Switched(promise) => Ok(Ballot::at(Stage::Promised(promise))),
+        _ => Err(error),
+    })
 }
 
 /// Makes `ballot` durable.
