@@ -108,13 +108,6 @@ class Cluster:
             for n in MEMBERS:
                 if n in self.astray or n not in self.processes or self.processes[n].poll():
                     self.start(n)
-                elif self.is_misplaced(n):
-                    # Right after a switch, the cluster does not know where the data lies, so the
-                    # member may have rejoined in the wrong directory, and now names this command.
-                    urls = ",".join(self.url(m, 2380) for m in MEMBERS)
-                    recover = [harness.ctl, "recover", "--yes", f"--peer-urls={urls}"]
-                    if subprocess.run(recover, capture_output=True).returncode == 0:
-                        self.steps.append("recover")
             revision = [self.write(n) for n in MEMBERS][-1]
             wanted, everything = set(self.acknowledged), {"key": b64("k/"), "range_end": b64("k0")}
             for n in MEMBERS:
@@ -128,10 +121,6 @@ class Cluster:
         program = until(read)
         assert program, "the members do not all serve equal data"
         return program
-
-    def is_misplaced(self, n):
-        log = (self.dir / f"m{n}.log").read_text().rpartition('"Running: "')[2]
-        return "mount the volume" in log and "rejoining under" not in log
 
     def count(self, text):
         return sum((self.dir / f"m{n}.log").read_text().count(text) for n in MEMBERS)
@@ -204,9 +193,6 @@ class Cluster:
             self.careless_switch(self.settle())
         before = self.settle()
         self.steps.append(f"{before}: no mistake")
-        # After a wrong directory, a repair may have kept files, and the command asks for this.
-        for folder in list(self.dir.glob("**/quarantine")):
-            shutil.rmtree(folder, ignore_errors=True)
         flags = ["--back"] * (before == "Mainstay")
         assert until(lambda: self.command(*flags).wait() == 0, pause=1), "the command fails"
         assert self.settle() != before, "the command has not switched"

@@ -16,6 +16,8 @@
 //! **The way back** ([`way_back`]) lets Mainstay's log decide. The command sets a fence, and each
 //! member exports its state. One compare-and-swap then either releases or lifts that fence.
 
+use std::collections::BTreeMap;
+
 use mainstay_types::Index;
 use serde::{Deserialize, Serialize};
 
@@ -123,6 +125,9 @@ pub struct Status {
     pub is_frozen: bool,
     /// On the way in: an attempt whose alarm the member has seen come and go.
     pub lifted: Option<Attempt>,
+    /// On the way in: where each member's directory lies, by id. These become part of the state, so
+    /// that a wrong directory is never taken for a lost disk, not even at the first start.
+    pub places: BTreeMap<u64, String>,
     /// On the way back: the state that lies ready for etcd.
     pub exported: Option<Promise>,
     /// Why the member has made its last refusal.
@@ -142,6 +147,15 @@ pub struct Status {
 impl Status {
     pub fn has_refused(&self, attempt: Attempt) -> bool {
         self.ballot.refused.contains(&attempt)
+    }
+
+    /// Adds the places that `peer` knows. About itself, it knows best.
+    pub fn learn_places(&mut self, peer: &Self) {
+        for (id, place) in &peer.places {
+            if *id == peer.member || !self.places.contains_key(id) {
+                self.places.insert(*id, place.clone());
+            }
+        }
     }
 
     fn promise(&self) -> Option<Promise> {

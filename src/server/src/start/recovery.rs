@@ -569,7 +569,7 @@ fn repair_of(own: &Report) -> Repair {
 }
 
 /// Says where the member's directories lie.
-fn place(config: &Config, runtime: &Runtime) -> String {
+pub(super) fn place(config: &Config, runtime: &Runtime) -> String {
     let dirs = [&config.data_dir].into_iter().chain(&config.wal_dir);
     Vec::from_iter(dirs.map(|dir| runtime.disk().place(dir))).join(" and ")
 }

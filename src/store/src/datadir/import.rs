@@ -7,6 +7,7 @@
 //! The member keeps its ids and its term. Its log begins like that of a restored member: without
 //! entries, at a position of term 1 that is the same on all members.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use mainstay_identity::switch::{Attempt, Promise, Stage};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Disk, Lock, Memory, OpenMode};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_types::{FormatLevel, Index, LogPosition, Term};
+use mainstay_types::{FormatLevel, Index, LogPosition, NodeId, Term};
 use mainstay_wal::{HardState, Wal, WalOptions};
 
 use super::force_new_cluster::flush;
@@ -77,11 +78,13 @@ impl Options {
 }
 
 /// Says that an import is part of a cluster's switch.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Switch {
     pub attempt: Attempt,
     /// The run of etcd that has just ended (see [`live_etcd::Preparation`]).
     pub run: u64,
+    /// Where the members' directories lie, by id.
+    pub places: BTreeMap<u64, String>,
 }
 
 /// An import in progress. The caller must hold the lock of the data directory.
@@ -123,7 +126,7 @@ impl Import {
         disk: &dyn Disk,
         paths: &DataDirPaths,
         options: Options,
-        switch: Option<Switch>,
+        switch: Option<&Switch>,
     ) -> Result<Self, ImportError> {
         let path = paths.db();
         let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
@@ -147,6 +150,10 @@ impl Import {
         let attempt = switch.map_or(Attempt::new(member.applied.index, 0), |it| it.attempt);
         let wal = EtcdWal { term: wal.term.max(member.applied.term), ..wal };
         member.applied = LogPosition::new(attempt.start(), Term(1));
+        let has_places = options.level >= FormatLevel::NAMED_HISTORIES;
+        for (id, place) in switch.iter().filter(|_| has_places).flat_map(|it| &it.places) {
+            member.membership.set_place(NodeId(*id), place, &mut member.corrections);
+        }
 
         let (workspace, paths) = (workspace(disk, paths, &options), paths.clone());
         let opened = check_space(disk, &paths, 0).and_then(|()| {

@@ -34,6 +34,7 @@ use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
 use crate::start::certificates::Certificates;
 use crate::start::client_ports::{Traffic, client_ports};
 use crate::start::import::options;
+use crate::start::recovery::place;
 use crate::start::services::http_service;
 use crate::start::survey::read_etcd;
 use crate::start::{StartError, check_config, listen};
@@ -308,6 +309,10 @@ impl Parent<'_> {
         }
         let (mut status, mut view) = (self.board.status(), locked(&self.view));
         (status.member, status.cluster) = (inspection.member.0, inspection.cluster.0);
+        status
+            .places
+            .entry(inspection.member.0)
+            .or_insert_with(|| place(self.config, self.runtime));
         if status.attempt != outline.attempts.first().copied() {
             let lifted = status.attempt.filter(|it| !outline.attempts.contains(it));
             (status.lifted, status.is_frozen) = (lifted.or(status.lifted), false);
@@ -335,6 +340,7 @@ impl Parent<'_> {
             }
             let mut round = self.board.survey(&inspection.seats).await;
             next_round = self.runtime.now() + IDLE;
+            round.present.iter().for_each(|it| self.board.status().learn_places(it));
             // Equal flags give equal ids, so this etcd may have been set up again since a switch.
             round.present.retain(|it| match it.ballot.stage {
                 Stage::Switched(it) => {
@@ -397,10 +403,11 @@ impl Parent<'_> {
 
     async fn vote(&self, attempt: Attempt) -> Result<(), StartError> {
         info!(attempt = attempt.0, "stopping etcd for the switch");
-        let switch = import::Switch { attempt, run: self.kill_etcd().await? };
+        let places = self.board.status().places.clone();
+        let switch = import::Switch { attempt, places, run: self.kill_etcd().await? };
         let (options, runtime) = (options(self.config, self.runtime), self.runtime.clone());
         let staged = self.on_worker(move |disk, paths| {
-            let mut import = Import::open(disk, paths, options, Some(switch))?;
+            let mut import = Import::open(disk, paths, options, Some(&switch))?;
             while !import.is_converted() {
                 import = import.step()?;
             }
