@@ -75,9 +75,10 @@ serves "Mainstay after kills"
 echo "== the way back"
 like "a wrong version" '3.5, 3.6 or 3.7' "$(go_back --etcd-version=3.4)"
 like "doctor shows etcd's files" 'before-switch' "$(c doctor --verbose 2>&1)"
-rm -r "$data"/member/*/before-switch
 crash
+sed -Ei "s/(retired_at.:)[0-9]+/\\1$((EPOCHSECONDS - 8 * 24 * 3600))/" "$data/member/switch/ballot"
 start 1 --etcd-programs missing
+soon "they are deleted after a week" '^$' find "$data" -name before-switch
 like "no etcd" 'nothing has changed.*no etcd is installed' "$(go_back)"
 crash
 start 1 --etcd-programs "$etcd" --experimental-max-learners 2

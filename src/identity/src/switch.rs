@@ -92,11 +92,13 @@ pub struct Ballot {
     pub stage: Stage,
     /// The attempts for which the member will never vote, oldest first.
     pub refused: Vec<Attempt>,
+    /// When Mainstay first ran beside etcd's old files, in seconds since 1970.
+    pub retired_at: Option<u64>,
 }
 
 impl Ballot {
     pub fn at(stage: Stage) -> Self {
-        Self { stage, refused: Vec::new() }
+        Self { stage, ..Self::default() }
     }
 
     /// Records a refusal, which also takes back a promise for that attempt.

@@ -20,7 +20,7 @@ use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
 /// How often a member looks for a fence.
 const GLANCE: Duration = Duration::from_millis(250);
 
-/// How long a member must have run before it deletes etcd's old files.
+/// How long a member keeps etcd's old files.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// About how many bytes of etcd's database are exported, and then loaded by etcd, in a millisecond.
@@ -201,14 +201,23 @@ fn refuse(board: &Board, attempt: Attempt, why: String) {
 /// values that an operator has erased since.
 async fn end_old_files(mut member: Periodic) {
     let (runtime, mut pause) = (member.runtime().clone(), Duration::ZERO);
-    let until = runtime.now() + RETENTION;
+    let started = runtime.wall().as_secs();
     while let Some(local) = member.after(std::mem::replace(&mut pause, PATIENCE)).await {
         let (disk, paths) = (runtime.disk(), local.repairs().paths.clone());
         let retired = exchange::retired(&*disk, &paths);
         local.repairs().show_retired(retired.iter().map(|it| it.display().to_string()).collect());
         if retired.is_empty() {
             return;
-        } else if runtime.now() > until && local.status().leader.is_some() {
+        }
+        let mut ballot = exchange::ballot(&*disk, &paths).unwrap_or_default();
+        let since = ballot.retired_at.unwrap_or(started).min(started);
+        if ballot.retired_at.replace(since) != Some(since) {
+            // After an error, the time counts from this start.
+            drop(exchange::save(&*disk, &paths, &ballot));
+        }
+        if runtime.wall() > Duration::from_secs(since) + RETENTION
+            && local.status().leader.is_some()
+        {
             let worker = runtime.worker("old files");
             if let Some(Err(error)) =
                 worker.ask(move || exchange::delete_retired(&*disk, &paths)).await
