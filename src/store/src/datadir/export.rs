@@ -77,6 +77,7 @@ pub fn stage(
     reader: &Reader,
     own: NodeId,
     attempt: Attempt,
+    on_progress: impl Fn(),
 ) -> Result<(), ImportError> {
     let (before, members) = (promise(reader, attempt), reader.members());
     let term = terms::stored(reader.store().storage()).position(attempt.index()).term;
@@ -97,7 +98,7 @@ pub fn stage(
     exchange::stage(disk, paths, |new| {
         let mut backup = Backup::new(reader).map_err(rejected)?;
         backup.make_database(beginning.position, members.backup_version());
-        salvage::write_backup(disk, backup, &new.db()).map_err(rejected)?;
+        salvage::write_backup(disk, backup, &new.db(), on_progress).map_err(rejected)?;
         exchange::write_whole(disk, &new.snap(), &beginning.snapshot())?;
         exchange::write_whole(disk, new.wal(), &beginning.segment())?;
         promise(reader, attempt).filter(|it| *it == before).map(Stage::Returned).ok_or_else(changed)

@@ -208,7 +208,7 @@ impl Source {
         }
         let mut steps = Backup::new(&machine.reader())?;
         version.into_iter().for_each(|it| steps.set_version(it));
-        write_backup(disk, steps, backup)?;
+        write_backup(disk, steps, backup, || {})?;
         Ok(Salvaged { store: store.index, last: machine.applied().index })
     }
 }
@@ -218,14 +218,26 @@ pub(super) fn write_backup(
     disk: &dyn Disk,
     mut backup: Backup,
     path: &Path,
+    on_progress: impl Fn(),
 ) -> Result<(), SalvageError> {
+    const SYNC_BYTES: u64 = 128 << 20;
     let (file, mut offset) = (disk.open(path, OpenMode::CreateNew).map_err(io(path))?, 0);
+    let mut started = 0;
     loop {
+        on_progress();
         match backup.step()? {
             Piece::Nothing => {}
             Piece::Bytes(bytes) => {
                 file.write_at(&bytes, offset).map_err(io(path))?;
                 offset += bytes.len() as u64;
+                // The hint starts the writeback, so the disk works while we decompress. The syncs
+                // bound the time without visible progress.
+                if offset / SYNC_BYTES > started / SYNC_BYTES {
+                    file.sync_data().map_err(io(path))?;
+                    started = offset;
+                } else if offset - started > SYNC_BYTES / 32 {
+                    file.evict(std::mem::replace(&mut started, offset)..offset);
+                }
             }
             Piece::Hash(hash) => {
                 if backup.has_hash() {

@@ -1,6 +1,9 @@
 //! The part of a running member in a switch: the way back to etcd, and the end of etcd's old files.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mainstay_command::{Fence, FenceChange, Op};
@@ -19,6 +22,9 @@ use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
 
 /// How often a member looks for a fence.
 const GLANCE: Duration = Duration::from_millis(250);
+
+/// An export that makes no progress for so long ends the attempt.
+const STALL: Duration = Duration::from_secs(20);
 
 /// How long a member keeps etcd's old files.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -176,11 +182,23 @@ async fn vote(local: &LocalMember, board: &Board, attempt: Attempt) {
     let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
     let (reader, own, worker) =
         (local.reader().clone(), local.id(), local.runtime().worker("export"));
-    let staged = worker.ask(move || {
-        export::stage(&*disk, &paths, &reader, own, attempt)
+    let is_stalled = Arc::new(AtomicBool::new(false));
+    let flag = is_stalled.clone();
+    let mut staged = pin!(worker.ask(move || {
+        export::stage(&*disk, &paths, &reader, own, attempt, || flag.store(false, Relaxed))
             .map(|()| exchange::staged(&*disk, &paths))
-    });
-    match staged.await {
+    }));
+    let staged = loop {
+        match timeout(local.runtime(), STALL, &mut staged).await {
+            Some(staged) => break staged,
+            // The peers then lift the fence.
+            None if is_stalled.swap(true, Relaxed) => {
+                refuse(board, attempt, "its disk does not respond".to_owned());
+            }
+            None => {}
+        }
+    };
+    match staged {
         Some(Ok(Stage::Returned(promise))) => board.status().exported = Some(promise),
         Some(Err(error)) => refuse(board, attempt, error.to_string()),
         _ => refuse(board, attempt, "the export cannot be read".to_owned()),
