@@ -84,6 +84,25 @@ crash
 start 1 --etcd-programs "$etcd" --experimental-max-learners 2
 like "a flag that etcd rejects" 'nothing has changed.*max-learners' "$(go_back)"
 crash
+ETCD_LOG_FORMAT=text start 1 --etcd-programs "$etcd"
+like "a variable that etcd rejects" 'nothing has changed.*log format' "$(go_back)"
+crash
+printf '%s\n' "name: m1" "data-dir: $data" "pre-vote: yes" "etcd-programs: $etcd" \
+    {listen,advertise}"-client-urls: $client" "listen-peer-urls: $peer" >member.yaml
+start 1 --config-file member.yaml
+like "a file that etcd accepts" 'is ready' "$(go_back --check)"
+echo "initial-cluster-state: unanimous" >>member.yaml
+soon "a file that etcd rejects" 'nothing has changed.*unanimous' go_back --check
+crash
+start 1 --etcd-programs "$etcd" --quota-backend-bytes 100000
+like "a quota that etcd would exceed" 'nothing has changed.*quota-backend-bytes=' "$(go_back)"
+crash
+start 1 --etcd-programs "$etcd"
+fill_disk
+like "no space for etcd" 'nothing has changed.*no space' "$(go_back)"
+rm disk/filler
+until_true 30 e del none
+crash
 through=$unprivileged start 1 --etcd-programs "$etcd" --auto-defrag=false
 chmod a-w "$data/member/switch"
 like "no permission" 'given up.*ermission' "$(go_back)"

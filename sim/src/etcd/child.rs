@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use mainstay_runtime::{Address, Executor, Runtime};
-use mainstay_server::{EtcdProgram, Launcher};
+use mainstay_server::Launcher;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 
@@ -26,8 +26,12 @@ pub struct SimLauncher {
 }
 
 impl Launcher for SimLauncher {
-    fn programs(&self) -> Vec<EtcdProgram> {
-        (5..=7).map(|minor| EtcdProgram { minor, objection: None }).collect()
+    fn minors(&self) -> Vec<u64> {
+        vec![5, 6, 7]
+    }
+
+    fn try_settings(&self, _minor: u64) -> io::Result<()> {
+        Ok(())
     }
 
     fn start(&self, _minor: u64) -> io::Result<()> {

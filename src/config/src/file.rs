@@ -14,7 +14,7 @@
 
 use std::io;
 
-use saphyr::{LoadableYamlNode, Scalar, Yaml};
+use saphyr::{LoadableYamlNode, Scalar, Yaml, YamlEmitter};
 
 use super::flags::{FLAGS, Flag, Slot};
 use super::goflag::quote;
@@ -43,6 +43,26 @@ pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
         _ => format!("read {path}: {error}"),
     })?;
     parse(&text)
+}
+
+/// Returns the configuration file `text` with the keys of `overrides` added or replaced, or `None`
+/// if either is not valid.
+pub fn with_overrides(text: &str, overrides: &str) -> Option<String> {
+    let mut keys = saphyr::Mapping::new();
+    for text in [text, overrides] {
+        let root = Yaml::load_from_str(text).ok()?.into_iter().next();
+        keys.extend(root.and_then(Yaml::into_mapping).unwrap_or_default());
+    }
+    let mut merged = String::new();
+    YamlEmitter::new(&mut merged).dump(&Yaml::Mapping(keys)).ok()?;
+    // The emitter quotes the booleans of YAML 1.1, and etcd would then reject them.
+    let line = |line: &str| match line.strip_suffix('"').and_then(|it| it.split_once(": \"")) {
+        Some((key, word)) if boolean(&Yaml::value_from_str(word)).is_some() => {
+            format!("{key}: {word}\n")
+        }
+        _ => format!("{line}\n"),
+    };
+    Some(merged.lines().map(line).collect())
 }
 
 /// Parses the content of a configuration file. Settings that it does not contain keep their

@@ -59,6 +59,7 @@ use std::collections::BTreeMap;
 
 pub use bootstrap::parse_initial_cluster;
 pub use features::Feature;
+pub use file::with_overrides;
 pub use flags::{VALUES_NOT_FOR_ETCD, described, for_etcd};
 use goflag::{Flags, Stop, quote};
 use logline::Logging;

@@ -324,7 +324,7 @@ fn assemble(
             .filter(|it| !it.is_empty())
             .map(Into::into)
             .collect(),
-        is_from_file: !raw.config_file.is_empty(),
+        file: Some(raw.config_file.clone()).filter(|it| !it.is_empty()),
         switch_port_offset: raw.switch_port_offset,
         scrub_interval: duration_or_none(raw.scrub_interval),
         corrupt_check_time: duration_or_none(raw.corrupt_check_time),

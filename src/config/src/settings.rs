@@ -174,8 +174,8 @@ pub struct Config {
     /// Empty means the usual places.
     pub etcd_programs: Vec<PathBuf>,
     pub switch_port_offset: u32,
-    /// Whether the settings come from `--config-file`.
-    pub is_from_file: bool,
+    /// The `--config-file` that the settings come from.
+    pub file: Option<String>,
     /// The interval at which the member checks its store and WAL for damage. `None` means never.
     pub scrub_interval: Option<Duration>,
     /// The interval at which the members compare the hashes of their compactions, if the feature

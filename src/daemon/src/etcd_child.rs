@@ -1,15 +1,16 @@
 //! Finds the installed etcd programs, and runs one as a child. To a supervisor, the two processes
 //! behave like etcd alone: signals go down, and the exit status and notifications come up.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mainstay_config::Config;
 use mainstay_runtime::Runtime;
-use mainstay_server::{EtcdProgram, Launcher};
+use mainstay_server::Launcher;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{End, notify};
@@ -17,17 +18,34 @@ use crate::{End, notify};
 /// Where the image for migrations has its programs.
 const BUNDLED: &str = "/usr/libexec/mainstay";
 
+/// With these settings, etcd checks all others and then exits, because it cannot list its data
+/// directory. It has opened no port and no log file by then.
+const DRY_RUN: [(&str, &str); 3] =
+    [("data-dir", "/dev/null/none"), ("log-outputs", "stderr"), ("enable-log-rotation", "false")];
+const DRY_RUN_END: &str = "failed to list data directory";
+
+fn variable(flag: &str) -> String {
+    format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
+}
+
 pub(crate) struct Etcd {
     /// The value of `--etcd-programs`.
     given: Vec<PathBuf>,
     args: Vec<String>,
+    config_file: Option<String>,
     running: Mutex<Option<(Child, Option<notify::Relay>)>>,
 }
 
 impl Etcd {
     /// `args` are the arguments of this process, without the program's name.
-    pub(crate) fn new(given: Vec<PathBuf>, args: &[String]) -> Self {
-        Self { given, args: mainstay_config::for_etcd(args), running: Mutex::default() }
+    pub(crate) fn new(config: &Config, args: &[String]) -> Self {
+        let (given, config_file) = (config.etcd_programs.clone(), config.file.clone());
+        Self {
+            given,
+            config_file,
+            args: mainstay_config::for_etcd(args),
+            running: Mutex::default(),
+        }
     }
 
     fn running(&self) -> MutexGuard<'_, Option<(Child, Option<notify::Relay>)>> {
@@ -56,6 +74,18 @@ impl Etcd {
         })
     }
 
+    fn command(&self, minor: u64) -> io::Result<Command> {
+        let (path, _) = self.installed().find(|it| it.1 == minor).ok_or(io::ErrorKind::NotFound)?;
+        let mut command = Command::new(path);
+        command.args(&self.args).stdin(Stdio::null());
+        for (flag, value) in mainstay_config::VALUES_NOT_FOR_ETCD {
+            if std::env::var(variable(flag)).is_ok_and(|it| it == value) {
+                command.env_remove(variable(flag));
+            }
+        }
+        Ok(command)
+    }
+
     /// Passes the `signal` on, if any, and waits for the child. Returns how it has ended, or `None`
     /// if there is none.
     pub(crate) async fn end(&self, runtime: &Runtime, signal: Option<&str>) -> Option<End> {
@@ -81,27 +111,40 @@ impl Etcd {
 }
 
 impl Launcher for Etcd {
-    fn programs(&self) -> Vec<EtcdProgram> {
-        let describe = |(path, minor)| {
-            // etcd parses all flags before it prints its version.
-            let output = Command::new(path).args(&self.args).arg("--version").output().ok()?;
-            let errors = String::from_utf8_lossy(&output.stderr);
-            let objection = errors.lines().next().filter(|_| !output.status.success());
-            Some(EtcdProgram { minor, objection: objection.map(str::to_owned) })
-        };
-        self.installed().filter_map(describe).collect()
+    fn minors(&self) -> Vec<u64> {
+        self.installed().map(|it| it.1).collect()
+    }
+
+    fn try_settings(&self, minor: u64) -> io::Result<()> {
+        let (mut command, mut yaml) = (self.command(minor)?, String::new());
+        for (flag, value) in DRY_RUN {
+            command.arg(format!("--{flag}={value}")).env_remove(variable(flag));
+            yaml += &format!("{flag}: {}\n", value.replace("stderr", "[stderr]"));
+        }
+        if let Some(path) = &self.config_file {
+            yaml = mainstay_config::with_overrides(&std::fs::read_to_string(path)?, &yaml)
+                .ok_or_else(|| io::Error::other(format!("{path} is not valid YAML")))?;
+            command.arg("--config-file=/dev/stdin").stdin(Stdio::piped());
+        }
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+        // If etcd has exited already, its output says why.
+        drop(child.stdin.take().map(|mut input| input.write_all(yaml.as_bytes())));
+        let output = child.wait_with_output()?;
+        let text = String::from_utf8_lossy(&output.stderr);
+        if text.contains(DRY_RUN_END) {
+            return Ok(());
+        }
+        // Any client may see the objection, and etcd's other log lines can have passwords.
+        let logged = text.lines().rev().find_map(|line| {
+            let json: serde_json::Value = serde_json::from_str(&line[line.find('{')?..]).ok()?;
+            json["error"].as_str().map(str::to_owned)
+        });
+        let printed = text.lines().find(|it| !it.contains('{')).unwrap_or("it does not start");
+        Err(io::Error::other(logged.as_deref().unwrap_or(printed)))
     }
 
     fn start(&self, minor: u64) -> io::Result<()> {
-        let (path, _) = self.installed().find(|it| it.1 == minor).ok_or(io::ErrorKind::NotFound)?;
-        let mut command = Command::new(path);
-        command.args(&self.args).stdin(Stdio::null());
-        for (flag, value) in mainstay_config::VALUES_NOT_FOR_ETCD {
-            let name = format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
-            if std::env::var(&name).is_ok_and(|it| it == value) {
-                command.env_remove(name);
-            }
-        }
+        let mut command = self.command(minor)?;
         let relay = notify::Relay::attach(&mut command)?;
         #[cfg(target_os = "linux")]
         {

@@ -149,7 +149,7 @@ fn main() -> ExitCode {
         if gives_back {
             memory::give_back(&runtime);
         }
-        let etcd = Arc::new(etcd_child::Etcd::new(config.etcd_programs.clone(), &args[1..]));
+        let etcd = Arc::new(etcd_child::Etcd::new(&config, &args[1..]));
         run(runtime, config, etcd)
     });
     let end = end.unwrap_or_else(|error| {

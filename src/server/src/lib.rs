@@ -37,4 +37,4 @@
 
 mod start;
 
-pub use start::{EtcdProgram, Launcher, Server, StartError, check_config, start, start_with};
+pub use start::{Launcher, Server, StartError, check_config, start, start_with};

@@ -143,7 +143,7 @@ fn every_setting_of_a_configuration_file_has_the_same_effect_as_its_flag() {
     );
     // No flag exists for this list. The comma is part of the name.
     from_flags.client_tls.allowed_cns = vec!["a,b".to_owned()];
-    from_flags.is_from_file = true;
+    from_flags.file.clone_from(&from_file.file);
     assert_eq!(fields(&from_file), fields(&from_flags));
 }
 
@@ -157,7 +157,7 @@ fn every_flag_has_at_most_one_place_in_a_configuration_file() {
         let parsed = run_file(text, &[], "").expect("the file is fine");
         assert_eq!(
             fields(&parsed.config),
-            fields(&Config { is_from_file: true, ..Config::default() }),
+            fields(&Config { file: parsed.config.file.clone(), ..Config::default() }),
             "{text}"
         );
     }

@@ -55,7 +55,7 @@ use self::early_ports::Port;
 use self::publish::publish;
 use self::recovery::Recovery;
 use self::services::{client_grpc, client_http, http_service, peer_service};
-pub use self::switch::{EtcdProgram, Launcher};
+pub use self::switch::Launcher;
 use self::tokens::token_kind;
 
 mod addresses;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mainstay_command::{Fence, FenceChange, Op};
-use mainstay_config::{ClusterState, Config};
+use mainstay_config::Config;
 use mainstay_identity::switch::{Attempt, Stage, Status, Step, way_back};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
@@ -71,26 +71,25 @@ fn check(
     launcher: &dyn Launcher,
     obstacles: Vec<String>,
 ) -> Status {
-    let (mut status, mut programs) =
-        (Status { obstacles, ..Status::default() }, launcher.programs());
+    let (mut status, mut minors) = (Status { obstacles, ..Status::default() }, launcher.minors());
     // The cluster keeps the version of the etcd that it came from.
     let origin = local.reader().members().version().map(|it| it.minor);
-    programs.sort_by_key(|it| std::cmp::Reverse((Some(it.minor) == origin, it.minor)));
-    status.etcd_minors =
-        programs.iter().filter(|it| it.objection.is_none()).map(|it| it.minor).collect();
+    minors.sort_by_key(|it| std::cmp::Reverse((Some(*it) == origin, *it)));
+    let mut objection = None;
+    for minor in minors {
+        match launcher.try_settings(minor) {
+            Ok(()) => status.etcd_minors.push(minor),
+            Err(error) => objection = objection.or(Some(format!("etcd 3.{minor}: {error}"))),
+        }
+    }
     let has_revocations =
         config.client_tls.crl_file.is_some() || config.peer_tls.crl_file.is_some();
-    let is_unanimous = config.initial_cluster_state == ClusterState::Unanimous;
-    let obstacle = match programs.first() {
-        None => "no etcd is installed. Use the image for migrations, or set --etcd-programs".into(),
-        Some(it) if status.etcd_minors.is_empty() => {
-            format!("etcd 3.{}: {}", it.minor, it.objection.as_deref().unwrap_or_default())
-        }
-        _ if config.is_from_file && has_revocations => {
+    let obstacle = match status.etcd_minors[..] {
+        [] => objection.unwrap_or(
+            "no etcd is installed. Use the image for migrations, or set --etcd-programs".into(),
+        ),
+        _ if config.file.is_some() && has_revocations => {
             "etcd ignores `crl-file` in a configuration file. Use flags instead of the file".into()
-        }
-        _ if config.is_from_file && is_unanimous => {
-            "etcd rejects `initial-cluster-state: unanimous`. Change it to `existing`".into()
         }
         _ if config.force_new_cluster => "--force-new-cluster is still set".into(),
         _ if local.repairs().kept() > 0 => {

@@ -31,18 +31,13 @@ const PATIENCE: Duration = Duration::from_secs(4);
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An installed etcd.
-#[derive(Clone, Debug)]
-pub struct EtcdProgram {
-    /// 6 for etcd 3.6.
-    pub minor: u64,
-    /// Its error message, if it rejects this member's flags.
-    pub objection: Option<String>,
-}
-
 /// Runs etcd with the settings of this process. The methods may block briefly.
 pub trait Launcher: Send + Sync {
-    fn programs(&self) -> Vec<EtcdProgram>;
+    /// Returns the minor versions of the installed programs, such as 6 for etcd 3.6.
+    fn minors(&self) -> Vec<u64>;
+
+    /// Lets a program check the settings without using them. The error is its objection.
+    fn try_settings(&self, minor: u64) -> io::Result<()>;
 
     /// Starts the program with this minor version as a child that dies with this process.
     fn start(&self, minor: u64) -> io::Result<()>;

@@ -70,7 +70,7 @@ pub(in crate::start) async fn run(
     let has_etcd_data = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
     let is_added =
         config.initial_cluster_state == ClusterState::Existing && !datadir::exists(&*disk, &paths);
-    if !has_etcd_data && (!is_added || launcher.programs().is_empty()) {
+    if !has_etcd_data && (!is_added || launcher.minors().is_empty()) {
         return Ok(());
     }
     disk.create_dir_all(&paths.member).map_err(|it| StartError::Bootstrap(it.to_string()))?;
@@ -169,12 +169,13 @@ impl Parent<'_> {
         let mut version = outline.as_ref().and_then(|it| it.membership.version());
         let is_alone = inspection.seats.len() == 1
             || outline.is_some_and(|it| it.membership.members().count() == 1);
-        let programs = self.launcher.programs();
         let (is_untouched, is_new) =
             (ballot.stage == Stage::Untouched, !has_etcd_data || inspection.is_unused);
         if is_alone && is_untouched {
             return Ok(Choice::Mainstay);
-        } else if !programs.is_empty() && (is_new || version.is_none()) {
+        }
+        let mut minors = BTreeSet::from_iter(self.launcher.minors());
+        if !minors.is_empty() && (is_new || version.is_none()) {
             match self.version_of_peers(&inspection.seats).await {
                 None if is_new && (is_untouched || !has_etcd_data) => return Ok(Choice::Mainstay),
                 of_peers => version = of_peers.or(version),
@@ -182,9 +183,7 @@ impl Parent<'_> {
         }
         // Only an operator who names a single program may upgrade etcd with it.
         let wanted = version.filter(|_| self.config.etcd_programs.len() != 1).map(|it| it.minor);
-        let minors = programs.iter().map(|it| it.minor);
-        let minors =
-            BTreeSet::from_iter(minors.filter(|it| wanted.is_none_or(|wanted| *it == wanted)));
+        minors.retain(|it| wanted.is_none_or(|wanted| *it == wanted));
         if let [minor] = Vec::from_iter(minors)[..] {
             return Ok(Choice::Etcd { minor });
         }
