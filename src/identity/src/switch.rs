@@ -136,6 +136,8 @@ pub struct Status {
     pub refusal: String,
     /// What an operator has to change before a switch.
     pub obstacles: Vec<String>,
+    /// In a check: whether Mainstay would deny the role root to the caller's certificate.
+    pub denies_caller: bool,
     /// What the member is still doing by itself before a switch. Empty when it is prepared.
     pub preparing: String,
     /// The minor versions of the etcd programs that accept the member's settings, best first.

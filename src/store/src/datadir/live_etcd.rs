@@ -4,10 +4,12 @@
 use mainstay_etcdfile::{EtcdWal, FileError, Image, ReadOptions, rows};
 use mainstay_identity::Seat;
 use mainstay_runtime::{Disk, FileId, OpenMode};
+use mainstay_storage::Table;
 use mainstay_types::{ClusterId, NodeId, Revision};
 
 use super::import::{self, ImportError, Options};
 use super::{BootError, DataDirPaths, report};
+use crate::auth::Auth;
 use crate::machine::Reader;
 use crate::machine::backup::{Conversion, Outline, Pass, Workspace};
 
@@ -137,6 +139,23 @@ impl Preparation {
             import::check_quota(&self.options, conversion.storage(), &image)?;
         }
         Ok((conversion.pass().clone(), is_current))
+    }
+
+    /// Reads a key from the converted store, and returns the users as Mainstay understands them.
+    pub fn rehearse(&self) -> Result<Auth, ImportError> {
+        self.conversion.iter().try_for_each(Conversion::read_newest)?;
+        let buckets = [rows::AUTH, rows::AUTH_USERS, rows::AUTH_ROLES];
+        let tables = [Table::Auth, Table::AuthUsers, Table::AuthRoles];
+        Ok(read(&*self.workspace.disk, &self.paths, |image| {
+            let (mut walk, mut found) = (image.walk()?, Vec::new());
+            for (bucket, table) in buckets.into_iter().zip(tables) {
+                for row in walk.bucket(bucket)? {
+                    found.push(row.map(|(key, value, _)| (table, key, value))?);
+                }
+            }
+            Auth::load(found.into_iter())
+                .map_err(|_| image.damaged(0, "an unreadable user or role"))
+        })?)
     }
 
     /// Closes the conversion, so that an [`import::Import`] of the same `run` can continue it.

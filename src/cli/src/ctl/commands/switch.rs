@@ -93,6 +93,14 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     // etcd 3.5 lets any client raise an alarm, but only root may list the users.
     let listed = client.user_list(pb::AuthUserListRequest {}, shell.limit()).await;
     listed.map_err(|it| Failure::from(it).with_context("a switch needs the role root: ", ""))?;
+    let has_only_certificate =
+        shell.globals.user.is_empty() && shell.globals.auth_jwt_token.is_empty();
+    if has_only_certificate && statuses.iter().flatten().any(|it| it.denies_caller) {
+        return Err(failed(
+            "etcd gives your certificate the role root, and Mainstay would not. Nothing has \
+             changed. Use a certificate whose common name is exactly the user's",
+        ));
+    }
     let minor = cluster.is_back.then(|| common_minor(&statuses, wanted)).transpose()?;
     let target = minor.map_or("Mainstay".to_owned(), |minor| format!("etcd 3.{minor}"));
     if only_checks {

@@ -11,16 +11,17 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use axum::Router;
 use axum::routing::get;
+use axum::{Extension, Router};
 use futures_util::future::join_all;
 use mainstay_config::{Config, Url};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{CHECK_PATH, Facts, STATUS_PATH, Status};
 use mainstay_member::transport::grpc::target;
-use mainstay_net::fetch;
 use mainstay_net::tls::ClientTls;
+use mainstay_net::{ConnectionInfo, fetch};
 use mainstay_runtime::{BoxFuture, Instant, Runtime, timeout};
+use mainstay_store::auth::Auth;
 use mainstay_types::Index;
 
 /// The pause between two decisions while an attempt is open.
@@ -61,6 +62,8 @@ pub(super) struct Board {
     /// The last result of `checker`, and until when it is reused. Any client may ask for a check,
     /// so checks must not take more than a fraction of the time.
     checked: tokio::sync::Mutex<Option<(Status, Instant)>>,
+    /// The users and roles that the last check has converted.
+    users: Mutex<Auth>,
 }
 
 impl Board {
@@ -69,24 +72,27 @@ impl Board {
         runtime: &Runtime,
         dial: Option<Arc<ClientTls>>,
     ) -> Arc<Self> {
-        let (status, checker, checked) = Default::default();
+        let (status, checker, checked, users) = Default::default();
         let (runtime, port_offset) = (runtime.clone(), config.switch_port_offset);
-        Arc::new(Self { runtime, dial, port_offset, status, checker, checked })
+        Arc::new(Self { runtime, dial, port_offset, status, checker, checked, users })
     }
 
     fn status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock().expect("a panic with this lock held ends the process")
+        locked(&self.status)
     }
 
     pub(super) fn routes(self: &Arc<Self>) -> Router {
         let json = |status: &Status| serde_json::to_string(status).expect("it is a plain record");
         let (board, checked) = (self.clone(), self.clone());
+        let check = move |Extension(caller): Extension<ConnectionInfo>| async move {
+            json(&checked.check(caller.identity.as_ref().map_or("", |it| it.common_name())).await)
+        };
         Router::new()
             .route(STATUS_PATH, get(move || async move { json(&board.status()) }))
-            .route(CHECK_PATH, get(move || async move { json(&checked.check().await) }))
+            .route(CHECK_PATH, get(check))
     }
 
-    async fn check(&self) -> Status {
+    async fn check(&self, caller: &str) -> Status {
         let mut checked = self.checked.lock().await;
         let began = self.runtime.now();
         if let Some(checker) = self.checker.get()
@@ -97,7 +103,11 @@ impl Board {
         }
         let (found, own) =
             (checked.clone().map(|it| it.0).unwrap_or_default(), self.status().clone());
+        let users = locked(&self.users);
+        let caller = users.verify(&users.principal(caller.to_owned()));
         Status {
+            denies_caller: users.is_enabled()
+                && caller.and_then(|it| users.permits_admin(&it)).is_err(),
             obstacles: [own.obstacles, found.obstacles].concat(),
             etcd_minors: [own.etcd_minors, found.etcd_minors].concat(),
             etcd_bytes: own.etcd_bytes + found.etcd_bytes,
@@ -177,6 +187,10 @@ impl Board {
         let advice = "Open the port, or correct the URL with `member update`";
         Some(format!("it cannot reach {} at {error}. {advice}", seat.name))
     }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("a panic with this lock held ends the process")
 }
 
 fn takes_part(seat: &Seat) -> bool {

@@ -30,7 +30,7 @@ use mainstay_types::Revision;
 use prost::Message as _;
 use tracing::{info, warn};
 
-use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
+use super::{Board, Checker, Launcher, PATIENCE, PEER_TIMEOUT, POLL, locked};
 use crate::start::certificates::Certificates;
 use crate::start::client_ports::{Traffic, client_ports};
 use crate::start::import::options;
@@ -133,10 +133,6 @@ struct View {
     obstacle: Option<String>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().expect("a panic with this lock held ends the process")
-}
-
 impl Parent<'_> {
     async fn on_worker<T: Send + 'static>(
         &self,
@@ -230,35 +226,34 @@ impl Parent<'_> {
         (status.ballot, status.etcd_minors) = (ballot, Vec::from_iter(minor));
         (status.process, status.runs_etcd) = (self.runtime.random_u64(), true);
         drop(status);
-        let (board, view, config) =
-            (Arc::downgrade(&self.board), self.view.clone(), self.config.clone());
-        let _ = self.board.checker.set(Box::new(move || {
-            let (board, view) = (board.upgrade().expect("it calls us"), locked(&view).clone());
-            let settings = check_config(&config, &board.runtime).err().map(|it| it.to_string());
-            let alarm =
-                view.outline.and_then(|it| it.check_stoppable().err()).map(|it| it.to_string());
-            let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
-            let memory = live_etcd::check_memory(
-                &*board.runtime.disk(),
-                &paths,
-                &options(&config, &board.runtime),
-            );
-            let own = [
-                settings,
-                alarm,
-                memory.err().map(|it| it.to_string()),
-                view.inspection.obstacle,
-                view.obstacle,
-            ];
-            Box::pin(async move {
-                let links = board.broken_links(&view.inspection.seats).await;
-                Status {
-                    obstacles: own.into_iter().flatten().chain(links).collect(),
-                    ..Status::default()
-                }
-            })
-        }));
+        let _ = self.board.checker.set(self.checker());
         if is_promised || minor.is_none() { Ok(()) } else { self.start_etcd() }
+    }
+
+    fn checker(&self) -> Checker {
+        let (board, view) = (Arc::downgrade(&self.board), self.view.clone());
+        let shared = (self.config.clone(), self.paths.clone(), self.preparation.clone());
+        let worker = self.worker.clone();
+        Box::new(move || {
+            let (board, view) = (board.upgrade().expect("it calls us"), locked(&view).clone());
+            let ((config, paths, preparation), worker) = (shared.clone(), worker.clone());
+            Box::pin(async move {
+                let mut obstacles = board.broken_links(&view.inspection.seats).await;
+                let settings = check_config(&config, &board.runtime).err().map(|it| it.to_string());
+                let data = worker.ask(move || {
+                    view.outline.iter().try_for_each(Outline::check_stoppable)?;
+                    if let Some(preparation) = &*locked(&preparation) {
+                        *locked(&board.users) = preparation.rehearse()?;
+                    }
+                    let options = options(&config, &board.runtime);
+                    live_etcd::check_memory(&*board.runtime.disk(), &paths, &options)
+                });
+                let data = data.await.and_then(Result::err).map(|it| it.to_string());
+                let own = [settings, data, view.inspection.obstacle, view.obstacle];
+                obstacles.extend(own.into_iter().flatten());
+                Status { obstacles, ..Status::default() }
+            })
+        })
     }
 
     fn minor(&self) -> Result<u64, StartError> {
