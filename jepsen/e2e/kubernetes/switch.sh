@@ -39,7 +39,7 @@ switch() {
     stop timer
     slowest=$(grep -oP 'slowest took \K[0-9.]+' timer.log)
     echo "the slowest request on the way to $1 took $slowest s"
-    [ "$1" = etcd ] || same "controllers would keep their leases" true "$(jq -n "$slowest < 10")"
+    same "controllers would keep their leases" true "$(jq -n "$slowest < 10")"
     same "$1 has the same hash" "$hash" "$(hashes)"
 }
 

@@ -87,7 +87,7 @@ crash
 ETCD_LOG_FORMAT=text start 1 --etcd-programs "$etcd"
 like "a variable that etcd rejects" 'nothing has changed.*log format' "$(go_back)"
 crash
-printf '%s\n' "name: m1" "data-dir: $data" "pre-vote: yes" "etcd-programs: $etcd" \
+printf '%s\n' "name: m1" "data-dir: $data" "pre-vote: yes" "etcd-programs: [$etcd]" \
     {listen,advertise}"-client-urls: $client" "listen-peer-urls: $peer" >member.yaml
 start 1 --config-file member.yaml
 like "a file that etcd accepts" 'is ready' "$(go_back --check)"

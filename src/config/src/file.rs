@@ -14,7 +14,7 @@
 
 use std::io;
 
-use saphyr::{LoadableYamlNode, Scalar, Yaml, YamlEmitter};
+use saphyr::{LoadableYamlNode, Scalar, Yaml};
 
 use super::flags::{FLAGS, Flag, Slot};
 use super::goflag::quote;
@@ -45,24 +45,18 @@ pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
     parse(&text)
 }
 
-/// Returns the configuration file `text` with the keys of `overrides` added or replaced, or `None`
-/// if either is not valid.
-pub fn with_overrides(text: &str, overrides: &str) -> Option<String> {
-    let mut keys = saphyr::Mapping::new();
-    for text in [text, overrides] {
-        let root = Yaml::load_from_str(text).ok()?.into_iter().next();
-        keys.extend(root.and_then(Yaml::into_mapping).unwrap_or_default());
-    }
-    let mut merged = String::new();
-    YamlEmitter::new(&mut merged).dump(&Yaml::Mapping(keys)).ok()?;
-    // The emitter quotes the booleans of YAML 1.1, and etcd would then reject them.
-    let line = |line: &str| match line.strip_suffix('"').and_then(|it| it.split_once(": \"")) {
-        Some((key, word)) if boolean(&Yaml::value_from_str(word)).is_some() => {
-            format!("{key}: {word}\n")
-        }
-        _ => format!("{line}\n"),
-    };
-    Some(merged.lines().map(line).collect())
+/// Returns the configuration file `text` with other values for some top-level keys, or `None` if it
+/// has an unusual form. It edits the text, because etcd reads `yes` and `"yes"` differently.
+pub fn with_overrides(text: &str, overrides: &[(&str, &str)]) -> Option<String> {
+    let count = |text: &str| Some(Yaml::load_from_str(text).ok()?.first()?.as_mapping()?.len());
+    // etcd ignores unknown keys.
+    let hide = |text: String, (key, _): &(&str, _)| text.replace(key, &format!("old-{key}"));
+    let text = overrides.iter().fold(text.to_owned(), hide);
+    let pairs = Vec::from_iter(overrides.iter().map(|(key, value)| format!("{key}: {value}")));
+    let as_block = format!("{text}\n{}", pairs.join("\n"));
+    let as_json = text.replacen('{', &format!("{{{}, ", pairs.join(", ")), 1);
+    let wanted = count(&text)? + pairs.len();
+    [as_block, as_json].into_iter().find(|it| count(it) == Some(wanted))
 }
 
 /// Parses the content of a configuration file. Settings that it does not contain keep their

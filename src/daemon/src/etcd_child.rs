@@ -21,8 +21,29 @@ const BUNDLED: &str = "/usr/libexec/mainstay";
 /// With these settings, etcd checks all others and then exits, because it cannot list its data
 /// directory. It has opened no port and no log file by then.
 const DRY_RUN: [(&str, &str); 3] =
-    [("data-dir", "/dev/null/none"), ("log-outputs", "stderr"), ("enable-log-rotation", "false")];
+    [("data-dir", "/dev/null/none"), ("log-outputs", "[stderr]"), ("enable-log-rotation", "false")];
 const DRY_RUN_END: &str = "failed to list data directory";
+
+/// Turns etcd's initial corruption check off in a flag, a variable or a configuration file.
+fn without_initial_check(text: &str) -> String {
+    [
+        "InitialCorruptCheck=",
+        "initial-corrupt-check=",
+        "initial-corrupt-check: ",
+        "INITIAL_CORRUPT_CHECK=",
+    ]
+    .iter()
+    .fold(text.to_owned(), |text, it| text.replace(&format!("{it}true"), &format!("{it}false")))
+}
+
+/// Starts etcd. If there is a `config`, etcd reads that text instead of its configuration file.
+fn spawn(command: &mut Command, config: Option<String>) -> io::Result<Child> {
+    let Some(config) = config else { return command.spawn() };
+    let mut child = command.arg("--config-file=/dev/stdin").stdin(Stdio::piped()).spawn()?;
+    // If etcd has exited already, its output says why.
+    drop(child.stdin.take().map(|mut input| input.write_all(config.as_bytes())));
+    Ok(child)
+}
 
 fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
@@ -74,10 +95,16 @@ impl Etcd {
         })
     }
 
-    fn command(&self, minor: u64) -> io::Result<Command> {
+    /// Returns the command for etcd, after `edit` has changed each `--flag=value` and `NAME=value`.
+    fn command(&self, minor: u64, edit: fn(&str) -> String) -> io::Result<Command> {
         let (path, _) = self.installed().find(|it| it.1 == minor).ok_or(io::ErrorKind::NotFound)?;
         let mut command = Command::new(path);
-        command.args(&self.args).stdin(Stdio::null());
+        command.args(self.args.iter().map(|it| edit(it))).stdin(Stdio::null());
+        for (name, value) in std::env::vars_os() {
+            if let Some((name, value)) = name.to_str().zip(value.to_str()) {
+                command.envs(edit(&format!("{name}={value}")).split_once('='));
+            }
+        }
         for (flag, value) in mainstay_config::VALUES_NOT_FOR_ETCD {
             if std::env::var(variable(flag)).is_ok_and(|it| it == value) {
                 command.env_remove(variable(flag));
@@ -116,20 +143,19 @@ impl Launcher for Etcd {
     }
 
     fn try_settings(&self, minor: u64) -> io::Result<()> {
-        let (mut command, mut yaml) = (self.command(minor)?, String::new());
+        let mut command = self.command(minor, str::to_owned)?;
         for (flag, value) in DRY_RUN {
+            let value = value.trim_matches(['[', ']']);
             command.arg(format!("--{flag}={value}")).env_remove(variable(flag));
-            yaml += &format!("{flag}: {}\n", value.replace("stderr", "[stderr]"));
         }
-        if let Some(path) = &self.config_file {
-            yaml = mainstay_config::with_overrides(&std::fs::read_to_string(path)?, &yaml)
-                .ok_or_else(|| io::Error::other(format!("{path} is not valid YAML")))?;
-            command.arg("--config-file=/dev/stdin").stdin(Stdio::piped());
-        }
-        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-        // If etcd has exited already, its output says why.
-        drop(child.stdin.take().map(|mut input| input.write_all(yaml.as_bytes())));
-        let output = child.wait_with_output()?;
+        let text = self.config_file.as_ref().map(std::fs::read_to_string).transpose()?;
+        let edited = match text.map(|it| mainstay_config::with_overrides(&it, &DRY_RUN)) {
+            // The file has a form that we cannot edit, and etcd must not use it as it is.
+            Some(None) => return Ok(()),
+            edited => edited.flatten(),
+        };
+        command.stdout(Stdio::null()).stderr(Stdio::piped());
+        let output = spawn(&mut command, edited)?.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stderr);
         if text.contains(DRY_RUN_END) {
             return Ok(());
@@ -143,8 +169,11 @@ impl Launcher for Etcd {
         Err(io::Error::other(logged.as_deref().unwrap_or(printed)))
     }
 
-    fn start(&self, minor: u64) -> io::Result<()> {
-        let mut command = self.command(minor)?;
+    fn start(&self, minor: u64, is_together: bool) -> io::Result<()> {
+        let edit = if is_together { without_initial_check } else { str::to_owned };
+        let mut command = self.command(minor, edit)?;
+        let text = self.config_file.as_ref().and_then(|it| std::fs::read_to_string(it).ok());
+        let edited = text.as_deref().map(edit).filter(|it| Some(it) != text.as_ref());
         let relay = notify::Relay::attach(&mut command)?;
         #[cfg(target_os = "linux")]
         {
@@ -159,7 +188,7 @@ impl Launcher for Etcd {
                 });
             }
         }
-        *self.running() = Some((command.spawn()?, relay));
+        *self.running() = Some((spawn(&mut command, edited)?, relay));
         Ok(())
     }
 

@@ -205,3 +205,14 @@ fn bad_configuration_files_end_with_etcds_messages() {
     let told = format!("unexpected error setting up listen-peer-urls: {scheme}\n");
     assert_eq!((exit.code, exit.stderr), (1, told));
 }
+
+#[test]
+fn overrides_keep_the_rest_of_a_file_as_it_is() {
+    let edit = |text| file::with_overrides(text, &[("data-dir", "/new")]);
+    for text in ["---\ndata-dir: /old\nname: 'yes'", r#"{"data-dir": "/old", "name": 'yes'}"#] {
+        let edited = edit(text).expect("the form is usual");
+        assert!(edited.contains("'yes'"), "{edited}");
+        assert_eq!(file::parse(&edited).expect("it is valid").data_dir, "/new");
+    }
+    assert_eq!(edit("data-dir: /old\n---\nname: a"), None);
+}

@@ -146,7 +146,7 @@ impl Preparation {
         self.conversion.iter().try_for_each(Conversion::read_newest)?;
         let buckets = [rows::AUTH, rows::AUTH_USERS, rows::AUTH_ROLES];
         let tables = [Table::Auth, Table::AuthUsers, Table::AuthRoles];
-        Ok(read(&*self.workspace.disk, &self.paths, |image| {
+        let users = read(&*self.workspace.disk, &self.paths, |image| {
             let (mut walk, mut found) = (image.walk()?, Vec::new());
             for (bucket, table) in buckets.into_iter().zip(tables) {
                 for row in walk.bucket(bucket)? {
@@ -155,7 +155,9 @@ impl Preparation {
             }
             Auth::load(found.into_iter())
                 .map_err(|_| image.damaged(0, "an unreadable user or role"))
-        })?)
+        });
+        // If etcd is too busy for that, only the import reads them.
+        Ok(if matches!(users, Err(FileError::Changed)) { Auth::default() } else { users? })
     }
 
     /// Closes the conversion, so that an [`import::Import`] of the same `run` can continue it.

@@ -220,9 +220,8 @@ pub(super) fn write_backup(
     path: &Path,
     on_progress: impl Fn(),
 ) -> Result<(), SalvageError> {
-    const SYNC_BYTES: u64 = 128 << 20;
+    const SYNC_BYTES: u64 = 256 << 20;
     let (file, mut offset) = (disk.open(path, OpenMode::CreateNew).map_err(io(path))?, 0);
-    let mut started = 0;
     loop {
         on_progress();
         match backup.step()? {
@@ -230,13 +229,9 @@ pub(super) fn write_backup(
             Piece::Bytes(bytes) => {
                 file.write_at(&bytes, offset).map_err(io(path))?;
                 offset += bytes.len() as u64;
-                // The hint starts the writeback, so the disk works while we decompress. The syncs
-                // bound the time without visible progress.
-                if offset / SYNC_BYTES > started / SYNC_BYTES {
+                // One sync at the end could take minutes, without any sign of progress.
+                if offset % SYNC_BYTES < bytes.len() as u64 {
                     file.sync_data().map_err(io(path))?;
-                    started = offset;
-                } else if offset - started > SYNC_BYTES / 32 {
-                    file.evict(std::mem::replace(&mut started, offset)..offset);
                 }
             }
             Piece::Hash(hash) => {

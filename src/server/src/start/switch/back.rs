@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use mainstay_command::{Fence, FenceChange, Op};
 use mainstay_config::Config;
-use mainstay_identity::switch::{Attempt, Stage, Status, Step, way_back};
+use mainstay_identity::switch::{Attempt, Ballot, Stage, Status, Step, way_back};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_runtime::{Executor, timeout};
+use mainstay_runtime::{Executor, Worker, timeout};
 use mainstay_store::datadir::report::seats;
 use mainstay_store::datadir::{exchange, export};
 use mainstay_types::NodeId;
@@ -28,6 +28,9 @@ const STALL: Duration = Duration::from_secs(20);
 
 /// How long a member keeps etcd's old files.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// A clock that shows fewer seconds since 1970 has not been set yet. This is in 2025.
+const CLOCK_MIN: u64 = 1_750_000_000;
 
 /// About how many bytes of etcd's database are exported, and then loaded by etcd, in a millisecond.
 const BYTES_PER_MILLI: u64 = 100_000;
@@ -61,7 +64,11 @@ pub(in crate::start) fn start(
         })
     }));
     drop(runtime.spawn(Executor::Serve, "switch back", run(Periodic::new(local), board.clone())));
-    drop(runtime.spawn(Executor::Serve, "old files", end_old_files(Periodic::new(local))));
+    drop(runtime.spawn(
+        Executor::Serve,
+        "old files",
+        end_old_files(Periodic::new(local), board.status().ballot.clone()),
+    ));
 }
 
 /// Checks that etcd could take this member's place.
@@ -114,7 +121,7 @@ fn check(
 /// Carries out the decisions of [`way_back`], until the member restarts as etcd's parent.
 async fn run(mut member: Periodic, board: Arc<Board>) {
     let (runtime, disk) = (member.runtime().clone(), member.runtime().disk());
-    let (mut pause, mut last_complete) = (Duration::ZERO, runtime.now());
+    let (mut pause, mut last_complete, mut worker) = (Duration::ZERO, runtime.now(), None);
     while let Some(local) = member.after(pause).await {
         let (members, paths) = (local.reader().members(), &local.repairs().paths);
         let (fence, is_first) = (members.fence(), pause.is_zero());
@@ -149,7 +156,8 @@ async fn run(mut member: Periodic, board: Arc<Board>) {
                 continue;
             }
             Step::Vote(attempt) => {
-                vote(&local, &board, attempt).await;
+                let worker = worker.get_or_insert_with(|| runtime.worker("export"));
+                vote(&local, &board, worker, attempt).await;
                 last_complete = runtime.now();
                 continue;
             }
@@ -175,12 +183,11 @@ async fn run(mut member: Periodic, board: Arc<Board>) {
     }
 }
 
-async fn vote(local: &LocalMember, board: &Board, attempt: Attempt) {
+async fn vote(local: &LocalMember, board: &Board, worker: &Worker, attempt: Attempt) {
     info!(attempt = attempt.0, "exporting the state for etcd");
     board.status().exported = None;
     let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
-    let (reader, own, worker) =
-        (local.reader().clone(), local.id(), local.runtime().worker("export"));
+    let (reader, own) = (local.reader().clone(), local.id());
     let is_stalled = Arc::new(AtomicBool::new(false));
     let flag = is_stalled.clone();
     let mut staged = pin!(worker.ask(move || {
@@ -189,12 +196,13 @@ async fn vote(local: &LocalMember, board: &Board, attempt: Attempt) {
     }));
     let staged = loop {
         match timeout(local.runtime(), STALL, &mut staged).await {
-            Some(staged) => break staged,
-            // The peers then lift the fence.
-            None if is_stalled.swap(true, Relaxed) => {
-                refuse(board, attempt, "its disk does not respond".to_owned());
+            Ok(staged) => break staged,
+            Err(_) if is_stalled.swap(true, Relaxed) => {
+                let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
+                worker.run(move || drop(exchange::discard(&*disk, &paths)));
+                return refuse(board, attempt, "its disk does not respond".to_owned());
             }
-            None => {}
+            Err(_) => {}
         }
     };
     match staged {
@@ -216,9 +224,8 @@ fn refuse(board: &Board, attempt: Attempt, why: String) {
 
 /// Shows etcd's old files in the metrics, and deletes them after [`RETENTION`], because they keep
 /// values that an operator has erased since.
-async fn end_old_files(mut member: Periodic) {
+async fn end_old_files(mut member: Periodic, mut ballot: Ballot) {
     let (runtime, mut pause) = (member.runtime().clone(), Duration::ZERO);
-    let started = runtime.wall().as_secs();
     while let Some(local) = member.after(std::mem::replace(&mut pause, PATIENCE)).await {
         let (disk, paths) = (runtime.disk(), local.repairs().paths.clone());
         let retired = exchange::retired(&*disk, &paths);
@@ -226,15 +233,16 @@ async fn end_old_files(mut member: Periodic) {
         if retired.is_empty() {
             return;
         }
-        let mut ballot = exchange::ballot(&*disk, &paths).unwrap_or_default();
-        let since = ballot.retired_at.unwrap_or(started).min(started);
-        if ballot.retired_at.replace(since) != Some(since) {
-            // After an error, the time counts from this start.
-            drop(exchange::save(&*disk, &paths, &ballot));
+        let now = runtime.wall().as_secs();
+        if ballot.retired_at.is_none() && now > CLOCK_MIN {
+            ballot.retired_at = Some(now);
+            // Otherwise, or after an error, the time counts from each start.
+            if matches!(ballot.stage, Stage::Switched(_)) {
+                drop(exchange::save(&*disk, &paths, &ballot));
+            }
         }
-        if runtime.wall() > Duration::from_secs(since) + RETENTION
-            && local.status().leader.is_some()
-        {
+        let is_due = ballot.retired_at.is_some_and(|it| now > it + RETENTION.as_secs());
+        if is_due && local.status().leader.is_some() {
             let worker = runtime.worker("old files");
             if let Some(Err(error)) =
                 worker.ask(move || exchange::delete_retired(&*disk, &paths)).await

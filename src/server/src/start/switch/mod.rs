@@ -20,9 +20,10 @@ use mainstay_identity::switch::{CHECK_PATH, Facts, STATUS_PATH, Status};
 use mainstay_member::transport::grpc::target;
 use mainstay_net::tls::ClientTls;
 use mainstay_net::{ConnectionInfo, fetch};
-use mainstay_runtime::{BoxFuture, Instant, Runtime, timeout};
+use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, timeout};
 use mainstay_store::auth::Auth;
 use mainstay_types::Index;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
 /// The pause between two decisions while an attempt is open.
 const POLL: Duration = Duration::from_millis(25);
@@ -41,7 +42,10 @@ pub trait Launcher: Send + Sync {
     fn try_settings(&self, minor: u64) -> io::Result<()>;
 
     /// Starts the program with this minor version as a child that dies with this process.
-    fn start(&self, minor: u64) -> io::Result<()>;
+    ///
+    /// `is_together` says that the peers start at the same moment. etcd must then skip its initial
+    /// corruption check, in which all members would wait 7 s for each other member.
+    fn start(&self, minor: u64, is_together: bool) -> io::Result<()>;
 
     /// Returns `true` if the child has exited by itself.
     fn has_exited(&self) -> bool;
@@ -61,7 +65,7 @@ pub(super) struct Board {
     checker: OnceLock<Checker>,
     /// The last result of `checker`, and until when it is reused. Any client may ask for a check,
     /// so checks must not take more than a fraction of the time.
-    checked: tokio::sync::Mutex<Option<(Status, Instant)>>,
+    checked: Arc<tokio::sync::Mutex<Option<(Status, Instant)>>>,
     /// The users and roles that the last check has converted.
     users: Mutex<Auth>,
 }
@@ -84,16 +88,25 @@ impl Board {
     pub(super) fn routes(self: &Arc<Self>) -> Router {
         let json = |status: &Status| serde_json::to_string(status).expect("it is a plain record");
         let (board, checked) = (self.clone(), self.clone());
-        let check = move |Extension(caller): Extension<ConnectionInfo>| async move {
-            json(&checked.check(caller.identity.as_ref().map_or("", |it| it.common_name())).await)
+        let check = move |Extension(caller): Extension<Arc<ConnectionInfo>>| async move {
+            let name = caller.identity.as_ref().map(|it| it.common_name().to_owned());
+            // A client that hangs up must not cancel the check, which would escape its rate limit.
+            let guard = checked.checked.clone().lock_owned().await;
+            let (runtime, (done, result)) = (checked.runtime.clone(), oneshot::channel());
+            let task = async move { drop(done.send(checked.check(guard, name).await)) };
+            drop(runtime.spawn(Executor::Serve, "switch check", task));
+            json(&result.await.unwrap_or_default())
         };
         Router::new()
             .route(STATUS_PATH, get(move || async move { json(&board.status()) }))
             .route(CHECK_PATH, get(check))
     }
 
-    async fn check(&self, caller: &str) -> Status {
-        let mut checked = self.checked.lock().await;
+    async fn check(
+        &self,
+        mut checked: OwnedMutexGuard<Option<(Status, Instant)>>,
+        caller: Option<String>,
+    ) -> Status {
         let began = self.runtime.now();
         if let Some(checker) = self.checker.get()
             && checked.as_ref().is_none_or(|(_, until)| *until <= began)
@@ -104,9 +117,11 @@ impl Board {
         let (found, own) =
             (checked.clone().map(|it| it.0).unwrap_or_default(), self.status().clone());
         let users = locked(&self.users);
-        let caller = users.verify(&users.principal(caller.to_owned()));
+        let has_certificate = caller.is_some();
+        let caller = users.verify(&users.principal(caller.unwrap_or_default()));
         Status {
-            denies_caller: users.is_enabled()
+            denies_caller: has_certificate
+                && users.is_enabled()
                 && caller.and_then(|it| users.permits_admin(&it)).is_err(),
             obstacles: [own.obstacles, found.obstacles].concat(),
             etcd_minors: [own.etcd_minors, found.etcd_minors].concat(),

@@ -25,7 +25,7 @@ use mainstay_store::cluster::Version;
 use mainstay_store::datadir::import::{self, Import, ImportError};
 use mainstay_store::datadir::live_etcd::{self, Inspection, Preparation};
 use mainstay_store::datadir::{self, DataDirPaths, exchange};
-use mainstay_store::machine::backup::Outline;
+use mainstay_store::machine::backup::{Outline, Pass};
 use mainstay_types::Revision;
 use prost::Message as _;
 use tracing::{info, warn};
@@ -46,7 +46,7 @@ const GLANCE: Duration = Duration::from_millis(100);
 const IDLE: Duration = Duration::from_secs(2);
 
 /// The preparation rests this many times as long as it has worked, to leave etcd its disk and CPU.
-const REST_FACTOR: u32 = 4;
+const REST_FACTOR: u32 = 9;
 
 /// The limit on connections to the parent's ports.
 const CONNECTIONS_MAX: usize = 64;
@@ -115,7 +115,7 @@ struct Parent<'a> {
     disk: Arc<dyn Disk>,
     paths: DataDirPaths,
     board: Arc<Board>,
-    /// Does all work on the conversion, one job after the other.
+    /// Does the work on etcd's files that somebody waits for.
     worker: Worker,
     view: Arc<Mutex<View>>,
     /// `None` while etcd is stopped.
@@ -221,13 +221,16 @@ impl Parent<'_> {
         }
         // etcd must start even on a full disk. A promise then fails in the same way.
         let _ = exchange::save(&*self.disk, &self.paths, &ballot);
+        let index = locked(&self.view).outline.as_ref().map(|it| it.facts.index);
+        let has_just_returned =
+            matches!(ballot.stage, Stage::Returned(it) if index == Some(it.attempt.start()));
         let is_promised = matches!(ballot.stage, Stage::Promised(_));
         let mut status = self.board.status();
         (status.ballot, status.etcd_minors) = (ballot, Vec::from_iter(minor));
         (status.process, status.runs_etcd) = (self.runtime.random_u64(), true);
         drop(status);
         let _ = self.board.checker.set(self.checker());
-        if is_promised || minor.is_none() { Ok(()) } else { self.start_etcd() }
+        if is_promised || minor.is_none() { Ok(()) } else { self.start_etcd(has_just_returned) }
     }
 
     fn checker(&self) -> Checker {
@@ -260,11 +263,11 @@ impl Parent<'_> {
         self.board.status().etcd_minors.first().copied().ok_or(StartError::needs_etcd(None))
     }
 
-    fn start_etcd(&self) -> Result<(), StartError> {
+    fn start_etcd(&self, is_together: bool) -> Result<(), StartError> {
         exchange::unlock_etcd(&*self.disk, &self.paths)?;
         let minor = self.minor()?;
         info!(version = format!("3.{minor}"), "running etcd until `mainstayctl switch`");
-        let started = self.launcher.start(minor);
+        let started = self.launcher.start(minor, is_together);
         started
             .map_err(|error| StartError::Bootstrap(format!("etcd cannot be started: {error}")))?;
         let (options, run) = (options(self.config, self.runtime), self.runtime.random_u64());
@@ -432,7 +435,11 @@ impl Parent<'_> {
             Err(_) => self.lift(attempt).await,
         }
         let is_stopped = locked(&self.preparation).is_none();
-        if is_stopped { self.start_etcd() } else { Ok(()) }
+        if is_stopped {
+            self.start_etcd(/* is_together */ true)
+        } else {
+            Ok(())
+        }
     }
 
     async fn follow(&self, promise: Promise) -> Result<(), StartError> {
@@ -484,14 +491,26 @@ impl Parent<'_> {
     /// Keeps the conversion up to date.
     async fn prepare(&self) -> Infallible {
         let log = LogLimit::new(self.runtime, 15 * IDLE);
+        // A step mostly compresses, so it gets a low priority unless clients are waiting.
+        let quiet = self.runtime.computer("prepare", true);
+        let (mut rest_factor, mut last) = (REST_FACTOR, None::<Pass>);
         loop {
             let (before, began) = (self.board.status().clone(), self.runtime.now());
             let (preparation, is_readable) = (self.preparation.clone(), before.member != 0);
             let step = move || {
                 locked(&preparation).as_mut().filter(|_| is_readable).map(Preparation::step)
             };
-            let result = self.worker.ask(step).await.flatten();
-            let mut rest = (self.runtime.now() - began) * REST_FACTOR;
+            let worker = if before.attempt.is_some() { &self.worker } else { &quiet };
+            let result = worker.ask(step).await.flatten();
+            if let Some(Ok((pass, is_current))) = &result {
+                // Each compaction restarts the pass. If that happens before it has reached any new
+                // row, the preparation would never end at this pace.
+                if last.is_some_and(|it| it.converted_bytes == 0 && it.rows > pass.rows) {
+                    rest_factor /= 2;
+                }
+                last = (!is_current).then(|| pass.clone());
+            }
+            let mut rest = (self.runtime.now() - began) * rest_factor;
             let error = result.as_ref().and_then(|it| it.as_ref().err()).map(ToString::to_string);
             locked(&self.view).obstacle.clone_from(&error);
             match result {
