@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use sim::crash_matrix::bit_rot::{self, FlipCounts, Verdict};
-use sim::crash_matrix::{self, ALL, Effort, IMPORT, Row};
+use sim::crash_matrix::{self, ALL, Effort, MIGRATIONS, Row};
 
 #[derive(Args)]
 pub(crate) struct CrashMatrix {
@@ -45,7 +45,7 @@ pub(crate) struct FlipProbe {
 }
 
 pub(crate) fn run(args: &CrashMatrix) -> bool {
-    let names: Vec<&str> = ALL.iter().map(|operation| operation.name).chain([IMPORT]).collect();
+    let names: Vec<&str> = ALL.iter().map(|operation| operation.name).chain(MIGRATIONS).collect();
     if let Some(name) = args.only.iter().find(|name| !names.contains(&name.as_str())) {
         println!("there is no operation {name:?}; choose from: {}", names.join(", "));
         return false;

@@ -6,16 +6,22 @@
 //! - etcd's files are unchanged, or else etcd cannot start.
 //! - Running the import again gives exactly the result of an uninterrupted one: the same log, hard
 //!   state and data, and no leftover working directory.
+//!
+//! A second row takes that member back to etcd, which must never find a mix of both programs' files.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use mainstay_command::{Command, Fence, FenceChange, Op, RequestId};
+use mainstay_identity::switch::{Attempt, Stage};
+use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::files::Files;
 use mainstay_runtime::{Disk, Memory};
 use mainstay_store::datadir::import::{self, ImportError, Options};
-use mainstay_store::datadir::{self, DataDirPaths, exchange};
-use mainstay_types::FormatLevel;
+use mainstay_store::datadir::{self, DataDirPaths, exchange, export};
+use mainstay_store::machine::Reader;
+use mainstay_types::{FormatLevel, NodeId};
 
 use super::member::{LOG, LogContent, RecoveryResult, close, image};
 use super::{Effort, Machine, Row, Trial, run_trial};
@@ -23,7 +29,9 @@ use crate::etcd::{Cluster, MEMBERS, files_of_etcd};
 use crate::runtime::disk::{HostDisk, Persistence};
 use crate::runtime::rng::Rng;
 
-pub const NAME: &str = "import from etcd";
+const NAME: &str = "import from etcd";
+const WAY_BACK: &str = "return to etcd";
+pub const MIGRATIONS: [&str; 2] = [NAME, WAY_BACK];
 
 /// Multiplies `Effort::deeper_each`, because an import makes far more disk calls than the other
 /// operations.
@@ -32,7 +40,7 @@ const DEEPER_EACH_FACTOR: u64 = 300;
 /// Seed for the generated etcd cluster, whose first member we import.
 const SEED: u64 = 1;
 
-pub(super) fn run_row(effort: Effort) -> Row {
+pub(super) fn run_row(name: &str, effort: Effort) -> Row {
     let effort = Effort { deeper_each: effort.deeper_each * DEEPER_EACH_FACTOR, ..effort };
     let (mut cluster, rng) = (Cluster::new(SEED), &mut Rng::new(SEED, "workload"));
     let (template, earlier) = (Machine::new(None), cluster.capture(0, true, rng));
@@ -45,6 +53,7 @@ pub(super) fn run_row(effort: Effort) -> Row {
     let etcd = files_of_etcd(&template.root());
     let whole = Machine::new(Some(&template.root()));
     match run(&whole.host, None).and_then(|()| ImportedState::of(&whole.host)) {
+        Ok(Some(_)) if name == WAY_BACK => WayBack::run_row(&whole, effort),
         Ok(Some(seen)) => run_trial(&Import { etcd, seen }, &template, effort),
         Ok(None) => broken("the import made no member".to_owned()),
         Err(error) => broken(error),
@@ -178,5 +187,91 @@ impl Trial for Import {
     fn recover_until_power_cut(&self, host: &Arc<HostDisk>, call: u64) {
         // The error is expected. The caller checks the image that is left behind.
         let _ = run(host, Some(call));
+    }
+}
+
+struct WayBack {
+    /// The fenced state. It lies on another disk, so that the power cuts do not hit a whole start.
+    reader: Reader,
+    own: NodeId,
+    attempt: Attempt,
+    /// etcd's files after an uninterrupted return.
+    etcd: BTreeMap<String, Vec<u8>>,
+}
+
+impl WayBack {
+    fn run_row(imported: &Machine, effort: Effort) -> Row {
+        let [source, whole] = [(); 2].map(|()| Machine::new(Some(&imported.root())));
+        let (disk, paths) = (source.host.boot(), paths(&source.host));
+        let lock = datadir::take(&disk, &paths).expect("it is free");
+        let mut booted = datadir::boot(&disk, &paths, lock, LOG, 1, false).expect("it is intact");
+        let applied = booted.machine.applied();
+        let attempt = Attempt::new(applied.index.next(), 0);
+        let new = Some(Fence { id: attempt.0, etcd_minor: 7, is_released: false });
+        let op = Op::FenceChange(FenceChange { expected: None, new });
+        let payload = Payload::Command(Command::own(RequestId::anonymous(1), op).encode());
+        let entry = Entry { term: applied.term, index: applied.index.next(), payload };
+        booted.machine.try_apply(&entry).expect("the store is intact");
+        let (reader, etcd) = (booted.machine.reader().clone(), BTreeMap::new());
+        let mut trial = Self { reader, own: booted.id, attempt, etcd };
+        trial.run(&whole.host, None).expect("nothing crashes");
+        trial.etcd = files_of_etcd(&whole.root());
+        let row = run_trial(&trial, imported, effort);
+        drop(trial);
+        close(booted.machine);
+        row
+    }
+
+    /// Mirrors the steps of a member whose fence is released.
+    fn run(&self, host: &Arc<HostDisk>, call: Option<u64>) -> Result<(), String> {
+        let (disk, paths) = (host.boot(), paths(host));
+        call.into_iter().for_each(|call| host.crash_in(call));
+        let steps = || {
+            if !exchange::is_pending(&disk, &paths) {
+                if matches!(exchange::ballot(&disk, &paths)?.stage, Stage::Returned(_)) {
+                    return Ok(());
+                } else if exchange::staged(&disk, &paths) == Stage::Untouched {
+                    export::stage(&disk, &paths, &self.reader, self.own, self.attempt, || {})?;
+                }
+                exchange::commit(&disk, &paths)?;
+            }
+            Ok::<_, ImportError>(exchange::resume(&disk, &paths)?)
+        };
+        let done = steps();
+        host.freeze();
+        done.map_err(|error| format!("the return fails: {error}"))
+    }
+}
+
+impl Trial for WayBack {
+    type Promise = ();
+
+    fn name(&self) -> &'static str {
+        WAY_BACK
+    }
+
+    fn run_until_power_cut(&self, machine: &Machine, call: Option<u64>) -> ((), u64) {
+        let before = machine.host.counters().operations;
+        let done = self.run(&machine.host, call);
+        assert!(call.is_some() || done.is_ok(), "{done:?}");
+        ((), machine.host.counters().operations - before)
+    }
+
+    fn recover(&self, host: &Arc<HostDisk>, (): &()) -> Result<RecoveryResult, String> {
+        let is_locked = datadir::is_db_file(&Files, &host.root().join("data/member/snap/db"));
+        if !is_locked && files_of_etcd(host.root()) != self.etcd {
+            return Err("etcd could start on incomplete files".to_owned());
+        }
+        self.run(host, None)?;
+        host.power_loss(Persistence::Nothing, &mut Rng::new(0, "again"));
+        if files_of_etcd(host.root()) != self.etcd {
+            return Err("the second return gives other files".to_owned());
+        }
+        Ok(RecoveryResult::Recovered)
+    }
+
+    fn recover_until_power_cut(&self, host: &Arc<HostDisk>, call: u64) {
+        // The error is expected. The caller checks the image that is left behind.
+        let _ = self.run(host, Some(call));
     }
 }

@@ -30,7 +30,7 @@ use std::hash::Hasher;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use self::import::NAME as IMPORT;
+pub use self::import::MIGRATIONS;
 use self::member::{Promise, RecoveryResult, Reference, Stage};
 pub use self::operations::{ALL, Operation};
 use crate::runtime::disk::{HostDisk, Persistence};
@@ -109,8 +109,8 @@ pub fn run(effort: Effort, only: &[String], mut on_row: impl FnMut(&Row)) -> Vec
             on_row(&row);
             rows.push(row);
         }
-        if is_wanted(IMPORT) {
-            let row = import::run_row(effort);
+        for name in MIGRATIONS.into_iter().filter(|name| is_wanted(name)) {
+            let row = import::run_row(name, effort);
             on_row(&row);
             rows.push(row);
         }

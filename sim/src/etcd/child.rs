@@ -34,7 +34,7 @@ impl Launcher for SimLauncher {
         Ok(())
     }
 
-    fn start(&self, _minor: u64) -> io::Result<()> {
+    fn start(&self, _minor: u64, _is_together: bool) -> io::Result<()> {
         let (running, killed) = oneshot::channel();
         assert!(lock(&self.child).running.replace(running).is_none(), "etcd runs twice");
         let served = serve(self.runtime.clone(), self.child.clone());

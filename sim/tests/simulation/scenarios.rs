@@ -161,7 +161,7 @@ fn a_power_loss_in_any_call_breaks_no_promise() {
     let rows = crash_matrix::run(Effort::QUICK, &[], |_| ());
     let broken: Vec<&String> = rows.iter().flat_map(|row| &row.broken).collect();
     assert!(broken.is_empty(), "{broken:#?}");
-    assert_eq!(rows.len(), crash_matrix::ALL.len() + 1);
+    assert_eq!(rows.len(), crash_matrix::ALL.len() + crash_matrix::MIGRATIONS.len());
     for row in &rows {
         assert_eq!(row.fresh + row.recovered, row.images, "{row:?}");
         assert!(row.calls >= 4 && row.images > row.calls / 2, "it did too little: {row:?}");
