@@ -3,7 +3,7 @@
 
 Each sequence rolls Mainstay out, and switches several times. During each switch, one mistake
 happens at a random step. Once it is undone, all members must serve all acknowledged writes with one
-program. SEEDS=FIRST-LAST chooses the sequences, and FROM the releases of etcd.
+program. SEEDS=FIRST-LAST chooses the sequences, FROM the releases of etcd, and ONLY the mistake.
 """
 
 import contextlib
@@ -159,12 +159,38 @@ class Cluster:
             listed = until(lambda n=n: self.post(n, "auth/role/list", {}))
             assert added <= set(listed.get("roles", [])), f"m{n} lacks roles"
 
+    def try_a_copy(self, members, _flags):
+        n, copy = members[0], self.dir / f"copy{len(self.steps)}"
+        subprocess.run(["cp", "-rL", self.dir / f"m{n}", copy], capture_output=True)
+        if n == 3:
+            shutil.rmtree(copy / "member/wal", ignore_errors=True)
+            subprocess.run(["cp", "-r", self.dir / "wal", copy / "member/wal"], capture_output=True)
+        self.start(4, f"--name=m{n}", f"--data-dir={copy}")
+        time.sleep(5)
+        self.kill(4)
+
+    def add_learner(self, members, _flags):
+        urls, added = [self.url(5, 2380)], None
+        with contextlib.suppress(*FAILURES):
+            body = {"peerURLs": urls, "isLearner": True}
+            added = self.post(members[0], "cluster/member/add", body)
+        self.settle()
+        for n in MEMBERS:
+            listed = until(lambda n=n: self.post(n, "cluster/member/list", {}))["members"]
+            assert not added or urls in [it["peerURLs"] for it in listed], f"m{n} lacks a member"
+
+    def damage_ballot(self, members, _flags):
+        self.kill(members[0])
+        (self.dir / f"m{members[0]}/member/switch/ballot").write_bytes(bytes(512))
+
     def repeat_command(self, _members, flags):
         self.command(*flags).wait()
 
     def careless_switch(self, program):
         mistakes = [self.kill_members, self.roll_back] * 2
         mistakes += [self.wrong_directory, self.freeze, self.add_roles, self.repeat_command]
+        mistakes += [self.try_a_copy, self.add_learner, self.damage_ballot]
+        mistakes = [it for it in mistakes if os.environ.get("ONLY", "") in it.__name__]
         mistake, step = self.rng.choice(mistakes), self.rng.choice(STEPS[program])
         members = self.rng.sample(MEMBERS, self.rng.choice((1, 1, 2, 3)))
         self.steps.append(f"{program}: {mistake.__name__} {members} at '{step}'")
