@@ -61,7 +61,7 @@ new_namespace() {
 }
 offer_volumes() {
     local name
-    for name in volume{1..20}; do
+    for name in volume{1..30}; do
         mkdir "$dir/node1/var/lib/$name"
         jq -n --arg name $name \
             '{kind: "PersistentVolume", apiVersion: "v1", metadata: {$name}, spec: {
@@ -69,6 +69,13 @@ offer_volumes() {
             nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [
                 {key: "kubernetes.io/hostname", operator: "Exists"}]}]}}}}'
     done | k create -f -
+}
+prepare_workloads() {
+    step_init
+    ! on 1 systemctl is-active dns >/dev/null || return 0
+    on 1 systemd-run --unit=dns env KUBECONFIG=/etc/kubernetes/admin.conf PYTHONPATH="$PYTHONPATH" \
+        python3 -B "$here/dns.py"
+    must "the volumes" offer_volumes
 }
 
 # The first pod's process is frozen, so only the two new pods could form a cluster. Without its
@@ -99,13 +106,10 @@ follow_helm_page() {
 step_chart() {
     local file before pods lost_at install=(install mainstay "$chart" --set "image=$image" --wait)
     NO_SKIP=1 needs "the chart" helm minio mc || return
-    step_init
-    on 1 systemd-run --unit=dns env KUBECONFIG=/etc/kubernetes/admin.conf PYTHONPATH="$PYTHONPATH" \
-        python3 -B "$here/dns.py"
+    prepare_workloads
     s3_through="nsenter --net --target $(first_process 1)"
     start_s3 http://10.78.0.1:9000
     s3_user writer PutObject
-    must "the volumes" offer_volumes
     must "a key" on 1 mainstayctl archive keygen archive.key
     new_namespace store
     must "the installation" hn "${install[@]}" --set auth.enabled=true,networkPolicy.enabled=true
