@@ -35,11 +35,17 @@ start_fails() {
     same "$1: Bitnami's script would keep the data" "" \
         "$(grep -E '"level":"fatal"|permanently removed|ID mismatch' m1.log)"
 }
+paste_readme() {
+    sed -n '/^## Switch from etcd/,/^```$/p' "$repository/README.md" | sed '1,/```sh/d; $d' |
+        PATH=$bin:$PATH ETCDCTL_ENDPOINTS=$client bash 2>&1
+}
 go_back() { c switch --back "$@" 2>&1; }
 
 server=$etcd start 1
 python3 "$here/fill.py" "$client" 5000 >/dev/null
 expected=$(state)
+like "README's block before the rollout" 'nothing has changed' "$(paste_readme)"
+serves "etcd after it"
 crash
 
 echo "== the start"
@@ -114,7 +120,7 @@ chmod a-w "$data/member/switch"
 like "no permission on the way in" 'given up.*ermission' "$(c switch 2>&1)"
 serves "etcd after a failed switch"
 chmod u+w "$data/member/switch"
-like "the second switch" 'All members serve with Mainstay' "$(c switch 2>&1)"
+like "the second switch" 'All members serve with Mainstay' "$(paste_readme)"
 serves "Mainstay after the second switch"
 c snapshot save final.db >save.log 2>&1
 crash
