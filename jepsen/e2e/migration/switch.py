@@ -49,7 +49,7 @@ class Cluster:
         self.processes, self.acknowledged, self.steps = {}, set(), []
         # The members that run with a mistake in their command line.
         self.astray = set()
-        self.is_done = False
+        self.is_done = self.is_compacting = False
         self.dir.mkdir()
 
     def url(self, n, port=2379):
@@ -89,7 +89,9 @@ class Cluster:
     def keep_writing(self):
         while not self.is_done:
             with contextlib.suppress(*FAILURES):
-                self.write(random.choice(MEMBERS))
+                revision = self.write(n := random.choice(MEMBERS))
+                if self.is_compacting:
+                    self.post(n, "kv/compaction", {"revision": revision})
             time.sleep(0.03)
 
     def program(self, n):
@@ -103,6 +105,8 @@ class Cluster:
 
     def settle(self):
         """Undoes all mistakes, checks the data, and returns the program that serves."""
+
+        self.is_compacting = False
 
         def read():
             for n in MEMBERS:
@@ -197,6 +201,7 @@ class Cluster:
         with contextlib.suppress(*FAILURES):
             self.post(1, "kv/compaction", {"revision": self.write(1)})
         flags, before = ["--back"] * (program == "Mainstay"), self.count(step)
+        self.is_compacting = self.rng.random() < 0.3
         command = self.command(*flags)
         until(lambda: self.count(step) > before or command.poll() is not None, pause=0.01)
         command.kill()
@@ -225,6 +230,7 @@ class Cluster:
         for process in self.processes.values():
             process.terminate()
         assert [it.wait() for it in self.processes.values()] == [-signal.SIGTERM] * 3, "SIGTERM"
+        assert not self.count("of the store is missing"), "a conversion has failed"
         assert not list(self.dir.glob("m?/member/import")), "a conversion keeps old values"
         assert wal.is_symlink() and any(fast.glob("*.wal")), "the log has left its disk"
 

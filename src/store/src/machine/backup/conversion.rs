@@ -164,6 +164,10 @@ impl Conversion {
             let image = open()?;
             let facts = MetaBucket::read(&image)?;
             let Some(source) = Self::live_source(run, &facts) else { return Ok(false) };
+            // A new pass reads the stored rows and digests, so it must begin at a checkpoint.
+            if source != self.at.pass.source && self.at.encode() != before {
+                return Ok(false);
+            }
             self.set_source(&source);
             self.take_rows(&image, &facts, &mut digests, &mut bytes_left)
         };
