@@ -129,10 +129,12 @@ echo "== restores by etcd's tool, as in Kubespray, k0s, Talos and Bitnami's imag
 for program in "$etcd" "$server"; do
     rm -r "$data"
     "$etcdutl" snapshot restore final.db --data-dir "$data" >restore.log 2>&1 || die "the restore"
+    chown -R 1234 "$data"
     server=$program start 1
     same "${program##*/} serves a restored directory" "$expected" "$(state)"
-    crash
+    stop
 done
+same "after a run as root, all files belong to the directory's owner" "" "$(find "$data" -uid 0)"
 same "k0s and Talos see a member that has joined" yes "$([ -e "$data/member/snap/db" ] && echo yes)"
 like "check-config" 'missing.crt' "$("$server" check-config --{cert,key}-file=missing.crt \
     --{listen,advertise}-client-urls=https://127.0.0.1:1 2>&1)"

@@ -29,6 +29,7 @@ use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
 use mainstay_server::{StartError, start_with};
 use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::owner::KeepOwner;
 
 #[global_allocator]
 static ALLOCATOR: memory::Allocator = memory::Allocator;
@@ -145,6 +146,8 @@ fn main() -> ExitCode {
         },
         log: LOG,
     };
+    let owner =
+        KeepOwner::of_private(&DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
     let end = Tokio::start(settings, |runtime| {
         if gives_back {
             memory::give_back(&runtime);
@@ -156,7 +159,7 @@ fn main() -> ExitCode {
         logging::fatal("the runtime could not be started", &error.to_string());
         End::Exit(1)
     });
-    drop(log);
+    drop((owner, log));
     match end {
         End::Exit(code) => ExitCode::from(code),
         End::Signal(name) => die_of(name),

@@ -20,7 +20,6 @@ pub(crate) mod failure;
 pub(crate) mod globals;
 mod help;
 mod lines;
-pub(crate) mod owner;
 pub(crate) mod printer;
 mod probe;
 mod prompt;

@@ -13,6 +13,7 @@ use mainstay_etcdfile::rows::MetaBucket;
 use mainstay_etcdfile::{Image, status};
 use mainstay_runtime::{Disk, Lock, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
+use mainstay_store::datadir::owner::KeepOwner;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, exchange};
 use mainstay_store::machine::backup::{RestoreError, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
@@ -23,7 +24,6 @@ use serde_json::Value;
 use self::bump::Seen;
 use super::cli::{Args, integer, switch, text};
 use super::failure::{Failure, Outcome, failed};
-use super::owner::KeepOwner;
 use super::text::quote;
 use super::unfinished::{Removals, Unfinished};
 

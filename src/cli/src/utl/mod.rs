@@ -35,12 +35,12 @@ use std::path::Path;
 use clap::{ArgMatches, ColorChoice, Command};
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_store::datadir::owner::KeepOwner;
 use mainstay_store::datadir::{self, DataDirPaths};
 
 use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;
 use crate::ctl::failure::{Failure, Outcome, exit, failed};
-use crate::ctl::owner::KeepOwner;
 use crate::ctl::printer::{Format, Printable, Style, render};
 use crate::ctl::restore::log;
 

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_runtime::Disk;
 use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::owner::KeepOwner;
 use mainstay_store::datadir::rebuild::request;
 
 use super::failed;
 use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::owner::KeepOwner;
 
 pub(super) fn definition() -> Command {
     let paths =

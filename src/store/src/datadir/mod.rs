@@ -82,6 +82,7 @@ mod layout;
 pub mod live_etcd;
 mod markers;
 mod open_log;
+pub mod owner;
 pub mod presence;
 pub mod rebuild;
 pub mod replay;

@@ -1,25 +1,33 @@
-//! Keeps the owner of a data directory when a tool runs as root. The server could not open the new
-//! files otherwise.
+//! Keeps the owner of a data directory when a program runs as root. The server could not open the
+//! new files otherwise.
 
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use mainstay_store::datadir::DataDirPaths;
 use rustix::fs::{CWD, Dir, FileType, Gid, Mode, OFlags, Uid, fchown, fstat, openat};
+
+use super::DataDirPaths;
 
 /// A guard that, when dropped, chowns root's files in a data directory to the directory's owner. It
 /// holds the data and WAL directories and that owner, or `None` if there is nothing to do.
-pub(crate) struct KeepOwner(Option<([PathBuf; 2], Uid, Gid)>);
+pub struct KeepOwner(Option<([PathBuf; 2], Uid, Gid)>);
 
 impl KeepOwner {
     /// Records the data directory's current owner. Call this before writing anything there.
-    pub(crate) fn of(paths: &DataDirPaths) -> Self {
+    pub fn of(paths: &DataDirPaths) -> Self {
         Self::nearest(paths, &paths.member)
     }
 
+    /// Like [`KeepOwner::of`], unless others may write to the directory. In a container, root may
+    /// then depend on that permission, and would lock itself out.
+    pub fn of_private(paths: &DataDirPaths) -> Self {
+        let is_private = paths.member.metadata().is_ok_and(|it| it.mode() & 0o022 == 0);
+        if is_private { Self::of(paths) } else { Self(None) }
+    }
+
     /// Like [`KeepOwner::of`], but a missing data directory gets the owner of its parent.
-    pub(crate) fn or_parent(paths: &DataDirPaths) -> Self {
+    pub fn or_parent(paths: &DataDirPaths) -> Self {
         Self::nearest(
             paths,
             paths.member.parent().filter(|dir| !dir.exists()).unwrap_or(&paths.member),
