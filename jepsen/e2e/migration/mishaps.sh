@@ -96,9 +96,13 @@ crash
 printf '%s\n' "name: m1" "data-dir: $data" "pre-vote: yes" "etcd-programs: [$etcd]" \
     {listen,advertise}"-client-urls: $client" "listen-peer-urls: $peer" >member.yaml
 start 1 --config-file member.yaml
-like "a file that etcd accepts" 'is ready' "$(go_back --check)"
 echo "initial-cluster-state: unanimous" >>member.yaml
-soon "a file that etcd rejects" 'nothing has changed.*unanimous' go_back --check
+like "an edit of the file has no effect" 'serve with etcd' "$(go_back)"
+same "etcd has the data" "$expected" "$(state)"
+like "the switch with a file" 'serve with Mainstay' "$(c switch 2>&1)"
+crash
+start 1 --config-file member.yaml
+like "a file that etcd rejects" 'nothing has changed.*unanimous' "$(go_back)"
 crash
 start 1 --etcd-programs "$etcd" --quota-backend-bytes 100000
 like "a quota that etcd would exceed" 'nothing has changed.*quota-backend-bytes=' "$(go_back)"

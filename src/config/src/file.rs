@@ -21,6 +21,10 @@ use super::goflag::quote;
 use super::legacy;
 use super::raw::{DROP_V2_KEYS, Raw};
 
+/// A member that restarts itself passes the text of its file on in this variable. The file may have
+/// been edited, and only an operator's restart may put that into effect.
+pub const LOADED_FILE: &str = "MAINSTAY_LOADED_CONFIG_FILE";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rejection {
     /// etcd reports this error like a bad combination of flags.

@@ -59,7 +59,7 @@ use std::collections::BTreeMap;
 
 pub use bootstrap::parse_initial_cluster;
 pub use features::Feature;
-pub use file::with_overrides;
+pub use file::{LOADED_FILE, with_overrides};
 pub use flags::{VALUES_NOT_FOR_ETCD, described, for_etcd};
 use goflag::{Flags, Stop, quote};
 use logline::Logging;
@@ -176,7 +176,7 @@ pub fn parse_for(
         }
     } else {
         let path = std::mem::take(&mut raw.config_file);
-        raw = match file::load(&path) {
+        raw = match env.get(LOADED_FILE).map_or_else(|| file::load(&path), |it| file::parse(it)) {
             Ok(raw) => Raw { config_file: path.clone(), ..raw },
             Err(file::Rejection::Verify(text)) => {
                 return Err(reject(args, log, &early, text.into()));

@@ -49,7 +49,7 @@ extern "C" fn on_crash(signal: c_int) {
 
 /// Re-executes this program with the same arguments and process id. So a repair does not depend on
 /// a supervisor or its restart backoff. Returns only if the `exec` fails.
-pub(crate) fn start_again() -> io::Error {
+pub(crate) fn start_again(config_text: Option<String>) -> io::Error {
     // Set close-on-exec on LMDB's data file, which LMDB does not do. An inherited descriptor would
     // keep the file's disk space in use after its deletion.
     for entry in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
@@ -61,10 +61,11 @@ pub(crate) fn start_again() -> io::Error {
             unsafe { libc::fcntl(file, libc::F_SETFD, libc::FD_CLOEXEC) };
         }
     }
+    let text = config_text.map(|it| (mainstay_config::LOADED_FILE, it));
     let mut args = std::env::args_os();
     match std::env::current_exe() {
         Ok(program) => {
-            Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec()
+            Command::new(program).arg0(args.next().unwrap_or_default()).args(args).envs(text).exec()
         }
         Err(error) => error,
     }

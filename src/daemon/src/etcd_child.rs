@@ -26,14 +26,18 @@ const DRY_RUN_END: &str = "failed to list data directory";
 
 /// Turns etcd's initial corruption check off in a flag, a variable or a configuration file.
 fn without_initial_check(text: &str) -> String {
-    [
-        "InitialCorruptCheck=",
-        "initial-corrupt-check=",
-        "initial-corrupt-check: ",
-        "INITIAL_CORRUPT_CHECK=",
-    ]
-    .iter()
-    .fold(text.to_owned(), |text, it| text.replace(&format!("{it}true"), &format!("{it}false")))
+    let mut text = text.to_owned();
+    for name in ["InitialCorruptCheck", "initial-corrupt-check", "INITIAL_CORRUPT_CHECK"] {
+        for (at, _) in text.clone().rmatch_indices(name) {
+            let value = text[at + name.len()..].trim_start_matches(['"', '\'', ':', '=', ' ']);
+            let len = value.chars().take_while(char::is_ascii_alphanumeric).count();
+            let from = text.len() - value.len();
+            if ["true", "yes", "on", "1"].contains(&value[..len].to_lowercase().as_str()) {
+                text.replace_range(from..from + len, "false");
+            }
+        }
+    }
+    text
 }
 
 /// Starts etcd. If there is a `config`, etcd reads that text instead of its configuration file.
@@ -54,16 +58,19 @@ pub(crate) struct Etcd {
     given: Vec<PathBuf>,
     args: Vec<String>,
     config_file: Option<String>,
+    /// What that file contained at the start.
+    config_text: Option<String>,
     running: Mutex<Option<(Child, Option<notify::Relay>)>>,
 }
 
 impl Etcd {
     /// `args` are the arguments of this process, without the program's name.
-    pub(crate) fn new(config: &Config, args: &[String]) -> Self {
+    pub(crate) fn new(config: &Config, config_text: Option<String>, args: &[String]) -> Self {
         let (given, config_file) = (config.etcd_programs.clone(), config.file.clone());
         Self {
             given,
             config_file,
+            config_text,
             args: mainstay_config::for_etcd(args),
             running: Mutex::default(),
         }
@@ -148,8 +155,8 @@ impl Launcher for Etcd {
             let value = value.trim_matches(['[', ']']);
             command.arg(format!("--{flag}={value}")).env_remove(variable(flag));
         }
-        let text = self.config_file.as_ref().map(std::fs::read_to_string).transpose()?;
-        let edited = match text.map(|it| mainstay_config::with_overrides(&it, &DRY_RUN)) {
+        let text = self.config_text.as_ref();
+        let edited = match text.map(|it| mainstay_config::with_overrides(it, &DRY_RUN)) {
             // The file has a form that we cannot edit, and etcd must not use it as it is.
             Some(None) => return Ok(()),
             edited => edited.flatten(),
@@ -173,7 +180,7 @@ impl Launcher for Etcd {
         let edit = if is_together { without_initial_check } else { str::to_owned };
         let mut command = self.command(minor, edit)?;
         let text = self.config_file.as_ref().and_then(|it| std::fs::read_to_string(it).ok());
-        let edited = text.as_deref().map(edit).filter(|it| Some(it) != text.as_ref());
+        let edited = self.config_text.as_deref().map(edit).filter(|it| Some(it) != text.as_ref());
         let relay = notify::Relay::attach(&mut command)?;
         #[cfg(target_os = "linux")]
         {

@@ -120,6 +120,10 @@ fn main() -> ExitCode {
         return check_config(parsed);
     }
     let config = parsed.config;
+    let loaded = env.get(config::LOADED_FILE).cloned();
+    // A pipe cannot be read again.
+    let file = config.file.as_ref().filter(|it| std::path::Path::new(it).is_file());
+    let loaded = loaded.or_else(|| std::fs::read_to_string(file?).ok());
     // Configure the allocator now: this must happen before the logger starts its threads.
     let gives_back = memory::leave_to_worker();
     let (format, level, rotation) = (config.log_format, config.log_level, &config.log_rotation);
@@ -152,7 +156,7 @@ fn main() -> ExitCode {
         if gives_back {
             memory::give_back(&runtime);
         }
-        let etcd = Arc::new(etcd_child::Etcd::new(&config, &args[1..]));
+        let etcd = Arc::new(etcd_child::Etcd::new(&config, loaded.clone(), &args[1..]));
         run(runtime, config, etcd)
     });
     let end = end.unwrap_or_else(|error| {
@@ -166,7 +170,7 @@ fn main() -> ExitCode {
         End::Restart => {
             eprintln!(
                 "start the server again for its repair: {}",
-                crash_and_restart::start_again()
+                crash_and_restart::start_again(loaded)
             );
             ExitCode::FAILURE
         }
