@@ -19,12 +19,13 @@ use mainstay_types::NodeId;
 use tracing::{info, warn};
 
 use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
+use crate::start::survey::read_etcd;
 
 /// How often a member looks for a fence.
 const GLANCE: Duration = Duration::from_millis(250);
 
 /// An export that makes no progress for so long ends the attempt.
-const STALL: Duration = Duration::from_secs(20);
+const STALL: Duration = Duration::from_secs(15);
 
 /// How long a member keeps etcd's old files.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -63,12 +64,35 @@ pub(in crate::start) fn start(
             checked.await.unwrap_or_default()
         })
     }));
+    let task = look_for_etcd(Periodic::new(local), board.clone());
+    drop(runtime.spawn(Executor::Serve, "etcd peers", task));
     drop(runtime.spawn(Executor::Serve, "switch back", run(Periodic::new(local), board.clone())));
     drop(runtime.spawn(
         Executor::Serve,
         "old files",
         end_old_files(Periodic::new(local), board.status().ballot.clone()),
     ));
+}
+
+/// Until the member has its first leader, says what to do if most of its peers run etcd. It was
+/// emptied, restored or rolled back then, so it must not vote among them under its old id.
+async fn look_for_etcd(mut member: Periodic, board: Arc<Board>) {
+    while let Some(local) = member.after(2 * PATIENCE).await
+        && local.status().leader.is_none()
+    {
+        let (seats, id, mut count) = (seats(&local.reader().members()), local.id().0, 0);
+        drop(local);
+        for url in seats.iter().filter_map(|it| it.peer_urls.first()) {
+            let page = board.page(url, "/members").await;
+            count += usize::from(page.is_ok_and(|it| read_etcd(url, &it.0, &it.1).is_some()));
+        }
+        if count > seats.len() / 2 {
+            warn!(
+                remedy = format!("stop this member, and run `mainstayctl member replace {id:x}`"),
+                "the other members run etcd, so this one cannot join them; do not use `recover`"
+            );
+        }
+    }
 }
 
 /// Checks that etcd could take this member's place.
