@@ -156,11 +156,11 @@ impl Launcher for Etcd {
             command.arg(format!("--{flag}={value}")).env_remove(variable(flag));
         }
         let text = self.config_text.as_ref();
-        let edited = match text.map(|it| mainstay_config::with_overrides(it, &DRY_RUN)) {
-            // The file has a form that we cannot edit, and etcd must not use it as it is.
-            Some(None) => return Ok(()),
-            edited => edited.flatten(),
-        };
+        let edited = text.and_then(|it| mainstay_config::with_overrides(it, &DRY_RUN));
+        // With a file that we cannot edit, etcd would really start.
+        if self.config_file.is_some() && edited.is_none() {
+            return Ok(());
+        }
         command.stdout(Stdio::null()).stderr(Stdio::piped());
         let output = spawn(&mut command, edited)?.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stderr);
