@@ -7,7 +7,7 @@
 //! - Running the import again gives exactly the result of an uninterrupted one: the same log, hard
 //!   state and data, and no leftover working directory.
 //!
-//! A second row takes that member back to etcd, which must never find a mix of both programs' files.
+//! A second row takes that member back to etcd, which must never find a mix of both formats.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
