@@ -163,12 +163,15 @@ class Cluster:
             listed = until(lambda n=n: self.post(n, "auth/role/list", {}))
             assert added <= set(listed.get("roles", [])), f"m{n} lacks roles"
 
-    def try_a_copy(self, members, _flags):
+    def try_a_copy(self, members, flags):
         n, copy = members[0], self.dir / f"copy{len(self.steps)}"
         subprocess.run(["cp", "-rL", self.dir / f"m{n}", copy], capture_output=True)
         if n == 3:
             shutil.rmtree(copy / "member/wal", ignore_errors=True)
             subprocess.run(["cp", "-r", self.dir / "wal", copy / "member/wal"], capture_output=True)
+        if "--back" in flags:
+            # While the original restarts, nothing reveals the copy, and etcd does not survive one.
+            until(lambda: self.program(n) == "etcd", 20)
         self.start(4, f"--name=m{n}", f"--data-dir={copy}")
         time.sleep(5)
         self.kill(4)

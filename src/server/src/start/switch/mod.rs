@@ -143,6 +143,14 @@ impl Board {
     /// Fetches the status of `seat`, whichever program has its ports. Only that member counts, and
     /// for our own seat, only this process.
     async fn ask(&self, seat: &Seat) -> Result<Status, String> {
+        let (found, own) = (self.ask_any_process(seat).await?, self.status());
+        if found.member == own.member && found.process != own.process {
+            return Err(format!("{}: another process responds", seat.peer_urls.join(",")));
+        }
+        Ok(found)
+    }
+
+    async fn ask_any_process(&self, seat: &Seat) -> Result<Status, String> {
         let own = self.status().clone();
         let beside =
             |url: &String| Some(Url::parse(url).ok()?.beside(self.port_offset)?.to_string());
@@ -152,10 +160,7 @@ impl Board {
         if !own.runs_etcd {
             urls.reverse();
         }
-        let is_genuine = |it: &Status| {
-            (it.cluster, it.member) == (own.cluster, seat.id.0)
-                && (it.member != own.member || it.process == own.process)
-        };
+        let is_genuine = |it: &Status| (it.cluster, it.member) == (own.cluster, seat.id.0);
         let mut first_error = None;
         for url in urls {
             let page = self.page(&url, STATUS_PATH).await;

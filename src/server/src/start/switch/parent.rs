@@ -83,7 +83,10 @@ pub(in crate::start) async fn run(
     let ballot = parent.recall()?;
     match parent.choose(has_etcd_data, &ballot).await? {
         Choice::Mainstay => return Ok(()),
-        Choice::Etcd { minor } => parent.begin(ballot, Some(minor))?,
+        Choice::Etcd { minor } => {
+            parent.check_original().await?;
+            parent.begin(ballot, Some(minor))?;
+        }
         Choice::EndOfSwitch => parent.begin(ballot, None)?,
     }
     let ports = parent.listen(&tls).await;
@@ -212,6 +215,26 @@ impl Parent<'_> {
             version = minor("etcdcluster").or(minor("etcdserver")).map(|it| Version::new(3, it, 0));
         }
         version
+    }
+
+    /// Fails if this member runs already, from another copy of the directory. etcd would not
+    /// notice, and the copy would acknowledge entries in the name of the original.
+    async fn check_original(&self) -> Result<(), StartError> {
+        let Inspection { member, seats, .. } = locked(&self.view).inspection.clone();
+        let own = seats.iter().find(|it| it.id == member && !self.config.force_new_cluster);
+        let advertised = texts(&self.config.initial_advertise_peer_urls);
+        // At the usual URLs, the question would only delay each start.
+        match own.filter(|it| !it.is_at(&advertised)) {
+            Some(seat) if self.board.ask_any_process(seat).await.is_ok() => {
+                Err(StartError::Bootstrap(format!(
+                    "member {:x} is already running at {}, so this directory is a copy. To try a \
+                     migration, run `mainstayctl switch --check`",
+                    member.0,
+                    seat.peer_urls.join(",")
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Publishes the first status, and starts etcd unless a promise forbids that.
