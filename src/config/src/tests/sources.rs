@@ -143,6 +143,7 @@ fn every_setting_of_a_configuration_file_has_the_same_effect_as_its_flag() {
     );
     // No flag exists for this list. The comma is part of the name.
     from_flags.client_tls.allowed_cns = vec!["a,b".to_owned()];
+    assert!(from_file.file.is_some());
     from_flags.file.clone_from(&from_file.file);
     assert_eq!(fields(&from_file), fields(&from_flags));
 }
@@ -155,6 +156,7 @@ fn every_flag_has_at_most_one_place_in_a_configuration_file() {
     // An empty file and a file of defaults make the same configuration.
     for text in ["", "---", "name: default\nlisten-peer-urls: ''"] {
         let parsed = run_file(text, &[], "").expect("the file is fine");
+        assert!(parsed.config.file.is_some(), "{text}");
         assert_eq!(
             fields(&parsed.config),
             fields(&Config { file: parsed.config.file.clone(), ..Config::default() }),
