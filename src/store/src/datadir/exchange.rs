@@ -144,6 +144,15 @@ pub(super) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, BootE
     Ok(names)
 }
 
+/// Returns `true` for a file or folder that Mainstay or etcd makes in a WAL's directory.
+pub(super) fn is_ours_in_wal_dir(name: &str) -> bool {
+    let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
+    let is_numbered = stem.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
+    (is_numbered && ["wal", "tmp", "wal.tmp", "wal.broken"].contains(&extension))
+        || wal::is_without_data(name)
+        || [RETIRED, super::LOG, super::findings::QUARANTINE].contains(&name)
+}
+
 /// Returns the path of the barrier, if one ends etcd's WAL.
 pub fn barrier(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<PathBuf>, BootError> {
     let Some(name) = segments(disk, paths.wal())?.pop() else { return Ok(None) };

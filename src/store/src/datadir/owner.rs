@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Dir, FileType, Gid, Mode, OFlags, Uid, fchown, fstat, openat};
 
-use super::DataDirPaths;
+use super::{DataDirPaths, exchange};
 
 /// A guard that, when dropped, chowns root's files in a data directory to the directory's owner. It
 /// holds the data and WAL directories and that owner, or `None` if there is nothing to do.
@@ -50,8 +50,19 @@ impl KeepOwner {
 
 impl Drop for KeepOwner {
     fn drop(&mut self) {
-        let Some((dirs, uid, gid)) = &self.0 else { return };
-        for dir in dirs {
+        let Some(([top, wal], uid, gid)) = &self.0 else { return };
+        // A `--wal-dir` may be shared with other programs, and must then keep its owner.
+        let names = wal.read_dir().into_iter().flatten().flatten().map(|it| it.file_name());
+        let (ours, others): (Vec<_>, Vec<_>) = names
+            .filter(|name| name != "lost+found")
+            .partition(|name| name.to_str().is_some_and(exchange::is_ours_in_wal_dir));
+        let mut paths = vec![top.clone()];
+        if others.is_empty() {
+            paths.push(wal.clone());
+        } else if !wal.is_symlink() {
+            paths.extend(ours.iter().map(|name| wal.join(name)));
+        }
+        for dir in &paths {
             if let Err(error) = chown_tree(&CWD, dir, *uid, *gid) {
                 eprintln!("Warning: some files in {} belong to root: {error}", dir.display());
             }
