@@ -220,7 +220,7 @@ pub(super) fn write_backup(
     path: &Path,
     on_progress: impl Fn(),
 ) -> Result<(), SalvageError> {
-    const SYNC_BYTES: u64 = 256 << 20;
+    const SYNC_BYTES: u64 = 64 << 20;
     let (file, mut offset) = (disk.open(path, OpenMode::CreateNew).map_err(io(path))?, 0);
     loop {
         on_progress();
