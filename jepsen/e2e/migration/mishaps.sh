@@ -140,6 +140,10 @@ for program in "$etcd" "$server"; do
 done
 same "after a run as root, all files belong to the directory's owner" "" "$(find "$data" -uid 0)"
 same "k0s and Talos see a member that has joined" yes "$([ -e "$data/member/snap/db" ] && echo yes)"
+mkdir shared && mv "$data"/member/wal/* shared && rmdir "$data/member/wal" && touch shared/other
+start 1 --wal-dir "$dir/shared"
+stop
+same "but other files in --wal-dir do not" "shared shared/other" "$(find shared -uid 0 | xargs)"
 like "check-config" 'missing.crt' "$("$server" check-config --{cert,key}-file=missing.crt \
     --{listen,advertise}-client-urls=https://127.0.0.1:1 2>&1)"
 verdict

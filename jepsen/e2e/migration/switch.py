@@ -50,6 +50,9 @@ class Cluster:
         # The members that run with a mistake in their command line.
         self.astray = set()
         self.is_done = self.is_compacting = False
+        self.writing = threading.Lock()
+        # The count decides the direction of the last switch.
+        self.careless_switches = 2 + seed // 2 % 2
         self.dir.mkdir()
 
     def url(self, n, port=2379):
@@ -88,7 +91,7 @@ class Cluster:
 
     def keep_writing(self):
         while not self.is_done:
-            with contextlib.suppress(*FAILURES):
+            with self.writing, contextlib.suppress(*FAILURES):
                 revision = self.write(n := random.choice(MEMBERS))
                 if self.is_compacting:
                     self.post(n, "kv/compaction", {"revision": revision})
@@ -193,6 +196,46 @@ class Cluster:
     def repeat_command(self, _members, flags):
         self.command(*flags).wait()
 
+    def copy_disks(self, members, source, target):
+        """Stops the members, and replaces their folders in `target` with those in `source`."""
+        for n in members:
+            self.kill(n)
+            for name in {1: ("m1", "fast"), 2: ("m2",), 3: ("m3", "wal")}[n]:
+                shutil.rmtree(target / name, ignore_errors=True)
+                if source:
+                    shutil.copytree(source / name, target / name, symlinks=True)
+
+    def lose_a_disk(self, source):
+        """After a power cut, m2 starts first, with an old or an empty disk."""
+        self.steps.append(f"m2 starts first on an {'old' if source else 'empty'} disk")
+        program = self.settle()
+        with self.quiet():
+            self.copy_disks([2], source, self.dir)
+            self.start(2)
+            time.sleep(3)
+        assert self.settle() == program, "the program has changed"
+
+    def revert_the_majority(self, source):
+        """m2 then has the only copy of the last writes, so it must keep its program and files."""
+        self.steps.append("m1 and m3 get old disks")
+        program, text = self.settle(), "may have writes that they lack"
+        with self.quiet():
+            self.copy_disks([1, 3], source, self.dir)
+            # Without Mainstay as their parent, they do not follow m2.
+            self.start(1, program=self.etcd)
+            self.start(3, program=self.etcd)
+            self.start(2)
+            assert until(lambda: self.count(text), 40) and self.program(2) == program, "m2 gave up"
+
+    @contextlib.contextmanager
+    def quiet(self):
+        """Stops the client, and then the members once each has all acknowledged writes."""
+        with self.writing:
+            self.settle()
+            for n in MEMBERS:
+                self.kill(n)
+            yield
+
     def careless_switch(self, program):
         mistakes = [self.kill_members, self.roll_back] * 2
         mistakes += [self.wrong_directory, self.freeze, self.add_roles, self.repeat_command]
@@ -223,19 +266,26 @@ class Cluster:
         wal, fast = self.dir / "m1/member/wal", self.dir / "fast"
         wal.symlink_to(wal.rename(fast))
         assert self.settle() == "etcd", "the rollout has changed the program"
-        for _ in range(2):
+        for _ in range(self.careless_switches):
             self.careless_switch(self.settle())
-        before = self.settle()
+        before, old = self.settle(), self.dir / "old"
+        with self.quiet():
+            time.sleep(0.5)
+            self.copy_disks(MEMBERS, self.dir, old)
+        self.settle()
         self.steps.append(f"{before}: no mistake")
         flags = ["--back"] * (before == "Mainstay")
         assert until(lambda: self.command(*flags).wait() == 0, pause=1), "the command fails"
         assert self.settle() != before, "the command has not switched"
+        self.lose_a_disk(self.rng.choice((old, None)))
         for process in self.processes.values():
             process.terminate()
         assert [it.wait() for it in self.processes.values()] == [-signal.SIGTERM] * 3, "SIGTERM"
         assert not self.count("of the store is missing"), "a conversion has failed"
         assert not list(self.dir.glob("m?/member/import")), "a conversion keeps old values"
         assert wal.is_symlink() and any(fast.glob("*.wal")), "the log has left its disk"
+        if before == "etcd":
+            self.revert_the_majority(old)
 
 
 def sequence(seed):

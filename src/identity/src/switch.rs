@@ -21,6 +21,8 @@ use std::collections::BTreeMap;
 use mainstay_types::Index;
 use serde::{Deserialize, Serialize};
 
+use crate::History;
+
 /// The HTTP path of a member's [`Status`].
 pub const STATUS_PATH: &str = "/mainstay/switch";
 
@@ -84,6 +86,9 @@ pub enum Stage {
     Switched(Promise),
     /// Like `Etcd`, after a switch back with this state.
     Returned(Promise),
+    /// Like `Etcd`, after the member has set its files aside to [follow](may_follow_etcd) peers
+    /// that run etcd 3.`minor`.
+    Emptied { minor: u64 },
 }
 
 /// What a member remembers on its disk.
@@ -283,4 +288,18 @@ pub fn way_back(facts: &Facts<'_>, is_released: bool) -> Step {
         ours if facts.is_unanimous(|it| exported(it) == ours) => Step::Release,
         Some(_) => Step::Wait,
     }
+}
+
+/// Decides whether a member of Mainstay may set its files aside and run an empty etcd, given that
+/// most voters of its cluster run etcd. `digest` is the one that its export would have.
+///
+/// It must not if the others were rolled back, because it then has the only copy of later writes.
+pub fn may_follow_etcd(facts: &Facts<'_>, history: &History, digest: u64) -> bool {
+    // A restored etcd has one entry for each member, and one that has served has more.
+    let has_taken_over = matches!(facts.own.ballot.stage, Stage::Switched(it)
+        if it.attempt.index().0 > facts.members.len() as u64);
+    let has_had_no_leader = history.position(history.last).term.0 == 1 && !has_taken_over;
+    let is_older = |it: Promise| it.digest == digest && history.last < it.attempt.start();
+    let has_returned = |it: &Status| matches!(it.ballot.stage, Stage::Returned(it) if is_older(it));
+    has_had_no_leader || facts.present.iter().any(has_returned)
 }

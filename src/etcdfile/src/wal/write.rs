@@ -9,6 +9,8 @@ use super::fields::{put_bytes, put_number};
 use super::{CHECKSUM, METADATA, SNAPSHOT, STATE, SegmentName, frame};
 
 /// The Raft state of a member whose database is at `position`, and whose log has no entries.
+/// At index 0, it has no state at all, and needs no `.snap` file.
+#[derive(Default)]
 pub struct Beginning {
     pub member: NodeId,
     pub cluster: ClusterId,
@@ -31,12 +33,13 @@ impl Beginning {
         let mut snapshot = numbers(&[index.0, term.0]);
         put_bytes(&mut snapshot, 3, &self.conf_state.encode_to_vec());
         let (mut bytes, mut checksum) = (frame(CHECKSUM, 0, None), 0);
-        for (kind, data) in [
+        let records = [
             (METADATA, numbers(&[self.member.0, self.cluster.0])),
             (SNAPSHOT, numbers(&[0, 0])),
             (STATE, numbers(&[self.term.0, 0, index.0])),
             (SNAPSHOT, snapshot),
-        ] {
+        ];
+        for (kind, data) in records.into_iter().take(if index.0 == 0 { 2 } else { 4 }) {
             checksum = crc32c::crc32c_append(checksum, &data);
             bytes.extend(frame(kind, checksum, Some(&data)));
         }

@@ -216,7 +216,7 @@ pub fn resume(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     match next.stage {
         // Only the removal of `ready` was left.
         Stage::Untouched => {}
-        Stage::Returned(_) => {
+        Stage::Returned(_) | Stage::Emptied { .. } => {
             if identity::read(disk, paths)?.is_some_and(|it| it.mark == *MOVING_MARK) {
                 layout::settle(disk, paths)?;
             }

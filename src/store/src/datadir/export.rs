@@ -7,12 +7,12 @@ use mainstay_etcdfile::Beginning;
 use mainstay_identity::switch::{Attempt, Promise, Stage};
 use mainstay_proto::raftpb;
 use mainstay_runtime::Disk;
-use mainstay_types::{LogPosition, NodeId};
+use mainstay_types::{ClusterId, LogPosition, NodeId};
 use serde_json::json;
 use twox_hash::XxHash3_64;
 
 use super::import::{ImportError, check_space};
-use super::{DataDirPaths, exchange, identity, salvage};
+use super::{BootError, DataDirPaths, exchange, identity, salvage};
 use crate::cluster::{Membership, alarms};
 use crate::machine::backup::Backup;
 use crate::machine::{Reader, terms};
@@ -54,15 +54,31 @@ pub fn check(
     check_space(disk, paths, bytes).map(|()| bytes)
 }
 
-/// Describes the state of `reader`, if it has the fence of `attempt`. The fence fixes the keys,
-/// leases and users, so the digest only covers the members, which `recover` can still change.
+/// Identifies the cluster by its members and by the oldest name in its history. The fence fixes the
+/// keys, leases and users, but `recover` can still change the members.
+pub fn digest(reader: &Reader) -> u64 {
+    let name = terms::stored(reader.store().storage()).spans.iter().find_map(|it| it.name);
+    XxHash3_64::oneshot(format!("{name:?} {:?}", v2_keys(&reader.members())).as_bytes())
+}
+
+/// Describes the state of `reader`, if it has the fence of `attempt`.
 fn promise(reader: &Reader, attempt: Attempt) -> Option<Promise> {
-    let members = reader.members();
-    let digest = XxHash3_64::oneshot(format!("{:?}", v2_keys(&members)).as_bytes());
-    (members.fence()?.id == attempt.0).then(|| Promise {
-        attempt,
-        digest,
-        revision: reader.revision().0,
+    let (digest, revision) = (digest(reader), reader.revision().0);
+    (reader.members().fence()?.id == attempt.0).then_some(Promise { attempt, digest, revision })
+}
+
+/// Stages a directory with nothing but the ids, which the leader of etcd 3.`minor` then fills.
+pub fn stage_empty(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    (member, cluster): (NodeId, ClusterId),
+    minor: u64,
+) -> Result<(), BootError> {
+    exchange::stage(disk, paths, |new| {
+        let beginning = Beginning { member, cluster, ..Beginning::default() };
+        exchange::write_whole(disk, &new.snap(), &("db".to_owned(), Vec::new()))?;
+        exchange::write_whole(disk, new.wal(), &beginning.segment())?;
+        Ok(Stage::Emptied { minor })
     })
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_command::{Fence, FenceChange, Op};
 use mainstay_config::Config;
-use mainstay_identity::switch::{Attempt, Ballot, Stage, Status, Step, way_back};
+use mainstay_identity::switch::{Attempt, Ballot, Stage, Status, Step, may_follow_etcd, way_back};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::clear_alarm;
@@ -18,7 +18,7 @@ use mainstay_store::datadir::{exchange, export};
 use mainstay_types::NodeId;
 use tracing::{info, warn};
 
-use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL};
+use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL, replace_advice};
 use crate::start::survey::read_etcd;
 
 /// How often a member looks for a fence.
@@ -51,6 +51,8 @@ pub(in crate::start) fn start(
     let (member, cluster, process) =
         (local.id().0, local.cluster_id().0, local.repairs().report().process);
     *board.status() = Status { member, cluster, process, ballot, ..Status::default() };
+    let task = look_for_etcd(Periodic::new(local), board.clone(), launcher.clone());
+    drop(runtime.spawn(Executor::Serve, "etcd peers", task));
     let (weak_board, weak, config) =
         (Arc::downgrade(board), Periodic::new(local), Arc::new(config.clone()));
     let _ = board.checker.set(Box::new(move || {
@@ -64,8 +66,6 @@ pub(in crate::start) fn start(
             checked.await.unwrap_or_default()
         })
     }));
-    let task = look_for_etcd(Periodic::new(local), board.clone());
-    drop(runtime.spawn(Executor::Serve, "etcd peers", task));
     drop(runtime.spawn(Executor::Serve, "switch back", run(Periodic::new(local), board.clone())));
     drop(runtime.spawn(
         Executor::Serve,
@@ -74,24 +74,48 @@ pub(in crate::start) fn start(
     ));
 }
 
-/// Until the member has its first leader, says what to do if most of its peers run etcd. It was
-/// emptied, restored or rolled back then, so it must not vote among them under its old id.
-async fn look_for_etcd(mut member: Periodic, board: Arc<Board>) {
-    while let Some(local) = member.after(2 * PATIENCE).await
+/// Until the member has its first leader, looks whether most of its peers run etcd. That happens if
+/// it was emptied or restored and has started first, or if its disk is from before the way back.
+async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
+    let mut was_outnumbered = false;
+    while let Some(local) = member.after(PATIENCE).await
         && local.status().leader.is_none()
     {
-        let (seats, id, mut count) = (seats(&local.reader().members()), local.id().0, 0);
+        let (seats, ids) = (seats(&local.reader().members()), (local.id(), local.cluster_id()));
         drop(local);
-        for url in seats.iter().filter_map(|it| it.peer_urls.first()) {
-            let page = board.page(url, "/members").await;
-            count += usize::from(page.is_ok_and(|it| read_etcd(url, &it.0, &it.1).is_some()));
+        let (voters, mut minors) =
+            (Vec::from_iter(seats.iter().filter(|it| !it.is_learner)), Vec::new());
+        for url in voters.iter().filter_map(|it| it.peer_urls.first()) {
+            let page = board.page(url, "/members").await.ok();
+            let report = page.and_then(|(head, body)| read_etcd(url, &head, &body));
+            if report.is_some_and(|it| it.cluster == ids.1) {
+                minors.extend(board.etcd_minor(url).await);
+            }
         }
-        if count > seats.len() / 2 {
-            warn!(
-                remedy = format!("stop this member, and run `mainstayctl member replace {id:x}`"),
-                "the other members run etcd, so this one cannot join them; do not use `recover`"
-            );
+        // The others get one period to elect a leader without our vote.
+        let is_outnumbered = minors.len() > voters.len() / 2;
+        if !std::mem::replace(&mut was_outnumbered, is_outnumbered) || !is_outnumbered {
+            continue;
         }
+        let (round, minor) = (board.survey(&seats).await, minors[0]);
+        let Some(local) = member.now() else { return };
+        let (disk, paths) = (local.runtime().disk(), &local.repairs().paths);
+        let history = local.repairs().report().history.unwrap_or_default();
+        let facts = round.facts(history.last, /* is_late */ true);
+        let outcome = match may_follow_etcd(&facts, &history, export::digest(local.reader())) {
+            false => Err("it may have writes that they lack".to_owned()),
+            true => launcher.try_settings(minor).map_err(|it| format!("etcd 3.{minor}: {it}")),
+        };
+        let follow = |()| {
+            let staged = export::stage_empty(&*disk, paths, ids, minor);
+            staged.and_then(|()| exchange::commit(&*disk, paths)).map_err(|it| it.to_string())
+        };
+        let Err(reason) = outcome.and_then(follow) else {
+            let why = "the other members run etcd; the old files stay in `before-switch`";
+            return local.driver().restart(why);
+        };
+        let remedy = replace_advice(ids.0.0);
+        warn!(reason, remedy, "the other members run etcd, and this one cannot join them");
     }
 }
 

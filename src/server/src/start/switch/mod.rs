@@ -140,6 +140,14 @@ impl Board {
         page.unwrap_or(Err(io::ErrorKind::TimedOut.into())).map_err(|it| format!("{url}: {it}"))
     }
 
+    /// Returns the minor version of the cluster, or else the program, of the etcd at a peer URL.
+    async fn etcd_minor(&self, url: &str) -> Option<u64> {
+        let (_, body) = self.page(url, "/version").await.ok()?;
+        let json: serde_json::Value = serde_json::from_slice(&body).ok()?;
+        let minor = |name: &str| json[name].as_str()?.split('.').nth(1)?.parse().ok();
+        minor("etcdcluster").or(minor("etcdserver"))
+    }
+
     /// Fetches the status of `seat`, whichever program has its ports. Only that member counts, and
     /// for our own seat, only this process.
     async fn ask(&self, seat: &Seat) -> Result<Status, String> {
@@ -211,6 +219,13 @@ impl Board {
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("a panic with this lock held ends the process")
+}
+
+fn replace_advice(member: u64) -> String {
+    format!(
+        "stop this member, save its data with `mainstayutl snapshot export` or a copy of its \
+         directory, and run `mainstayctl member replace {member:x}`"
+    )
 }
 
 fn takes_part(seat: &Seat) -> bool {

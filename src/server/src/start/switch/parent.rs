@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mainstay_config::{ClusterState, Config, Url, texts};
 use mainstay_identity::Seat;
-use mainstay_identity::switch::{Attempt, Ballot, Promise, Stage, Status, Step, way_in};
+use mainstay_identity::switch::{Attempt, Ballot, INDEX_GAP, Promise, Stage, Status, Step, way_in};
 use mainstay_member::common::StopReason;
 use mainstay_member::transport::grpc::target;
 use mainstay_net::{Connections, Endpoint, Options, Serving, request, serve};
@@ -26,11 +26,11 @@ use mainstay_store::datadir::import::{self, Import, ImportError};
 use mainstay_store::datadir::live_etcd::{self, Inspection, Preparation};
 use mainstay_store::datadir::{self, DataDirPaths, exchange};
 use mainstay_store::machine::backup::{Outline, Pass};
-use mainstay_types::Revision;
+use mainstay_types::{Index, Revision};
 use prost::Message as _;
 use tracing::{info, warn};
 
-use super::{Board, Checker, Launcher, PATIENCE, PEER_TIMEOUT, POLL, locked};
+use super::{Board, Checker, Launcher, PATIENCE, PEER_TIMEOUT, POLL, locked, replace_advice};
 use crate::start::certificates::Certificates;
 use crate::start::client_ports::{Traffic, client_ports};
 use crate::start::import::options;
@@ -166,6 +166,9 @@ impl Parent<'_> {
         let View { outline, inspection, .. } = locked(&self.view).clone();
         outline.iter().try_for_each(Outline::check_version).map_err(ImportError::from)?;
         let mut version = outline.as_ref().and_then(|it| it.membership.version());
+        if let Stage::Emptied { minor } = ballot.stage {
+            version = version.or(Some(Version::new(3, minor, 0)));
+        }
         let is_alone = inspection.seats.len() == 1
             || outline.is_some_and(|it| it.membership.members().count() == 1);
         let (is_untouched, is_new) =
@@ -209,10 +212,7 @@ impl Parent<'_> {
         for (url, page) in urls.iter().zip(pages) {
             let Ok((head, body)) = page else { continue };
             read_etcd(url, &head, &body)?;
-            let Ok((_, body)) = self.board.page(url, "/version").await else { continue };
-            let json: serde_json::Value = serde_json::from_slice(&body).ok()?;
-            let minor = |name: &str| json[name].as_str()?.split('.').nth(1)?.parse().ok();
-            version = minor("etcdcluster").or(minor("etcdserver")).map(|it| Version::new(3, it, 0));
+            version = self.board.etcd_minor(url).await.map(|it| Version::new(3, it, 0)).or(version);
         }
         version
     }
@@ -346,6 +346,8 @@ impl Parent<'_> {
     async fn decide(&self) -> Result<(), StartError> {
         let log = LogLimit::new(self.runtime, 15 * IDLE);
         let (mut next_round, mut waits_since) = (self.runtime.now(), None);
+        let began_at = locked(&self.view).outline.as_ref().map_or(0, |it| it.facts.index.0);
+        let mut installed = None;
         loop {
             self.runtime.sleep(if waits_since.is_some() { POLL } else { GLANCE }).await;
             if self.launcher.has_exited() {
@@ -358,9 +360,18 @@ impl Parent<'_> {
             if outline.attempts.is_empty() && waits_since.is_none() && now < next_round {
                 continue;
             }
+            // After a snapshot that is far ahead, etcd 3.6 and 3.7 reject all proposals until they
+            // apply another entry. Clearing an alarm that does not exist gives them one.
+            let index = outline.facts.index;
+            if index.0 > began_at + INDEX_GAP / 2 && *installed.get_or_insert(index) == index {
+                self.lift(Attempt::new(Index(0), 0)).await;
+            }
             let mut round = self.board.survey(&inspection.seats).await;
             next_round = self.runtime.now() + IDLE;
             round.present.iter().for_each(|it| self.board.status().learn_places(it));
+            let is_outnumbered =
+                round.present.iter().filter(|it| !it.runs_etcd && it.attempt.is_none()).count()
+                    > round.voters.len() / 2;
             // Equal flags give equal ids, so this etcd may have been set up again since a switch.
             round.present.retain(|it| match it.ballot.stage {
                 Stage::Switched(it) => {
@@ -379,6 +390,12 @@ impl Parent<'_> {
                 Step::Serve | Step::Lift(_) if self.minor().is_err() => {
                     return self.minor().map(drop);
                 }
+                Step::Serve if is_outnumbered => log.log("", "alone", |_, _| {
+                    warn!(
+                        remedy = replace_advice(round.own.member),
+                        "the other members run Mainstay, and this etcd may have writes that they lack"
+                    );
+                }),
                 Step::Serve | Step::Release => self.tidy(&round.own, &outline).await?,
                 Step::Wait if is_late => {
                     log.log("", "", |_, _| {
@@ -549,7 +566,7 @@ impl Parent<'_> {
                     if !before.preparing.is_empty() {
                         log.log("", "done", |_, _| info!("prepared for `mainstayctl switch`"));
                     }
-                    rest = rest.max(IDLE);
+                    (rest, rest_factor) = (rest.max(IDLE), REST_FACTOR);
                 }
                 Some(Ok((pass, false))) => {
                     let megabytes = (pass.converted_bytes + pass.reused_bytes) / 1_000_000;
