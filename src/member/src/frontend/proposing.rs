@@ -16,7 +16,7 @@ use mainstay_store::mvcc::{Cost, CostWalk};
 use mainstay_types::LeaseId;
 
 use super::chunked::Chunked;
-use super::handle::Caller;
+use super::handle::{Caller, Permitted};
 use super::local_member::LocalMember;
 use crate::common::ServeError;
 
@@ -55,16 +55,17 @@ const GRANT_TIME: Duration = Duration::from_secs(5);
 pub(super) async fn encode(
     local: &LocalMember,
     caller: &Caller,
-    command: &Arc<Command>,
+    command: Permitted<'_, Arc<Command>>,
 ) -> Result<(Bytes, Charge), ServeError> {
+    let command = command.get();
     check_tables(local, &caller.claim, &command.op)?;
-    let Size { ops, leases } = Size::of(&command.op);
-    for (id, added) in leases {
+    let size = Size::of(&command.op);
+    for (&id, &added) in &size.leases {
         // Box the rare paths in this function, so that they do not enlarge every write's future.
         Box::pin(local.resources().full_leases().check(local, caller, id, added)).await?;
     }
     let prepare = |command: &Command| (command.encode(), CostWalk::of(&command.op));
-    let (data, walk) = if ops <= INLINE_OPS_MAX {
+    let (data, walk) = if size.is_small() {
         prepare(command)
     } else {
         let (command, background) = (command.clone(), local.resources().background());
@@ -86,10 +87,20 @@ pub(super) async fn encode(
     Ok((data, caller.claim.reserve(cost).await?))
 }
 
+/// Rejects a transaction that only reads if its comparisons would scan too much.
+pub(super) async fn check_compares(
+    local: &LocalMember,
+    caller: &Caller,
+    txn: Permitted<'_, Txn>,
+) -> Result<(), ServeError> {
+    let walk = CostWalk::of_compares(txn.get());
+    if walk.is_done() { Ok(()) } else { Box::pin(afford(local, caller, walk)).await.map(drop) }
+}
+
 /// Computes a command's cost by scanning the key ranges that it touches, and rejects the command as
 /// soon as the cost is too high. A long scan runs in chunks on a background thread, and stops if
 /// the caller gives up.
-pub(super) async fn afford(
+async fn afford(
     local: &LocalMember,
     caller: &Caller,
     mut walk: CostWalk,
@@ -244,15 +255,20 @@ impl FullLeases {
 
 /// The size of a command, as far as it is known before it is encoded.
 #[derive(Default)]
-struct Size {
+pub(super) struct Size {
     /// The number of operations and comparisons in a transaction, including nested ones.
     ops: usize,
     /// For each lease, the memory for deleting the keys that the command attaches to it.
-    leases: BTreeMap<LeaseId, usize>,
+    pub(super) leases: BTreeMap<LeaseId, usize>,
 }
 
 impl Size {
-    fn of(op: &Op) -> Self {
+    /// Returns `true` if a serving thread may go through all operations.
+    pub(super) fn is_small(&self) -> bool {
+        self.ops <= INLINE_OPS_MAX
+    }
+
+    pub(super) fn of(op: &Op) -> Self {
         let mut size = Self::default();
         match op {
             Op::Put(put) => size.add_put(put),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_budget::Claim;
-use mainstay_command::{KeyRange, Rejection};
+use mainstay_command::{Command, KeyRange, Op, Rejection, Txn};
 use mainstay_runtime::timeout;
 use mainstay_store::auth::{Auth, Identity, Principal};
 use mainstay_types::Origin;
@@ -13,6 +13,7 @@ use crate::common::authentication::Credentials;
 use crate::common::error::ServeError;
 use crate::frontend::admin::Admin;
 use crate::frontend::context::Availability;
+use crate::frontend::proposing::Size;
 
 /// The sender of a request that passed [`Handle::admit`].
 ///
@@ -25,6 +26,17 @@ pub struct Caller {
     pub(in crate::frontend) origin: Origin,
     /// The claim to which the request's memory is charged.
     pub claim: Claim,
+}
+
+/// A request whose caller may access all keys that it names. Only the permission checks of
+/// [`Handle`] create one, and each check that looks at those keys demands one. Otherwise, an error
+/// such as "too expensive" would reveal whether a forbidden key exists.
+pub(in crate::frontend) struct Permitted<'a, T>(&'a T);
+
+impl<'a, T> Permitted<'a, T> {
+    pub(in crate::frontend) fn get(&self) -> &'a T {
+        self.0
+    }
 }
 
 /// The properties of a request that are checked before its content.
@@ -141,6 +153,47 @@ impl Handle {
         let who = self.identify(caller, &auth)?;
         check(&auth, &who).map_err(|rejection| self.rejected(rejection))?;
         Ok(auth)
+    }
+
+    /// Authorises a transaction that only reads. Also returns what [`Handle::permit`] returns.
+    pub(super) fn permit_reads<'a>(
+        &self,
+        caller: &Caller,
+        txn: &'a Txn,
+    ) -> Result<(Permitted<'a, Txn>, Arc<Auth>), ServeError> {
+        // Only writes look up the keys of a lease.
+        let auth = self.permit(caller, |auth, who| auth.permits_txn(who, txn, &|_, _| None))?;
+        Ok((Permitted(txn), auth))
+    }
+
+    /// Authorises a write of keys before it is proposed. This member may lag, so it catches up
+    /// before it denies, and the machine checks again. Other commands name no keys.
+    pub(super) async fn permit_write<'a>(
+        &self,
+        caller: &Caller,
+        command: &'a Arc<Command>,
+    ) -> Result<Permitted<'a, Arc<Command>>, ServeError> {
+        let names_keys = matches!(command.op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_));
+        let check = || Box::pin(self.check_write(caller, command));
+        if names_keys && self.is_auth_enabled() && check().await.is_err() {
+            self.read_barrier(caller).await?;
+            check().await?;
+        }
+        Ok(Permitted(command))
+    }
+
+    async fn check_write(&self, caller: &Caller, command: &Arc<Command>) -> Result<(), ServeError> {
+        let (auth, size) = (self.local.reader().auth(), Size::of(&command.op));
+        let (who, command) = (self.identify(caller, &auth)?, command.clone());
+        // The leases are checked below.
+        let check = move || auth.permits_op(&who, &command.op, &|_, _| None);
+        let checked = if size.is_small() { check() } else { self.job(caller, check).await? };
+        checked.map_err(|rejection| self.rejected(rejection))?;
+        let leases = Vec::from_iter(size.leases.into_keys());
+        if !leases.is_empty() {
+            self.permit_leases(caller, &leases, Auth::permits_lease_end).await?;
+        }
+        Ok(())
     }
 
     /// Repeats `check` after a read, if users or roles differ from `auth`, which the first check

@@ -12,12 +12,11 @@ use mainstay_command::{
 };
 use mainstay_command::{KeyValue, LongRange};
 use mainstay_store::auth::{Auth, Identity};
-use mainstay_store::mvcc::{CostWalk, Read};
+use mainstay_store::mvcc::Read;
 
 use super::access::Caller;
 use super::{CHUNK_BYTES, Handle};
 use crate::common::apply_metrics::count_read_only;
-use crate::common::authentication::Credentials;
 use crate::common::error::ServeError;
 use crate::frontend::proposing;
 
@@ -122,18 +121,12 @@ impl Handle {
             self.read_barrier(caller).await?;
         }
         self.check_serves_keys()?;
-        // The last argument of `permits_txn` looks up the keys of a lease. Only writes need that,
-        // so a stub will do.
         let txn = Arc::new(txn);
+        let (permitted, auth) = self.permit_reads(caller, &txn)?;
+        proposing::check_compares(&self.local, caller, permitted).await?;
         let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
-        let auth = self.permit(caller, check)?;
         let store = self.local.reader().store();
         let reading = || (store.clone(), txn.clone());
-        // Reject the transaction if its comparisons would scan too much.
-        let walk = CostWalk::of_compares(&txn);
-        if !walk.is_done() {
-            Box::pin(proposing::afford(&self.local, caller, walk)).await?;
-        }
         loop {
             // Try the fast paths: single keys on this thread, and short ranges as one background
             // chunk. `None` means that the transaction has to run as a long job.
@@ -175,8 +168,8 @@ impl Handle {
     }
 
     /// Proposes a client's command, and returns its outcome once this member has applied it. The
-    /// quota, the disk space and the memory cost are checked before proposing. The state machine
-    /// checks the caller's permissions when it applies the command.
+    /// permissions, the quota, the disk space and the memory cost are checked before proposing, in
+    /// that order. The state machine checks the permissions again when it applies the command.
     ///
     /// If users or roles change in between, the machine rejects the command without any effect,
     /// because its auth revision is outdated. This method then identifies the caller again and
@@ -190,13 +183,6 @@ impl Handle {
             Ok((auth.credential(&who.user), who))
         };
         let mut auth = self.local.reader().auth();
-        let is_anonymous = matches!(caller.credentials, Credentials::Nothing) && auth.is_enabled();
-        if is_anonymous && matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) {
-            // Reject anonymous writes before they are proposed. Otherwise, anybody could fill the
-            // logs of all members.
-            Box::pin(self.authenticated(caller)).await?;
-            auth = self.local.reader().auth();
-        }
         let (mut credential, mut who) = identify(&auth)?;
         loop {
             // Some commands must not enter the log without a user, because an older release would
@@ -204,9 +190,10 @@ impl Handle {
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
             let (of, sender) = (caller.origin, Sender::Client { credential });
             let driver = self.local.driver();
-            driver.check_space(&op).await?;
             let command = Arc::new(driver.command(sender, who.clone(), op));
-            let (data, charge) = proposing::encode(&self.local, caller, &command).await?;
+            let permitted = self.permit_write(caller, &command).await?;
+            driver.check_space(&command.op).await?;
+            let (data, charge) = proposing::encode(&self.local, caller, permitted).await?;
             let outdated = match driver.submit(of, &command, data, charge).await {
                 Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
                 result => return result,

@@ -60,7 +60,7 @@ impl Handle {
     ///
     /// Checking a lease takes about one key lookup per permission of the user. If that adds up to
     /// many lookups, they run in chunks on a background thread.
-    async fn permit_leases(
+    pub(super) async fn permit_leases(
         &self,
         caller: &Caller,
         leases: &[LeaseId],

@@ -21,6 +21,7 @@ use mainstay_store::cluster::{Alarm, Member, Membership};
 use mainstay_types::{ClusterId, NodeId, Revision, Term};
 use tokio::sync::Notify;
 
+pub(super) use self::access::Permitted;
 pub use self::access::{Admission, Caller, StreamGuard};
 use super::backup_stream::BackupStream;
 use super::chunked::Chunked;
