@@ -13,8 +13,8 @@
 //! - If the client leaves before it has the response, this member deletes the key. The request's
 //!   handler is dropped when the client leaves, so a separate task waits for the lock.
 //! - Each request writes its key, even if the key exists. This member deletes the key of a client
-//!   that has left only if no later request has written it. Otherwise, a client that repeats a
-//!   request could lose its lock without noticing. In etcd, this can happen.
+//!   that has left only if no other request can have got the lock with it. Otherwise, a client that
+//!   repeats a request could lose its lock without noticing. In etcd, this can happen.
 //!
 //! Other differences from etcd: a candidate whose key is deleted while it waits gets its error at
 //! once, in an election too. A token that expires during the wait does no harm.
@@ -92,6 +92,26 @@ impl Queue {
     pub(super) fn first(&self) -> Range {
         let sort = (SortOrder::Ascend, SortTarget::Create);
         Range { limit: 1, sort, ..Range::newest(self.range()) }
+    }
+
+    /// Returns the transaction that deletes the key of a request whose client has left, unless a
+    /// later request has written it. If an earlier request has created the key, it also stays if it
+    /// is first in the queue, because that request may have responded by now.
+    fn withdrawal(&self, place: &Place, is_new: bool) -> Txn {
+        let mut withdraw =
+            if_created_at(&place.key, 0, vec![TxnOp::DeleteRange(delete(&place.key))]);
+        withdraw.compares[0].target = CompareTarget::Mod;
+        withdraw.compares[0].operand = Operand::Mod(place.written.0);
+        if is_new {
+            return withdraw;
+        }
+        let is_first = Compare {
+            range: self.range(),
+            result: CompareResult::Greater,
+            target: CompareTarget::Create,
+            operand: Operand::Create(place.created.0 - 1),
+        };
+        Txn { compares: vec![is_first], success: Vec::new(), failure: vec![TxnOp::Txn(withdraw)] }
     }
 
     /// Returns the range request that finds the last key created before revision `created`.
@@ -277,13 +297,12 @@ impl Api {
         };
         // Resolve the caller's token to its user now, because the token may expire during the wait.
         let caller = self.handle.pin_user(&caller, &queue.range()).unwrap_or(caller);
-        let mut waited = false;
         let owned = tokio::select! {
             biased;
             () = reply.closed() => None,
-            owned = self.first_in_queue(&caller, &queue, &place, gone, &mut waited) => Some(owned),
+            owned = self.first_in_queue(&caller, &queue, &place, gone) => Some(owned),
         };
-        let (key, written) = (place.key.clone(), place.written);
+        let withdrawal = queue.withdrawal(&place, is_new);
         let has_response = match owned {
             Some(Ok(revision)) => {
                 let (confirm, confirmed) = oneshot::channel();
@@ -295,24 +314,19 @@ impl Api {
             }
             None => false,
         };
-        // Keep a key that existed before and was already first in the queue. An earlier request may
-        // have given this client the lock, and deleting the key would silently release it.
-        let is_known = !is_new && !waited;
-        if !has_response && !is_known {
-            self.withdraw(&caller, &key, written).await;
+        if !has_response {
+            self.withdraw(&caller, withdrawal).await;
         }
     }
 
     /// Waits until a candidate is the owner, and returns the revision of the read that showed this.
-    /// Fails with the message `gone` if the candidate's key is deleted first. Sets `waited` if
-    /// another candidate was ahead.
+    /// Fails with the message `gone` if the candidate's key is deleted first.
     async fn first_in_queue(
         &self,
         caller: &Caller,
         queue: &Queue,
         place: &Place,
         gone: &str,
-        waited: &mut bool,
     ) -> Result<Revision, Status> {
         loop {
             let own = Range::newest(KeyRange::One(place.key.clone()));
@@ -330,7 +344,6 @@ impl Api {
             let Some(before) = first_key(&read.responses[1]) else {
                 return Ok(read.revision);
             };
-            *waited = true;
             let keys = [&before.key, &place.key].map(|key| KeyRange::One(key.clone()));
             Changes::watch(self, caller, &keys, read.revision, /* only_deletes */ true)?
                 .next()
@@ -384,11 +397,7 @@ impl Api {
         }
     }
 
-    /// Deletes the key of a client that has left, unless the key was modified after `written`.
-    async fn withdraw(&self, caller: &Caller, key: &Bytes, written: Revision) {
-        let mut withdraw = if_created_at(key, 0, vec![TxnOp::DeleteRange(delete(key))]);
-        withdraw.compares[0].target = CompareTarget::Mod;
-        withdraw.compares[0].operand = Operand::Mod(written.0);
+    async fn withdraw(&self, caller: &Caller, withdraw: Txn) {
         for _ in 0..WITHDRAWALS_MAX {
             match self.handle.propose(caller, Op::Txn(withdraw.clone())).await {
                 Ok(_) | Err(ServeError::Stopped) => return,
