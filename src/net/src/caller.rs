@@ -9,6 +9,7 @@ use http::{Extensions, HeaderValue};
 use mainstay_budget::{Account, Budget, Claim, Pool, RequestKind, Shortage};
 use mainstay_types::{ConnectionId, Origin};
 
+use crate::connections::Slot;
 use crate::http2::pipelining::Pipeline;
 use crate::http2::stream_executor::Starter;
 use crate::lock;
@@ -43,6 +44,28 @@ pub struct ConnectionInfo {
     /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo`
     /// until it closes the connection.
     pub(crate) _open: Option<Arc<dyn Any + Send + Sync>>,
+    pub(crate) slot: Option<Arc<Slot>>,
+}
+
+impl ConnectionInfo {
+    /// Completes when the connection must give its memory or its descriptor to another one. After a
+    /// WebSocket upgrade, the handler must wait for this.
+    pub fn evicted(&self) -> impl Future<Output = ()> + use<> {
+        let (claim, slot) = (self.memory.claim.clone(), self.slot.clone());
+        async move {
+            let Some(slot) = slot else { return claim.shed().await };
+            tokio::select! {
+                biased;
+                () = claim.shed() => {}
+                () = slot.displaced() => {}
+            }
+        }
+    }
+
+    /// Notes that the other side has proved its right to be here.
+    pub(crate) fn confirm(&self) {
+        self.slot.iter().for_each(|it| it.confirm());
+    }
 }
 
 /// Returns the origin of a request with these extensions.
@@ -99,8 +122,7 @@ impl ConnectionMemory {
         }
     }
 
-    /// Returns the memory claim of the connection itself. After a WebSocket upgrade, the handler
-    /// must close the connection if the budget sheds this claim.
+    /// Returns the memory claim of the connection itself.
     pub fn claim(&self) -> &Claim {
         &self.claim
     }

@@ -22,6 +22,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 mod caller;
 mod channel;
+mod connections;
 pub mod grpc;
 mod http1_client;
 mod http2;
@@ -32,11 +33,12 @@ pub mod tls;
 
 pub use caller::{ConnectionInfo, ConnectionMemory, origin};
 pub use channel::{Change, Channel, ChannelOptions, Page, was_not_sent};
+pub use connections::Connections;
 pub use http1_client::{fetch, request};
 pub use listener::body::RequestBody;
 pub use listener::serve::{Handler, Serving, serve, serve_on};
 pub use listener::threads::Threads;
-pub use options::{Connections, Endpoint, Http2, Options, Payers, Protocols, Security};
+pub use options::{Endpoint, Http2, Options, Payers, Protocols, Security};
 
 /// Locks a mutex and ignores poisoning. Use it only for data that is consistent after every call.
 fn lock<T>(content: &Mutex<T>) -> MutexGuard<'_, T> {

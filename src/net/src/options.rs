@@ -1,15 +1,13 @@
 //! The settings of listeners and of HTTP/2.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::request::Parts;
 use mainstay_budget::{Account, Budget, Pool, RequestKind};
-use mainstay_types::ConnectionId;
-use tokio::sync::Semaphore;
 
 use super::caller::ConnectionInfo;
+use super::connections::Connections;
 use super::tls::ServerTls;
 
 #[derive(Clone)]
@@ -46,7 +44,7 @@ impl Options {
                 Endpoint::Client | Endpoint::Metrics => Http2::with_window(REQUEST_WINDOW),
             },
             ping_interval_min: Duration::from_secs(5),
-            connections: Arc::default(),
+            connections: Connections::at_most(usize::MAX),
             budget: None,
             payers: None,
             handshake_timeout: Duration::from_secs(10),
@@ -58,37 +56,6 @@ impl Options {
 /// Returns the account that pays for a request, and the kind of the request.
 pub type Payers =
     Arc<dyn Fn(&Parts, &ConnectionInfo) -> (Option<Account>, RequestKind) + Send + Sync>;
-
-/// The maximum number of connections that several listeners may serve together.
-///
-/// Each connection needs a descriptor of the process. Without a limit, idle clients could use all
-/// of them, and the next file of the WAL could not be opened.
-#[derive(Debug)]
-pub struct Connections {
-    pub(super) free: Arc<Semaphore>,
-    pub(super) max: usize,
-    /// The number of connections ever opened, from which their ids are assigned.
-    count: AtomicU64,
-}
-
-impl Connections {
-    /// Creates a limit of `max` connections.
-    pub fn at_most(max: usize) -> Arc<Self> {
-        let max = max.min(Semaphore::MAX_PERMITS);
-        Arc::new(Self { free: Arc::new(Semaphore::new(max)), max, count: AtomicU64::new(0) })
-    }
-
-    pub(super) fn next_id(&self) -> ConnectionId {
-        ConnectionId(self.count.fetch_add(1, Ordering::Relaxed) + 1)
-    }
-}
-
-impl Default for Connections {
-    fn default() -> Self {
-        let max = Semaphore::MAX_PERMITS;
-        Self { free: Arc::new(Semaphore::new(max)), max, count: AtomicU64::new(0) }
-    }
-}
 
 /// The kind of client that connects to a listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -49,14 +49,15 @@ pub(crate) async fn connection(
         options.endpoint.connection_pool(),
         &address,
     );
-    let (claim, connection) = (memory.claim().clone(), options.connections.next_id());
     let mut caller = ConnectionInfo {
-        connection,
+        connection: open.slot.id,
+        slot: Some(open.slot.clone()),
         address,
         memory,
         _open: Some(open),
         ..ConnectionInfo::default()
     };
+    let evicted = caller.evicted();
     let served = async {
         let opened = tokio::select! {
             biased;
@@ -69,6 +70,7 @@ pub(crate) async fn connection(
         let Some((socket, version, ahead)) = opened else { return Ok(()) };
         if let Some(identity) = &caller.identity {
             caller.memory.certified(identity.common_name(), options.endpoint.pool());
+            caller.confirm();
         }
         let socket = cork_reading(socket, ahead, Socket::read_from);
         if version != http::Version::HTTP_2 {
@@ -81,7 +83,7 @@ pub(crate) async fn connection(
     };
     let result = tokio::select! {
         biased;
-        () = claim.shed() => Err(SHED.into()),
+        () = evicted => Err(SHED.into()),
         result = served => result,
     };
     if let Err(error) = result {

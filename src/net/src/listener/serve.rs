@@ -17,8 +17,8 @@
 //! - A slow or silent client needs one task and limited memory, and it does not delay other
 //!   clients. The handshake and the detection of the protocol happen in the task of the connection,
 //!   with a time limit.
-//! - If the limit [`Options::connections`] is reached, no connection is accepted until another one
-//!   has ended. Further connections wait in the queue of the kernel.
+//! - If the limit [`Options::connections`] is reached, a new connection waits until another one has
+//!   ended or given way. Further connections wait in the queue of the kernel.
 //! - An error of `accept` never ends the loop.
 //! - Clients cannot fill the log. A listener writes one line per [`WARN_INTERVAL`] about each
 //!   problem, and a limited number about all problems together ([`LogLimit`]).
@@ -34,12 +34,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use mainstay_runtime::{Address, Executor, Listener, LogLimit, Runtime, Stream, latest, timeout};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tower_service::Service;
 
 use super::body::RequestBody;
 use super::connection::connection;
 use super::threads::{Place, Threads};
+use crate::connections::Slot;
 use crate::http2::hyper_rt::Clock;
 use crate::options::Options;
 
@@ -261,19 +262,19 @@ async fn accept<S: Handler>(
                 return;
             }
             accepted = async {
-                if connections.free.available_permits() == 0 {
+                let stream = listener.accept().await?;
+                if connections.is_full() {
                     let max = connections.max;
                     problems.log("", "too many connections", |since, left_out| {
                         tracing::warn!(address, max, since, left_out, "too many connections; new \
-                            ones wait until others end");
+                            ones displace those without a login, or wait");
                     });
                 }
-                let permit = connections.free.clone().acquire_owned().await;
-                let permit = permit.expect("the semaphore is never closed");
-                listener.accept().await.map(|stream| (stream, permit))
+                let slot = connections.enter(runtime, &stream.peer_addr()).await;
+                std::io::Result::Ok((stream, slot))
             } => accepted,
         };
-        let (stream, permit) = match accepted {
+        let (stream, slot) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
                 problems.log("", &error.to_string(), |since, left_out| {
@@ -291,7 +292,7 @@ async fn accept<S: Handler>(
         let Site { shared, service } = &sites[place.number];
         let (shared, service, mut phases) = (shared.clone(), service.clone(), phases.clone());
         let moves = place.number != 0;
-        let open = Arc::new(Open::new(stats, &alive, permit, place));
+        let open = Arc::new(Open::new(stats, &alive, slot, place));
         let runtime = shared.runtime.clone();
         runtime.spawn(Executor::Serve, "connection", async move {
             let Some(stream) = moved(stream, moves) else { return };
@@ -322,20 +323,15 @@ fn moved(stream: Box<dyn Stream>, moves: bool) -> Option<Box<dyn Stream>> {
 pub(crate) struct Open {
     stats: Arc<Stats>,
     _alive: mpsc::Sender<Infallible>,
-    _permit: OwnedSemaphorePermit,
+    pub(super) slot: Arc<Slot>,
     _place: Place,
 }
 
 impl Open {
-    fn new(
-        stats: &Arc<Stats>,
-        alive: &mpsc::Sender<Infallible>,
-        permit: OwnedSemaphorePermit,
-        place: Place,
-    ) -> Self {
+    fn new(stats: &Arc<Stats>, alive: &mpsc::Sender<Infallible>, slot: Slot, place: Place) -> Self {
         stats.open.fetch_add(1, Ordering::Relaxed);
         stats.accepted.fetch_add(1, Ordering::Relaxed);
-        Self { stats: stats.clone(), _alive: alive.clone(), _permit: permit, _place: place }
+        Self { stats: stats.clone(), _alive: alive.clone(), slot: Arc::new(slot), _place: place }
     }
 }
 

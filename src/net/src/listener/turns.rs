@@ -49,6 +49,10 @@ pub(super) fn admit(
     };
     let claim = account.map(|account| caller.memory.admit(head, account, kind));
     let claim = claim.transpose()?.unwrap_or_default();
+    let pool = claim.pool().unwrap_or(shared.options.endpoint.pool());
+    if pool != mainstay_budget::Pool::Unauthenticated {
+        caller.confirm();
+    }
     if let Some(identity) = &caller.identity {
         head.extensions.insert(identity.clone());
     }

@@ -404,7 +404,7 @@ async fn assemble_server(
     startup_log::log_startup(&config, exists);
     let add_remedy =
         |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
-    let (for_clients, for_peers) = connection_limits(runtime.descriptors_max());
+    let [for_clients, for_peers, for_metrics] = connection_limits(runtime.descriptors_max());
     let (dial, flags) = (tls.dial.clone(), remedy::recover_flags(&config));
     let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags));
     let (mut peer_sockets, mut metrics_sockets, mut client_sockets) =
@@ -420,7 +420,7 @@ async fn assemble_server(
     }
     for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
         let mut options = Options::new(Endpoint::Metrics, tls.client_security(&[url]));
-        options.connections = for_clients.clone();
+        options.connections = for_metrics.clone();
         metrics_sockets.push(Port::new(listener, options));
     }
     for (port, listener) in client_ports.iter().zip(client_listeners) {
@@ -603,11 +603,12 @@ fn start_corruption_checks(config: &Config, runtime: &Runtime, local: &LocalMemb
     drop(runtime.spawn(Executor::Serve, "step-aside", task));
 }
 
-/// Divides the file descriptors of the process between the connections of clients, the connections
-/// of peers, and the files of the log and the store. Returns the limits for clients and for peers.
-fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>) {
+/// Divides the file descriptors of the process, so that no kind of port can starve another one or
+/// the files. Returns the limits for the ports of clients, peers and metrics, in that order.
+fn connection_limits(descriptors: usize) -> [Arc<Connections>; 3] {
     let reserved = DESCRIPTORS_RESERVED.min(descriptors / 2);
-    (Connections::at_most(descriptors - reserved), Connections::at_most(reserved * 2 / 3))
+    let metrics = ((descriptors - reserved) / 32).clamp(1, 1024);
+    [descriptors - reserved - metrics, reserved * 2 / 3, metrics].map(Connections::at_most)
 }
 
 /// Starts the tasks that detect when this member needs a repair, and the one that promotes rejoined

@@ -1,0 +1,135 @@
+//! Limits the number of connections, because each one needs a descriptor, and so does the WAL.
+//!
+//! A connection is a *stranger* until it has shown a valid certificate, or has sent a request that
+//! needs no further login. When all slots are taken, a new connection displaces the oldest stranger
+//! from the address that has the most. Other connections never lose their slots.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mainstay_runtime::{Instant, Runtime, timeout};
+use mainstay_types::ConnectionId;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use crate::lock;
+
+/// While there are fewer strangers than this, each gets [`GRACE`] to prove itself. Otherwise, a
+/// burst of clients at the last free slot would abort each other's handshakes.
+const CROWD: usize = 16;
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The limit that several listeners share.
+#[derive(Debug)]
+pub struct Connections {
+    free: Arc<Semaphore>,
+    pub(crate) max: usize,
+    strangers: Mutex<Strangers>,
+}
+
+#[derive(Debug, Default)]
+struct Strangers {
+    by_host: BTreeMap<String, BTreeMap<ConnectionId, Stranger>>,
+    /// The hosts of `by_host`, ordered by the number of their connections, and then by the age of
+    /// the oldest one.
+    ranking: BTreeSet<(usize, std::cmp::Reverse<ConnectionId>, String)>,
+    count: usize,
+    last_id: u64,
+}
+
+#[derive(Debug)]
+struct Stranger {
+    since: Instant,
+    displaced: Arc<Notify>,
+}
+
+impl Strangers {
+    fn edit(&mut self, host: &str, edit: impl FnOnce(&mut BTreeMap<ConnectionId, Stranger>)) {
+        let rank = |of: &BTreeMap<ConnectionId, _>| {
+            Some((of.len(), std::cmp::Reverse(*of.keys().next()?), host.to_owned()))
+        };
+        let mut of_host = self.by_host.remove(host).unwrap_or_default();
+        rank(&of_host).inspect(|it| _ = self.ranking.remove(it));
+        self.count -= of_host.len();
+        edit(&mut of_host);
+        self.count += of_host.len();
+        if let Some(rank) = rank(&of_host) {
+            self.ranking.insert(rank);
+            self.by_host.insert(host.to_owned(), of_host);
+        }
+    }
+
+    fn displace_one(&mut self, now: Instant) {
+        let Some((.., host)) = self.ranking.last().cloned() else { return };
+        let is_crowd = self.count >= CROWD;
+        self.edit(&host, |of_host| {
+            let oldest =
+                of_host.first_entry().filter(|it| is_crowd || now >= it.get().since + GRACE);
+            oldest.into_iter().for_each(|it| it.remove().displaced.notify_one());
+        });
+    }
+}
+
+impl Connections {
+    pub fn at_most(max: usize) -> Arc<Self> {
+        let max = max.min(Semaphore::MAX_PERMITS);
+        Arc::new(Self { free: Arc::new(Semaphore::new(max)), max, strangers: Mutex::default() })
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.free.available_permits() == 0
+    }
+
+    /// Waits for a slot for a new connection from `address`.
+    pub(crate) async fn enter(self: &Arc<Self>, runtime: &Runtime, address: &str) -> Slot {
+        let _permit = loop {
+            if let Ok(permit) = self.free.clone().try_acquire_owned() {
+                break permit;
+            }
+            lock(&self.strangers).displace_one(runtime.now());
+            if let Ok(permit) = timeout(runtime, GRACE / 4, self.free.clone().acquire_owned()).await
+            {
+                break permit.expect("the semaphore is never closed");
+            }
+        };
+        let host = address.rsplit_once(':').unwrap_or_default().0.to_owned();
+        let (mut strangers, displaced) = (lock(&self.strangers), Arc::<Notify>::default());
+        strangers.last_id += 1;
+        let id = ConnectionId(strangers.last_id);
+        let stranger = Stranger { since: runtime.now(), displaced: displaced.clone() };
+        strangers.edit(&host, |of_host| drop(of_host.insert(id, stranger)));
+        Slot { id, host, displaced, is_stranger: true.into(), of: self.clone(), _permit }
+    }
+}
+
+/// The place of one open connection.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    pub(crate) id: ConnectionId,
+    host: String,
+    displaced: Arc<Notify>,
+    is_stranger: AtomicBool,
+    of: Arc<Connections>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Slot {
+    /// Protects the connection from being displaced.
+    pub(crate) fn confirm(&self) {
+        if self.is_stranger.swap(false, Ordering::Relaxed) {
+            lock(&self.of.strangers).edit(&self.host, |of_host| drop(of_host.remove(&self.id)));
+        }
+    }
+
+    /// Completes when the connection must be closed.
+    pub(crate) async fn displaced(&self) {
+        self.displaced.notified().await;
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.confirm();
+    }
+}
