@@ -119,6 +119,20 @@ struct Sizes {
     log: usize,
 }
 
+impl Sizes {
+    fn new(bytes: usize, request_bytes_max: usize) -> Self {
+        let [budget, request] = [bytes, request_bytes_max].map(|it| it.min(usize::MAX / 64));
+        Self {
+            budget,
+            clients: budget / 8 * 7,
+            margin: budget / 64,
+            room_min: ROOM_MIN.max(6 * request),
+            peers: (budget / 10).max(8 * request),
+            log: (budget / 12).max(2 * request),
+        }
+    }
+}
+
 /// The reason why a request does not get memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Shortage {
@@ -175,9 +189,10 @@ pub struct Demand {
 pub struct Budget(Arc<Shared>);
 
 struct Shared {
-    sizes: Sizes,
+    bytes: AtomicUsize,
+    request_bytes_max: usize,
     /// The memory that the process may use.
-    usable: usize,
+    usable: AtomicUsize,
     reported: [AtomicUsize; Pool::ALL.len()],
     /// The sum of all increases of `reported`, for [`Demand`].
     reported_growth: AtomicUsize,
@@ -191,18 +206,11 @@ impl Budget {
     /// Creates a budget of `bytes`. The pools always have room for a few requests of
     /// `request_bytes_max`, even if that exceeds the budget.
     pub fn new(runtime: &Runtime, bytes: usize, request_bytes_max: usize) -> Self {
-        let [budget, request] = [bytes, request_bytes_max].map(|it| it.min(usize::MAX / 64));
-        let sizes = Sizes {
-            budget,
-            clients: budget / 8 * 7,
-            margin: budget / 64,
-            room_min: ROOM_MIN.max(6 * request),
-            peers: (budget / 10).max(8 * request),
-            log: (budget / 12).max(2 * request),
-        };
+        let sizes = Sizes::new(bytes, request_bytes_max);
         Self(Arc::new(Shared {
-            sizes,
-            usable: runtime.memory().usable(),
+            bytes: bytes.into(),
+            request_bytes_max,
+            usable: runtime.memory().usable().into(),
             reported: Default::default(),
             reported_growth: AtomicUsize::new(0),
             ledger: Mutex::new(Ledger::new(sizes)),
@@ -223,14 +231,30 @@ impl Budget {
         memory.limit.map_or(shared, limited).max(BYTES_MIN)
     }
 
-    pub fn bytes(&self) -> usize {
-        self.0.sizes.budget
+    /// Follows a new memory limit of `usable` bytes with a budget of `bytes`. If a pool no longer
+    /// fits, newcomers are rejected until it does.
+    pub fn resize(&self, bytes: usize, usable: usize) {
+        self.0.bytes.store(bytes, Ordering::Relaxed);
+        self.0.usable.store(usable, Ordering::Relaxed);
+        self.ledger().resize(self.sizes());
     }
 
-    /// Returns the maximum bytes that a pool may use. The result is constant, except for
-    /// `Pool::Tables`.
+    /// Returns the memory that the whole process may use, in bytes.
+    pub fn usable(&self) -> usize {
+        self.0.usable.load(Ordering::Relaxed)
+    }
+
+    fn sizes(&self) -> Sizes {
+        Sizes::new(self.0.bytes.load(Ordering::Relaxed), self.0.request_bytes_max)
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.sizes().budget
+    }
+
+    /// Returns the maximum bytes that a pool may use now.
     pub fn limit(&self, pool: Pool) -> usize {
-        let Sizes { budget, clients, peers, log, .. } = self.0.sizes;
+        let Sizes { budget, clients, peers, log, .. } = self.sizes();
         match pool {
             Pool::Clients | Pool::Unauthenticated => clients,
             Pool::Peers => peers,
@@ -256,7 +280,7 @@ impl Budget {
     /// Returns `(shared, slack)`: the bytes available to a log entry and the long-lived memory
     /// together, and the minimum that each of the two always gets.
     fn entry_limits(&self) -> (usize, usize) {
-        (self.0.usable.saturating_sub(OUTSIDE_BYTES_MIN) / 3 * 2, self.0.usable / 8)
+        (self.usable().saturating_sub(OUTSIDE_BYTES_MIN) / 3 * 2, self.usable() / 8)
     }
 
     /// Disconnects the heaviest clients if they leave too little memory to apply a committed entry.
@@ -293,7 +317,7 @@ impl Budget {
     pub fn cache_bytes(&self) -> usize {
         let ledger = self.ledger();
         let unused = ledger.unused().saturating_sub(ledger[Pool::Unauthenticated].sums.total());
-        (unused / 6).clamp(self.0.sizes.margin, self.bytes() / 12)
+        (unused / 6).clamp(self.sizes().margin, self.bytes() / 12)
     }
 
     /// Resizes the clients' pool to fit the memory that the process really has left. Also logs the
@@ -302,7 +326,7 @@ impl Budget {
         let (real, now) = (self.0.runtime.anonymous_bytes().unwrap_or(0), self.0.runtime.now());
         // Treat only 7/8 of the usable memory as available. The kernel and the program's code need
         // the rest.
-        self.ledger().fit((self.0.usable / 8 * 7).cast_signed() - real.cast_signed(), now);
+        self.ledger().fit((self.usable() / 8 * 7).cast_signed() - real.cast_signed(), now);
         let Some((client, reason)) = self.ledger().unlogged.take() else { return };
         *lock(&self.0.last_rejection) = Some(self.0.runtime.now());
         self.0.log.log(&client, reason, |since, _| {

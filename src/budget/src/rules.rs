@@ -10,7 +10,7 @@ use mainstay_runtime::Instant;
 use mainstay_types::IdentityId;
 
 use crate::ledger::{AccountId, ClaimId, ClaimRow, Ledger, PREPAID, Sums, Ticket, Waiter};
-use crate::{Pool, ROOM_MIN, Shortage};
+use crate::{Pool, ROOM_MIN, Shortage, Sizes};
 
 /// The interval between checks for a stuck queue (`Ledger::review`). Each check visits all claims.
 pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -63,6 +63,16 @@ impl Ledger {
             used.saturating_add_signed(free).clamp(self.sizes.clients / 2, self.sizes.clients);
         self.loan.take_if(|(_, end)| *end <= now);
         self.clients = self.loan.map_or(self.clients, |(most, _)| self.clients.min(most));
+        self.serve_waiters();
+    }
+
+    pub(crate) fn resize(&mut self, sizes: Sizes) {
+        (self.sizes, self.clients) = (sizes, sizes.clients);
+        for pool in Pool::SHARED {
+            let all = self.identities.iter();
+            let large = all.filter(|(_, it)| it.pool == pool && it.sums.held > sizes.margin);
+            self[pool].large = large.map(|(id, _)| id).collect();
+        }
         self.serve_waiters();
     }
 

@@ -121,16 +121,23 @@ pub(crate) fn leave_to_worker() -> bool {
 
 /// Starts the worker that periodically returns free memory to the kernel.
 pub(crate) fn give_back(runtime: &Runtime) {
-    let millis = (runtime.memory().usable() / BYTES_PER_MILLISECOND).max(50);
-    let pause = PAUSE_MAX.min(Duration::from_millis(millis as u64));
-    // Lower the worker's priority only if memory is plentiful, because a low-priority thread hardly
-    // runs while the member is busy.
-    let (worker, clock) = (runtime.computer("memory", pause == PAUSE_MAX), runtime.clone());
+    let clock = runtime.clone();
     drop(runtime.spawn(Executor::Serve, "give memory back", async move {
         loop {
-            clock.sleep(pause).await;
-            // SAFETY: Any thread may call this function at any time.
-            worker.run(|| unsafe { mi_collect(true) });
+            let usable = clock.memory().usable();
+            let millis = (usable / BYTES_PER_MILLISECOND).max(50);
+            let pause = PAUSE_MAX.min(Duration::from_millis(millis as u64));
+            // Lower the worker's priority only if memory is plentiful, because a low-priority
+            // thread hardly runs while the member is busy.
+            let worker = clock.computer("memory", pause == PAUSE_MAX);
+            while clock.memory().usable() == usable {
+                let until = clock.now() + Duration::from_secs(5);
+                while clock.now() < until {
+                    clock.sleep(pause).await;
+                    // SAFETY: Any thread may call this function at any time.
+                    worker.run(|| unsafe { mi_collect(true) });
+                }
+            }
         }
     }));
 }

@@ -346,7 +346,7 @@ impl Driver {
         // would immediately believe that all other members had been silent.
         let late = buggify!("driver_ticks_late", 2, 1);
         self.next_tick = now + interval * late;
-        self.consensus.tick(now);
+        self.consensus.tick(now, self.settings.budget.limit(Pool::Log));
         self.pending_requests.expire(now, || TimeoutCause {
             own: self.settings.id,
             leader: self.consensus.node().leader(),
@@ -369,7 +369,9 @@ impl Driver {
             .budget
             .report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
         let store = reader.store();
-        store.storage().fit_read_ahead(self.settings.cache_bytes);
+        // An estimate of how much of the store's file fits into the kernel's page cache.
+        let budget = &self.settings.budget;
+        store.storage().fit_read_ahead(budget.usable().saturating_sub(budget.bytes() / 3 * 2) / 2);
         store.storage().fit_caches(self.settings.budget.cache_bytes());
         self.settings.budget.tick();
         if cfg!(debug_assertions) {

@@ -22,8 +22,6 @@ pub struct Settings {
     pub catchup_entries: u64,
     /// The number of applied entries after which the log in memory is trimmed again.
     pub trim_every: u64,
-    /// About how much of the store's file the kernel can keep in memory.
-    pub cache_bytes: usize,
     pub quota_bytes: Option<u64>,
     /// Whether urgent proposals overtake others.
     pub priority_requests: bool,

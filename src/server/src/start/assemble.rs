@@ -17,6 +17,7 @@ use mainstay_member::driver::{Driver, Event, PeerInbox, Settings};
 use mainstay_member::frontend::{
     ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls,
 };
+use mainstay_member::maintenance::Periodic;
 use mainstay_member::transport::grpc::Silence;
 use mainstay_member::transport::{Hello, Inbox, Transport};
 use mainstay_metrics::Metrics;
@@ -38,6 +39,9 @@ const BOOT_RANDOM_BITS: u32 = 24;
 /// How long compacted history is kept for a synced watcher that has fallen behind. The watcher has
 /// between one and two of these periods to catch up before it is cancelled.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
+
+/// The time between two readings of the memory limit.
+const LIMIT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The parts that [`assemble`] makes, except the driver.
 pub(super) struct Assembled {
@@ -147,9 +151,6 @@ pub(super) fn assemble(
             request_timeout: config.request_timeout(),
             catchup_entries: config.snapshot_catchup_entries,
             trim_every: config.snapshot_count,
-
-            // An estimate of how much of the store's file fits into the kernel's page cache.
-            cache_bytes: runtime.memory().usable().saturating_sub(budget.bytes() / 3 * 2) / 2,
             quota_bytes: config.quota_backend_bytes,
             priority_requests: config.feature_gates.enabled(Feature::PriorityRequest),
             election_ticks: config.election_ticks(),
@@ -204,7 +205,28 @@ pub(super) fn budget_bytes(config: &Config, runtime: &Runtime) -> usize {
 
 fn budget(config: &Config, runtime: &Runtime) -> Budget {
     let budget = Budget::new(runtime, budget_bytes(config, runtime), config.max_request_bytes);
-    let (budget_bytes, usable_bytes) = (budget.bytes(), runtime.memory().usable());
+    log_budget(&budget);
+    budget
+}
+
+/// Resizes the budget when the memory limit changes, as in Kubernetes' in-place resize. `chosen` is
+/// the value of `--memory-budget-bytes`.
+pub(super) async fn follow_memory_limit(mut member: Periodic, chosen: Option<usize>) {
+    let (worker, mut last) = (member.runtime().worker("memory limit"), None);
+    while let Some(budget) = member.after(LIMIT_INTERVAL).await.map(|it| it.budget().clone()) {
+        let runtime = member.runtime().clone();
+        let Some(memory) = worker.ask(move || runtime.memory()).await else { return };
+        // A file that cannot be read looks like no limit, so a rise must be seen twice.
+        let is_certain = last.replace(memory.usable()) >= Some(memory.usable());
+        if is_certain && memory.usable() != budget.usable() {
+            budget.resize(chosen.unwrap_or_else(|| Budget::default_bytes(memory)), memory.usable());
+            log_budget(&budget);
+        }
+    }
+}
+
+fn log_budget(budget: &Budget) {
+    let (budget_bytes, usable_bytes) = (budget.bytes(), budget.usable());
     if budget_bytes > usable_bytes / 5 * 4 {
         tracing::warn!(
             budget_bytes,
@@ -215,7 +237,6 @@ fn budget(config: &Config, runtime: &Runtime) -> Budget {
     } else {
         tracing::info!(budget_bytes, usable_bytes, "set the memory budget");
     }
-    budget
 }
 
 /// Returns how long a connection to another member may be silent.

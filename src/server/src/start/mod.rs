@@ -569,6 +569,8 @@ fn start_maintenance(
     let watch =
         disk_monitor::watch(runtime.clone(), local.clone(), dirs, config.auto_disarm_nospace);
     drop(runtime.spawn(Executor::Serve, "disk-space", watch));
+    let task = assemble::follow_memory_limit(Periodic::new(local), config.memory_budget_bytes);
+    drop(runtime.spawn(Executor::Serve, "memory limit", task));
     let retention = match config.auto_compaction {
         AutoCompaction::Off => None,
         AutoCompaction::Periodic(period) => Some(Retention::Period(period)),

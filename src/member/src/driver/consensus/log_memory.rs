@@ -34,6 +34,9 @@ const LAG_ELECTIONS: usize = 2;
 /// Decides when to trim the in-memory log and when to apply backpressure. See the module docs.
 pub(in crate::driver) struct LogMemory {
     limit: usize,
+    /// The limit at the start, from which the node has its own limits. Beyond it, the node would
+    /// reject proposals that should wait.
+    limit_max: usize,
     /// The log's last index at each of the last `lag_ticks` ticks, oldest first. A follower that
     /// has not reached the oldest one lags too much to be waited for.
     ends: VecDeque<Index>,
@@ -51,7 +54,11 @@ pub(in crate::driver) fn bytes_after(node: &Node, index: Index) -> usize {
 impl LogMemory {
     pub(in crate::driver) fn new(limit: usize, election_ticks: u32) -> Self {
         let lag_ticks = LAG_ELECTIONS * election_ticks as usize;
-        Self { limit, ends: VecDeque::new(), lag_ticks, absent: BTreeSet::new() }
+        Self { limit, limit_max: limit, ends: VecDeque::new(), lag_ticks, absent: BTreeSet::new() }
+    }
+
+    pub(in crate::driver) fn resize(&mut self, limit: usize) {
+        self.limit = limit.min(self.limit_max);
     }
 
     /// Notes that a heartbeat interval has passed.

@@ -110,8 +110,9 @@ impl Consensus {
     }
 
     /// Ticks the node, once per heartbeat interval. Also tells it which entries the WAL keeps for
-    /// lagging peers.
-    pub(super) fn tick(&mut self, now: Instant) {
+    /// lagging peers. `log_bytes` is the current size of the log's memory pool.
+    pub(super) fn tick(&mut self, now: Instant, log_bytes: usize) {
+        self.memory.resize(log_bytes);
         self.node.step(Input::Tick);
         self.retention.update(&self.node.status().peers, self.node.base().index, now);
         self.node.step(Input::Retained(
