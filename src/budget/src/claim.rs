@@ -57,7 +57,9 @@ impl Account {
         let (mut ledger, bytes) = (self.0.budget.ledger(), bytes + PREPAID);
         if kind.is_long_lived {
             ledger.admit_held(self.0.id, bytes, kind.is_vital)?;
-            Ok(self.open_claim(&mut ledger, bytes, 0))
+            let claim = self.open_claim(&mut ledger, bytes, 0);
+            claim.note_renewals(kind);
+            Ok(claim)
         } else {
             ledger.admit(self.0.id, bytes, kind.is_vital)?;
             Ok(self.open_claim(&mut ledger, 0, bytes))
@@ -74,6 +76,7 @@ impl Account {
     pub fn adopt(&self, connection: &Claim, kind: RequestKind) -> Result<(), Shortage> {
         if self.0.pool == Pool::Clients {
             connection.transfer_for(self, kind);
+            connection.note_renewals(kind);
             if kind.is_long_lived && connection.pool() != Some(Pool::Clients) {
                 self.0.budget.ledger().note_rejection(self.0.id, TOO_MUCH_HELD);
                 return Err(Shortage::Busy);
@@ -292,6 +295,12 @@ impl Claim {
     /// long-lived memory.
     pub fn transfer(&self, to: &Account) {
         self.transfer_for(to, RequestKind::default());
+    }
+
+    fn note_renewals(&self, kind: RequestKind) {
+        if let Some(open) = self.0.as_ref().filter(|_| kind.is_vital && kind.is_long_lived) {
+            open.signals.renews.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Like `transfer`. If `kind` is vital, the transfer may also use the pool's reserve.

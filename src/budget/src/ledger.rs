@@ -68,6 +68,8 @@ pub(crate) struct Signals {
     pub charged: AtomicUsize,
     /// Grows whenever the request makes progress.
     pub progress: AtomicUsize,
+    /// Whether this is a stream of lease renewals, or a connection that has had one.
+    pub renews: AtomicBool,
     pub is_shed: AtomicBool,
     pub on_shed: AtomicWaker,
 }

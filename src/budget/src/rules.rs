@@ -29,6 +29,10 @@ const TOO_LARGE: &str = "a request needs too much memory";
 const LARGE_ENTRY: &str = "a large deletion needs the memory";
 const STALLED: &str = "the client has stopped reading or sending";
 
+fn renews(claim: &ClaimRow) -> bool {
+    claim.signals.renews.load(Ordering::Relaxed)
+}
+
 impl Ledger {
     /// Returns the current size of a shared pool, and its limit for long-lived memory.
     fn size(&self, pool: Pool) -> (usize, usize) {
@@ -82,12 +86,13 @@ impl Ledger {
     }
 
     /// Frees memory for a large log entry. Sheds clients until their long-lived memory and the
-    /// tables fit into `allowed` bytes, and caps the clients' pool until `end`.
+    /// tables fit into `allowed` bytes, and caps the clients' pool until `end`. Neither applies to
+    /// lease renewals, because their clients would lose their locks.
     pub(crate) fn lend(&mut self, allowed: usize, end: Instant) {
         self.clients = self.clients.min(allowed + ROOM_MIN);
         self.loan = Some((self.clients, end));
         let target = allowed.saturating_sub(self.tables);
-        self.shed(Pool::Clients, |it| it.held, target, LARGE_ENTRY, |_, _| true);
+        self.shed(Pool::Clients, |it| it.held, target, LARGE_ENTRY, |_, it| !renews(it));
         self.trim(Pool::Unauthenticated);
         self.serve_waiters();
     }
@@ -183,7 +188,9 @@ impl Ledger {
     ) -> bool {
         let (pool, own) = (self.owner(account).pool, self.owner(account).sums.held + bytes);
         let (most, margin) = (self.size(pool).1, self.sizes.margin);
-        if self[pool].sums.held + bytes <= most + if is_vital { margin } else { 0 } {
+        let loan = self.loan.filter(|_| pool == Pool::Clients);
+        let lent = loan.map_or(0, |(left, _)| self.sizes.clients.saturating_sub(left) / 8 * 7);
+        if self[pool].sums.held + bytes <= most + if is_vital { margin + lent } else { 0 } {
             return true;
         }
         // The factor of 2 keeps two similar identities from displacing each other back and forth.
@@ -420,8 +427,8 @@ impl Ledger {
     /// Sheds eligible claims until the `weight` of the remaining claims is at most `target` bytes.
     ///
     /// Each victim comes from the identity that is currently heaviest. Within an identity, claims
-    /// that wait for their first reservation go first. Ties go to the heaviest account, then the
-    /// largest claim, the least progress, and the oldest claim.
+    /// that wait for their first reservation go first, and lease renewals last. Ties go to the
+    /// heaviest account, then the largest claim, the least progress, and the oldest claim.
     fn shed(
         &mut self,
         pool: Pool,
@@ -441,7 +448,13 @@ impl Ledger {
             if !claim.signals.is_shed.load(Ordering::Relaxed) && is_eligible(self, claim) {
                 let is_queued = claim.waiters > 0 && !claim.has_begun;
                 let merit = (claim.signals.progress.load(Ordering::Relaxed), claim.serial);
-                victims.push((is_queued, weight(account.sums), bytes, Reverse(merit), id));
+                victims.push((
+                    (!renews(claim), is_queued),
+                    weight(account.sums),
+                    bytes,
+                    Reverse(merit),
+                    id,
+                ));
             }
         }
         let mut heaviest: BinaryHeap<_> =
