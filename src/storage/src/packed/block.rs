@@ -441,6 +441,11 @@ impl Builder {
         Self { block_bytes, user_key, ..Self::default() }
     }
 
+    /// Takes the keys and values of the blocks that are complete.
+    pub(crate) fn take_complete(&mut self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        std::mem::take(&mut self.blocks)
+    }
+
     fn user_key<'r>(&self, row: &'r [u8]) -> &'r [u8] {
         self.user_key.and_then(|find| find(row)).unwrap_or_default()
     }

@@ -497,6 +497,9 @@ impl<'e> WriteTxn<'e> {
         for (key, row) in rows.into_iter().chain(new) {
             self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
             builder.add(&key, row);
+            for (key, block) in builder.take_complete() {
+                self.raw.put(Table::Rows, &key, &block);
+            }
         }
         self.replace_blocks(&[], builder);
         Ok(())
