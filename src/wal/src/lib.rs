@@ -106,7 +106,7 @@ pub use self::segment::{SUFFIX, has_old_names, is_segment, rename_segments};
 use bytes::Bytes;
 use error::At;
 pub use error::WalError;
-use mainstay_runtime::{Disk, DiskFile, FileId, Lock, buggify};
+use mainstay_runtime::{Disk, DiskFile, FileId, Lock, OpenMode, buggify};
 use mainstay_types::{Index, LogPosition};
 pub use preallocate::PreallocateJob;
 use preallocate::PreallocatedFiles;
@@ -175,6 +175,9 @@ pub struct Wal {
     /// The segments up to this number may be damaged, so a trim deletes them instead of retaining
     /// or recycling them ([`Wal::retire`]).
     retired: u64,
+    /// The segments up to this number may have erased values, so a trim deletes them instead of
+    /// recycling them ([`Wal::erase`]).
+    erased: u64,
     /// The first position of each term in the log, from which a trim finds the term of an index.
     /// The first element may refer to an entry that is already trimmed.
     terms: VecDeque<LogPosition>,
@@ -357,6 +360,7 @@ impl Wal {
             spans: Spans::default(),
             retained: None,
             retired: 0,
+            erased: 0,
             terms: VecDeque::new(),
             preallocated,
             poisoned: None,
@@ -408,6 +412,7 @@ impl Wal {
             spans: Spans::default(),
             retained: None,
             retired: 0,
+            erased: 0,
             terms,
             preallocated,
             poisoned: None,
@@ -583,7 +588,7 @@ impl Wal {
         {
             let path = segment_path(&self.dir, self.segments[0].number);
             let bytes = self.options.segment_bytes;
-            let result = if self.segments[0].number <= self.retired {
+            let result = if self.segments[0].number <= self.retired.max(self.erased) {
                 self.disk.remove_file(&path).and_then(|()| self.disk.sync_dir(&self.dir)).at(&path)
             } else {
                 self.preallocated.recycle(&*self.disk, &self.dir, &path, bytes)
@@ -629,6 +634,31 @@ impl Wal {
     /// recycled.
     pub fn retire(&mut self, number: u64) -> Result<(), WalError> {
         self.retired = self.retired.max(number);
+        self.end_segment(number)
+    }
+
+    /// Begins to remove all bytes that the log has written so far. Call [`Wal::continue_erasure`]
+    /// until it is done. After a restart, [`is_erasing`] tells that it must begin again.
+    pub fn erase(&mut self) -> Result<(), WalError> {
+        let marker = self.dir.join(ERASING);
+        self.disk.open(&marker, OpenMode::Create).at(&marker)?;
+        self.erased = *self.segment_numbers().end();
+        self.preallocated.discard(&*self.disk)?;
+        self.disk.sync_dir(&self.dir).at(&self.dir)
+    }
+
+    /// Starts a new segment if necessary. Returns `true` once trims have deleted all older ones.
+    pub fn continue_erasure(&mut self) -> Result<bool, WalError> {
+        self.end_segment(self.erased)?;
+        let is_done = self.segments[0].number > self.erased;
+        if is_done && is_erasing(&*self.disk, &self.dir) {
+            self.disk.remove_file(&self.dir.join(ERASING)).at(&self.dir)?;
+        }
+        Ok(is_done)
+    }
+
+    /// Makes sure that nothing more is written to segment `number`, and syncs.
+    fn end_segment(&mut self, number: u64) -> Result<(), WalError> {
         if number == *self.segment_numbers().end() {
             // Force a rollover: leave no room in this segment, and queue a harmless record. The
             // sync below then starts a new segment, which repeats the hard state.
@@ -782,6 +812,14 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, WalError> {
         io::ErrorKind::WouldBlock => WalError::Locked(dir.to_owned()),
         _ => WalError::Io { path, source },
     })
+}
+
+/// An empty file that exists during an erasure. Release 0.3.0 ignores it because of its prefix.
+const ERASING: &str = "spare.erasing";
+
+/// Returns `true` if the log in `dir` has not completed a call of [`Wal::erase`].
+pub fn is_erasing(disk: &dyn Disk, dir: &Path) -> bool {
+    disk.exists(&dir.join(ERASING))
 }
 
 /// The name of a file beside the segments, in which the caller may say whose log this is.

@@ -75,6 +75,12 @@ impl PreallocatedFiles {
         if buggify!("preallocated_file_is_not_taken") { None } else { self.pool().ready.pop() }
     }
 
+    /// Deletes the files that are ready, because recycled ones still have their old entries.
+    pub(super) fn discard(&self, disk: &dyn Disk) -> Result<(), WalError> {
+        let ready = std::mem::take(&mut self.pool().ready);
+        ready.iter().try_for_each(|path| disk.remove_file(path).at(path))
+    }
+
     /// Turns a segment that is not needed any more into a preallocated file, or deletes it. When
     /// this returns, the old name is gone, even after a crash.
     pub(super) fn recycle(

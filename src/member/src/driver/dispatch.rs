@@ -79,6 +79,7 @@ impl Driver {
             Event::Wal(WalReport::Read(read, entries)) => self.consensus.log_read(read, entries),
             Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             Event::WalJob(job) => self.consensus.wal().run(job),
+            Event::ForgetEntries(index) => self.consensus.forget_entries(index),
             Event::FilesGone(reason) => self.fail(&reason),
             Event::Found(finding, reason) => self.member.found(finding, reason),
             Event::Restart(reason) => self.member.restart(reason),

@@ -93,6 +93,8 @@ pub enum Event {
     Restart(String),
     /// A peer has said what it has committed (`Lineage::note_commit`).
     CommittedElsewhere,
+    /// Drop the applied entries up to this index from memory.
+    ForgetEntries(Index),
     /// Applying an entry hit damaged data. The worker does not return the machine.
     ApplyFailed(String),
     /// The WAL writer reports what is durable, or an error.

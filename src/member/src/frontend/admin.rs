@@ -79,27 +79,13 @@ impl<'a> Admin<'a> {
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
     pub async fn defragment(&self) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        // Wait for a pending compaction first, because operators compact and then defragment to
-        // erase a value from the disk. Skip the wait if the disk is short of space: the compaction
-        // cannot proceed, and the defragmentation reports the shortage.
-        let (local, claim) = (self.local.clone(), self.caller.claim.clone());
-        if local.disk_space().is_short() || !local.reader().store().compaction_pending() {
-            return local.defragment().await;
-        }
         // Use a separate task so that, as in etcd, the work continues if the client times out.
+        let (local, claim) = (self.local.clone(), self.caller.claim.clone());
         let (done, result) = tokio::sync::oneshot::channel();
-        self.local.runtime().spawn(
-            mainstay_runtime::Executor::Serve,
-            "defragment later",
-            async move {
-                let both = async {
-                    local.wait_for_compaction().await?;
-                    local.defragment().await
-                };
-                let _ = done.send(both.await);
-                drop(claim);
-            },
-        );
+        self.local.runtime().spawn(mainstay_runtime::Executor::Serve, "erase", async move {
+            let _ = done.send(erase(&local).await);
+            drop(claim);
+        });
         result.await.unwrap_or(Err(ServeError::Stopped))
     }
 
@@ -268,4 +254,26 @@ impl<'a> Admin<'a> {
         self.handle.propose(self.caller, Op::DowngradeSet { target: None }).await?;
         Ok(members.version())
     }
+}
+
+/// Defragments for an operator, who may have compacted in order to erase a value from the disk.
+async fn erase(local: &LocalMember) -> Result<(), ServeError> {
+    // On a full disk, the compaction cannot proceed, and the defragmentation reports the shortage.
+    if !local.disk_space().is_short() {
+        local.wait_for_compaction().await?;
+    }
+    let store = local.reader().store();
+    let is_held = store.compaction_is_held() && store.compaction_pending();
+    drop(store);
+    local.defragment().await?;
+    if is_held {
+        tracing::warn!(
+            "compacted values were not erased, because a backup or another reader needs \
+            them; defragment again"
+        );
+        return Ok(());
+    }
+    local.driver().try_on_wal(mainstay_wal::Wal::erase).await?;
+    local.resources().erasure_requested.notify_one();
+    Ok(())
 }

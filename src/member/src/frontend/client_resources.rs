@@ -12,6 +12,8 @@ use crate::common::Authentication;
 
 /// The watch hub, the worker threads, and the limits on what slow clients may hold.
 pub struct ClientResources {
+    /// Wakes `maintenance::erasure`.
+    pub(crate) erasure_requested: Arc<tokio::sync::Notify>,
     hub: Arc<Mutex<Hub>>,
     background: Background,
     full_leases: FullLeases,
@@ -31,6 +33,7 @@ impl ClientResources {
         let compaction_backlog = CompactionBacklog::default();
         let background = Background::new(runtime);
         Self {
+            erasure_requested: Arc::default(),
             full_leases: FullLeases::default(),
             last_leases: Mutex::default(),
             raising_alarms: Default::default(),

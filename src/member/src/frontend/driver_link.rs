@@ -10,7 +10,7 @@ use mainstay_runtime::{Executor, Instant, Runtime};
 use mainstay_store::auth::Identity;
 use mainstay_store::datadir::findings::Finding;
 use mainstay_types::{Index, LeaseId, NodeId, Origin, Term};
-use mainstay_wal::Wal;
+use mainstay_wal::{Wal, WalError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::context::MemberContext;
@@ -204,6 +204,20 @@ impl DriverLink {
         work: impl FnOnce(&mut Wal) -> T + Send + 'static,
     ) -> Result<T, ServeError> {
         self.ask(|reply| Event::WalJob(Box::new(move |wal| drop(reply.send(Ok(work(wal))))))).await
+    }
+
+    /// Like [`Self::on_wal`], for a step of a defragmentation.
+    pub(crate) async fn try_on_wal<T: Send + 'static>(
+        &self,
+        work: fn(&mut Wal) -> Result<T, WalError>,
+    ) -> Result<T, ServeError> {
+        self.on_wal(work).await?.map_err(|error| ServeError::NotDefragmented(error.to_string()))
+    }
+
+    /// Drops the applied entries up to `index` from the log in memory.
+    pub(crate) fn forget_entries(&self, index: Index) {
+        // An error means that the driver has stopped already.
+        let _ = self.events.send(Event::ForgetEntries(index));
     }
 
     /// Transfers leadership to another voter. This member must lead.

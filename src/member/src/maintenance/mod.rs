@@ -14,6 +14,7 @@ pub mod auto_compaction;
 pub mod auto_defrag;
 pub mod corruption;
 pub mod disk_monitor;
+pub mod erasure;
 pub mod first_level;
 pub mod health_monitor;
 pub mod identity;

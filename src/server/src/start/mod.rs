@@ -28,7 +28,8 @@ use mainstay_member::maintenance::auto_compaction::{self, Retention};
 use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
-    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, identity, repair_triggers,
+    Periodic, auto_defrag, disk_monitor, erasure, first_level, health_monitor, identity,
+    repair_triggers,
 };
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
@@ -571,6 +572,7 @@ fn start_maintenance(
     drop(runtime.spawn(Executor::Serve, "disk-space", watch));
     let task = assemble::follow_memory_limit(Periodic::new(local), config.memory_budget_bytes);
     drop(runtime.spawn(Executor::Serve, "memory limit", task));
+    drop(runtime.spawn(Executor::Serve, "erasure", erasure::run(Periodic::new(local))));
     let retention = match config.auto_compaction {
         AutoCompaction::Off => None,
         AutoCompaction::Periodic(period) => Some(Retention::Period(period)),

@@ -335,6 +335,10 @@ impl Consensus {
         excess.map(|upto| self.node.step(Input::Trim(upto))).is_some()
     }
 
+    pub(super) fn forget_entries(&mut self, upto: Index) {
+        self.node.step(Input::Trim(upto.min(self.node.applied()).min(self.node.persisted())));
+    }
+
     /// Returns the match index of the member `of` (`None` if it is not a peer), and the commit
     /// index. Fails unless this member is the leader.
     pub(super) fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {

@@ -1,0 +1,53 @@
+//! Completes an operator's defragmentation, after which no file may have a compacted value.
+//!
+//! The store's new file has none, but the WAL keeps old entries in its segments and spare files.
+//! The request only marks them ([`Wal::erase`]), and this task sees to it that they get trimmed.
+
+use std::time::Duration;
+
+use mainstay_command::{AlarmAction, Op};
+use mainstay_wal::{Wal, is_erasing};
+use tracing::{info, warn};
+
+use super::Periodic;
+use crate::common::ServeError;
+
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// Runs until the member stops.
+pub async fn run(mut member: Periodic) {
+    let Some(local) = member.now() else { return };
+    let requested = local.resources().erasure_requested.clone();
+    if is_erasing(&*local.runtime().disk(), &local.repairs().paths.log) {
+        requested.notify_one();
+    }
+    drop(local);
+    while member.unless_stopped(requested.notified()).await.is_some() {
+        match erase(&mut member).await {
+            Ok(()) => info!("erased the compacted values from all files"),
+            Err(ServeError::Stopped) => return,
+            Err(error) => warn!(%error, "compacted values were not erased; defragment again"),
+        }
+    }
+}
+
+async fn erase(member: &mut Periodic) -> Result<(), ServeError> {
+    let local = member.now().ok_or(ServeError::Stopped)?;
+    let applied = local.status().applied.index;
+    local.driver().try_on_wal(Wal::erase).await?;
+    drop(local);
+    loop {
+        let local = member.after(PAUSE).await.ok_or(ServeError::Stopped)?;
+        // The WAL is only trimmed up to the store's second-last commit, so an idle cluster needs
+        // further entries. A new segment also needs space.
+        let nothing = Op::Alarm { action: AlarmAction::Get, member: 0, alarm: 0 };
+        if !local.disk_space().is_short()
+            && local.propose(nothing).await.is_ok()
+            && local.driver().try_on_wal(Wal::continue_erasure).await?
+        {
+            // Otherwise, a new member would get the entries from memory and write them to its WAL.
+            local.driver().forget_entries(applied);
+            return Ok(());
+        }
+    }
+}
