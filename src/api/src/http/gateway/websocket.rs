@@ -148,7 +148,7 @@ pub(super) fn accept(
         tokio::select! {
             biased;
             () = claim.shed() => {}
-            () = caller.memory.claim().shed() => {}
+            () = caller.evicted() => {}
             () = read => {}
             () = write => {}
             _ = member.wait_for(|status| status.stopped.is_some()) => {}
