@@ -24,7 +24,7 @@ pub(super) struct Ring {
     /// The sequence number of the oldest event.
     base: u64,
     bytes: usize,
-    bytes_max: usize,
+    pub(crate) bytes_max: usize,
 }
 
 #[derive(Debug)]

@@ -661,6 +661,7 @@ impl Hub {
     pub(super) fn forget_taken(&mut self) {
         self.ring.forget_taken();
         if let Some(budget) = &self.budget {
+            self.ring.bytes_max = HubOptions::default().ring_bytes.min(budget.limit(Pool::Events));
             let (ring_bytes, _) = self.ring.size();
             let cached_history_bytes = self.kept.as_ref().map_or(0, Kept::cost);
             budget.report(Pool::Events, ring_bytes + cached_history_bytes);
