@@ -623,6 +623,9 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     let leases_expire_on_time = !moves_leader && !applies_slowly;
     outcome.judgement.lease_late = leases_expire_on_time.then_some(drift);
     outcome.records = history.take();
+    if let Err(why) = world.audit.check(&outcome.records) {
+        base.found.add(Violation::new("audit-log", why));
+    }
     if plan.rare.restless {
         let limit = Duration::from_millis(plan.response_limit());
         late_response(&outcome.records, limit).into_iter().for_each(|found| base.found.add(found));

@@ -16,6 +16,7 @@
 //!   healthy.
 
 pub mod admin;
+pub mod audit;
 pub mod endpoint;
 mod process;
 
@@ -140,6 +141,7 @@ pub struct World {
     /// careless operator's second cluster.
     pub slots: Vec<Slot>,
     pub logs: Logs,
+    pub audit: audit::AuditLogs,
     in_process: InProcess,
     handle: Handle,
     clients_disk: Arc<HostDisk>,
@@ -251,6 +253,7 @@ impl World {
             slots,
             logs,
             in_process,
+            audit: audit::AuditLogs::default(),
             handle,
             clients_disk,
             tls,

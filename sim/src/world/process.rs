@@ -7,6 +7,7 @@ use std::time::Duration;
 use madsim::runtime::NodeHandle;
 use mainstay_config as config;
 use mainstay_member::common::StopReason;
+use mainstay_member::common::audit::Audit;
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_server::StartError;
 use tokio::sync::oneshot;
@@ -83,12 +84,15 @@ impl World {
         let workload_rng = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
         let (in_process, etcd) = (self.in_process, slot.etcd.get().cloned());
         etcd.iter().for_each(|child| lock(child).running = None);
+        let audit = config.audit.clone().map(|it| (it, self.audit.output(&slot.name)));
         drop(node.spawn(async move {
             let thread = runtime.thread(Executor::Serve);
+            let runtime = Runtime::new(runtime);
+            let audit = audit.map(|(it, output)| Audit::start(&runtime, &config.name, &it, output));
             let serving = serve(
                 config,
-                Runtime::new(runtime),
-                etcd,
+                runtime,
+                (etcd, audit.unwrap_or_default()),
                 stopped,
                 &state,
                 in_process,
@@ -195,6 +199,11 @@ impl World {
             args.extend(flags.map(str::to_owned));
             args.push("--scrub-interval=4s".to_owned());
         }
+        // With finite memory, the collected lines would count as the member's.
+        if self.plan.seed % 7 < 3 && lock(&slot.machine).cpu.is_none() {
+            args.extend(["--audit-log=stdout", "--audit-reads=a"].map(str::to_owned));
+            args.push(format!("--audit-strict={}", self.plan.seed % 7 == 2));
+        }
         if let Some(files) = &self.tls {
             for side in ["", "peer-"] {
                 args.push(format!("--{side}cert-file={}", files.certificate.display()));
@@ -215,14 +224,14 @@ impl World {
 async fn serve(
     config: config::Config,
     runtime: Runtime,
-    etcd: Option<Arc<Mutex<Child>>>,
+    (etcd, audit): (Option<Arc<Mutex<Child>>>, Audit),
     stopped: oneshot::Receiver<()>,
     state: &Mutex<State>,
     in_process: InProcess,
     workload_rng: Rng,
 ) -> End {
     let launcher = etcd.map(|child| Arc::new(SimLauncher { runtime: runtime.clone(), child }) as _);
-    let starting = mainstay_server::start_with(config, runtime, launcher);
+    let starting = mainstay_server::start_with(config, runtime, launcher, audit);
     let mut stopped = std::pin::pin!(async {
         // Only an explicit send is a stop request. A dropped sender is not.
         if stopped.await.is_err() {

@@ -141,7 +141,8 @@ impl Slot {
 }
 
 /// Our own flags, for choices that etcd does not offer.
-pub(super) const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page \
+pub(super) const OURS: &str = "at audit-ignore audit-log audit-reads audit-strict \
+    auto-defrag auto-disarm-nospace auto-repair enable-status-page \
     etcd-programs format-level-max founder from-archive join memory-budget-bytes read-replica \
     scrub-interval serving-threads switch-port-offset";
 
@@ -566,7 +567,15 @@ pub(super) const FLAGS: &[Flag] = &[
         "Rotate the log file in --log-outputs."),
     flag("log-rotation-config-json", LOGGING, Text(|r| &mut r.log_rotation_config_json),
         Fills("log_rotation"),
-        "Settings for the rotation of the log file."),
+        "Settings for the rotation of the log file and of the audit log."),
+    flag("audit-log", LOGGING, Text(|r| &mut r.audit_log), Fills("audit"),
+        "Record who writes keys and administers the cluster, in this file or on 'stdout'."),
+    flag("audit-reads", LOGGING, List(|r| &mut r.audit_reads), Fills("audit"),
+        "Also record reads of the keys with these prefixes, or of all keys with '*'."),
+    flag("audit-ignore", LOGGING, List(|r| &mut r.audit_ignore), Fills("audit"),
+        "Leave permitted requests out of the audit log if all their keys have these prefixes."),
+    flag("audit-strict", LOGGING, Bool(|r| &mut r.audit_strict), Fills("audit"),
+        "Reject a request that the audit log cannot record, instead of dropping its line."),
     flag("warning-unary-request-duration", LOGGING,
         Duration(|r| &mut r.warning_unary_request_duration),
         Fills("warning_unary_request_duration"),

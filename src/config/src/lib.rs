@@ -63,7 +63,9 @@ pub use file::{LOADED_FILE, with_overrides};
 pub use flags::{VALUES_NOT_FOR_ETCD, described, for_etcd};
 use goflag::{Flags, Stop, quote};
 use logline::Logging;
-pub use logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, caller, spaced};
+pub use logline::{
+    AuditSettings, LogFormat, LogLevel, LogLine, LogOutput, LogRotation, caller, spaced,
+};
 use raw::Raw;
 pub use secrets::without_secrets;
 pub use settings::{

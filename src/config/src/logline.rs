@@ -86,10 +86,23 @@ pub struct LogRotation {
     pub days_max: Option<u32>,
 }
 
+/// The flags that begin with `--audit-`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuditSettings {
+    /// A path, `stdout` or `stderr`.
+    pub output: String,
+    pub rotation: LogRotation,
+    /// Key prefixes, where `*` stands for all keys. The same goes for `ignored`.
+    pub reads: Vec<String>,
+    pub ignored: Vec<String>,
+    pub is_strict: bool,
+}
+
 /// The settings of the log. They are parsed before all others, because they decide how errors are
 /// reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Logging {
+    pub(super) audit: Option<AuditSettings>,
     /// The lowest level that is logged.
     pub(super) level: LogLevel,
     pub(super) format: LogFormat,

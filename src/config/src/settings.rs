@@ -195,6 +195,8 @@ pub struct Config {
     /// Whether client ports serve the pages under `/debug/pprof/`.
     pub enable_pprof: bool,
     pub enable_status_page: bool,
+    /// `None` if the audit log is off.
+    pub audit: Option<crate::AuditSettings>,
     /// Whether the server measures the duration of gRPC calls in a histogram.
     pub metrics_extensive: bool,
     /// The lowest level that the server logs.

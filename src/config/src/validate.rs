@@ -66,14 +66,7 @@ pub(super) fn logging(raw: &Raw) -> Result<Logging, ValidationError> {
             let wants = "requires a single file path when --log-rotate-config-json is defined";
             return Err(format!("--log-outputs {wants}").into());
         }
-        let parsed = serde_json::from_str::<Rotation>(&raw.log_rotation_config_json);
-        let parsed =
-            parsed.map_err(|why| format!("improperly formatted log rotation config: {why}"))?;
-        rotation = Some(LogRotation {
-            bytes_max: parsed.maxsize.unwrap_or(100).saturating_mul(1 << 20),
-            files_max: parsed.maxbackups.filter(|files| *files > 0),
-            days_max: parsed.maxage.filter(|days| *days > 0),
-        });
+        rotation = Some(parse_rotation(raw)?);
     }
     let level = LogLevel::parse(&raw.log_level).ok_or_else(|| {
         ValidationError::Panic(format!("unrecognized level: {}", quote(&raw.log_level)))
@@ -87,7 +80,34 @@ pub(super) fn logging(raw: &Raw) -> Result<Logging, ValidationError> {
             return Err(format!("unknown log format: {other}, {supported}").into());
         }
     };
-    Ok(Logging { level, format, outputs, rotation })
+    Ok(Logging { level, format, outputs, rotation, audit: audit(raw)? })
+}
+
+fn parse_rotation(raw: &Raw) -> Result<LogRotation, String> {
+    let parsed = serde_json::from_str::<Rotation>(&raw.log_rotation_config_json);
+    let parsed =
+        parsed.map_err(|why| format!("improperly formatted log rotation config: {why}"))?;
+    Ok(LogRotation {
+        bytes_max: parsed.maxsize.unwrap_or(100).saturating_mul(1 << 20),
+        files_max: parsed.maxbackups.filter(|files| *files > 0),
+        days_max: parsed.maxage.filter(|days| *days > 0),
+    })
+}
+
+fn audit(raw: &Raw) -> Result<Option<crate::AuditSettings>, String> {
+    let [reads, ignored] = [&raw.audit_reads, &raw.audit_ignore]
+        .map(|list| Vec::from_iter(list.iter().filter(|it| !it.is_empty()).cloned()));
+    let (output, is_strict) = (raw.audit_log.clone(), raw.audit_strict);
+    if output.is_empty() {
+        let is_unused = reads.is_empty() && ignored.is_empty() && !is_strict;
+        return is_unused.then_some(None).ok_or("the other --audit flags need --audit-log".into());
+    } else if raw.log_outputs.contains(&output) && !matches!(&*output, "stdout" | "stderr") {
+        return Err("--audit-log and --log-outputs need different files".into());
+    }
+    let mut rotation = parse_rotation(raw)?;
+    // etcd's default keeps all files, which would fill the disk.
+    rotation.files_max = rotation.files_max.or(rotation.days_max.is_none().then_some(10));
+    Ok(Some(crate::AuditSettings { output, rotation, reads, ignored, is_strict }))
 }
 
 /// The value of `--log-rotation-config-json`.

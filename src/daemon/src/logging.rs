@@ -7,6 +7,7 @@
 //! messages of panics take the same way to standard error. At its end, the process waits a short
 //! time for the last lines.
 
+pub(crate) mod audit;
 mod file;
 mod journal;
 mod output;

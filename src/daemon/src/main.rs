@@ -25,6 +25,7 @@ use std::sync::Arc;
 use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput};
 use mainstay_gateway as gateway;
 use mainstay_member::common::StopReason;
+use mainstay_member::common::audit::Audit;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
 use mainstay_server::{StartError, start_with};
@@ -157,7 +158,18 @@ fn main() -> ExitCode {
             memory::give_back(&runtime);
         }
         let etcd = Arc::new(etcd_child::Etcd::new(&config, loaded.clone(), &args[1..]));
-        run(runtime, config, etcd)
+        async move {
+            let audit = match start_audit(&runtime, &config) {
+                Ok(audit) => audit,
+                Err(error) => {
+                    logging::fatal("--audit-log cannot be opened", &error);
+                    return End::Exit(1);
+                }
+            };
+            let end = run(runtime, config, etcd, audit.clone()).await;
+            audit.close().await;
+            end
+        }
     });
     let end = end.unwrap_or_else(|error| {
         logging::fatal("the runtime could not be started", &error.to_string());
@@ -220,9 +232,21 @@ fn gateway(args: &[String]) -> ExitCode {
     }
 }
 
+fn start_audit(runtime: &Runtime, config: &config::Config) -> Result<Audit, String> {
+    let Some(settings) = &config.audit else { return Ok(Audit::default()) };
+    let output =
+        logging::audit::open(settings).map_err(|it| format!("{}: {it}", settings.output))?;
+    Ok(Audit::start(runtime, &config.name, settings, output))
+}
+
 /// Starts the member, and runs it until it stops or a signal arrives. Returns how the process
 /// should end.
-async fn run(runtime: Runtime, config: config::Config, etcd: Arc<etcd_child::Etcd>) -> End {
+async fn run(
+    runtime: Runtime,
+    config: config::Config,
+    etcd: Arc<etcd_child::Etcd>,
+    audit: Audit,
+) -> End {
     let signal = match stop_signal() {
         Ok(signal) => signal,
         Err(error) => {
@@ -250,7 +274,7 @@ async fn run(runtime: Runtime, config: config::Config, etcd: Arc<etcd_child::Etc
         config::texts(&config.advertise_client_urls).join(", "),
         std::path::absolute(&config.data_dir).unwrap_or_default().display()
     );
-    let starting = start_with(config, runtime.clone(), Some(etcd.clone()));
+    let starting = start_with(config, runtime.clone(), Some(etcd.clone()), audit);
     let mut server = tokio::select! {
         biased;
         name = &mut signal => {

@@ -105,7 +105,9 @@ impl Api {
             head.extensions.get::<Claim>().and_then(Claim::pool) != Some(Pool::Unauthenticated);
         let authenticate = (!is_known).then(|| {
             let metadata = MetadataMap::from_headers(head.headers.clone());
-            let request = Request::from_parts(metadata, head.extensions.clone(), ());
+            let mut request = Request::from_parts(metadata, head.extensions.clone(), ());
+            // The method itself describes the request for the audit log.
+            request.extensions_mut().remove::<mainstay_member::common::audit::Trail>();
             Box::pin(self.clone().authenticate(request)) as _
         });
         Intake { bytes_max, expansion: expansion(head.uri.path()), authenticate }

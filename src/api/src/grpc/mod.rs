@@ -11,6 +11,7 @@
 //! Left out: server reflection, as in etcd.
 
 mod admission;
+pub mod audit;
 pub(crate) mod auth;
 mod backup;
 pub(crate) mod cluster;
@@ -41,6 +42,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use mainstay_budget::{Claim, Pool};
 use mainstay_command::Secret;
+use mainstay_member::common::audit::Trail;
 use mainstay_member::common::{Credentials, ServeError};
 use mainstay_member::frontend::{Admin, Admission, Caller, Handle};
 use mainstay_metrics::Streams;
@@ -49,6 +51,8 @@ use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::Revision;
 use tonic::{Request, Status};
+
+use self::audit::Arguments;
 
 /// Every method of the client port, for the metrics.
 pub const METHODS: &[(&str, &str, Streams)] = &[
@@ -148,13 +152,16 @@ impl Api {
 
     /// Runs the checks that precede every request, such as whether a learner may serve it. Returns
     /// the [`Caller`] that all data methods of the handle require.
-    fn admit<'a, T>(
+    fn admit<'a, T: 'static>(
         &'a self,
         request: &Request<T>,
         kind: ServedBy,
     ) -> impl Future<Output = Result<Caller, Status>> + use<'a, T> {
         let version = request.metadata().get("client-api-version");
+        let trail = self.handle.is_audited().then(|| request.extensions().get::<Trail>()).flatten();
+        let arguments = trail.map(|_| Arguments::of(request.get_ref()));
         let admission = Admission {
+            trail: trail.cloned().unwrap_or_default(),
             voters_only: kind == ServedBy::Voter,
             garbled_version: version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()),
             wants_leader: wants_leader(request),
@@ -171,7 +178,7 @@ impl Api {
         // the request's memory can then be moved to the user's account.
         let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))
             .then(|| Box::new((request.metadata().clone(), request.extensions().clone())));
-        self.finish_admission(admission, unknown)
+        self.finish_admission(admission, unknown, arguments)
     }
 
     /// The non-generic part of [`Api::admit`]. `unknown` holds the request's headers and extensions
@@ -180,10 +187,18 @@ impl Api {
         &self,
         admission: Admission,
         unknown: Option<Box<(tonic::metadata::MetadataMap, http::Extensions)>>,
+        arguments: Option<Arguments>,
     ) -> Result<Caller, Status> {
         let caller = self.handle.admit(admission).await.map_err(fail)?;
         if let Some(head) = unknown {
             self.recognise(&caller.claim, head.0.as_ref(), &head.1);
+        }
+        if let Some(Arguments { fields, user, only_proposes }) = arguments {
+            let user = user.or_else(|| self.handle.user(caller.credentials()));
+            caller.trail.describe(fields.text("user", &user.unwrap_or_default()));
+            if !only_proposes {
+                Box::pin(caller.trail.announce()).await.map_err(fail)?;
+            }
         }
         Ok(caller)
     }

@@ -24,6 +24,7 @@ pub(crate) fn status(error: &ServeError) -> Status {
             return Status::resource_exhausted(format!("mainstay: {error}"));
         }
         ServeError::NoMemory(shortage) => return mainstay_net::grpc::no_memory(*shortage),
+        ServeError::NotAudited => return Status::unavailable(format!("mainstay: {error}")),
         ServeError::NoBackup(why) => {
             return Status::failed_precondition(format!("mainstay: {why}"));
         }

@@ -439,7 +439,7 @@ impl Session {
             prev_kv: create.prev_kv,
             fragment: create.fragment,
         };
-        let (registered, revision) = self.watchers.register(spec);
+        let (registered, revision) = self.watchers.create(spec).await;
         // NB: The client would apply a pending stream-wide progress report to the new watcher too,
         // which may not have caught up. So drop those reports and request them again.
         (0..backlog.forget(None)).for_each(|_| self.watchers.request_progress());

@@ -511,6 +511,8 @@ fn process(page: &mut Page, local: &LocalMember) {
         ("promhttp_metric_handler_requests_total", "counter", "Responses of this page."),
         [([("code", "200")], pages.sent.get())],
     );
+    let help = "Lines of the audit log that could not be written.";
+    page.counter("mainstay_audit_lines_lost_total", help, local.audit().lost_lines());
     let Some(process) = local.runtime().process() else { return };
     let help = "Log lines that could not be written.";
     page.counter("mainstay_log_lines_lost_total", help, process.lost_lines);

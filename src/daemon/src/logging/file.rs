@@ -8,6 +8,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -20,15 +21,49 @@ pub(super) struct LogFile {
     /// The current size of the file, which decides when to rotate it.
     bytes: u64,
     rotation: Option<LogRotation>,
+    /// The permissions of new files.
+    mode: u32,
 }
 
 impl LogFile {
     /// Opens a file and continues at its end.
     pub(super) fn open(path: &str, rotation: Option<LogRotation>) -> io::Result<Self> {
+        Self::open_with(path, rotation, 0o666)
+    }
+
+    pub(super) fn open_with(
+        path: &str,
+        rotation: Option<LogRotation>,
+        mode: u32,
+    ) -> io::Result<Self> {
         let path = PathBuf::from(path);
-        let file = append_to(&path)?;
+        let file = append_to(&path, mode)?;
+        // A pipe or a device must keep its name.
+        let rotation = rotation.filter(|_| path.is_file());
         let bytes = file.metadata()?.len();
-        Ok(Self { path, file, bytes, rotation })
+        Ok(Self { path, file, bytes, rotation, mode })
+    }
+
+    /// Like [`LogFile::write`], but leaves no part of a line behind on a full disk, and begins a
+    /// new file if another program has moved or deleted this one.
+    pub(super) fn write_whole(
+        &mut self,
+        lines: &[u8],
+        now: SystemTime,
+        syncs: bool,
+    ) -> io::Result<()> {
+        let open = self.file.metadata()?;
+        if !open.is_file() {
+            return self.write(lines, now);
+        } else if !self.path.metadata().is_ok_and(|it| it.ino() == open.ino()) {
+            self.file = append_to(&self.path, self.mode)?;
+        }
+        self.bytes = self.file.metadata()?.len();
+        self.write(lines, now).inspect_err(|_| drop(self.file.set_len(self.bytes)))?;
+        if syncs && self.bytes == lines.len() as u64 {
+            File::open(std::path::absolute(&self.path)?.with_file_name("."))?.sync_all()?;
+        }
+        if syncs { self.file.sync_data() } else { Ok(()) }
     }
 
     /// Writes a line, and first rotates the file if it would become too large. If the rotation
@@ -55,14 +90,14 @@ impl LogFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed?,
         }
-        self.file = append_to(&self.path)?;
+        self.file = append_to(&self.path, self.mode)?;
         self.bytes = 0;
         remove_old(&self.path, rotation, now)
     }
 }
 
-fn append_to(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+fn append_to(path: &Path, mode: u32) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(mode).open(path)
 }
 
 /// Returns the prefix and suffix that surround the timestamp in the name of a rotated file.

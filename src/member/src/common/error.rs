@@ -54,6 +54,8 @@ pub enum ServeError {
     /// Clients have raised too many alarms that concern no member.
     #[error("there are too many alarms; clear some with `alarm disarm`")]
     TooManyAlarms,
+    #[error("the audit log cannot be written, and --audit-strict is set")]
+    NotAudited,
     /// The encoded command is larger than the configured maximum.
     #[error("the request is too large")]
     TooLarge,

@@ -2,6 +2,7 @@
 //! of them.
 
 pub(crate) mod apply_metrics;
+pub mod audit;
 pub(crate) mod authentication;
 pub mod disk_space;
 pub(crate) mod error;

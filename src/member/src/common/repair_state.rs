@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use tracing::{error, info, warn};
 
 use super::Lineage;
+use super::audit::Audit;
 
 /// How often the log repeats the progress of a repair, or why it waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(15);
@@ -43,6 +44,7 @@ pub struct Repairs {
     /// for a quorum. It is already set while the member checks whether stopping is safe.
     pub is_leaving: AtomicBool,
     pub lineage: Lineage,
+    pub audit: Audit,
     /// The random number that stands for this process in its reports.
     process: u64,
     /// The flags with which `mainstayctl recover` gets a member's certificate.
@@ -87,6 +89,7 @@ impl Repairs {
         is_automatic: bool,
         tls: Option<Arc<ClientTls>>,
         recover_flags: String,
+        audit: Audit,
     ) -> Self {
         Self {
             runtime: runtime.clone(),
@@ -97,6 +100,7 @@ impl Repairs {
             lineage: Lineage::default(),
             process: runtime.random_u64().max(1),
             recover_flags,
+            audit,
             order_arrived: Notify::new(),
             writing: tokio::sync::Mutex::default(),
             state: Mutex::default(),

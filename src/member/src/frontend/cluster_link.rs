@@ -303,10 +303,12 @@ impl ClusterLink {
             if self.context.limits.strict_reconfig {
                 check(&self.context.reader.members()).map_err(ServeError::UnsafeChange)?;
             }
-            let (change, by) = (change.clone(), by.cloned());
-            if let Some(members) =
-                self.driver.ask(|reply| Event::Member { change, by, reply }).await?
-            {
+            let event = |reply| Event::Member { change: change.clone(), by: by.cloned(), reply };
+            if let Some(members) = self.driver.ask(event).await? {
+                if by.is_none() {
+                    let audit = &self.context.repairs.audit;
+                    audit.note("MemberChange", |it| it.text("action", &format!("{change:?}")));
+                }
                 return Ok(members);
             }
             if self.runtime.now() >= deadline {

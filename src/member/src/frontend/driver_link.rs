@@ -14,6 +14,7 @@ use mainstay_wal::{Wal, WalError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::context::MemberContext;
+use crate::common::audit::Entry;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::driver::event::StateCopy;
@@ -106,7 +107,10 @@ impl DriverLink {
     /// Proposes a command of the member itself.
     pub(super) async fn submit_own(&self, op: Op) -> Result<Outcome, ServeError> {
         let command = self.command(Sender::Member, Identity::default(), op);
-        self.submit(Origin::Internal, &command, command.encode(), Charge::default()).await
+        let outcome = self
+            .submit(Origin::Internal, &command, command.encode(), Charge::default(), None)
+            .await;
+        outcome.inspect(|it| self.context.repairs.audit.note_command(&command.op, it))
     }
 
     /// Hands a command to the driver and waits for its outcome. Does not check the quota or the
@@ -117,6 +121,7 @@ impl DriverLink {
         command: &Command,
         data: Bytes,
         charge: Charge,
+        audited: Option<Arc<Entry>>,
     ) -> Result<Outcome, ServeError> {
         let (id, op) = (command.id, &command.op);
         // As in etcd, a revocation may overtake other proposals, because it can free many keys.
@@ -134,7 +139,7 @@ impl DriverLink {
         let deadline = began + self.context.limits.request_timeout;
         let propose = |reply| {
             let proposed =
-                Proposed { id, data, charge, urgent, deadline, reply: self.reply(reply) };
+                Proposed { id, data, charge, urgent, deadline, reply: self.reply(reply), audited };
             Event::Propose { of, proposed }
         };
         let outcome = call(queue, propose).await;

@@ -27,6 +27,7 @@ use super::cluster_link::{ClusterLink, PeerCalls};
 use super::context::{Limits, MemberContext};
 use super::driver_link::DriverLink;
 use super::stream_waker::{StreamWaker, wake_round_robin};
+use crate::common::audit::Audit;
 use crate::common::{DiskSpace, NodeStatus, Repairs, ServeError};
 use crate::driver::Event;
 use crate::driver::requests::leases::LEASES_PER_PAGE;
@@ -137,6 +138,10 @@ impl LocalMember {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
         self.resources().background().job(of, work).await
+    }
+
+    pub fn audit(&self) -> &Audit {
+        &self.repairs().audit
     }
 
     pub fn budget(&self) -> &Budget {

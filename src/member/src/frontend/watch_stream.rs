@@ -12,6 +12,7 @@ use mainstay_watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, Watc
 use tokio::sync::{Notify, oneshot};
 
 use super::handle::{Caller, Handle};
+use crate::common::audit::{Subject, Verdict, announce};
 use crate::common::error::ServeError;
 
 /// How long a stream that is at its memory limit waits for its client to read. If no memory is
@@ -112,6 +113,21 @@ impl WatchStream {
         let mut hub = self.hub();
         hub.note_stored(stored);
         hub
+    }
+
+    /// Like [`WatchStream::register`], with a line in the audit log.
+    pub async fn create(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
+        let entry = self.caller.trail.open(|| Subject::Watch(spec.range.clone()));
+        let (result, revision) = match announce(entry.as_ref()).await {
+            Ok(()) => self.register(spec),
+            Err(error) => (Err(WatchError::Denied(error)), self.handle.revision()),
+        };
+        entry.inspect(|entry| match &result {
+            Ok(_) => entry.served(revision, None),
+            Err(WatchError::Denied(error)) => entry.failed(error),
+            Err(WatchError::Unusable(error)) => entry.ended(Verdict::Failed, error.to_string()),
+        });
+        (result, revision)
     }
 
     /// Adds a watcher. Also returns this member's revision, which the header of an error response

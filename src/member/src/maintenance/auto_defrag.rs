@@ -39,7 +39,9 @@ pub async fn run(mut member: Periodic) {
             info!(file_bytes, used_bytes, "starting auto defragmentation");
             // The defragmentation logs its own result. After a failure, the whole wait begins
             // again.
-            let _ = local.defragment().await;
+            if local.defragment().await.is_ok() {
+                local.audit().note("Defragment", |it| it);
+            }
         }
     }
 }

@@ -247,6 +247,7 @@ impl Scrubber {
             warn!(damage, "the scrub found damage in the store, and writes it again from memory");
             // The defragmentation logs its own result.
             if local.defragment().await.is_ok() {
+                local.audit().note("Repair", |it| it.text("action", "rewrite"));
                 self.count_repair(&damage).await?;
             }
         }

@@ -30,6 +30,12 @@ use crate::caller::ConnectionInfo;
 /// A function that reads the runtime's monotonic clock.
 pub(crate) type Clock = Box<dyn Fn() -> Instant + Send>;
 
+/// Sees the head of each call of a known method, and returns what to do at the call's end.
+pub type Observer = Arc<dyn Fn(&mut http::request::Parts) -> OnEnd + Send + Sync>;
+
+/// Gets a call's code, and the headers or trailers with its status if any were sent.
+pub type OnEnd = Box<dyn FnOnce(Code, Option<&HeaderMap>) + Send>;
+
 /// The settings and the client details for logging a slow or rejected call.
 pub(crate) struct Warning {
     /// A unary call that takes longer is logged.
@@ -73,6 +79,7 @@ pub(crate) struct Call {
     timer: Option<(Instant, Clock)>,
     warning: Option<Warning>,
     span: Option<Running>,
+    pub(super) on_end: Option<OnEnd>,
     sent_bytes: u64,
     ended: bool,
 }
@@ -93,7 +100,16 @@ impl Call {
             (clock(), clock)
         });
         let calls = calls.clone();
-        Some(Self { calls, index, timer, warning, span: None, sent_bytes: 0, ended: false })
+        Some(Self {
+            calls,
+            index,
+            timer,
+            warning,
+            span: None,
+            on_end: None,
+            sent_bytes: 0,
+            ended: false,
+        })
     }
 
     pub(crate) fn trace(&mut self, span: Option<Running>) {
@@ -129,6 +145,7 @@ impl Call {
         if !self.ended && is_rejection(code, self.method()) {
             self.log_rejection(headers);
         }
+        self.on_end.take().into_iter().for_each(|it| it(code, Some(headers)));
         self.end(code);
     }
 
@@ -149,6 +166,7 @@ impl Call {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
+        self.on_end.take().into_iter().for_each(|it| it(code, None));
         if let Some(span) = self.span.take() {
             span.end(code);
         }

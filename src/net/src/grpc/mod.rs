@@ -46,7 +46,7 @@ use super::caller::ConnectionInfo;
 use super::grpc::encoded::finished_pieces;
 pub use super::grpc::message_buffer::Intake;
 use super::grpc::message_buffer::MessageBuffer;
-use super::grpc::metrics::{Asking, Call, Clock, ResponseBody, Warning};
+use super::grpc::metrics::{Asking, Call, Clock, Observer, ResponseBody, Warning};
 use super::grpc::traces::Tracer;
 use super::grpc::zero_copy::replace_body;
 
@@ -67,6 +67,7 @@ pub struct Grpc<S> {
     /// serving thread has a separate one, to avoid contention on the reference count.
     rejections: Option<Arc<LogLimit>>,
     tracer: Option<Arc<Tracer>>,
+    observer: Option<Observer>,
     inner: S,
 }
 
@@ -86,6 +87,7 @@ impl<S> Grpc<S> {
             slow_call: None,
             rejections: None,
             tracer: None,
+            observer: None,
             inner,
         }
     }
@@ -113,6 +115,12 @@ impl<S> Grpc<S> {
     #[must_use]
     pub fn traced_by(self, tracer: Option<Arc<Tracer>>) -> Self {
         Self { tracer, ..self }
+    }
+
+    /// Shows each call to `observer`. Has no effect without `counted_by`.
+    #[must_use]
+    pub fn observed_by(self, observer: Option<Observer>) -> Self {
+        Self { observer, ..self }
     }
 
     fn clock(&self) -> Clock {
@@ -173,7 +181,10 @@ where
         let path = request.uri().path_and_query().cloned();
         let services = self.services.clone();
         let requests = call.as_ref().map(Call::requests);
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        if let (Some(call), Some(observer)) = (&mut call, &self.observer) {
+            call.on_end = Some(observer(&mut head));
+        }
         let claim = head.extensions.get::<Claim>().cloned().unwrap_or_default();
         let accepts_gzip = head.headers.contains_key(GRPC_ACCEPT_ENCODING);
         let body = MessageBuffer::new(body, (self.intake)(&head), accepts_gzip, &claim);

@@ -24,6 +24,7 @@ pub struct PeerIdentity(Arc<Listed>);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Listed {
     common_name: String,
+    serial: String,
     dns_names: Vec<String>,
     ip_addresses: Vec<IpAddr>,
 }
@@ -32,6 +33,11 @@ impl PeerIdentity {
     /// Returns the common name of the subject, or an empty string if there is none.
     pub fn common_name(&self) -> &str {
         &self.0.common_name
+    }
+
+    /// Returns the serial number in hexadecimal.
+    pub fn serial(&self) -> &str {
+        &self.0.serial
     }
 
     /// Returns the host names in the subject alternative names.
@@ -47,7 +53,7 @@ impl PeerIdentity {
     pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, &'static str> {
         let malformed = "x509: malformed certificate";
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed)?;
-        let mut names = Listed::default();
+        let mut names = Listed { serial: format!("{:x}", certificate.serial), ..Listed::default() };
         let subject = certificate.subject();
         // If there are several common names, keep the last one, as Go does.
         for name in subject.iter_common_name() {

@@ -21,6 +21,7 @@ use mainstay_api::grpc::Api;
 use mainstay_api::http;
 use mainstay_config::{AutoCompaction, Config, ETCD_VERSION, Feature, Url, texts};
 use mainstay_identity::Settings;
+use mainstay_member::common::audit::Audit;
 use mainstay_member::common::{NodeStatus, Repairs, StopReason};
 use mainstay_member::driver::{Event, log_changes};
 use mainstay_member::frontend::LocalMember;
@@ -312,7 +313,7 @@ impl Server {
 /// NB: The future is boxed so that the server's code is generated in this crate. An `async fn`
 /// would be compiled in the crate that uses its future.
 pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Server, StartError>> {
-    start_with(config, runtime, None)
+    start_with(config, runtime, None, Audit::default())
 }
 
 /// Like [`start`]. With a `launcher`, the member can take part in `mainstayctl switch`. On the
@@ -321,12 +322,13 @@ pub fn start_with(
     config: Config,
     runtime: Runtime,
     launcher: Option<Arc<dyn Launcher>>,
+    audit: Audit,
 ) -> BoxFuture<'static, Result<Server, StartError>> {
     let (disk, paths) =
         (runtime.disk(), DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
     Box::pin(async move {
         let was_etcds = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
-        assemble_server(config, runtime, launcher).await.map_err(|error| {
+        assemble_server(config, runtime, launcher, audit).await.map_err(|error| {
             if !was_etcds
                 || matches!(
                     error,
@@ -364,6 +366,7 @@ async fn assemble_server(
     mut config: Config,
     runtime: Runtime,
     launcher: Option<Arc<dyn Launcher>>,
+    audit: Audit,
 ) -> Result<Server, StartError> {
     addresses::use_default_host(&mut config, &runtime);
     if let Some(launcher) = &launcher {
@@ -407,7 +410,7 @@ async fn assemble_server(
         |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
     let [for_clients, for_peers, for_metrics] = connection_limits(runtime.descriptors_max());
     let (dial, flags) = (tls.dial.clone(), remedy::recover_flags(&config));
-    let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags));
+    let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags, audit));
     let (mut peer_sockets, mut metrics_sockets, mut client_sockets) =
         (Vec::new(), Vec::new(), Vec::new());
     let donor = donor::Donor::new(&runtime, &repairs.paths);

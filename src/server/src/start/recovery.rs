@@ -332,6 +332,7 @@ impl<'a> Recovery<'a> {
             && self.repairs.progress().is_none_or(|it| it.repair != repair)
         {
             if is_repair {
+                self.repairs.audit.note("RepairNeeded", |it| it.text("action", repair.name()));
                 warn!(repair = repair.name(), reason = cause, "this member needs a repair");
             }
             self.show(Some(repair));
@@ -593,6 +594,7 @@ pub(super) async fn finish(local: &LocalMember) {
     remove_unfinished_stores(local).await;
     if let Some(repair) = unfinished {
         local.repairs().show(None);
+        local.audit().note("Repair", |it| it.text("action", repair.name()));
         info!(repair = repair.name(), local_member_id = hex(local.id().0), "repaired this member");
     }
 }

@@ -101,6 +101,7 @@ pub(super) fn client_grpc(
         .counted_by(local.metrics().calls.clone())
         .warning_after(config.warning_unary_request_duration, rejections)
         .traced_by(tracer)
+        .observed_by(mainstay_api::grpc::audit::observer(local))
 }
 
 /// Returns the HTTP routes for clients. They include the JSON gateway, which calls `grpc`.

@@ -176,7 +176,12 @@ pub struct Applied {
     pub alarms_changed: bool,
     /// Whether there was a compaction, so that physical compaction has work.
     pub compacted: bool,
+    /// For the audit log: the first keys that this member's commands have deleted with a lease.
+    pub released: Vec<(RequestId, Vec<bytes::Bytes>)>,
 }
+
+/// How many keys [`Applied::released`] lists for one command.
+pub const RELEASED_KEYS_MAX: usize = 1000;
 
 /// The changes of one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -84,6 +84,7 @@ pub struct Proposed {
     /// The time at which the proposal fails if it is still queued.
     pub(crate) deadline: Instant,
     pub(crate) reply: Reply,
+    pub(crate) audited: Option<std::sync::Arc<crate::common::audit::Entry>>,
 }
 
 impl Proposed {
@@ -288,7 +289,15 @@ mod tests {
         let id = RequestId { member: NodeId(1), boot: 1, sequence: 1 };
         let (data, deadline) = (vec![0; bytes].into(), Instant(Duration::from_secs(7)));
         (
-            Proposed { id, data, charge: Charge::default(), urgent, deadline, reply: reply.into() },
+            Proposed {
+                id,
+                data,
+                charge: Charge::default(),
+                urgent,
+                deadline,
+                reply: reply.into(),
+                audited: None,
+            },
             result,
         )
     }

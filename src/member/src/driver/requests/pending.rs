@@ -32,6 +32,7 @@ use super::leases::LeaderLeases;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::replies::Replies;
+use crate::common::audit::Audit;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::common::timeout_cause::TimeoutCause;
@@ -59,6 +60,7 @@ pub(in crate::driver) struct PendingRequests {
     replies: Replies,
     request_timeout: Duration,
     metrics: Arc<Metrics>,
+    audit: Audit,
 }
 
 impl PendingRequests {
@@ -73,6 +75,7 @@ impl PendingRequests {
             replies: Replies::new(runtime),
             request_timeout: settings.request_timeout,
             metrics: settings.metrics.clone(),
+            audit: settings.repairs.audit.clone(),
         }
     }
 
@@ -215,7 +218,15 @@ impl PendingRequests {
         // A leader that has removed itself holds its response back while it waits for a successor.
         let hold = applied.membership_changed && leads && reader.members().is_removed(node.id());
         let outcomes = std::mem::take(&mut applied.outcomes).into_iter();
+        let mut released = std::mem::take(&mut applied.released).into_iter().peekable();
         for (id, outcome) in outcomes.filter(|(id, _)| self.ids.made(*id)) {
+            if self.audit.is_on() {
+                let (_, keys) = released.next_if(|(by, _)| *by == id).unwrap_or_default();
+                match self.proposals.audited(id) {
+                    Some(entry) => entry.applied(&outcome, keys),
+                    None => self.audit.note_expiry(&outcome, keys),
+                }
+            }
             self.leases.resolved(id);
             self.membership_changes.applied(id, &outcome, reader, hold);
             self.proposals.resolve(id, outcome, &mut self.replies);

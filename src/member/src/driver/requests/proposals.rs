@@ -24,6 +24,7 @@
 //! A snapshot is the exception. It may contain entries that this member never sees.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_budget::Charge;
@@ -34,6 +35,7 @@ use mainstay_types::Term;
 
 use super::backpressure::{Lanes, PROPOSAL_BYTES, Proposed};
 use super::replies::{self, Replies};
+use crate::common::audit::Entry;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 
@@ -42,6 +44,7 @@ pub(crate) type Reply = replies::Reply<Outcome>;
 struct Waiter {
     id: RequestId,
     reply: Reply,
+    audited: Option<Arc<Entry>>,
     data: Bytes,
     fate: Fate,
     _charge: Charge,
@@ -101,15 +104,28 @@ impl Proposals {
     /// term is still `term`.
     pub(crate) fn add(&mut self, proposed: Proposed, deadline: Instant, term: Term) -> Proposal {
         let weight = proposed.weight();
-        let Proposed { id, data, charge, reply, .. } = proposed;
+        let Proposed { id, data, charge, reply, audited, .. } = proposed;
         let (fate, window) = (Fate::Taken(term), self.window);
-        let waiter =
-            Waiter { id, reply, data: data.clone(), fate, _charge: charge, weight, window };
+        let waiter = Waiter {
+            id,
+            reply,
+            audited,
+            data: data.clone(),
+            fate,
+            _charge: charge,
+            weight,
+            window,
+        };
         let before = self.waiting.insert(id.sequence, waiter);
         assert!(before.is_none(), "two callers wait for {id}");
         *self.proposed.of(weight) += weight + PROPOSAL_BYTES;
         self.deadlines.push_back((deadline, id.sequence));
         Proposal { id: RequestIds::proposal(id), payload: Payload::Command(data) }
+    }
+
+    /// Returns the audit line of a proposal that waits for its outcome.
+    pub(crate) fn audited(&self, id: RequestId) -> Option<&Entry> {
+        self.waiting.get(&id.sequence)?.audited.as_deref()
     }
 
     /// Responds to the waiter, if it still exists. The id must be from this start of the member
@@ -256,6 +272,7 @@ mod tests {
         let (reply, result) = oneshot::channel();
         let (data, charge) = (Bytes::from_static(b"x"), Charge::default());
         let proposed = Proposed {
+            audited: None,
             id: id(sequence),
             data,
             charge,

@@ -9,6 +9,7 @@ use mainstay_store::auth::{Auth, Identity, Principal};
 use mainstay_types::Origin;
 
 use super::Handle;
+use crate::common::audit::Trail;
 use crate::common::authentication::Credentials;
 use crate::common::error::ServeError;
 use crate::frontend::admin::Admin;
@@ -26,6 +27,13 @@ pub struct Caller {
     pub(in crate::frontend) origin: Origin,
     /// The claim to which the request's memory is charged.
     pub claim: Claim,
+    pub trail: Trail,
+}
+
+impl Caller {
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
 }
 
 /// A request whose caller may access all keys that it names. Only the permission checks of
@@ -52,6 +60,7 @@ pub struct Admission {
     pub origin: Origin,
     /// The claim to which the request's memory is charged.
     pub claim: Claim,
+    pub trail: Trail,
 }
 
 impl Handle {
@@ -90,6 +99,7 @@ impl Handle {
             credentials: request.credentials,
             origin: request.origin,
             claim: request.claim,
+            trail: request.trail,
         })
     }
 
@@ -266,12 +276,16 @@ impl Handle {
         Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
     }
 
+    pub fn is_audited(&self) -> bool {
+        self.local.audit().is_on()
+    }
+
     pub fn is_auth_enabled(&self) -> bool {
         self.local.reader().is_auth_enabled()
     }
 
     /// Returns the name of the user that `credentials` identify. This member's view may be stale,
-    /// so use the result only for memory accounting.
+    /// so use the result only for memory accounting and the audit log.
     pub fn user(&self, credentials: &Credentials) -> Option<String> {
         let (auth, authentication) =
             (self.local.reader().auth(), self.local.resources().authentication());

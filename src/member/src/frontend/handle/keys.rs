@@ -17,6 +17,7 @@ use mainstay_store::mvcc::Read;
 use super::access::Caller;
 use super::{CHUNK_BYTES, Handle};
 use crate::common::apply_metrics::count_read_only;
+use crate::common::audit::{Entry, Subject, Verdict, announce};
 use crate::common::error::ServeError;
 use crate::frontend::proposing;
 
@@ -40,6 +41,23 @@ impl Handle {
         range: &Range,
         linearizable: bool,
     ) -> Result<(Read, Charge), ServeError> {
+        let entry = caller.trail.open(|| Subject::Read(range.range.clone()));
+        let result = self.read_range(caller, range, linearizable, entry.as_ref()).await;
+        entry.inspect(|entry| match &result {
+            Ok((Read::Done(it), _)) => entry.served(it.revision, None),
+            Ok((Read::Long(it), _)) => entry.served(it.revision(), None),
+            Err(error) => entry.failed(error),
+        });
+        result
+    }
+
+    async fn read_range(
+        &self,
+        caller: &Caller,
+        range: &Range,
+        linearizable: bool,
+        entry: Option<&Arc<Entry>>,
+    ) -> Result<(Read, Charge), ServeError> {
         if linearizable {
             self.read_barrier(caller).await?;
         }
@@ -47,6 +65,7 @@ impl Handle {
         self.local.metrics().ranges.inc();
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
+        announce(entry).await?;
         let store = self.local.reader().store();
         let mut charge = caller.claim.charge(0);
         loop {
@@ -110,19 +129,36 @@ impl Handle {
         txn: Txn,
         linearizable: bool,
     ) -> Result<(TxnOutcome, Charge), ServeError> {
-        let mut charge = caller.claim.charge(0);
         if !txn.is_read_only() {
             return match self.propose(caller, Op::Txn(txn)).await? {
-                Outcome::Txn(outcome) => Ok((outcome, charge)),
+                Outcome::Txn(outcome) => Ok((outcome, caller.claim.charge(0))),
                 other => unreachable!("a transaction came to {other:?}"),
             };
         }
+        let entry = caller.trail.open(|| Subject::Command(Op::Txn(txn.clone())));
+        let result = self.read_txn(caller, txn, linearizable, entry.as_ref()).await;
+        entry.inspect(|entry| match &result {
+            Ok((outcome, _)) => entry.served(outcome.revision, Some(outcome)),
+            Err(error) => entry.failed(error),
+        });
+        result
+    }
+
+    async fn read_txn(
+        &self,
+        caller: &Caller,
+        txn: Txn,
+        linearizable: bool,
+        entry: Option<&Arc<Entry>>,
+    ) -> Result<(TxnOutcome, Charge), ServeError> {
+        let mut charge = caller.claim.charge(0);
         if linearizable {
             self.read_barrier(caller).await?;
         }
         self.check_serves_keys()?;
         let txn = Arc::new(txn);
         let (permitted, auth) = self.permit_reads(caller, &txn)?;
+        announce(entry).await?;
         proposing::check_compares(&self.local, caller, permitted).await?;
         let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
         let store = self.local.reader().store();
@@ -177,7 +213,18 @@ impl Handle {
     ///
     /// # Errors
     /// As for `LocalMember::propose`, and when the caller has no permission.
-    pub async fn propose(&self, caller: &Caller, mut op: Op) -> Result<Outcome, ServeError> {
+    pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Outcome, ServeError> {
+        let entry = caller.trail.open(|| Subject::Command(op.clone()));
+        let result = self.submit(caller, op, entry.as_ref()).await;
+        result.inspect_err(|error| entry.iter().for_each(|it| it.failed(error)))
+    }
+
+    async fn submit(
+        &self,
+        caller: &Caller,
+        mut op: Op,
+        entry: Option<&Arc<Entry>>,
+    ) -> Result<Outcome, ServeError> {
         let identify = |auth: &Auth| -> Result<_, ServeError> {
             let who = self.identify(caller, auth)?;
             Ok((auth.credential(&who.user), who))
@@ -192,9 +239,10 @@ impl Handle {
             let driver = self.local.driver();
             let command = Arc::new(driver.command(sender, who.clone(), op));
             let permitted = self.permit_write(caller, &command).await?;
+            announce(entry).await?;
             driver.check_space(&command.op).await?;
             let (data, charge) = proposing::encode(&self.local, caller, permitted).await?;
-            let outdated = match driver.submit(of, &command, data, charge).await {
+            let outdated = match driver.submit(of, &command, data, charge, entry.cloned()).await {
                 Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
                 result => return result,
             };
@@ -205,6 +253,7 @@ impl Handle {
                 return Err(ServeError::Rejected(outdated.0, outdated.1));
             }
             (credential, who) = now;
+            entry.inspect(|it| it.ended(Verdict::Unknown, String::new()));
             op = Arc::unwrap_or_clone(command).op;
         }
     }

@@ -290,6 +290,9 @@ impl Parent<'_> {
         exchange::unlock_etcd(&*self.disk, &self.paths)?;
         let minor = self.minor()?;
         info!(version = format!("3.{minor}"), "running etcd until `mainstayctl switch`");
+        if self.config.audit.is_some() {
+            warn!("the audit log records no request while etcd runs");
+        }
         let started = self.launcher.start(minor, is_together);
         started
             .map_err(|error| StartError::Bootstrap(format!("etcd cannot be started: {error}")))?;

@@ -1,10 +1,11 @@
 //! Applies the commands that grant, end and checkpoint leases.
 
-use mainstay_command::{LeaseMark, LeaseRemaining, Op, Outcome, Rejection};
+use mainstay_command::{LeaseMark, LeaseRemaining, Op, Outcome, Rejection, RequestId};
 use mainstay_types::{Index, LeaseId, Term};
 
 use super::{Step, or_halt};
 use crate::lease::{self, Change, GrantError};
+use crate::machine::RELEASED_KEYS_MAX;
 use crate::machine::reader::lease_keys;
 use crate::mvcc::Corruption;
 
@@ -26,18 +27,18 @@ impl Step<'_> {
         }
     }
 
-    pub(super) fn revoke(&mut self, id: LeaseId) -> Outcome {
+    pub(super) fn revoke(&mut self, by: RequestId, id: LeaseId) -> Outcome {
         if self.machine.shared.read().leases.get(id).is_none() {
             self.commit_tables(Vec::new());
             return self.rejected(Rejection::LeaseNotFound);
         }
-        self.end_leases(&[id]);
+        self.end_leases(by, &[id]);
         Outcome::LeaseRevoke { revision: self.store.revision() }
     }
 
     /// Revokes the leases that the leader of `term` has found expired. It spares all of them if the
     /// entry has another term, and any lease that was granted anew since the proposal.
-    pub(super) fn expire(&mut self, term: Term, marks: &[LeaseMark]) -> Outcome {
+    pub(super) fn expire(&mut self, by: RequestId, term: Term, marks: &[LeaseMark]) -> Outcome {
         let mut ended = Vec::new();
         let state = self.machine.shared.read();
         for LeaseMark { id, mark } in marks {
@@ -49,14 +50,14 @@ impl Step<'_> {
             }
         }
         drop(state);
-        self.end_leases(&ended);
+        self.end_leases(by, &ended);
         Outcome::LeaseExpire { revision: self.store.revision(), revoked: ended }
     }
 
     /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys
     /// of each lease in byte order. All deletes have the same revision. Readers see the leases and
     /// their keys go together.
-    fn end_leases(&mut self, ids: &[LeaseId]) {
+    fn end_leases(&mut self, by: RequestId, ids: &[LeaseId]) {
         let keys: Vec<_> =
             ids.iter().flat_map(|id| or_halt(self.store, lease_keys(self.store, *id))).collect();
         let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
@@ -66,6 +67,9 @@ impl Step<'_> {
         let deleted = writer.delete_keys(&keys);
         if usize::try_from(deleted) != Ok(keys.len()) {
             return self.store.halt(Corruption::LeaseKeys(ids[0]));
+        }
+        if self.machine.responds_to == Some((by.member, by.boot)) {
+            self.out.released.push((by, keys[..keys.len().min(RELEASED_KEYS_MAX)].to_vec()));
         }
         drop(keys);
         self.commit_with(writer.finish(), writes, || {

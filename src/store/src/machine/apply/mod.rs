@@ -370,8 +370,8 @@ impl Step<'_> {
                 outcome
             }
             Op::LeaseGrant { id, ttl } => self.grant(*id, *ttl),
-            Op::LeaseRevoke { id } => self.revoke(*id),
-            Op::LeaseExpire { term, leases } => self.expire(*term, leases),
+            Op::LeaseRevoke { id } => self.revoke(command.id, *id),
+            Op::LeaseExpire { term, leases } => self.expire(command.id, *term, leases),
             Op::LeaseCheckpoint { term, time_millis, leases } => {
                 self.checkpoint(*term, *time_millis, leases)
             }

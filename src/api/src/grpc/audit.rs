@@ -1,0 +1,117 @@
+//! Gives each call on a client port its [`Trail`] in the audit log. That happens outside the
+//! services, so a new method is recorded unless it is listed in [`ROUTINE`].
+
+use std::any::Any;
+use std::sync::Arc;
+
+use http::HeaderMap;
+use http::request::Parts;
+use mainstay_command::Rejection;
+use mainstay_member::common::audit::{Fields, Verdict};
+use mainstay_member::frontend::LocalMember;
+use mainstay_net::ConnectionInfo;
+use mainstay_net::grpc::metrics::{Observer, OnEnd};
+use mainstay_proto::etcdserverpb as pb;
+use tonic::{Code, Status};
+
+use super::status::rejected;
+
+/// The methods that get a line only if they are denied, or for the keys and alarms that they touch.
+const ROUTINE: [&str; 15] = [
+    "Txn",
+    "Range",
+    "RangeStream",
+    "Watch",
+    "LeaseKeepAlive",
+    "LeaseTimeToLive",
+    "LeaseLeases",
+    "MemberList",
+    "Alarm",
+    "Status",
+    "AuthStatus",
+    "Leader",
+    "Observe",
+    "UpgradeStatus",
+    "Check",
+];
+
+/// Returns `None` if the audit log is off.
+pub fn observer(local: &LocalMember) -> Option<Observer> {
+    let local = Some(local.clone()).filter(|it| it.audit().is_on())?;
+    Some(Arc::new(move |head: &mut Parts| {
+        let method = head.uri.path().rsplit('/').next().unwrap_or_default();
+        let trail = local.audit().trail(|| origin(head, method), ROUTINE.contains(&method));
+        head.extensions.insert(trail.clone());
+        let local = local.clone();
+        Box::new(move |code, headers: Option<&HeaderMap>| {
+            let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
+            let (verdict, error) = judge(code, status.as_ref().map_or("", Status::message));
+            trail.end(verdict, error, || local.reader().revision());
+        }) as OnEnd
+    }))
+}
+
+fn origin(head: &Parts, method: &str) -> Fields {
+    let via = if head.headers.contains_key("grpcgateway-accept") { "gateway" } else { "grpc" };
+    caller(Fields::with_capacity(160).text("via", via).text("method", method), &head.extensions)
+}
+
+/// Adds the address and the certificate of a request's connection.
+pub fn caller(fields: Fields, extensions: &http::Extensions) -> Fields {
+    let Some(connection) = extensions.get::<Arc<ConnectionInfo>>() else { return fields };
+    connection.identity.iter().fold(fields.text("address", &connection.address), |fields, it| {
+        fields.text("certificate", it.common_name()).text("serial", it.serial())
+    })
+}
+
+/// Returns the outcome of a call, and the text for its error.
+fn judge(code: Code, message: &str) -> (Verdict, &str) {
+    use Rejection::{AuthFailed, AuthOldRevision, NoPasswordUser, UserEmpty};
+    let denials = [UserEmpty, AuthFailed, AuthOldRevision, NoPasswordUser];
+    let verdict = match code {
+        Code::Ok => return (Verdict::Ok, ""),
+        Code::PermissionDenied | Code::Unauthenticated => Verdict::Denied,
+        Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable => Verdict::Unknown,
+        _ if denials.iter().any(|it| rejected(it).message() == message) => Verdict::Denied,
+        _ => Verdict::Failed,
+    };
+    // Other messages may quote the request, such as a password in malformed JSON.
+    (verdict, message.strip_prefix("etcdserver: ").unwrap_or(code.description()))
+}
+
+/// What the audit log takes from a request's message.
+#[derive(Default)]
+pub(super) struct Arguments {
+    pub(super) fields: Fields,
+    /// The user who tries to log in.
+    pub(super) user: Option<String>,
+    /// Whether the method does nothing before it proposes a command, which announces itself.
+    pub(super) only_proposes: bool,
+}
+
+impl Arguments {
+    pub(super) fn of(message: &dyn Any) -> Self {
+        macro_rules! fields {
+            ($($request:ident => $add:expr,)*) => {$(
+                if let Some(request) = message.downcast_ref() {
+                    let add: fn(Fields, &pb::$request) -> Fields = $add;
+                    return Self { fields: add(Fields::default(), request), ..Self::default() };
+                }
+            )*};
+        }
+        if message.is::<pb::PutRequest>() || message.is::<pb::DeleteRangeRequest>() {
+            return Self { only_proposes: true, ..Self::default() };
+        }
+        fields! {
+            MemberAddRequest => |to, it| to.text("urls", &it.peer_urls.join(",")),
+            MemberUpdateRequest => |to, it| to.id("target", it.id).text("urls", &it.peer_urls.join(",")),
+            MemberRemoveRequest => |to, it| to.id("target", it.id),
+            MemberPromoteRequest => |to, it| to.id("target", it.id),
+            MoveLeaderRequest => |to, it| to.id("target", it.target_id),
+            AuthUserGetRequest => |to, it| to.text("target", &it.name),
+            AuthRoleGetRequest => |to, it| to.text("role", &it.role),
+        }
+        let user = message.downcast_ref().map(|it: &pb::AuthenticateRequest| it.name.clone());
+        Self { user, ..Self::default() }
+    }
+}
