@@ -144,7 +144,7 @@ impl Slot {
 pub(super) const OURS: &str = "at audit-ignore audit-log audit-reads audit-strict \
     auto-defrag auto-disarm-nospace auto-repair enable-status-page \
     etcd-programs format-level-max founder from-archive join memory-budget-bytes read-replica \
-    scrub-interval serving-threads switch-port-offset";
+    peer-cert-names-member scrub-interval serving-threads switch-port-offset";
 
 /// The values that etcd must not get. With the second one, etcd 3.5 refuses to start on v2 keys.
 pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 2] =
@@ -513,6 +513,9 @@ pub(super) const FLAGS: &[Flag] = &[
         "Number of years for which self-signed certificates are valid."),
     flag("peer-crl-file", SECURITY, Text(|r| &mut r.peer_crl_file), Fills("peer_tls.crl_file"),
         "File with the revoked certificates of members, in DER or PEM format."),
+    flag("peer-cert-names-member", SECURITY, Bool(|r| &mut r.peer_cert_names_member),
+        Fills("peer_cert_names_member"),
+        "Let a peer speak only for the member whose name is the common name of its certificate."),
     flag("peer-cert-allowed-cn", SECURITY, List(|r| &mut r.peer_cert_allowed_cn),
         Fills("peer_tls.allowed_cns"),
         "Accept only members whose certificate has one of these common names."),

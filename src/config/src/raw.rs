@@ -179,6 +179,7 @@ raw! {
     log_outputs: BTreeSet<String> = BTreeSet::from(["default".to_owned()]),
     log_level: String = "info",
     log_format: String = "json",
+    peer_cert_names_member: bool = false,
     audit_log: String = "",
     audit_reads: Vec<String> = Vec::new(),
     audit_ignore: Vec<String> = Vec::new(),

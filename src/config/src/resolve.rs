@@ -345,6 +345,7 @@ fn assemble(
         enable_status_page: raw.enable_status_page,
         enable_pprof: raw.enable_pprof,
         metrics_extensive: raw.metrics == "extensive",
+        peer_cert_names_member: raw.peer_cert_names_member,
         audit: logging.audit,
         log_level: logging.level,
         log_format: logging.format,

@@ -195,6 +195,7 @@ pub struct Config {
     /// Whether client ports serve the pages under `/debug/pprof/`.
     pub enable_pprof: bool,
     pub enable_status_page: bool,
+    pub peer_cert_names_member: bool,
     /// `None` if the audit log is off.
     pub audit: Option<crate::AuditSettings>,
     /// Whether the server measures the duration of gRPC calls in a histogram.

@@ -35,6 +35,8 @@ pub struct ConnectionInfo {
     pub secure: bool,
     /// The verified certificate of the client, if it has one.
     pub identity: Option<PeerIdentity>,
+    /// Whether the common name of that certificate must be the name of a member.
+    pub names_member: bool,
     /// Spawns futures that are dropped when the connection ends. `None` for HTTP/1.
     pub starter: Option<Starter>,
     /// Limits the pipelined requests within the streams of the connection.

@@ -17,6 +17,8 @@ pub struct Options {
     pub endpoint: Endpoint,
     pub security: Security,
     pub protocols: Protocols,
+    /// See [`ConnectionInfo::names_member`].
+    pub names_member: bool,
     pub http2: Http2,
     /// The minimum interval between the pings of a client. See `http2/keepalive.rs`.
     pub ping_interval_min: Duration,
@@ -47,6 +49,7 @@ impl Options {
             connections: Connections::at_most(usize::MAX),
             budget: None,
             payers: None,
+            names_member: false,
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(300),
         }

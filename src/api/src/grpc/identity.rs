@@ -9,6 +9,7 @@ use mainstay_identity::{Holds, Order};
 use mainstay_member::common::Repairs;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::identity::report;
+use mainstay_member::transport::speaker::Speaker;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::identity_server::Identity;
 use tonic::{Request, Response, Status};
@@ -35,8 +36,12 @@ impl Identity for IdentityApi {
         &self,
         request: Request<wire::OrderRequest>,
     ) -> Result<Response<wire::OrderResponse>, Status> {
-        let (wire::OrderRequest { process, order }, own) =
-            (request.into_inner(), self.repairs.report());
+        // A member without a leader may know only an old list of members, or none.
+        if let Some(local) = self.local.as_ref().filter(|it| it.status().leader.is_some()) {
+            Speaker::of(&request).check_among(&report(local).seats)?;
+        }
+        let ((_, extensions, wire::OrderRequest { process, order }), own) =
+            (request.into_parts(), self.repairs.report());
         let order =
             Order::from(order.ok_or_else(|| Status::invalid_argument("there is no order"))?);
         if process != own.process || own.holds == Holds::Unknown {
@@ -50,6 +55,9 @@ impl Identity for IdentityApi {
             return Err(Status::aborted("this recovery has not stopped the member"));
         }
         warn!(?order, "got an order from `mainstayctl recover`");
+        let details =
+            |it| super::audit::caller(it, &extensions).text("action", &format!("{order:?}"));
+        self.repairs.audit.note("Recover", details);
         let stored = self.repairs.set_order(order).await;
         stored.map_err(|error| Status::internal(format!("the order cannot be stored: {error}")))?;
         Ok(Response::new(wire::OrderResponse {}))

@@ -17,6 +17,7 @@ use mainstay_member::driver::Event;
 use mainstay_member::frontend::{HashOf, Levels, LocalMember, PeerHash};
 use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_member::transport::grpc::{Back, Transport, serve_exchange};
+use mainstay_member::transport::speaker::Speaker;
 use mainstay_member::transport::{
     CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in,
 };
@@ -25,6 +26,7 @@ use mainstay_proto::internal::peer_server::Peer;
 use mainstay_runtime::Executor;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::UnsafeChange;
+use mainstay_store::datadir::report::seats;
 use mainstay_types::{Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::{mpsc, oneshot};
 use tonic::codegen::tokio_stream::Stream;
@@ -32,7 +34,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::snapshot::{Arrivals, Target};
 use super::watch::Receiver;
-use super::{rejoin, state_copy, status};
+use super::{audit, rejoin, state_copy, status};
 
 /// How many renewals of one `RenewLeases` call run concurrently.
 const RENEWALS_MAX: usize = 1024;
@@ -58,6 +60,15 @@ impl PeerApi {
         Self { local, transport, arrivals, copies: state_copy::Copies::default() }
     }
 
+    /// Rejects a request whose certificate does not name the member `id`, or any member for `None`.
+    fn check_speaker<T>(&self, request: &Request<T>, id: Option<u64>) -> Result<(), Status> {
+        let (speaker, members) = (Speaker::of(request), self.local.reader().members());
+        match id {
+            Some(id) => speaker.check(&members, NodeId(id)),
+            None => speaker.check_among(&seats(&members)),
+        }
+    }
+
     /// Rejects a request that is meant for another cluster. An id of 0 matches any cluster.
     fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {
         if cluster_id != 0 && cluster_id != self.local.cluster_id().0 {
@@ -79,7 +90,9 @@ impl Peer for PeerApi {
         &self,
         request: Request<Streaming<wire::PeerBatch>>,
     ) -> Result<Response<Back>, Status> {
-        serve_exchange(&self.transport, request).await
+        let speaker = Speaker::of(&request);
+        let check = |id| speaker.check(&self.local.reader().members(), id);
+        serve_exchange(&self.transport, request, check).await
     }
 
     type TransferSnapshotStream =
@@ -99,7 +112,8 @@ impl Peer for PeerApi {
         }
         let id = number(TRANSFER_HEADER);
         let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
-        let reports = Receiver(self.arrivals.receive(id, request.into_inner()));
+        let reports =
+            Receiver(self.arrivals.receive(id, Speaker::of(&request), request.into_inner()));
         let mut response = Response::<Self::TransferSnapshotStream>::new(Box::pin(reports));
         // Tell the sender that this transfer can resume after a restart. That is only the case
         // during a repair.
@@ -180,6 +194,10 @@ impl Peer for PeerApi {
         &self,
         request: Request<wire::RejoinRequest>,
     ) -> Result<Response<wire::RejoinResponse>, Status> {
+        let mut wanted = seats(&self.local.reader().members());
+        wanted.retain(|it| it.is_at(&request.get_ref().peer_urls));
+        // Without a seat at those URLs, the request is refused with a better reason.
+        wanted.chunks(1).try_for_each(|seat| Speaker::of(&request).check_among(seat))?;
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
         let member_id = rejoin::replace(&self.local, &request).await?.0;
@@ -201,7 +219,8 @@ impl Peer for PeerApi {
             response.metadata_mut().insert(TRANSFER_HEADER, id.into());
             response
         };
-        let request = request.into_inner();
+        self.check_speaker(&request, Some(request.get_ref().member_id))?;
+        let (_, extensions, request) = request.into_parts();
         self.same_cluster(request.cluster_id)?;
         let (own, to) = (self.local.id(), NodeId(request.member_id));
         if !self.local.reader().members().members().any(|member| member.id == to) {
@@ -224,6 +243,9 @@ impl Peer for PeerApi {
         if copy.sender.header().position.index < Index(request.least_index) {
             return Err(Status::failed_precondition("this member is behind the one that asks"));
         }
+        self.local
+            .audit()
+            .note("CopyState", |it| audit::caller(it, &extensions).id("target", to.0));
         Ok(respond(self.copies.begin(&self.local, self.transport.clone(), copy, to)))
     }
 
@@ -233,6 +255,7 @@ impl Peer for PeerApi {
         &self,
         request: Request<wire::RenewLeasesRequest>,
     ) -> Result<Response<Self::RenewLeasesStream>, Status> {
+        self.check_speaker(&request, Some(request.get_ref().member_id))?;
         let wire::RenewLeasesRequest { cluster_id, member_id, term, ids } = request.into_inner();
         self.same_cluster(cluster_id)?;
         let (local, via) = (self.local.clone(), Some((NodeId(member_id), Term(term))));
@@ -253,6 +276,7 @@ impl Peer for PeerApi {
         &self,
         request: Request<wire::ForwardLeaseTimeToLiveRequest>,
     ) -> Result<Response<wire::ForwardLeaseTimeToLiveResponse>, Status> {
+        self.check_speaker(&request, None)?;
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
         let id = LeaseId(request.id);
@@ -291,6 +315,7 @@ impl Peer for PeerApi {
         &self,
         request: Request<wire::ForwardMemberPromoteRequest>,
     ) -> Result<Response<wire::ForwardMemberPromoteResponse>, Status> {
+        self.check_speaker(&request, None)?;
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
         let by =

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use mainstay_member::driver::{Destination, Event, Incoming, IncomingError, Label};
 use mainstay_member::frontend::LocalMember;
+use mainstay_member::transport::speaker::Speaker;
 use mainstay_member::transport::{Inbox, RESUME_WITHIN, SIGN_OF_LIFE_INTERVAL, STALL_MAX};
 use mainstay_metrics::Transfer;
 use mainstay_proto::internal as wire;
@@ -80,6 +81,7 @@ impl Arrivals {
     pub(super) fn receive(
         &self,
         id: u64,
+        speaker: Speaker,
         chunks: Streaming<wire::SnapshotChunk>,
     ) -> mpsc::Receiver<Report> {
         let (reports, stream) = mpsc::channel(2);
@@ -95,7 +97,8 @@ impl Arrivals {
         }
         let (attempts, later) = mpsc::channel(1);
         *latest = Some((id, attempts));
-        let (arrival, driver) = (Arrival::new(self.target.clone()), self.target.events.clone());
+        let (arrival, driver) =
+            (Arrival::new(self.target.clone(), speaker), self.target.events.clone());
         let runtime = self.target.local.runtime().for_peers();
         drop(runtime.spawn(Executor::Serve, "receive snapshot", async move {
             tokio::select! {
@@ -118,6 +121,7 @@ struct Arrival {
     /// The transfer's id. Set only during a repair, when a transfer can resume after a restart.
     id: Option<u64>,
     incoming: Option<Incoming>,
+    speaker: Speaker,
     /// The Raft message that came with the snapshot's header.
     message: Option<Envelope>,
     /// Tracks this transfer in the sender's metrics. `None` unless the sender is a known peer.
@@ -137,9 +141,10 @@ enum End {
 }
 
 impl Arrival {
-    fn new(target: Target) -> Self {
+    fn new(target: Target, speaker: Speaker) -> Self {
         let began = target.local.runtime().now();
         Self {
+            speaker,
             target,
             began,
             id: None,
@@ -239,6 +244,7 @@ impl Arrival {
             Status::invalid_argument(error.to_string())
         })?;
         if let (None, Some(message)) = (&self.message, envelope) {
+            self.speaker.check(&self.target.local.reader().members(), message.from)?;
             self.set_message(message);
         }
         let local = &self.target.local;

@@ -24,6 +24,7 @@ pub mod grpc;
 mod protocol;
 mod queue;
 pub(crate) mod snapshot;
+pub mod speaker;
 
 use std::time::Duration;
 

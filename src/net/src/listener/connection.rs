@@ -51,6 +51,7 @@ pub(crate) async fn connection(
     );
     let mut caller = ConnectionInfo {
         connection: open.slot.id,
+        names_member: options.names_member,
         slot: Some(open.slot.clone()),
         address,
         memory,

@@ -40,6 +40,14 @@ impl PeerIdentity {
         &self.0.serial
     }
 
+    /// Returns `true` if one of the subject alternative names matches this host name or address.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        match host.parse() {
+            Ok(address) => self.ip_addresses().contains(&address),
+            Err(_) => self.dns_names().iter().any(|name| covers(name, host)),
+        }
+    }
+
     /// Returns the host names in the subject alternative names.
     pub(crate) fn dns_names(&self) -> &[String] {
         &self.0.dns_names

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream};
 use mainstay_member::transport::STALL_MAX;
+use mainstay_member::transport::speaker::Speaker;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_proto::internal::{CopyStateRequest, SnapshotChunk};
 use mainstay_runtime::{BoxFuture, Executor, Runtime, timeout};
@@ -54,7 +55,7 @@ impl Donor {
     async fn send(
         self,
         offer: OwnedMutexGuard<Option<Offer>>,
-        request: CopyStateRequest,
+        request: Request<CopyStateRequest>,
         parts: mpsc::Sender<Part>,
     ) {
         let open = |Offer { own, committed }| {
@@ -66,7 +67,10 @@ impl Donor {
         let Some((own, machine)) = offer.and_then(open) else {
             return drop(parts.try_send(Err(Status::unavailable("the member is starting"))));
         };
-        if fits(&machine, &request) {
+        let (speaker, request) = (Speaker::of(&request), request.into_inner());
+        if let Err(status) = speaker.check(&machine.reader().members(), NodeId(request.member_id)) {
+            drop(parts.try_send(Err(status)));
+        } else if fits(&machine, &request) {
             let mut sender = Sender::new(&machine);
             let envelope = copy_envelope(sender.header(), own, NodeId(request.member_id));
             while let Some(part) = sender.next_chunk() {
@@ -102,7 +106,7 @@ impl ServerStreamingService<CopyStateRequest> for Donor {
         Box::pin(async move {
             let (offer, runtime) = (this.offer.clone().lock_owned().await, this.runtime.clone());
             let (parts, mut received) = mpsc::channel(2);
-            let sent = this.send(offer, request.into_inner(), parts);
+            let sent = this.send(offer, request, parts);
             drop(runtime.spawn(Executor::Serve, "send old copy", sent));
             let parts = stream::poll_fn(move |context| received.poll_recv(context));
             Ok(Response::<Self::ResponseStream>::new(Box::pin(parts)))

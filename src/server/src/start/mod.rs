@@ -418,6 +418,7 @@ async fn assemble_server(
         let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
         silence(&config).limit(&mut options.http2);
         options.connections = for_peers.clone();
+        options.names_member = config.peer_cert_names_member;
         let mut socket = Port::new(listener, options);
         socket.answer_peers(&runtime.for_peers(), &repairs, donor.clone());
         peer_sockets.push(socket);

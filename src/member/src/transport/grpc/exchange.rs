@@ -332,6 +332,7 @@ pub type Back = Pin<Box<dyn Stream<Item = Result<wire::PeerBatch, Status>> + Sen
 pub async fn serve_exchange(
     transport: &Transport,
     request: Request<Streaming<wire::PeerBatch>>,
+    check_speaker: impl FnOnce(NodeId) -> Result<(), Status>,
 ) -> Result<Response<Back>, Status> {
     let named = request.metadata().get(LANE_HEADER);
     let lane = Lane::BOTH.into_iter().find(|lane| named.is_some_and(|name| name == lane.name()));
@@ -341,6 +342,7 @@ pub async fn serve_exchange(
     let hello = first.and_then(|batch| batch.hello);
     let mut hello =
         hello.ok_or_else(|| Status::invalid_argument("the stream begins without a hello"))?;
+    check_speaker(NodeId(hello.member_id))?;
     let from = transport.inner.admit(&hello)?;
     transport.introduce(from, hello.peer_urls.clone());
     let peer_metrics = transport.inner.metrics.peer(from);

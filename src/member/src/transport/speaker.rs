@@ -1,0 +1,54 @@
+//! Binds the caller on a peer port to the member that its certificate names.
+//!
+//! That needs `--peer-cert-names-member`, because etcd's members may share one certificate.
+
+use std::sync::Arc;
+
+use mainstay_config::Url;
+use mainstay_identity::Seat;
+use mainstay_net::ConnectionInfo;
+use mainstay_store::cluster::Membership;
+use mainstay_store::datadir::report::seats;
+use mainstay_types::NodeId;
+use tonic::{Request, Status};
+
+/// The caller of a request. `None` stands for one that may speak for any member.
+#[derive(Clone)]
+pub struct Speaker(Option<Arc<ConnectionInfo>>);
+
+impl Speaker {
+    pub fn of<T>(request: &Request<T>) -> Self {
+        let connection = request.extensions().get::<Arc<ConnectionInfo>>();
+        Self(connection.filter(|it| it.names_member).cloned())
+    }
+
+    /// Fails unless the caller is the member of one of the `seats`. A member that has never started
+    /// has no name yet, so its certificate must be valid for its URL.
+    pub fn check_among(&self, seats: &[Seat]) -> Result<(), Status> {
+        let Some(connection) = &self.0 else { return Ok(()) };
+        let certificate = connection.identity.as_ref();
+        let name = certificate.map_or("", |it| it.common_name());
+        let is_at = |url: &String| {
+            certificate
+                .zip(Url::parse(url).ok())
+                .is_some_and(|(it, url)| it.is_valid_for(url.host()))
+        };
+        let fits = |it: &Seat| match it.name.as_str() {
+            "" => it.peer_urls.iter().any(is_at),
+            known => known == name,
+        };
+        seats.iter().any(fits).then_some(()).ok_or_else(|| {
+            Status::unauthenticated(format!(
+                "the certificate is for {name:?}, which is not this member; see \
+                 --peer-cert-names-member"
+            ))
+        })
+    }
+
+    /// Fails if `id` is another member than the caller. An unknown id passes, because a member that
+    /// lags must hear its new leader. The caller must not send any data to such an id.
+    pub fn check(&self, members: &Membership, id: NodeId) -> Result<(), Status> {
+        let seat = self.0.as_ref().and_then(|_| seats(members).into_iter().find(|it| it.id == id));
+        seat.map_or(Ok(()), |it| self.check_among(&[it]))
+    }
+}
