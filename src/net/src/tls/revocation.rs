@@ -28,6 +28,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The first byte of a list in DER format.
 const SEQUENCE_TAG: u8 = 0x30;
 
+const PLAIN_LIST: &[u8] = b"revoked:";
+
 type Serials = BTreeSet<BigUint>;
 
 /// Reads the CRL at `path`, and fails if it lists any certificate of `chain`.
@@ -38,20 +40,24 @@ pub(super) fn check(path: &Path, chain: &[CertificateDer<'_>]) -> io::Result<()>
     }
 }
 
-/// Checks that a file can serve as a revocation list.
+/// Checks that a file can serve as a revocation list, and returns the number of its certificates.
 ///
 /// # Errors
 /// If the file cannot be read, or does not consist of complete lists.
-pub fn check_revocation_list(path: &Path) -> Result<(), TlsError> {
-    read(path).map(drop)
+pub fn check_revocation_list(path: &Path) -> Result<usize, TlsError> {
+    read(path).map(|it| it.len())
 }
 
 /// Returns the serial numbers of all lists in a file. It is in DER format, or in PEM format, which
-/// etcd accepts up to 3.5.
+/// etcd accepts up to 3.5. For Helm, which cannot sign a list, it may also be [`PLAIN_LIST`]
+/// followed by hexadecimal numbers.
 fn read(path: &Path) -> Result<Serials, TlsError> {
     let malformed = || load::contents(path, "x509: malformed crl");
     let mut der = load::read(path)?;
-    if der.first() != Some(&SEQUENCE_TAG) {
+    if let Some(plain) = der.strip_prefix(PLAIN_LIST) {
+        let words = plain.split(u8::is_ascii_whitespace).filter(|it| !it.is_empty());
+        return words.map(|it| BigUint::parse_bytes(it, 16).ok_or_else(malformed)).collect();
+    } else if der.first() != Some(&SEQUENCE_TAG) {
         let pem = std::mem::take(&mut der);
         for list in CertificateRevocationListDer::pem_slice_iter(&pem) {
             der.extend_from_slice(&list.map_err(|_| malformed())?);

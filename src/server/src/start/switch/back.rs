@@ -137,8 +137,9 @@ fn check(
             Err(error) => objection = objection.or(Some(format!("etcd 3.{minor}: {error}"))),
         }
     }
+    let mut lists = config.client_tls.crl_file.iter().chain(&config.peer_tls.crl_file);
     let has_revocations =
-        config.client_tls.crl_file.is_some() || config.peer_tls.crl_file.is_some();
+        lists.any(|it| !matches!(mainstay_net::tls::check_revocation_list(it), Ok(0)));
     let obstacle = match status.etcd_minors[..] {
         [] => objection.unwrap_or(
             "no etcd is installed. Use the image for migrations, or set --etcd-programs".into(),

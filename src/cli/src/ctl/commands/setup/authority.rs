@@ -14,6 +14,7 @@ use mainstay_runtime::Runtime;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
+use super::Cluster;
 use crate::ctl::failure::{Outcome, failed};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -26,6 +27,8 @@ pub(super) struct Authority<'a> {
     key: KeyPair,
     /// The validity of the certificates that the CA issues.
     days: u32,
+    /// The serial numbers of the certificates that must no longer work.
+    revoked: &'a BTreeSet<u64>,
 }
 
 /// What a certificate is for, and the hosts for which it is valid.
@@ -33,6 +36,8 @@ pub(super) enum Usage {
     Server(BTreeSet<String>),
     Peer(String),
     Client,
+    /// A client of the JSON gateway, which rejects a common name while authentication is on.
+    Gateway,
 }
 
 impl<'a> Authority<'a> {
@@ -43,7 +48,7 @@ impl<'a> Authority<'a> {
         runtime: &'a Runtime,
         dir: &Path,
         name: &str,
-        cluster: &str,
+        cluster: &'a Cluster,
         days: u32,
         is_new: bool,
     ) -> Outcome<Self> {
@@ -51,7 +56,8 @@ impl<'a> Authority<'a> {
         if !is_new && !key_path.exists() {
             return Err(failed(format!("{} is missing: put it back", key_path.display())));
         }
-        let mut params = params(runtime, &format!("{cluster} {name}"), Vec::new(), days + 3650)?;
+        let mut params =
+            params(runtime, &format!("{} {name}", cluster.token), Vec::new(), days + 3650)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         Ok(Self {
@@ -60,6 +66,7 @@ impl<'a> Authority<'a> {
             params,
             key: key(&key_path)?,
             days,
+            revoked: &cluster.revoked,
         })
     }
 
@@ -72,8 +79,28 @@ impl<'a> Authority<'a> {
         write(&self.path, &pem).map(|()| pem)
     }
 
+    /// Returns the revocation list in DER format, which etcd reads too.
+    pub(crate) fn revocation_list(&self) -> Outcome<Vec<u8>> {
+        let entry = |serial: &u64| rcgen::RevokedCertParams {
+            serial_number: (*serial).into(),
+            revocation_time: self.params.not_before,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: self.params.not_before,
+            next_update: self.params.not_after,
+            crl_number: self.runtime.wall().as_secs().into(),
+            issuing_distribution_point: None,
+            revoked_certs: self.revoked.iter().map(entry).collect(),
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        let signed = list.signed_by(&Issuer::from_params(&self.params, &self.key));
+        Ok(signed.map_err(failed)?.der().to_vec())
+    }
+
     /// Writes `STEM.crt` and `STEM.key` unless they exist. With `renews`, it replaces the
-    /// certificate and keeps the key.
+    /// certificate and keeps the key. A revoked certificate is replaced together with its key.
     pub(crate) fn issue(
         &self,
         dir: &Path,
@@ -83,20 +110,27 @@ impl<'a> Authority<'a> {
         renews: bool,
     ) -> Outcome {
         let [path, key_path] = ["crt", "key"].map(|suffix| dir.join(format!("{stem}.{suffix}")));
-        if path.exists() && key_path.exists() && !renews {
+        if serial(&path)?.is_some_and(|it| self.revoked.contains(&it)) {
+            write(&key_path, KeyPair::generate().map_err(failed)?.serialize_pem())?;
+        } else if path.exists() && key_path.exists() && !renews {
             return Ok(());
         }
+        let is_nameless = matches!(usage, Usage::Gateway);
         let (hosts, purposes) = match usage {
             Usage::Server(hosts) => (Vec::from_iter(hosts), vec![ServerAuth]),
             Usage::Peer(host) => (vec![host], vec![ServerAuth, ClientAuth]),
-            Usage::Client => (Vec::new(), vec![ClientAuth]),
+            Usage::Client | Usage::Gateway => (Vec::new(), vec![ClientAuth]),
         };
         let mut params = params(self.runtime, subject, hosts, self.days)?;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        if is_nameless {
+            params.distinguished_name.remove(DnType::CommonName);
+            params.distinguished_name.push(DnType::OrganizationName, subject);
+        }
         params.extended_key_usages = purposes;
         params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::from_params(&self.params, &self.key);
-        write(&path, &params.signed_by(&key(&key_path)?, &issuer).map_err(failed)?.pem())
+        write(&path, params.signed_by(&key(&key_path)?, &issuer).map_err(failed)?.pem())
     }
 }
 
@@ -117,6 +151,14 @@ fn params(
     Ok(params)
 }
 
+/// Returns the serial number of the certificate at `path`, if there is one that may be ours.
+pub(super) fn serial(path: &Path) -> Outcome<Option<u64>> {
+    Ok(read(path)?.and_then(|text| {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).ok()?;
+        u64::try_from(&pem.parse_x509().ok()?.serial).ok()
+    }))
+}
+
 /// Reads the private key at `path`. If the file is missing, generates a key and saves it there.
 fn key(path: &Path) -> Outcome<KeyPair> {
     if let Some(pem) = read(path)? {
@@ -124,7 +166,7 @@ fn key(path: &Path) -> Outcome<KeyPair> {
             .map_err(|error| failed(format!("{}: {error}", path.display())));
     }
     let key = KeyPair::generate().map_err(failed)?;
-    write(path, &key.serialize_pem()).map(|()| key)
+    write(path, key.serialize_pem()).map(|()| key)
 }
 
 /// Reads a file, if it exists.
@@ -136,14 +178,14 @@ pub(super) fn read(path: &Path) -> Outcome<Option<String>> {
 }
 
 /// Replaces a file atomically and durably. A `.key` file is made readable only by its owner.
-pub(super) fn write(path: &Path, content: &str) -> Outcome {
+pub(super) fn write(path: &Path, content: impl AsRef<[u8]>) -> Outcome {
     let dir = path.parent().expect("the path is absolute");
     let mode = if path.extension().is_some_and(|it| it == "key") { 0o600 } else { 0o644 };
     let replace = || {
         fs::create_dir_all(dir)?;
         let mut file =
             tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(dir)?;
-        file.write_all(content.as_bytes())?;
+        file.write_all(content.as_ref())?;
         file.as_file().sync_all()?;
         file.persist(path)?;
         File::open(dir)?.sync_all()

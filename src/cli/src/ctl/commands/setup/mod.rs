@@ -7,7 +7,7 @@
 //! DIR/MEMBER/                  mainstay.yaml and the certificates of one machine
 //! ```
 //!
-//! A later run never replaces a key, and keeps the operator's changes in `mainstay.yaml`.
+//! A later run only replaces revoked keys, and keeps the operator's changes in `mainstay.yaml`.
 //! It writes `setup.json` last, so an interrupted run can be repeated.
 
 mod authority;
@@ -22,14 +22,14 @@ use mainstay_runtime::Runtime;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use self::authority::{Authority, Usage, read, write};
+use self::authority::{Authority, Usage, read, serial, write};
 use super::lossy;
 use crate::ctl::cli::{Args, arguments, command, integer, list, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::print;
 
-/// The files of release 0.3.0 lack this key, whose default lets a blank majority create a cluster.
-const STATE_KEY: &str = "initial-cluster-state:";
+/// The settings that the files of release 0.3.0 lack.
+const ADDED: [&str; 2] = ["initial-cluster-state: unanimous", "peer-cert-names-member: true"];
 
 pub(super) fn definition() -> Command {
     command("setup", "Writes the certificates and configuration files of a cluster with TLS")
@@ -40,7 +40,15 @@ pub(super) fn definition() -> Command {
         )
         .arg(list("client", "also issue a certificate for this user"))
         .arg(list("san", "a further name or address for clients, such as that of a load balancer"))
-        .arg(list("remove", "take this member out of the other members' files"))
+        .arg(list(
+            "gateway-client",
+            "also issue a certificate without a user, for the JSON gateway",
+        ))
+        .arg(list("remove", "take this member out of the other members' files, and revoke it"))
+        .arg(list(
+            "revoke",
+            "revoke this client's or member's certificates; root and members get new ones",
+        ))
         .arg(switch("read-replica", "the named members are read replicas, and never vote"))
         .arg(switch("renew", "issue all certificates again, with their old keys"))
         .arg(
@@ -59,6 +67,14 @@ struct Cluster {
     replicas: BTreeSet<String>,
     clients: BTreeSet<String>,
     alternative_names: BTreeSet<String>,
+    #[serde(default)]
+    gateway_clients: BTreeSet<String>,
+    /// The serial numbers that each certificate file has ever had, because a renewal leaves the old
+    /// certificate valid.
+    #[serde(default)]
+    issued: BTreeMap<String, BTreeSet<u64>>,
+    #[serde(default)]
+    revoked: BTreeSet<u64>,
 }
 
 /// A member's host and its client port. The next two ports are for peers and for metrics.
@@ -74,16 +90,19 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let dir = std::path::absolute(matches.string("dir")).map_err(failed)?;
     let days = u32::try_from(matches.number("days")).ok().filter(|days| *days <= 36_500);
     let days = days.ok_or_else(|| Failure::bad_args("--days must be between 0 and 36500"))?;
-    let old = Cluster::load(runtime, &dir)?;
-    let new = old.changed_by(matches)?;
+    let mut old = Cluster::load(runtime, &dir)?;
+    if !old.members.is_empty() {
+        old.note_certificates(&dir)?;
+    }
+    let mut new = old.changed_by(matches)?;
     if !dir.join("setup.json").exists() {
         new.check_free(&dir)?;
-        old.save(&dir)?;
     }
+    old.save(&dir)?;
 
     let (renews, is_first) = (matches.flag("renew"), old.members.is_empty());
-    let ca = Authority::open(runtime, &dir, "ca", &old.token, days, is_first)?;
-    let peer_ca = Authority::open(runtime, &dir, "peer-ca", &old.token, days, is_first)?;
+    let ca = Authority::open(runtime, &dir, "ca", &new, days, is_first)?;
+    let peer_ca = Authority::open(runtime, &dir, "peer-ca", &new, days, is_first)?;
     let (ca_file, peer_ca_file) = (ca.certificate(renews)?, peer_ca.certificate(renews)?);
     for (name, address) in &new.members {
         let (folder, is_new) = (dir.join(name), old.members.get(name) != Some(address));
@@ -94,11 +113,13 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
         peer_ca.issue(&folder, "peer", name, Usage::Peer(address.host.clone()), reissues)?;
         write(&folder.join("ca.crt"), &ca_file)?;
         write(&folder.join("peer-ca.crt"), &peer_ca_file)?;
+        write(&folder.join("ca.crl"), ca.revocation_list()?)?;
+        write(&folder.join("peer-ca.crl"), peer_ca.revocation_list()?)?;
         let path = folder.join("mainstay.yaml");
         let fresh = new.config(&dir, name);
         // Patch an existing file, to keep the operator's edits. Rewrite it if the member moves to
         // or from a loopback address, because all its paths change.
-        let mut config = match (read(&path)?, old.members.get(name)) {
+        let config = match (read(&path)?, old.members.get(name)) {
             (Some(config), Some(before)) if before.is_loopback() == address.is_loopback() => {
                 updated(&config, &fresh, |key| match key {
                     // Always update this line, because restores and repairs need the current
@@ -109,15 +130,23 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
             }
             _ => fresh,
         };
-        if !config.lines().any(|line| line.starts_with(STATE_KEY)) {
-            config += &format!("{STATE_KEY} unanimous\n");
+        let (config, needs_restart) = completed(&config, &address.folder(&dir, name));
+        if needs_restart && !is_new {
+            eprintln!("Note: restart {name} once, or it ignores the lists of revoked certificates");
+        }
+        if config.matches("ca.crl").count() < 2 && !new.revoked.is_empty() {
+            eprintln!("Warning: {} must name ca.crl and peer-ca.crl as `crl-file`", path.display());
         }
         write(&path, &config)?;
     }
     for name in &new.clients {
         ca.issue(&dir, name, name, Usage::Client, renews)?;
-        write(&dir.join(format!("{name}.env")), &new.client_variables(&dir, name))?;
+        write(&dir.join(format!("{name}.env")), new.client_variables(&dir, name))?;
     }
+    for name in &new.gateway_clients {
+        ca.issue(&dir, name, name, Usage::Gateway, renews)?;
+    }
+    new.note_certificates(&dir)?;
     new.save(&dir)?;
     print(new.next_steps(&old, &dir).as_bytes())?;
     Ok(0)
@@ -141,7 +170,12 @@ impl Cluster {
     /// Fails if `dir` already has a file that `setup` would write. Called on the first run, so that
     /// unrelated files are not overwritten.
     fn check_free(&self, dir: &Path) -> Outcome {
-        let stems = self.clients.iter().map(String::as_str).chain(["ca", "peer-ca"]);
+        let stems = self
+            .clients
+            .iter()
+            .chain(&self.gateway_clients)
+            .map(String::as_str)
+            .chain(["ca", "peer-ca"]);
         let files = stems.flat_map(|stem| ["crt", "key", "env"].map(|it| format!("{stem}.{it}")));
         match files.chain(self.members.keys().cloned()).find(|name| dir.join(name).exists()) {
             Some(name) => {
@@ -151,8 +185,30 @@ impl Cluster {
         }
     }
 
+    /// Adds the certificates in `dir` to `issued`, including those of removed members.
+    fn note_certificates(&mut self, dir: &Path) -> Outcome {
+        for entry in dir.read_dir().map_err(failed)?.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let stem = name.strip_suffix(".crt").filter(|it| !matches!(*it, "ca" | "peer-ca"));
+            for file in certificate_files(stem.unwrap_or(&name)) {
+                if dir.join(&file).is_file()
+                    && let Some(serial) = serial(&dir.join(&file))?
+                {
+                    self.issued.entry(file).or_default().insert(serial);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Revokes all certificates that these files have had. Returns `false` if there are none.
+    fn revoke(&mut self, files: &[String]) -> bool {
+        self.revoked.extend(files.iter().filter_map(|it| self.issued.get(it)).flatten());
+        files.iter().any(|it| self.issued.contains_key(it))
+    }
+
     fn save(&self, dir: &Path) -> Outcome {
-        write(&dir.join("setup.json"), &format!("{:#}\n", json!(self)))
+        write(&dir.join("setup.json"), format!("{:#}\n", json!(self)))
     }
 
     /// Returns a copy of this cluster with the command line's changes applied. Fails if the result
@@ -161,10 +217,25 @@ impl Cluster {
         let values = |flag| matches.get_many::<String>(flag).unwrap_or_default().cloned();
         let reject = |text: String| Err(Failure::bad_args(text));
         let (mut new, mut given) = (self.clone(), BTreeSet::new());
+        for name in values("revoke") {
+            if !new.revoke(&certificate_files(&name)) {
+                return reject(format!("this directory has issued no certificate for {name:?}"));
+            }
+            new.clients.retain(|it| *it != name || it == "root");
+            new.gateway_clients.remove(&name);
+        }
         new.clients.extend(values("client"));
+        new.gateway_clients.extend(values("gateway-client"));
+        if let Some(name) = new.clients.intersection(&new.gateway_clients).next() {
+            return reject(format!("{name} cannot be both a --client and a --gateway-client"));
+        }
         new.alternative_names.extend(values("san"));
-        for name in values("remove").filter(|name| new.members.remove(name).is_none()) {
-            eprintln!("Note: there is no member {name}");
+        for name in values("remove") {
+            let [_client, of_member @ ..] = certificate_files(&name);
+            new.revoke(&of_member);
+            if new.members.remove(&name).is_none() {
+                eprintln!("Note: there is no member {name}. For a client, use --revoke");
+            }
         }
         for argument in matches.arguments().iter().map(|it| lossy(it)) {
             let member =
@@ -184,7 +255,7 @@ impl Cluster {
                 "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned(),
             );
         }
-        let mut names = new.members.keys().chain(&new.clients);
+        let mut names = new.members.keys().chain(&new.clients).chain(&new.gateway_clients);
         if let Some(name) = names.find(|it| !is_name(it) || matches!(it.as_str(), "ca" | "peer-ca"))
         {
             return reject(format!(
@@ -224,9 +295,9 @@ impl Cluster {
     fn config(&self, dir: &Path, name: &str) -> String {
         let at = &self.members[name];
         let any = if at.host.contains(':') { "::" } else { "0.0.0.0" };
-        let (folder, data_dir, host) = match at.is_loopback() {
-            true => (dir.join(name), dir.join(format!("{name}.etcd")), at.host.as_str()),
-            false => ("/etc/mainstay".into(), "/var/lib/mainstay/default".into(), any),
+        let (data_dir, host) = match at.is_loopback() {
+            true => (dir.join(format!("{name}.etcd")), at.host.as_str()),
+            false => ("/var/lib/mainstay/default".into(), any),
         };
         let listen = Address { host: host.to_owned(), port: at.port };
         let metrics = Address {
@@ -235,7 +306,7 @@ impl Cluster {
         };
         // Quote paths as JSON strings, which are also valid YAML.
         let quoted = |path: PathBuf| json!(path.to_string_lossy());
-        let file = |name| quoted(folder.join(name));
+        let file = |file| quoted(at.folder(dir, name).join(file));
         let lines = [
             "# With this file, the server ignores all other flags and variables.".to_owned(),
             format!("name: {}", json!(name)),
@@ -247,7 +318,7 @@ impl Cluster {
             format!("initial-advertise-peer-urls: {}", at.url(1)),
             self.initial_cluster_line(),
             format!("initial-cluster-token: {}", self.token),
-            format!("{STATE_KEY} unanimous"),
+            ADDED.join("\n"),
             format!("join: {}", self.replicas.contains(name)),
             format!("read-replica: {}", self.replicas.contains(name)),
             "auto-compaction-retention: 12h".to_owned(),
@@ -311,6 +382,10 @@ impl Cluster {
             });
         }
 
+        if let count @ 1.. = self.revoked.len() - old.revoked.len() {
+            lines
+                .push(format!("Revoked certificates: {count}. Each member's folder has the list."));
+        }
         if old.members.values().any(|at| !at.is_loopback()) {
             lines.push(
                 "Copy the folders of the running members again. They need no restart.".to_owned(),
@@ -345,9 +420,45 @@ impl Address {
         }
     }
 
+    /// Returns where the member `name` finds its certificates.
+    fn folder(&self, dir: &Path, name: &str) -> PathBuf {
+        if self.is_loopback() { dir.join(name) } else { "/etc/mainstay".into() }
+    }
+
     fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
+}
+
+/// Returns the file of a client with this name, and then the two of a member.
+fn certificate_files(name: &str) -> [String; 3] {
+    [".crt", "/server.crt", "/peer.crt"].map(|end| format!("{name}{end}"))
+}
+
+/// Adds the missing settings to `config`. Returns `true` if that includes a revocation list.
+fn completed(config: &str, folder: &Path) -> (String, bool) {
+    let (mut lines, mut has_new_list) = (Vec::from_iter(config.lines().map(str::to_owned)), false);
+    for (side, file) in [("client", "ca.crl"), ("peer", "peer-ca.crl")] {
+        let heading = format!("{side}-transport-security:");
+        let Some(at) = lines.iter().position(|it| it.trim_end() == heading) else { continue };
+        let settings =
+            lines[at + 1..].iter().filter(|it| it.trim().starts_with(char::is_alphabetic));
+        let section = Vec::from_iter(settings.take_while(|it| it.starts_with(' ')));
+        if let Some(first) = section.first()
+            && !section.iter().any(|it| it.contains("crl-file:"))
+        {
+            let indent = &first[..first.len() - first.trim_start().len()];
+            let line = format!("{indent}crl-file: {}", json!(folder.join(file).to_string_lossy()));
+            lines.insert(at + 1, line);
+            has_new_list = true;
+        }
+    }
+    for setting in ADDED {
+        if !lines.iter().any(|it| it.split(':').next() == setting.split(':').next()) {
+            lines.push(setting.to_owned());
+        }
+    }
+    (lines.join("\n") + "\n", has_new_list)
 }
 
 /// Returns the YAML text `config` with selected lines replaced by their counterparts in `fresh`.
