@@ -242,6 +242,12 @@ pub const CHECKS: &[Check] = &[
     ),
     check(
         "L1",
+        "audit-log",
+        "docs/audit.md",
+        "an acknowledged write has one line with its user and revision, unless a crash follows",
+    ),
+    check(
+        "L1",
         "permitted-watch",
         "the watch service",
         "a watch delivers no event that its user may not read now",

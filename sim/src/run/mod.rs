@@ -586,6 +586,10 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
                 let notes = std::mem::take(&mut *lock(&book));
                 let windows = u64::try_from(notes.windows.len()).unwrap_or(0);
                 outcome.report.ambient.push(("settled-permissions", windows));
+                notes
+                    .windows
+                    .iter()
+                    .for_each(|it| world.audit.expect_users(it.revisions.0..it.revisions.1));
                 let mut endpoint = world.endpoint("judge of users");
                 let violation = users::judge::verdict(&mut endpoint, &names, &notes).await;
                 violation.into_iter().for_each(|violation| base.found.add(violation));

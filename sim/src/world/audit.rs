@@ -19,6 +19,7 @@ pub struct AuditLogs(Arc<Mutex<Logs>>);
 struct Logs {
     runs: Vec<Run>,
     writes: Vec<Acknowledged>,
+    with_users: Vec<std::ops::Range<i64>>,
 }
 
 /// The log of one process.
@@ -61,6 +62,11 @@ impl AuditLogs {
         lock(&self.0).writes.push(write);
     }
 
+    /// Notes that authentication was on at these revisions.
+    pub fn expect_users(&self, revisions: std::ops::Range<i64>) {
+        lock(&self.0).with_users.push(revisions);
+    }
+
     fn expect_history(&self, records: &[Record]) {
         let mut invoked = BTreeMap::new();
         for Record { time, process, node, what } in records {
@@ -83,7 +89,7 @@ impl AuditLogs {
     /// one, unless its process ended right afterwards.
     pub fn check(&self, records: &[Record]) -> Result<(), String> {
         self.expect_history(records);
-        let Logs { runs, writes } = &*lock(&self.0);
+        let Logs { runs, writes, with_users } = &*lock(&self.0);
         let mut by_revision = BTreeMap::<_, Vec<Value>>::new();
         for (number, text) in runs.iter().flat_map(|run| (1..).zip(run.text.lines())) {
             let line = serde_json::from_str::<Value>(text).ok().filter(|it| it["line"] == number);
@@ -99,15 +105,25 @@ impl AuditLogs {
                 run.began.max(run.complete_until) <= write.received
                     && own.get(at + 1).is_none_or(|next| next.began >= write.sent)
             });
-            // Without authentication, a token identifies no user.
+            let may_lack_user = !with_users.iter().any(|it| it.contains(&write.revision));
             let is_user = |name: &str| name == write.user.unwrap_or("root");
             match by_revision.get(&Some(write.revision)).map(Vec::as_slice) {
                 Some([it])
-                    if it["member"] == write.member && it["user"].as_str().is_none_or(is_user) => {}
+                    if it["member"] == write.member
+                        && it["user"].as_str().map_or(may_lack_user, is_user) => {}
                 None if was_cut_off => {}
                 lines => return Err(format!("{write:?} has the lines {lines:?}")),
             }
         }
         Ok(())
+    }
+}
+
+fn has_written(reply: &Reply) -> bool {
+    match reply {
+        Reply::Put(_) => true,
+        Reply::DeleteRange(it) => it.deleted > 0,
+        Reply::Txn(it) => it.responses.iter().any(has_written),
+        _ => false,
     }
 }

@@ -113,7 +113,13 @@ pub(super) struct Logging {
 impl Default for Logging {
     fn default() -> Logging {
         let outputs = vec![LogOutput::Stderr];
-        Logging { level: LogLevel::Info, format: LogFormat::Json, outputs, rotation: None }
+        Logging {
+            level: LogLevel::Info,
+            format: LogFormat::Json,
+            outputs,
+            rotation: None,
+            audit: None,
+        }
     }
 }
 

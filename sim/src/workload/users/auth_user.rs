@@ -18,6 +18,7 @@ use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::workload::ClientContext;
 use crate::world::World;
+use crate::world::audit::Acknowledged;
 use crate::world::endpoint::{Endpoint, Requests};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -162,9 +163,15 @@ impl AuthUser {
         // Record it before sending, because a write that times out may still take effect.
         self.note(session, span(area, area + 1), ActionKind::Write(key));
         let mut client = self.endpoint.kv(member);
+        let (sent, user, world) = (self.now(), Some(self.user), self.world.clone());
+        let expect_line = |revision| {
+            let (member, received) = (member.to_owned(), world.time.elapsed());
+            world.audit.expect(Acknowledged { member, user, revision, sent, received });
+        };
         if self.rng.below(4) > 0 {
             let response = within(TIMEOUT, client.put(session.request(put))).await;
-            return matches!(response, Some(Ok(_)));
+            let header = response.and_then(|it| it.ok()?.into_inner().header);
+            return header.map(|it| expect_line(it.revision)).is_some();
         }
         let op = |request| pb::RequestOp { request: Some(request) };
         let read = range(area, area + 1);
@@ -173,6 +180,7 @@ impl AuthUser {
         let response = within(TIMEOUT, client.txn(session.request(txn))).await;
         let Some(Ok(response)) = response else { return false };
         let revision = response.into_inner().header.map_or(0, |header| header.revision);
+        expect_line(revision);
         self.note(session, span(area, area + 1), ActionKind::Read(revision));
         true
     }

@@ -195,7 +195,8 @@ impl Api {
         }
         if let Some(Arguments { fields, user, only_proposes }) = arguments {
             let user = user.or_else(|| self.handle.user(caller.credentials()));
-            caller.trail.describe(fields.text("user", &user.unwrap_or_default()));
+            caller.trail.identify(&user.unwrap_or_default());
+            caller.trail.describe(fields);
             if !only_proposes {
                 Box::pin(caller.trail.announce()).await.map_err(fail)?;
             }

@@ -299,6 +299,7 @@ impl Unknown {
 
 pub struct ResponseFuture<F>(State<F>);
 
+#[expect(clippy::large_enum_variant, reason = "nearly every call runs")]
 enum State<F> {
     Rejected(Option<Response<Body>>),
     Running { future: Pin<Box<F>>, deadline: Option<Sleep>, unknown: Unknown, call: Option<Call> },

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use mainstay_command::{
-    AlarmAction, AuthOp, KeyRange, Op, OpOutcome, Outcome, Rejection, Txn, TxnOp, TxnOutcome,
+    AlarmAction, AuthOp, KeyRange, Later, LaterOf, Op, OpOutcome, Outcome, Rejection, Txn, TxnOp,
+    TxnOutcome,
 };
 use mainstay_store::machine::RELEASED_KEYS_MAX;
 use mainstay_types::Revision;
@@ -73,14 +74,17 @@ struct Request {
     log: Arc<Log>,
     origin: Fields,
     is_routine: bool,
-    /// The user and the arguments, once the request is admitted.
+    user: OnceLock<String>,
+    /// The arguments, once the request is admitted.
     details: OnceLock<Fields>,
     has_entry: AtomicBool,
 }
 
 impl Request {
     fn fields(&self) -> Fields {
-        let fields = Fields::with_capacity(320).and(&self.origin);
+        let fields = Fields::with_capacity(320)
+            .and(&self.origin)
+            .text("user", self.user.get().map_or("", |it| it));
         self.details.get().into_iter().fold(fields, Fields::and)
     }
 }
@@ -93,11 +97,25 @@ impl std::fmt::Debug for Trail {
 
 impl Trail {
     pub(super) fn new(log: &Arc<Log>, origin: Fields, is_routine: bool) -> Self {
-        let (details, has_entry) = Default::default();
-        Self(Some(Arc::new(Request { log: log.clone(), origin, is_routine, details, has_entry })))
+        let (user, details, has_entry) = Default::default();
+        Self(Some(Arc::new(Request {
+            log: log.clone(),
+            origin,
+            is_routine,
+            user,
+            details,
+            has_entry,
+        })))
     }
 
-    /// Adds the user and the arguments to all later lines.
+    /// Adds the user to all later lines. A member that lags may only recognise it on a retry.
+    pub fn identify(&self, user: &str) {
+        if let Some(request) = self.0.as_ref().filter(|_| !user.is_empty()) {
+            request.user.get_or_init(|| user.to_owned());
+        }
+    }
+
+    /// Adds the arguments to all later lines.
     pub fn describe(&self, details: Fields) {
         if let Some(request) = &self.0 {
             request.details.get_or_init(|| details);
@@ -166,6 +184,9 @@ impl Ending {
             match response {
                 OpOutcome::Txn(inner) => self.follow(inner),
                 OpOutcome::DeleteRange { deleted, .. } => self.deleted += deleted,
+                OpOutcome::Later(Later { of: LaterOf::DeleteRange(count), .. }) => {
+                    self.deleted += count
+                }
                 _ => {}
             }
         }
@@ -195,7 +216,9 @@ impl Entry {
         }
         let mut ending = lock(&self.ending);
         ending.released = released;
-        if let Outcome::DeleteRange { deleted, .. } = outcome {
+        if let Outcome::DeleteRange { deleted, .. }
+        | Outcome::Later(Later { of: LaterOf::DeleteRange(deleted), .. }) = outcome
+        {
             ending.deleted = *deleted;
         }
     }

@@ -133,7 +133,8 @@ impl Handle {
         auth: &Auth,
     ) -> Result<Identity, ServeError> {
         let authentication = self.local.resources().authentication();
-        authentication.identify(&caller.credentials, auth, self.local.runtime())
+        let who = authentication.identify(&caller.credentials, auth, self.local.runtime());
+        who.inspect(|it| caller.trail.identify(&it.user))
     }
 
     /// Returns a caller that is bound to its current user, so that a long call on `range` survives
