@@ -32,6 +32,10 @@ tls:
   secrets: {server: "", peer: "", root: ""}
   # Each user gets a certificate in the secret RELEASE-client-USER.
   clients: []
+  # Each gets a certificate without a user in RELEASE-gateway-NAME, for the JSON gateway.
+  gatewayClients: []
+  # The hexadecimal serial numbers of the certificates that must no longer work.
+  revoked: []
   # Further DNS names in the server's certificate.
   names: []
 

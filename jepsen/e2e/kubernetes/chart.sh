@@ -39,6 +39,32 @@ echo 'flags: {quota-backend-bytes: 8000000000}' >values.yaml
 like "an upgrade" 'STATUS: deployed' "$(change --set 'members=5,tls.clients={shop}' -f values.yaml)"
 same "it keeps the certificates" "${before:?}" "$(certificates)"
 like "a large number stays one" 'bytes=8000000000' "$(kubectl get statefulset a -o yaml)"
+same "no member has the key of root" 0 "$(kubectl get statefulset a -o yaml | grep -c client-root)"
+
+# A local member gets the chart's files.
+change --set 'tls.gatewayClients={proxy}' >/dev/null
+for file in {server,client-shop,gateway-proxy}/{ca.crt,tls.crt,tls.key}; do
+    kubectl get secret "a-${file%/*}" -o json |
+        jq -j --arg name "${file#*/}" '.data[$name] | @base64d' >"${file/\//-}"
+done
+mount_list() { kubectl get configmap a-revoked -o 'jsonpath={.data.serials}' >serials; }
+call() {
+    curl -sS --cacert server-ca.crt --cert "$1-tls.crt" --key "$1-tls.key" "$url/v3/$2" -d "$3" 2>&1
+}
+mount_list
+url=https://localhost:$(take_port)
+"$server" --data-dir local --{listen,advertise}-client-urls="$url" --client-crl-file serials \
+    --listen-peer-urls "http://localhost:$(take_port)" --trusted-ca-file server-ca.crt \
+    --client-cert-auth --cert-file server-tls.crt --key-file server-tls.key 2>local.log &
+soon "a client is served" header call client-shop auth/user/add '{"name":"root","password":"r"}'
+call client-shop auth/user/grant '{"user":"root","role":"root"}' >/dev/null
+call client-shop auth/enable {} >/dev/null
+serial=$(openssl x509 -in client-shop-tls.crt -noout -serial)
+change --set-string "tls.revoked={${serial#*=}}" >/dev/null && mount_list
+like "a revoked one is not" '^curl: ' "$(call client-shop kv/range {})"
+like "a gateway's client logs in" token \
+    "$(call gateway-proxy auth/authenticate '{"name":"root","password":"r"}')"
+kill $!
 same "an upgrade may not bootstrap" 0 "$(helm get hooks a | grep -c FOUNDER)"
 while read -r value reason; do like "$value is rejected" "Error.*$reason" "$(change --set "$value")"; done <<'END'
 members=0 must be one of

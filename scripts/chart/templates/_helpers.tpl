@@ -85,14 +85,18 @@ spec:
   volumes:
     - {name: tmp, emptyDir: {}}
     - name: root
+      {{- if has (last .) (list "member" "archive-expire") }}
+      emptyDir: {}
+      {{- else }}
       secret:
         secretName: {{ include "mainstay.secret" (list $ "client-root") }}
         defaultMode: 288
         {{- /* The first hook of an upgrade runs before the chart can replace a deleted secret. */}}
         optional: {{ and (eq (last .) "hook") (eq $.Values.tls.source "helm") }}
+      {{- end }}
     {{- $archive := ternary $.Values.restore $.Values.archive (eq (last .) "member") }}
     - name: archive
-      {{- if and $archive.url (ne (last .) "hook") }}
+      {{- if and $archive.url (not (has (last .) (list "hook" "admin"))) }}
       secret:
         secretName: {{ $archive.secret }}
         items: [{key: archive.key, path: archive.key}]

@@ -11,6 +11,9 @@
 {{- range append .Values.tls.clients "root" }}
 {{- $_ := set $leaves.ca (print "client-" .) list }}
 {{- end }}
+{{- range .Values.tls.gatewayClients }}
+{{- $_ := set $leaves.ca (print "gateway-" .) list }}
+{{- end }}
 
 {{- if eq .Values.tls.source "helm" }}
 {{- range $suffix, $issued := $leaves }}
@@ -42,6 +45,7 @@ metadata: {name: {{ $secret }}, labels: {{ $labels }}, annotations: {inputs: {{ 
 data: {{ toJson $old.data }}
 {{- else }}
 {{- $subject := ternary (trimPrefix "client-" $leaf) $secret (empty $names) }}
+{{- $subject = ternary "" $subject (hasPrefix "gateway-" $leaf) }}
 {{- $new := genSignedCertWithKey $subject nil $names 3650 $ca (genPrivateKey "ecdsa") }}
 data:
   ca.crt: {{ b64enc $ca.Cert }}
@@ -82,7 +86,12 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata: {name: {{ $secret }}, labels: {{ $labels }}}
 spec:
+  {{- if hasPrefix "gateway-" $leaf }}
+  subject: {organizations: [{{ $secret }}]}
+  uris: ["urn:mainstay:{{ $secret }}"]
+  {{- else }}
   commonName: {{ ternary (trimPrefix "client-" $leaf) $secret (empty $names) | quote }}
+  {{- end }}
   secretName: {{ $secret }}
   dnsNames: {{ toJson $names }}
   usages: [digital signature, client auth{{ if $names }}, server auth{{ end }}]

@@ -16,6 +16,7 @@ spec:
         - name: {{ . }}
           secret: {secretName: {{ include "mainstay.secret" (list $ .) }}, defaultMode: 288}
         {{- end }}
+        - {name: revoked, configMap: {name: {{ $name }}-revoked}}
       containers:
         - name: mainstay
           command:
@@ -36,6 +37,8 @@ spec:
             - --{{ $prefix }}cert-file=/etc/mainstay/{{ $folder }}/tls.crt
             - --{{ $prefix }}key-file=/etc/mainstay/{{ $folder }}/tls.key
             {{- end }}
+            - --client-crl-file=/etc/mainstay/revoked/serials
+            - --peer-crl-file=/etc/mainstay/revoked/serials
             # DNS learns a pod's new address late, and only members have certificates of this CA.
             - --peer-skip-client-san-verification
             {{- range $flag, $value := .Values.flags }}
@@ -70,6 +73,7 @@ spec:
             - {name: data, mountPath: /var/lib/etcd}
             - {name: server, mountPath: /etc/mainstay/server, readOnly: true}
             - {name: peer, mountPath: /etc/mainstay/peer, readOnly: true}
+            - {name: revoked, mountPath: /etc/mainstay/revoked, readOnly: true}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
@@ -95,6 +99,11 @@ metadata: {name: {{ $name }}, labels: {{ $labels }}}
 spec:
   selector: {{ $labels }}
   ports: [{name: client, port: 2379}]
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: {{ $name }}-revoked, labels: {{ $labels }}}
+data: {serials: {{ prepend (default list .Values.tls.revoked) "revoked:" | join " " | quote }}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

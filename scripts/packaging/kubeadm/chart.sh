@@ -7,7 +7,7 @@ chart=$repository/scripts/chart namespace=store
 kn() { k -n $namespace "$@"; }
 hn() { on 1 helm -n $namespace "$@"; }
 change() { hn upgrade mainstay "$chart" --reuse-values "$@"; }
-in_pod() { kn exec mainstay-0 -- mainstayctl "$@"; }
+in_pod() { kn exec deployment/mainstay-admin -- mainstayctl "$@"; }
 pod_ids() { kn get pods "$@" -o 'jsonpath={.items[*].metadata.uid}'; }
 certificates() {
     kn get secrets -l app.kubernetes.io/name=mainstay -o 'jsonpath={..data}' | md5sum
@@ -177,7 +177,7 @@ step_chart() {
     must "an earlier restore point" hn install early "$chart" --set "image=$image,members=1" \
         --set restore.url=s3://backups/old,restore.secret=archive,restore.at=200
     like "it has that revision" '"revision":1000000200' \
-        "$(kn exec early-0 -- mainstayctl get a -w json)"
+        "$(kn exec deployment/early-admin -- mainstayctl get a -w json)"
     on 1 systemctl stop writer
     kill "$s3_pid"
     must "the deletion" k delete namespace store restored --wait=false
