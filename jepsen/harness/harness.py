@@ -7,6 +7,7 @@ PYTHONPATH.
 import atexit
 import base64
 import contextlib
+import http.client
 import json
 import os
 import random
@@ -25,6 +26,7 @@ server, ctl = (
 )
 dir = tempfile.mkdtemp()
 _taken_ports = os.environ.get("TAKEN_PORTS", dir)
+FAILURES = (OSError, http.client.HTTPException, ValueError)
 broken = False
 _processes = []
 
@@ -57,6 +59,23 @@ def skip(what, why):
         check(what, False, f"was skipped, because {why}")
     else:
         print(f"!!! SKIPPED: {what} because {why}")
+
+
+def until(condition, seconds=90, pause=0.1):
+    """Returns the first true result of `condition`, or None."""
+    end = time.time() + seconds
+    while time.time() < end:
+        with contextlib.suppress(*FAILURES):
+            if result := condition():
+                return result
+        time.sleep(pause)
+
+
+def isolate():
+    """Runs the test again in a network of its own, where it may use any port."""
+    if "ISOLATED" not in os.environ:
+        inner = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && ISOLATED=1 exec "$@"', "-"]
+        sys.exit(subprocess.call([*inner, sys.executable, *sys.argv]))
 
 
 def certs(*arguments):

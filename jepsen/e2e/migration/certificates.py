@@ -7,7 +7,6 @@
 import os
 import ssl
 import subprocess
-import sys
 import urllib.request
 from pathlib import Path
 
@@ -68,9 +67,7 @@ def switch(certificate, *flags):
 script = Path(__file__).resolve().parents[3] / "scripts/etcd"
 etcd = subprocess.check_output(script, text=True).strip() + "/etcd"
 # The ports beside etcd's are not reserved, so the test needs a network of its own.
-if "ISOLATED" not in os.environ:
-    inner = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && ISOLATED=1 exec "$@"', "-"]
-    sys.exit(subprocess.call([*inner, sys.executable, *sys.argv]))
+harness.isolate()
 os.chdir(harness.dir)
 with open("all.ca", "wb") as bundle:
     for name, kind in (KEYS | WEAK).items():

@@ -7,7 +7,6 @@ program. SEEDS=FIRST-LAST chooses the sequences, FROM the releases of etcd, and 
 """
 
 import contextlib
-import http.client
 import json
 import os
 import random
@@ -21,25 +20,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import harness
-from harness import b64
+from harness import FAILURES, b64, until
 
 MEMBERS = (1, 2, 3)
-FAILURES = (OSError, http.client.HTTPException, ValueError)
 # The log lines that mark the steps of a switch, by the program that it leaves.
 STEPS = {
     "etcd": ("alarm raised", "stopping etcd for", "voted for the", "switched from etcd"),
     "Mainstay": ("the fence for", "exporting the state", "switches back", "running etcd until"),
 }
-
-
-def until(condition, seconds=90, pause=0.1):
-    """Returns the first true result of `condition`, or None."""
-    end = time.time() + seconds
-    while time.time() < end:
-        with contextlib.suppress(*FAILURES):
-            if result := condition():
-                return result
-        time.sleep(pause)
 
 
 class Cluster:

@@ -12,6 +12,7 @@ mod fence;
 mod forwarded_reads;
 pub mod from_etcd;
 mod hanging_log;
+mod hedged_lock;
 mod idle_connections;
 mod json_client;
 mod lagging_authority;
@@ -118,6 +119,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("lagging-authority", lagging_authority::run),
     ("wrong-value", disks::wrong_value::of_follower),
     ("wrong-value-of-the-leader", disks::wrong_value::of_leader),
+    ("hedged-lock", hedged_lock::run),
     ("locks", locks::run),
     ("replaced-while-one-lags", membership::replaced::run),
     ("from-etcd", from_etcd::run),

@@ -224,6 +224,20 @@ fn clients_get_less_only_while_the_process_really_lacks_memory() {
 }
 
 #[test]
+fn a_large_entry_neither_ends_nor_rejects_renewals() {
+    run(|runtime, _| async move {
+        let usable = runtime.memory().usable();
+        let budget = Budget::new(&runtime, usable / 4 * 3, 0);
+        let (largest, renewals) =
+            (budget.entry_bytes_max(), RequestKind { is_vital: true, ..STREAM });
+        let open = |bytes| budget.account(Pool::Clients, "a").admit(bytes, renewals);
+        let sessions = open(usable / 2).expect("there is room");
+        assert!(budget.make_room(|| largest) && !is_shed(&sessions));
+        assert!(open(MIB).is_ok() && open(usable / 4).is_err());
+    });
+}
+
+#[test]
 fn clients_make_room_only_for_an_entry_that_this_member_would_not_accept() {
     run(|runtime, _| async move {
         let usable = runtime.memory().usable();
