@@ -34,6 +34,8 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kube-etcd", le="+Inf"}', values: 0+100x900}
       - {series: 'mainstay_certificate_not_after_seconds{job="mainstay-good"}', values: 2592000+0x900}
       - {series: 'mainstay_certificate_not_after_seconds{job="kube-etcd"}', values: 604800+0x900}
+      - {series: 'mainstay_audit_lines_lost_total{job="mainstay-good"}', values: 3+0x900}
+      - {series: 'mainstay_audit_lines_lost_total{job="kube-etcd"}', values: 0+1x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-good"}', values: 0+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="kube-etcd"}', values: 50000+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-old"}', values: 60+0x900}
@@ -78,6 +80,7 @@ tests:
           - {labels: '{alertname="MainstayDiskSlow"}', value: 1}
           - {labels: '{alertname="MainstayDiskHangs"}', value: 1}
           - {labels: '{alertname="MainstayCertificateExpires"}', value: 1}
+          - {labels: '{alertname="MainstayAuditLinesLost"}', value: 1}
 
   # All archives share one job, so a healthy one could hide the others.
   - interval: 1m

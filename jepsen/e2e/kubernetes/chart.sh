@@ -52,9 +52,9 @@ call() {
     curl -sS --cacert server-ca.crt --cert "$1-tls.crt" --key "$1-tls.key" "$url/v3/$2" -d "$3" 2>&1
 }
 mount_list
-url=https://localhost:$(take_port)
+url=https://localhost:$(free_port)
 "$server" --data-dir local --{listen,advertise}-client-urls="$url" --client-crl-file serials \
-    --listen-peer-urls "http://localhost:$(take_port)" --trusted-ca-file server-ca.crt \
+    --listen-peer-urls "http://localhost:$(free_port)" --trusted-ca-file server-ca.crt \
     --client-cert-auth --cert-file server-tls.crt --key-file server-tls.key 2>local.log &
 soon "a client is served" header call client-shop auth/user/add '{"name":"root","password":"r"}'
 call client-shop auth/user/grant '{"user":"root","role":"root"}' >/dev/null

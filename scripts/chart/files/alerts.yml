@@ -99,6 +99,10 @@ groups:
         expr: mainstay_disk_wait_seconds > 10
         labels: {severity: critical}
         annotations: {summary: "The disk of {{ $labels.instance }} hangs.", runbook: "runbooks/lost-member.md"}
+      - alert: MainstayAuditLinesLost
+        expr: increase(mainstay_audit_lines_lost_total[10m]) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot write its audit log.", runbook: "audit.md#if-lines-are-lost"}
       - alert: MainstayCertificateExpires
         expr: mainstay_certificate_not_after_seconds - time() < 14 * 86400
         for: 5m
