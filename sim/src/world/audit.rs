@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use checker::history::{Record, Reply, What};
+use checker::history::{Record, What};
+use checker::op::Reply;
 use madsim::time::TimeHandle;
 use mainstay_member::common::audit::Output;
 use serde_json::Value;

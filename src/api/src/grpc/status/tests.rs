@@ -119,6 +119,8 @@ serve_errors! {
             members";
     TooManyAlarms
         => ResourceExhausted, "mainstay: there are too many alarms; clear some with `alarm disarm`";
+    NotAudited
+        => Unavailable, "mainstay: the audit log cannot be written, and --audit-strict is set";
     NoLeader => Unavailable, "etcdserver: no leader";
     Timeout => Unavailable, "etcdserver: request timed out";
     TimeoutLeaderFailed
