@@ -15,11 +15,11 @@ use super::read_view::{Direction, Flow, bounds_after};
 
 /// The memory for deleting one key, excluding the key's bytes: row, state, event and dirty pages.
 const DELETED_KEY_BYTES: usize = 416;
-/// About this many copies of a value reused by `ignore_value` are in memory.
+/// About this many copies of a deleted key, or of a value reused by `ignore_value`, are in memory.
 const COPIES: usize = 3;
-/// A deleted key is in its row, and in the block that the row is packed into. LMDB spills the dirty
-/// pages of the index, so they do not count.
-const KEY_COPIES: usize = 2;
+/// A key longer than this gets its own row in the index, which can leave most of a dirty page
+/// empty.
+const PACKED_KEY_BYTES_MAX: usize = 480;
 /// Visiting a key takes about as long as reading this many bytes.
 const PASSED_KEY_BYTES: usize = 256;
 /// A command may read this many bytes, or the whole store twice if that is more.
@@ -42,7 +42,12 @@ impl Cost {
     /// Returns the memory for deleting a key of `len` bytes. A key with a lease costs more, because
     /// it also has a row in the table of that lease's keys.
     pub fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
-        let bytes = DELETED_KEY_BYTES + KEY_COPIES * len;
+        let pages = if len > PACKED_KEY_BYTES_MAX {
+            (COPIES * len).min(mainstay_runtime::machine_page_bytes())
+        } else {
+            0
+        };
+        let bytes = DELETED_KEY_BYTES + COPIES * len + pages;
         if has_lease { bytes + bytes / 2 } else { bytes }
     }
 
