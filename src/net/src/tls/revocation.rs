@@ -48,6 +48,11 @@ pub fn check_revocation_list(path: &Path) -> Result<usize, TlsError> {
     read(path).map(|it| it.len())
 }
 
+/// Returns `true` if the file has the one format that all releases of etcd read.
+pub fn is_der_list(path: &Path) -> bool {
+    load::read(path).is_ok_and(|it| it.first() == Some(&SEQUENCE_TAG))
+}
+
 /// Returns the serial numbers of all lists in a file. It is in DER format, or in PEM format, which
 /// etcd accepts up to 3.5. For Helm, which cannot sign a list, it may also be [`PLAIN_LIST`]
 /// followed by hexadecimal numbers.

@@ -137,15 +137,21 @@ fn check(
             Err(error) => objection = objection.or(Some(format!("etcd 3.{minor}: {error}"))),
         }
     }
-    let mut lists = config.client_tls.crl_file.iter().chain(&config.peer_tls.crl_file);
+    let lists = config.client_tls.crl_file.iter().chain(&config.peer_tls.crl_file);
     let has_revocations =
-        lists.any(|it| !matches!(mainstay_net::tls::check_revocation_list(it), Ok(0)));
+        lists.clone().any(|it| !matches!(mainstay_net::tls::check_revocation_list(it), Ok(0)));
+    let are_der = lists.clone().all(|it| mainstay_net::tls::is_der_list(it));
     let obstacle = match status.etcd_minors[..] {
         [] => objection.unwrap_or(
             "no etcd is installed. Use the image for migrations, or set --etcd-programs".into(),
         ),
         _ if config.file.is_some() && has_revocations => {
             "etcd ignores `crl-file` in a configuration file. Use flags instead of the file".into()
+        }
+        _ if config.file.is_none() && !are_der => {
+            "etcd needs its revocation lists in DER format. Convert them, or set --client-crl-file \
+             and --peer-crl-file to nothing"
+                .into()
         }
         _ if config.force_new_cluster => "--force-new-cluster is still set".into(),
         _ if local.repairs().kept() > 0 => {
