@@ -11,6 +11,7 @@ use tracing::{info, warn};
 
 use super::Periodic;
 use crate::common::ServeError;
+use crate::frontend::LocalMember;
 
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -47,7 +48,18 @@ async fn erase(member: &mut Periodic) -> Result<(), ServeError> {
         {
             // Otherwise, a new member would get the entries from memory and write them to its WAL.
             local.driver().forget_entries(applied);
-            return Ok(());
+            break;
         }
     }
+    // The store's old file stays until its last reader, such as a backup, has ended.
+    while has_old_store(&member.after(PAUSE).await.ok_or(ServeError::Stopped)?) {}
+    Ok(())
+}
+
+/// The directories of stores are numbered, with names of equal length.
+fn has_old_store(local: &LocalMember) -> bool {
+    let dir = local.reader().store().storage().dir();
+    let current = dir.file_name().unwrap_or_default().to_string_lossy();
+    let names = local.runtime().disk().list(&local.repairs().paths.stores).unwrap_or_default();
+    names.iter().any(|it| it.len() == current.len() && **it < *current)
 }

@@ -16,8 +16,7 @@
 //!   requests.
 //! - The copy never takes the space that the log and the store keep in reserve. If the disk becomes
 //!   short, the copy is given up.
-//! - A client that gives up does not stop a run that has begun, as in etcd. A run that nobody waits
-//!   for does not begin.
+//! - A client that gives up does not stop a run that it has asked for, as in etcd.
 //! - When the member stops, the run ends after the current piece. The next start deletes the
 //!   incomplete copy.
 
