@@ -28,6 +28,11 @@ def key(op, name, **more):
     return [{"op": op, "key": name, **more}]
 
 
+def put_long_keys():
+    puts = [{"request_put": {"key": b64(f"{n:02000}")}} for n in range(100)]
+    member.post("kv/txn", {"success": puts})
+
+
 def lost():
     page = urllib.request.urlopen(f"{member.url}/metrics").read().decode()
     return float(page.split("\nmainstay_audit_lines_lost_total ")[1].split()[0])
@@ -50,6 +55,8 @@ member.timed("kv/put", {"key": b64("b/")}, ann)
 has_one("a denial is never left out", outcome="denied", keys=key("put", "b/"))
 member.timed("maintenance/defragment", {})
 has_one("a request without a user", method="Defragment", outcome="denied")
+member.timed("election/observe", {"name": b64("b")}, ann)
+has_one("a denial with another code", method="Observe", outcome="denied")
 member.open("watch", {"create_request": {"key": b64("a/w")}}, ann).readline()
 has_one("a watch", user="ann", keys=key("watch", "a/w"))
 delete, other = ({"request_delete_range": {"key": b64(it)}} for it in ("a/s", "a/public"))
@@ -72,8 +79,8 @@ for word in ("SECRET", b64("SECRET"), ann, "$2", "a/noise", "a/public"):
 check("only the owner may read the file", log.stat().st_mode & 0o777 == 0o600)
 
 member = harness.Member(f"--audit-log={log}", '--log-rotation-config-json={"maxsize":1}')
-for n in range(5):
-    member.put(str(n) * 400_000)
+for _ in range(7):
+    put_long_keys()
     time.sleep(0.1)
 check("a full file is rotated", until(lambda: list(log.parent.glob("audit-*.log"))))
 log.unlink()
@@ -105,8 +112,8 @@ log.unlink()
 os.mkfifo(log)
 unread = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
 member = harness.Member(f"--audit-log={log}")
-for n in range(30):
-    member.put(chr(65 + n) * 400_000)
+for _ in range(40):
+    put_long_keys()
 check("writes go on while the output hangs", lost() > 0)
 member.stop()
 member = harness.Member(f"--audit-log={log}", "--audit-strict")

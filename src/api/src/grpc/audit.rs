@@ -7,6 +7,7 @@ use std::sync::Arc;
 use http::HeaderMap;
 use http::request::Parts;
 use mainstay_command::Rejection;
+use mainstay_member::common::ServeError;
 use mainstay_member::common::audit::{Fields, Verdict};
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::ConnectionInfo;
@@ -17,7 +18,7 @@ use tonic::{Code, Status};
 use super::status::rejected;
 
 /// The methods that get a line only if they are denied, or for the keys and alarms that they touch.
-const ROUTINE: [&str; 15] = [
+const ROUTINE: [&str; 14] = [
     "Txn",
     "Range",
     "RangeStream",
@@ -30,7 +31,6 @@ const ROUTINE: [&str; 15] = [
     "Status",
     "AuthStatus",
     "Leader",
-    "Observe",
     "UpgradeStatus",
     "Check",
 ];
@@ -66,13 +66,15 @@ pub fn caller(fields: Fields, extensions: &http::Extensions) -> Fields {
 
 /// Returns the outcome of a call, and the text for its error.
 fn judge(code: Code, message: &str) -> (Verdict, &str) {
-    use Rejection::{AuthFailed, AuthOldRevision, NoPasswordUser, UserEmpty};
-    let denials = [UserEmpty, AuthFailed, AuthOldRevision, NoPasswordUser];
+    use Rejection::{AuthFailed, AuthOldRevision, NoPasswordUser, PermissionDenied, UserEmpty};
+    // The services for locks and elections replace the code, so look at the message too.
+    let denials = [PermissionDenied, UserEmpty, AuthFailed, AuthOldRevision, NoPasswordUser];
     let verdict = match code {
         Code::Ok => return (Verdict::Ok, ""),
         Code::PermissionDenied | Code::Unauthenticated => Verdict::Denied,
         Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable => Verdict::Unknown,
         _ if denials.iter().any(|it| rejected(it).message() == message) => Verdict::Denied,
+        _ if message == super::fail(ServeError::InvalidToken).message() => Verdict::Denied,
         _ => Verdict::Failed,
     };
     // Other messages may quote the request, such as a password in malformed JSON.

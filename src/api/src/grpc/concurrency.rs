@@ -398,6 +398,7 @@ impl Api {
     }
 
     async fn withdraw(&self, caller: &Caller, withdraw: Txn) {
+        caller.trail.stop_waiting();
         for _ in 0..WITHDRAWALS_MAX {
             match self.handle.propose(caller, Op::Txn(withdraw.clone())).await {
                 Ok(_) | Err(ServeError::Stopped) => return,

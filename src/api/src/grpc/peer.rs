@@ -198,9 +198,12 @@ impl Peer for PeerApi {
         wanted.retain(|it| it.is_at(&request.get_ref().peer_urls));
         // NB: After `recover`, a member has no seat. Only a revocation list keeps such a caller out.
         wanted.chunks(1).try_for_each(|seat| Speaker::of(&request).check_among(seat))?;
-        let request = request.into_inner();
+        let (_, extensions, request) = request.into_parts();
         self.same_cluster(request.cluster_id)?;
         let member_id = rejoin::replace(&self.local, &request).await?.0;
+        self.local
+            .audit()
+            .note("Rejoin", |it| audit::caller(it, &extensions).id("target", member_id));
         Ok(Response::new(wire::RejoinResponse { member_id }))
     }
 

@@ -118,7 +118,8 @@ impl WatchStream {
     /// Like [`WatchStream::register`], with a line in the audit log.
     pub async fn create(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
         let entry = self.caller.trail.open(|| Subject::Watch(spec.range.clone()));
-        let (result, revision) = match announce(entry.as_ref()).await {
+        let permitted = entry.as_ref().filter(|_| self.may_watch(&spec).is_ok());
+        let (result, revision) = match announce(permitted).await {
             Ok(()) => self.register(spec),
             Err(error) => (Err(WatchError::Denied(error)), self.handle.revision()),
         };

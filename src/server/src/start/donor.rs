@@ -8,6 +8,8 @@
 use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream};
+use mainstay_api::grpc::audit::caller;
+use mainstay_member::common::audit::Audit;
 use mainstay_member::transport::STALL_MAX;
 use mainstay_member::transport::speaker::Speaker;
 use mainstay_proto::etcdserverpb::AlarmType;
@@ -28,6 +30,7 @@ type Part = Result<SnapshotChunk, Status>;
 pub(super) struct Donor {
     runtime: Runtime,
     paths: DataDirPaths,
+    audit: Audit,
     /// A transfer holds the lock until it has closed the store, because LMDB must not open a file
     /// twice in one process.
     offer: Arc<Mutex<Option<Offer>>>,
@@ -40,8 +43,8 @@ pub(super) struct Offer {
 }
 
 impl Donor {
-    pub(super) fn new(runtime: &Runtime, paths: &DataDirPaths) -> Self {
-        Self { runtime: runtime.clone(), paths: paths.clone(), offer: Arc::default() }
+    pub(super) fn new(runtime: &Runtime, paths: &DataDirPaths, audit: Audit) -> Self {
+        Self { runtime: runtime.clone(), paths: paths.clone(), audit, offer: Arc::default() }
     }
 
     /// Waits for the current transfer, if any. Further requests wait until the guard is dropped,
@@ -67,10 +70,12 @@ impl Donor {
         let Some((own, machine)) = offer.and_then(open) else {
             return drop(parts.try_send(Err(Status::unavailable("the member is starting"))));
         };
-        let (speaker, request) = (Speaker::of(&request), request.into_inner());
+        let (speaker, (_, extensions, request)) = (Speaker::of(&request), request.into_parts());
         if let Err(status) = speaker.check(&machine.reader().members(), NodeId(request.member_id)) {
             drop(parts.try_send(Err(status)));
         } else if fits(&machine, &request) {
+            self.audit
+                .note("CopyState", |it| caller(it, &extensions).id("target", request.member_id));
             let mut sender = Sender::new(&machine);
             let envelope = copy_envelope(sender.header(), own, NodeId(request.member_id));
             while let Some(part) = sender.next_chunk() {

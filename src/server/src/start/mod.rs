@@ -413,7 +413,7 @@ async fn assemble_server(
     let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags, audit));
     let (mut peer_sockets, mut metrics_sockets, mut client_sockets) =
         (Vec::new(), Vec::new(), Vec::new());
-    let donor = donor::Donor::new(&runtime, &repairs.paths);
+    let donor = donor::Donor::new(&runtime, &repairs.paths, repairs.audit.clone());
     for (url, listener) in config.listen_peer_urls.iter().zip(peer_listeners) {
         let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
         silence(&config).limit(&mut options.http2);

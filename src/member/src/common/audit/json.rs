@@ -7,6 +7,9 @@ use mainstay_command::{KeyRange, RangeEnd};
 /// Longer names and messages are cut, because a client without a login can choose them.
 const TEXT_BYTES_MAX: usize = 1024;
 
+/// Longer keys are cut, because one watch could otherwise fill the queue.
+const KEY_BYTES_MAX: usize = 2048;
+
 /// Some fields of a JSON object, each with a comma in front.
 #[derive(Clone, Default)]
 pub struct Fields(Vec<u8>);
@@ -80,7 +83,10 @@ impl Fields {
 
     /// Unlike base64, Latin-1 keeps the order, so a query can still compare a key with a range.
     fn key(self, name: &str, key: &[u8]) -> Self {
-        if let Ok(text) = std::str::from_utf8(key) {
+        if key.len() > KEY_BYTES_MAX {
+            let cut = self.key(name, &key[..KEY_BYTES_MAX]);
+            return cut.number(&format!("{name}_bytes"), key.len());
+        } else if let Ok(text) = std::str::from_utf8(key) {
             return self.whole_text(name, text);
         }
         let text = String::from_iter(key.iter().copied().map(char::from));

@@ -78,6 +78,7 @@ struct Request {
     /// The arguments, once the request is admitted.
     details: OnceLock<Fields>,
     has_entry: AtomicBool,
+    is_strict: AtomicBool,
 }
 
 impl Request {
@@ -98,7 +99,9 @@ impl std::fmt::Debug for Trail {
 impl Trail {
     pub(super) fn new(log: &Arc<Log>, origin: Fields, is_routine: bool) -> Self {
         let (user, details, has_entry) = Default::default();
+        let is_strict = log.is_strict.into();
         Self(Some(Arc::new(Request {
+            is_strict,
             log: log.clone(),
             origin,
             is_routine,
@@ -131,6 +134,11 @@ impl Trail {
             Some(it) => it.log.write(&it.fields().text("outcome", Verdict::Started.name())).await,
             None => Ok(()),
         }
+    }
+
+    /// Lets the member clean up after the request even while a strict log cannot be written.
+    pub fn stop_waiting(&self) {
+        self.0.iter().for_each(|it| it.is_strict.store(false, Relaxed));
     }
 
     /// Records the end of the request, unless its entries speak for it.
@@ -195,7 +203,7 @@ impl Ending {
 
 /// Like [`Trail::announce`], for the line of an `entry`.
 pub(crate) async fn announce(entry: Option<&Arc<Entry>>) -> Result<(), ServeError> {
-    let Some(entry) = entry.filter(|it| it.request.log.is_strict) else { return Ok(()) };
+    let Some(entry) = entry.filter(|it| it.request.is_strict.load(Relaxed)) else { return Ok(()) };
     let line = entry.line(&Ending { verdict: Verdict::Started, ..Ending::default() });
     let Some(line) = line else { return Ok(()) };
     Box::pin(entry.request.log.write(&line)).await
