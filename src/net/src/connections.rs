@@ -5,6 +5,7 @@
 //! from the address that has the most. Other connections never lose their slots.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -93,7 +94,11 @@ impl Connections {
                 break permit.expect("the semaphore is never closed");
             }
         };
-        let host = address.rsplit_once(':').unwrap_or_default().0.to_owned();
+        let host = match address.parse::<SocketAddr>().map(|it| it.ip().to_canonical()) {
+            // One machine usually owns a whole /64.
+            Ok(IpAddr::V6(ip)) => format!("{:x}", ip.to_bits() >> 64),
+            _ => address.rsplit_once(':').unwrap_or_default().0.to_owned(),
+        };
         let (mut strangers, displaced) = (lock(&self.strangers), Arc::<Notify>::default());
         strangers.last_id += 1;
         let id = ConnectionId(strangers.last_id);
