@@ -104,6 +104,14 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let ca = Authority::open(runtime, &dir, "ca", &new, days, is_first)?;
     let peer_ca = Authority::open(runtime, &dir, "peer-ca", &new, days, is_first)?;
     let (ca_file, peer_ca_file) = (ca.certificate(renews)?, peer_ca.certificate(renews)?);
+    // The second setting would lock out a member whose name or certificate was changed by hand.
+    let is_edited = |name: &String| {
+        let config = read(&dir.join(name).join("mainstay.yaml")).ok().flatten();
+        config.is_some_and(|it| {
+            !it.contains(&format!("\nname: {}", json!(name))) || !it.contains("/peer.crt")
+        })
+    };
+    let added = &ADDED[..if new.members.keys().any(is_edited) { 1 } else { 2 }];
     for (name, address) in &new.members {
         let (folder, is_new) = (dir.join(name), old.members.get(name) != Some(address));
         let reissues = renews || is_new || new.alternative_names != old.alternative_names;
@@ -130,7 +138,7 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
             }
             _ => fresh,
         };
-        let (config, needs_restart) = completed(&config, &address.folder(&dir, name));
+        let (config, needs_restart) = completed(&config, &address.folder(&dir, name), added);
         if needs_restart && !is_new {
             eprintln!("Note: restart {name} once, or it ignores the lists of revoked certificates");
         }
@@ -318,7 +326,7 @@ impl Cluster {
             format!("initial-advertise-peer-urls: {}", at.url(1)),
             self.initial_cluster_line(),
             format!("initial-cluster-token: {}", self.token),
-            ADDED.join("\n"),
+            ADDED[0].to_owned(),
             format!("join: {}", self.replicas.contains(name)),
             format!("read-replica: {}", self.replicas.contains(name)),
             "auto-compaction-retention: 12h".to_owned(),
@@ -363,7 +371,8 @@ impl Cluster {
                 Some(known) if known == at => continue,
                 _ if old.members.is_empty() => {}
                 Some(_) => lines.push(format!(
-                    "If the cluster has run: mainstayctl member replace {name} --peer-urls={}",
+                    "If its old machine is not in your hands: mainstayctl setup --revoke {name}\n\
+                     If the cluster has run: mainstayctl member replace {name} --peer-urls={}",
                     at.url(1)
                 )),
 
@@ -436,7 +445,7 @@ fn certificate_files(name: &str) -> [String; 3] {
 }
 
 /// Adds the missing settings to `config`. Returns `true` if that includes a revocation list.
-fn completed(config: &str, folder: &Path) -> (String, bool) {
+fn completed(config: &str, folder: &Path, added: &[&str]) -> (String, bool) {
     let (mut lines, mut has_new_list) = (Vec::from_iter(config.lines().map(str::to_owned)), false);
     for (side, file) in [("client", "ca.crl"), ("peer", "peer-ca.crl")] {
         let heading = format!("{side}-transport-security:");
@@ -453,7 +462,7 @@ fn completed(config: &str, folder: &Path) -> (String, bool) {
             has_new_list = true;
         }
     }
-    for setting in ADDED {
+    for &setting in added {
         if !lines.iter().any(|it| it.split(':').next() == setting.split(':').next()) {
             lines.push(setting.to_owned());
         }
