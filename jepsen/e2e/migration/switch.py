@@ -201,6 +201,9 @@ class Cluster:
             self.copy_disks([2], source, self.dir)
             self.start(2)
             time.sleep(3)
+            if program == "etcd":
+                self.start(1)
+                assert until(lambda: self.write(1), 60), "etcd has no quorum with m2"
         assert self.settle() == program, "the program has changed"
 
     def revert_the_majority(self, source):

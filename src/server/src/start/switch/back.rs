@@ -12,7 +12,7 @@ use mainstay_identity::switch::{Attempt, Ballot, Stage, Status, Step, may_follow
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_runtime::{Executor, Worker, timeout};
+use mainstay_runtime::{Executor, LogLimit, Worker, timeout};
 use mainstay_store::datadir::report::seats;
 use mainstay_store::datadir::{exchange, export};
 use mainstay_types::NodeId;
@@ -74,11 +74,12 @@ pub(in crate::start) fn start(
     ));
 }
 
-/// Until the member has its first leader, looks whether most of its peers run etcd. That happens if
+/// Until the member has its first leader, looks whether some of its peers run etcd. That happens if
 /// it was emptied or restored and has started first, or if its disk is from before the way back.
 async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
-    let mut was_outnumbered = false;
-    while let Some(local) = member.after(PATIENCE).await
+    // The first look must come before two outdated members can elect a leader.
+    let (log, mut pause) = (LogLimit::new(member.runtime(), 15 * PATIENCE), Duration::ZERO);
+    while let Some(local) = member.after(std::mem::replace(&mut pause, PEER_TIMEOUT)).await
         && local.status().leader.is_none()
     {
         let (seats, ids) = (seats(&local.reader().members()), (local.id(), local.cluster_id()));
@@ -92,9 +93,7 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
                 minors.extend(board.etcd_minor(url).await);
             }
         }
-        // The others get one period to elect a leader without our vote.
-        let is_outnumbered = minors.len() > voters.len() / 2;
-        if !std::mem::replace(&mut was_outnumbered, is_outnumbered) || !is_outnumbered {
+        if minors.is_empty() {
             continue;
         }
         let (round, minor) = (board.survey(&seats).await, minors[0]);
@@ -115,7 +114,11 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
             return local.driver().restart(why);
         };
         let remedy = replace_advice(ids.0.0);
-        warn!(reason, remedy, "the other members run etcd, and this one cannot join them");
+        if round.present.iter().all(|it| it.attempt.is_none()) {
+            log.log("", "", |_, _| {
+                warn!(reason, remedy, "other members run etcd, and this one cannot join them")
+            });
+        }
     }
 }
 

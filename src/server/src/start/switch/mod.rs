@@ -223,8 +223,9 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 fn replace_advice(member: u64) -> String {
     format!(
-        "stop this member, save its data with `mainstayutl snapshot export` or a copy of its \
-         directory, and run `mainstayctl member replace {member:x}`"
+        "if the others have empty or old disks, stop them and give them the right ones. If their \
+         data is right, stop this member, keep a copy of its directory, and run `mainstayctl \
+         member replace {member:x}`"
     )
 }
 
