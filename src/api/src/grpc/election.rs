@@ -160,6 +160,7 @@ impl Api {
         // Catch up first, so that `pin_user` checks the caller against the current users.
         self.handle.read_barrier(caller).await.map_err(fail)?;
         let caller = &self.handle.pin_user(caller, &queue.range()).map_err(fail)?;
+        caller.trail.watches(queue.range(), self.handle.revision());
         loop {
             let (mut revision, mut leader) = self.leader_of(caller, queue).await?;
             if leader.is_none() {

@@ -136,6 +136,11 @@ impl Trail {
         }
     }
 
+    /// Records that the request begins to follow the changes of `range`.
+    pub fn watches(&self, range: KeyRange, revision: Revision) {
+        self.open(|| Subject::Watch(range)).inspect(|it| it.served(revision, None));
+    }
+
     /// Lets the member clean up after the request even while a strict log cannot be written.
     pub fn stop_waiting(&self) {
         self.0.iter().for_each(|it| it.is_strict.store(false, Relaxed));
