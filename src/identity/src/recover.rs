@@ -87,9 +87,9 @@ pub enum NoPlan {
     #[error("no member called {0} responds with a readable store")]
     CannotKeep(String),
     #[error(
-        "no member has a readable store that fits its log. Mount the volumes, move away a log that \
-         does not belong to its store, or restore a backup. To begin again without any data, \
-         add --empty"
+        "no member has a readable store with data that fits its log. Start the missing members, \
+         mount the volumes, move away a log that does not belong to its store, or restore a \
+         backup. To begin again without any data, add --empty"
     )]
     NoData,
 }
@@ -132,6 +132,11 @@ pub fn plan<'a>(
         return Err(NoPlan::QuorumElsewhere(follower.name.clone()));
     }
     let chosen = leader.unwrap_or(longest);
+    // An emptied member bootstraps by itself, and its store then looks intact.
+    let has_nothing = reports.iter().all(|it| it.writes() == 0) && leader.is_none();
+    if has_nothing && reports.len() < chosen.voters().count() && keep.is_none() && !allows_empty {
+        return Err(NoPlan::NoData);
+    }
     let is_serving = |it: &Report| {
         leader.is_some()
             && it.is_running
