@@ -61,9 +61,9 @@ impl Strangers {
         }
     }
 
-    fn displace_one(&mut self, now: Instant) {
+    fn displace_one(&mut self, now: Instant, slots: usize) {
         let Some((.., host)) = self.ranking.last().cloned() else { return };
-        let is_crowd = self.count >= CROWD;
+        let is_crowd = self.count >= CROWD.min(slots.max(4));
         self.edit(&host, |of_host| {
             let oldest =
                 of_host.first_entry().filter(|it| is_crowd || now >= it.get().since + GRACE);
@@ -88,7 +88,7 @@ impl Connections {
             if let Ok(permit) = self.free.clone().try_acquire_owned() {
                 break permit;
             }
-            lock(&self.strangers).displace_one(runtime.now());
+            lock(&self.strangers).displace_one(runtime.now(), self.max);
             if let Ok(permit) = timeout(runtime, GRACE / 4, self.free.clone().acquire_owned()).await
             {
                 break permit.expect("the semaphore is never closed");
