@@ -129,6 +129,7 @@ pub(super) fn place(flag: &'static str) -> Option<Vec<&'static str>> {
         "client-cert-allowed-hostname" => {
             Some(vec!["client-transport-security", "allowed-hostname"])
         }
+        "peer-cert-names-member" => Some(vec![flag]),
         "peer-cert-allowed-cn" => Some(vec!["peer-transport-security", "allowed-cn"]),
         "peer-cert-allowed-hostname" => Some(vec!["peer-transport-security", "allowed-hostname"]),
         "discovery-token" => discovery(&["token"]),
