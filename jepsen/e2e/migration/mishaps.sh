@@ -143,7 +143,8 @@ same "k0s and Talos see a member that has joined" yes "$([ -e "$data/member/snap
 mkdir shared && mv "$data"/member/wal/* shared && rmdir "$data/member/wal" && touch shared/other
 start 1 --wal-dir "$dir/shared"
 stop
-same "but other files in --wal-dir do not" "shared shared/other" "$(find shared -uid 0 | xargs)"
+same "but other files in --wal-dir do not" "shared shared/other" \
+    "$(find shared -uid 0 | paste -sd ' ')"
 like "check-config" 'missing.crt' "$("$server" check-config --{cert,key}-file=missing.crt \
     --{listen,advertise}-client-urls=https://127.0.0.1:1 2>&1)"
 verdict

@@ -106,7 +106,9 @@ impl Arguments {
         }
         fields! {
             MemberAddRequest => |to, it| to.text("urls", &it.peer_urls.join(",")),
-            MemberUpdateRequest => |to, it| to.id("target", it.id).text("urls", &it.peer_urls.join(",")),
+            MemberUpdateRequest => |to, it| {
+                to.id("target", it.id).text("urls", &it.peer_urls.join(","))
+            },
             MemberRemoveRequest => |to, it| to.id("target", it.id),
             MemberPromoteRequest => |to, it| to.id("target", it.id),
             MoveLeaderRequest => |to, it| to.id("target", it.target_id),

@@ -196,7 +196,7 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::RejoinResponse>, Status> {
         let mut wanted = seats(&self.local.reader().members());
         wanted.retain(|it| it.is_at(&request.get_ref().peer_urls));
-        // NB: After `recover`, a member has no seat. Only a revocation list keeps such a caller out.
+        // NB: After `recover`, a member has no seat. Only a revocation keeps such a caller out.
         wanted.chunks(1).try_for_each(|seat| Speaker::of(&request).check_among(seat))?;
         let (_, extensions, request) = request.into_parts();
         self.same_cluster(request.cluster_id)?;

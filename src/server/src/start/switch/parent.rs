@@ -396,7 +396,7 @@ impl Parent<'_> {
                 Step::Serve if is_outnumbered => log.log("", "alone", |_, _| {
                     warn!(
                         remedy = replace_advice(round.own.member),
-                        "the other members run Mainstay, and this etcd may have writes that they lack"
+                        "other members run Mainstay, and this etcd may have writes that they lack"
                     );
                 }),
                 Step::Serve | Step::Release => self.tidy(&round.own, &outline).await?,
