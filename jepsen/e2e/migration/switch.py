@@ -206,6 +206,18 @@ class Cluster:
                 assert until(lambda: self.write(1), 60), "etcd has no quorum with m2"
         assert self.settle() == program, "the program has changed"
 
+    def lose_two_disks(self, source):
+        """Only m3 has etcd's data. Empty members start before it, and old ones after it."""
+        self.steps.append(f"m1 and m2 get {'old' if source else 'empty'} disks")
+        with self.quiet():
+            self.copy_disks([1, 2], source, self.dir)
+            for n in (3, 1, 2) if source else (1, 2, 3):
+                self.start(n)
+                until(lambda n=n: self.program(n))
+                time.sleep(2)
+            assert until(lambda: all(self.program(n) == "etcd" for n in MEMBERS)), "no etcd"
+        self.settle()
+
     def revert_the_majority(self, source):
         """m2 then has the only copy of the last writes, so it must keep its program and files."""
         self.steps.append("m1 and m3 get old disks")
@@ -277,6 +289,8 @@ class Cluster:
         assert wal.is_symlink() and any(fast.glob("*.wal")), "the log has left its disk"
         if before == "etcd":
             self.revert_the_majority(old)
+        else:
+            self.lose_two_disks(self.rng.choice((old, None)))
 
 
 def sequence(seed):

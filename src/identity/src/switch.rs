@@ -291,18 +291,26 @@ pub fn way_back(facts: &Facts<'_>, is_released: bool) -> Step {
 }
 
 /// Decides whether a member of Mainstay may set its files aside and run an empty etcd, given that
-/// some member of its cluster runs etcd. `digest` is the one that its export would have.
+/// some member of its cluster runs etcd. `digest` is the one that its export would have. With
+/// `is_current`, a leader has confirmed that `history` has all writes.
 ///
 /// It must not if the others were rolled back, because it then has the only copy of later writes.
-pub fn may_follow_etcd(facts: &Facts<'_>, history: &History, digest: u64) -> bool {
+pub fn may_follow_etcd(
+    facts: &Facts<'_>,
+    history: &History,
+    digest: u64,
+    is_current: bool,
+) -> bool {
     // A restored etcd has one entry for each member, and one that has served has more.
     let has_taken_over = matches!(facts.own.ballot.stage, Stage::Switched(it)
         if it.attempt.index().0 > facts.members.len() as u64);
     let has_had_no_leader = history.position(history.last).term.0 == 1 && !has_taken_over;
     let is_older = |it: Promise| it.digest == digest && history.last < it.attempt.start();
     let has_returned = |it: &Status| matches!(it.ballot.stage, Stage::Returned(it) if is_older(it));
+    let is_unused = history.writes == 0 && facts.own.ballot.stage == Stage::Untouched;
     let is_alone = facts.present.iter().all(|it| it.runs_etcd || it.member == facts.own.member);
     // A member that is on its way back has a better directory for etcd.
     let is_returning = facts.own.attempt.is_some() || facts.own.exported.is_some();
-    !is_returning && ((has_had_no_leader && is_alone) || facts.present.iter().any(has_returned))
+    let has_nothing = (has_had_no_leader && is_alone) || (is_unused && (is_current || is_alone));
+    !is_returning && (has_nothing || facts.present.iter().any(has_returned))
 }

@@ -12,6 +12,7 @@ use mainstay_identity::switch::{Attempt, Ballot, Stage, Status, Step, may_follow
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::clear_alarm;
+use mainstay_member::maintenance::identity::report;
 use mainstay_runtime::{Executor, LogLimit, Worker, timeout};
 use mainstay_store::datadir::report::seats;
 use mainstay_store::datadir::{exchange, export};
@@ -74,13 +75,14 @@ pub(in crate::start) fn start(
     ));
 }
 
-/// Until the member has its first leader, looks whether some of its peers run etcd. That happens if
-/// it was emptied or restored and has started first, or if its disk is from before the way back.
+/// Until the member has a leader and some data, looks whether a peer runs etcd. That happens if it
+/// was emptied or restored and has started first, or if its disk is from before the way back.
 async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
+    let has_etcd = std::sync::LazyLock::new(|| !launcher.minors().is_empty());
     // The first look must come before two outdated members can elect a leader.
     let (log, mut pause) = (LogLimit::new(member.runtime(), 15 * PATIENCE), Duration::ZERO);
     while let Some(local) = member.after(std::mem::replace(&mut pause, PEER_TIMEOUT)).await
-        && local.status().leader.is_none()
+        && (local.status().leader.is_none() || (local.reader().writes() == 0 && *has_etcd))
     {
         let (seats, ids) = (seats(&local.reader().members()), (local.id(), local.cluster_id()));
         drop(local);
@@ -99,11 +101,14 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         let (round, minor) = (board.survey(&seats).await, minors[0]);
         let Some(local) = member.now() else { return };
         let (disk, paths) = (local.runtime().disk(), &local.repairs().paths);
-        let history = local.repairs().report().history.unwrap_or_default();
+        let usable = launcher.try_settings(minor).map_err(|it| format!("etcd 3.{minor}: {it}"));
+        let is_current = local.status().leader.is_some() && local.read_barrier().await.is_ok();
+        let history = report(&local).history.expect("a running member has one");
         let facts = round.facts(history.last, /* is_late */ true);
-        let outcome = match may_follow_etcd(&facts, &history, export::digest(local.reader())) {
+        let digest = export::digest(local.reader());
+        let outcome = match may_follow_etcd(&facts, &history, digest, is_current) {
+            true => usable,
             false => Err("it may have writes that they lack".to_owned()),
-            true => launcher.try_settings(minor).map_err(|it| format!("etcd 3.{minor}: {it}")),
         };
         let follow = |()| {
             let staged = export::stage_empty(&*disk, paths, ids, minor);
