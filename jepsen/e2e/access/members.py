@@ -20,7 +20,8 @@ MEMBERS, processes = (1, 2, 3), {}
 
 
 def run(*words, **options):
-    return subprocess.run(words, capture_output=True, **options)
+    errors = None if options.get("check") else subprocess.DEVNULL
+    return subprocess.run(words, stdout=subprocess.PIPE, stderr=errors, **options)
 
 
 def setup(*flags):

@@ -103,8 +103,9 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         let (disk, paths) = (local.runtime().disk(), &local.repairs().paths);
         let usable = launcher.try_settings(minor).map_err(|it| format!("etcd 3.{minor}: {it}"));
         let is_current = local.status().leader.is_some() && local.read_barrier().await.is_ok();
+        let applied = local.reader().applied().index;
         let history = report(&local).history.expect("a running member has one");
-        let facts = round.facts(history.last, /* is_late */ true);
+        let facts = round.facts(applied, /* is_late */ true);
         let digest = export::digest(local.reader());
         let outcome = match may_follow_etcd(&facts, &history, digest, is_current) {
             true => usable,
