@@ -5,7 +5,6 @@ import json
 import os
 import resource
 import subprocess
-import time
 import urllib.request
 from pathlib import Path
 
@@ -29,7 +28,7 @@ def key(op, name, **more):
 
 
 def put_long_keys():
-    puts = [{"request_put": {"key": b64(f"{n:02000}")}} for n in range(100)]
+    puts = [{"request_put": {"key": b64(f"{n:02000}")}} for n in range(10)]
     member.post("kv/txn", {"success": puts})
 
 
@@ -79,10 +78,12 @@ for word in ("SECRET", b64("SECRET"), ann, "$2", "a/noise", "a/public"):
 check("only the owner may read the file", log.stat().st_mode & 0o777 == 0o600)
 
 member = harness.Member(f"--audit-log={log}", '--log-rotation-config-json={"maxsize":1}')
-for _ in range(7):
+for _ in range(60):
     put_long_keys()
-    time.sleep(0.1)
 check("a full file is rotated", until(lambda: list(log.parent.glob("audit-*.log"))))
+put_long_keys()
+covering = key("put", f"{8:02000}", end=f"{9:02000}\0")
+check("a long line covers its last keys", until(lambda: lines(truncated=True))[0]["keys"][8:] == covering)
 log.unlink()
 member.put("again")
 has_one("a deleted file is created again", keys=key("put", "again"))
@@ -112,7 +113,7 @@ log.unlink()
 os.mkfifo(log)
 unread = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
 member = harness.Member(f"--audit-log={log}")
-for _ in range(40):
+for _ in range(300):
     put_long_keys()
 check("writes go on while the output hangs", lost() > 0)
 member.stop()

@@ -101,7 +101,10 @@ impl Arguments {
                 }
             )*};
         }
-        if message.is::<pb::PutRequest>() || message.is::<pb::DeleteRangeRequest>() {
+        if message.is::<pb::PutRequest>()
+            || message.is::<pb::DeleteRangeRequest>()
+            || message.is::<pb::LeaseGrantRequest>()
+        {
             return Self { only_proposes: true, ..Self::default() };
         }
         fields! {

@@ -54,7 +54,7 @@ pub enum ServeError {
     /// Clients have raised too many alarms that concern no member.
     #[error("there are too many alarms; clear some with `alarm disarm`")]
     TooManyAlarms,
-    #[error("the audit log cannot be written, and --audit-strict is set")]
+    #[error("the audit log cannot be written; free its disk, or turn --audit-strict off")]
     NotAudited,
     /// The encoded command is larger than the configured maximum.
     #[error("the request is too large")]

@@ -120,7 +120,8 @@ serve_errors! {
     TooManyAlarms
         => ResourceExhausted, "mainstay: there are too many alarms; clear some with `alarm disarm`";
     NotAudited
-        => Unavailable, "mainstay: the audit log cannot be written, and --audit-strict is set";
+        => Unavailable, "mainstay: the audit log cannot be written; free its disk, or turn \
+            --audit-strict off";
     NoLeader => Unavailable, "etcdserver: no leader";
     Timeout => Unavailable, "etcdserver: request timed out";
     TimeoutLeaderFailed

@@ -58,11 +58,9 @@ impl Fields {
         self
     }
 
-    /// Adds the array `keys`, as far as its keys have at most `bytes_max` together. Returns `true`
-    /// if it is complete.
-    pub(super) fn keys(mut self, keys: &[(&str, KeyRange)], mut bytes_max: usize) -> (Self, bool) {
-        let mut count = 0;
-        for (op, range) in keys {
+    /// Adds the array `keys`, unless it is empty.
+    pub(super) fn keys(mut self, keys: &[(&str, KeyRange)]) -> Self {
+        for (count, (op, range)) in keys.iter().enumerate() {
             let (key, end) = match range {
                 KeyRange::One(key) => (&key[..], None),
                 KeyRange::Span { start, end: RangeEnd::Open } => (&start[..], Some(&[][..])),
@@ -70,15 +68,12 @@ impl Fields {
                     (&start[..], Some(&end[..]))
                 }
             };
-            let bytes = op.len() + key.len() + end.map_or(0, <[u8]>::len);
-            let Some(left) = bytes_max.checked_sub(bytes) else { break };
             self =
                 self.raw(&[if count == 0 { ",\"keys\":[" } else { "," }, "{\"op\":\"", op, "\""]);
             self = self.key("key", key);
             self = end.into_iter().fold(self, |it, end| it.key("end", end)).raw(&["}"]);
-            (bytes_max, count) = (left, count + 1);
         }
-        (if count > 0 { self.raw(&["]"]) } else { self }, count == keys.len())
+        if keys.is_empty() { self } else { self.raw(&["]"]) }
     }
 
     /// Unlike base64, Latin-1 keeps the order, so a query can still compare a key with a range.

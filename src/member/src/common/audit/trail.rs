@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use mainstay_command::{
-    AlarmAction, AuthOp, KeyRange, Later, LaterOf, Op, OpOutcome, Outcome, Rejection, Txn, TxnOp,
-    TxnOutcome,
+    AlarmAction, AuthOp, KeyRange, Later, LaterOf, Op, OpOutcome, Outcome, RangeEnd, Rejection,
+    Txn, TxnOp, TxnOutcome,
 };
 use mainstay_store::machine::RELEASED_KEYS_MAX;
 use mainstay_types::Revision;
@@ -15,9 +15,9 @@ use mainstay_types::Revision;
 use super::{Fields, Log, lock};
 use crate::common::error::ServeError;
 
-/// How many bytes of keys the line of a request without any effect may have. Other lines have all
-/// keys, or a client could hide one among many.
-const REJECTED_KEY_BYTES_MAX: usize = 4 << 10;
+/// About how many bytes of keys a line lists one by one. Without a limit, a few transactions could
+/// push the lines of other clients out of the queue.
+const LISTED_BYTES_MAX: usize = 16 << 10;
 
 /// The field `outcome`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -261,12 +261,17 @@ impl Entry {
             Subject::Watch(range) => keys.push(("watch", range.clone())),
         }
         keys.extend(ending.released.iter().map(|key| ("delete", KeyRange::One(key.clone()))));
-        let is_listed = ending.released.len() < RELEASED_KEYS_MAX;
+        // The keys of a lease are sorted, so any further ones follow the last.
+        let unlisted = ending.released.get(RELEASED_KEYS_MAX - 1);
+        keys.extend(
+            unlisted
+                .map(|it| ("delete", KeyRange::Span { start: it.clone(), end: RangeEnd::Open })),
+        );
         let is_wanted = |(_, range): &(_, KeyRange)| {
             (!is_read || log.reads.iter().any(|it| it.meets(range)))
                 && !log.ignored.iter().any(|it| it.covers(range))
         };
-        let matters = keys.iter().any(is_wanted) || (keys.is_empty() && !is_read) || !is_listed;
+        let matters = keys.iter().any(is_wanted) || (keys.is_empty() && !is_read);
         if !matters && ending.verdict != Verdict::Denied {
             return None;
         }
@@ -274,10 +279,9 @@ impl Entry {
         if let Subject::Command(op) = &self.subject {
             fields = describe(fields, op);
         }
-        let is_rejected = matches!(ending.verdict, Verdict::Denied | Verdict::Failed);
-        let bytes_max = if is_rejected { REJECTED_KEY_BYTES_MAX } else { usize::MAX };
-        let (mut fields, is_complete) = fields.keys(&keys, bytes_max);
-        if !is_complete || !is_listed {
+        let is_summarised = summarise(&mut keys);
+        fields = fields.keys(&keys);
+        if is_summarised || unlisted.is_some() {
             fields = fields.number("truncated", true);
         }
         if ending.deleted > 0 {
@@ -294,6 +298,35 @@ impl Drop for Entry {
             self.request.log.push(&line, None);
         }
     }
+}
+
+/// Replaces the keys beyond [`LISTED_BYTES_MAX`] with one range for each kind of access that covers
+/// them, so that a client cannot hide a key among many. Returns `true` if it has replaced any.
+fn summarise(keys: &mut Vec<(&'static str, KeyRange)>) -> bool {
+    let mut bytes = 0;
+    let is_beyond = |(_, range): &(_, KeyRange)| {
+        let (start, end) = range.to_wire();
+        bytes += 16 + start.len() + end.len();
+        bytes > LISTED_BYTES_MAX
+    };
+    let Some(listed) = keys.iter().position(is_beyond) else { return false };
+    let mut hulls = std::collections::BTreeMap::new();
+    for (op, range) in keys.split_off(listed) {
+        let (start, end) = match range {
+            KeyRange::One(key) => (key.clone(), Some([&key[..], &[0]].concat().into())),
+            KeyRange::Span { start, end: RangeEnd::Before(end) } => (start, Some(end)),
+            KeyRange::Span { start, end: RangeEnd::Open } => (start, None),
+        };
+        let (first, last) = hulls.remove(op).unwrap_or((start.clone(), end.clone()));
+        hulls.insert(op, (start.min(first), end.zip(last).map(|(a, b)| a.max(b))));
+    }
+    for (op, (start, end)) in hulls {
+        keys.push((
+            op,
+            KeyRange::Span { start, end: end.map_or(RangeEnd::Open, RangeEnd::Before) },
+        ));
+    }
+    true
 }
 
 /// Adds the keys of the branches that have run, or of all branches if that is not known.
@@ -325,9 +358,7 @@ pub(super) fn has_effect(op: &Op) -> bool {
 
 /// Adds the arguments of a command, except for the keys that it reads or writes.
 pub(super) fn describe(fields: Fields, op: &Op) -> Fields {
-    let with_range = |it: Fields, op, range: &KeyRange| {
-        it.keys(&[(op, range.clone())], REJECTED_KEY_BYTES_MAX).0
-    };
+    let with_range = |it: Fields, op, range: &KeyRange| it.keys(&[(op, range.clone())]);
     match op {
         Op::Put(put) => fields.id("lease", put.lease.0.cast_unsigned()),
         Op::Compact { revision, .. } => fields.number("before", revision),
