@@ -111,7 +111,8 @@ check("no file has them after a minute", until(lambda: not files_with(secret), 6
 
 check("a member downloads the state", downloads("m2", "m2"))
 check("but not as another member", not downloads("m2", "m3"))
-ctl("member", "remove", f"{ids['m3']:x}", check=True)
+# A removal is refused until the members have been connected for some seconds.
+until(lambda: ctl("member", "remove", f"{ids['m3']:x}"), 30, pause=1)
 check("a removed member gets nothing", not any(downloads("m3", it) for it in ids))
 setup("--remove=m3")
 check("nor a connection", not curl("1001/version", "m3/peer", ca="peer-ca"))
@@ -133,4 +134,8 @@ ctl("user", "add", "web:w")
 ctl("auth", "enable", "--create-root", check=True)
 login = ["-d", '{"name": "web", "password": "w"}']
 check("a gateway's client logs in", b"token" in curl("1000/v3/auth/authenticate", "proxy", *login))
+with open("m1/mainstay.yaml", "a") as config:
+    config.write("audit-log: stdout\naudit-reads:\n- /a\n")
+setup("m4=127.0.0.1:4000")
+check("a new member keeps an audit log too", "\n- /a\n" in Path("m4/mainstay.yaml").read_text())
 harness.end()

@@ -104,6 +104,10 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let ca = Authority::open(runtime, &dir, "ca", &new, days, is_first)?;
     let peer_ca = Authority::open(runtime, &dir, "peer-ca", &new, days, is_first)?;
     let (ca_file, peer_ca_file) = (ca.certificate(renews)?, peer_ca.certificate(renews)?);
+    // A member without an audit log would be a way around those of the others.
+    let configs =
+        old.members.keys().filter_map(|it| read(&dir.join(it).join("mainstay.yaml")).ok()?);
+    let audit = configs.map(|it| audit_settings(&it)).max_by_key(String::len).unwrap_or_default();
     // The second setting would lock out a member whose name or certificate was changed by hand.
     let is_edited = |name: &String| {
         let config = read(&dir.join(name).join("mainstay.yaml")).ok().flatten();
@@ -136,7 +140,7 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
                     _ => is_new && key.ends_with("-urls:"),
                 })
             }
-            _ => fresh,
+            _ => fresh + &audit,
         };
         let (config, needs_restart) = completed(&config, &address.folder(&dir, name), added);
         if needs_restart && !is_new {
@@ -391,6 +395,11 @@ impl Cluster {
             });
         }
 
+        for name in old.members.keys().filter(|it| !self.members.contains_key(*it)) {
+            lines.push(format!(
+                "This cuts {name} off. If it is still a member: mainstayctl member remove ID"
+            ));
+        }
         if let count @ 1.. = self.revoked.len() - old.revoked.len() {
             lines
                 .push(format!("Revoked certificates: {count}. Each member's folder has the list."));
@@ -437,6 +446,18 @@ impl Address {
     fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
+}
+
+/// Returns the lines of `config` that belong to keys beginning with `audit-`.
+fn audit_settings(config: &str) -> String {
+    let mut is_wanted = false;
+    let lines = config.lines().filter(|line| {
+        if line.starts_with(char::is_alphabetic) {
+            is_wanted = line.starts_with("audit-");
+        }
+        is_wanted
+    });
+    lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Returns the file of a client with this name, and then the two of a member.
