@@ -83,7 +83,10 @@ for _ in range(60):
 check("a full file is rotated", until(lambda: list(log.parent.glob("audit-*.log"))))
 put_long_keys()
 covering = key("put", f"{8:02000}", end=f"{9:02000}\0")
-check("a long line covers its last keys", until(lambda: lines(truncated=True))[0]["keys"][8:] == covering)
+check(
+    "a long line covers its last keys",
+    until(lambda: lines(truncated=True))[0]["keys"][8:] == covering,
+)
 log.unlink()
 member.put("again")
 has_one("a deleted file is created again", keys=key("put", "again"))

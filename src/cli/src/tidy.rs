@@ -9,7 +9,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("api", "http grpc"),
     ("cli", "manuals utl ctl"),
     ("member", "maintenance frontend driver transport common"),
-    ("net", "listener grpc channel silence http1_client options caller http2 tls"),
+    ("net", "listener grpc channel silence http1_client options caller connections http2 tls"),
     ("store", "datadir codec machine auth cluster lease mvcc"),
 ];
 
