@@ -111,6 +111,11 @@ impl Injection {
         // peer can reach it, it would give up and wait for another restart.
         if names.len() == 1 {
             world.prepare_bootstrap(i, world.cluster_flag(&lock(&self.nemesis.members)));
+            // An empty member whose flags describe a cluster of its own waits for this correction.
+            if loss > 1 && world.phase(i) == Phase::Starting {
+                world.kill(i).await;
+                world.start(i).await;
+            }
         }
         Some(i)
     }
