@@ -9,7 +9,6 @@ use mainstay_identity::{Holds, Order};
 use mainstay_member::common::Repairs;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::identity::report;
-use mainstay_member::transport::speaker::Speaker;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::identity_server::Identity;
 use tonic::{Request, Response, Status};
@@ -36,10 +35,8 @@ impl Identity for IdentityApi {
         &self,
         request: Request<wire::OrderRequest>,
     ) -> Result<Response<wire::OrderResponse>, Status> {
-        // A member without a leader may know only an old list of members, or none.
-        if let Some(local) = self.local.as_ref().filter(|it| it.status().leader.is_some()) {
-            Speaker::of(&request).check_among(&report(local).seats)?;
-        }
+        // NB: Any peer certificate will do, because the halves of a split cluster do not know each
+        // other's names.
         let ((_, extensions, wire::OrderRequest { process, order }), own) =
             (request.into_parts(), self.repairs.report());
         let order =
