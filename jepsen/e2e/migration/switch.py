@@ -227,8 +227,10 @@ class Cluster:
             # Without Mainstay as their parent, they do not follow m2.
             self.start(1, program=self.etcd)
             self.start(3, program=self.etcd)
+            before = self.count(text)
             self.start(2)
-            assert until(lambda: self.count(text), 40) and self.program(2) == program, "m2 gave up"
+            assert until(lambda: self.count(text) > before), "m2 does not say why it waits"
+            assert until(lambda: self.program(2)) == program, "m2 gave up"
 
     @contextlib.contextmanager
     def quiet(self):

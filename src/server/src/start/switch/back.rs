@@ -79,6 +79,7 @@ pub(in crate::start) fn start(
 /// was emptied or restored and has started first, or if its disk is from before the way back.
 async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
     let has_etcd = std::sync::LazyLock::new(|| !launcher.minors().is_empty());
+    let began = member.runtime().now();
     // The first look must come before two outdated members can elect a leader.
     let (log, mut pause) = (LogLimit::new(member.runtime(), 15 * PATIENCE), Duration::ZERO);
     while let Some(local) = member.after(std::mem::replace(&mut pause, PEER_TIMEOUT)).await
@@ -120,7 +121,10 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
             return local.driver().restart(why);
         };
         let remedy = replace_advice(ids.0.0);
-        if round.present.iter().all(|it| it.attempt.is_none()) {
+        // For a moment, every switch looks like this.
+        if local.runtime().now() > began + 2 * PATIENCE
+            && round.present.iter().all(|it| it.attempt.is_none())
+        {
             log.log("", "", |_, _| {
                 warn!(reason, remedy, "other members run etcd, and this one cannot join them")
             });
