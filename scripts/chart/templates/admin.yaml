@@ -11,6 +11,6 @@ spec:
       containers:
         - name: admin
           # The image has no `sleep`. An idle balancer on localhost keeps the pod running.
-          command: [mainstay, gateway, start, "--endpoints={{ $name }}.{{ .Release.Namespace }}.svc:2379"]
+          command: [mainstay, gateway, start]
           resources: {requests: {cpu: 1m, memory: 16Mi}, limits: {memory: 512Mi}}
           {{- include "mainstay.container" (list . "") | nindent 10 }}
