@@ -317,7 +317,7 @@ impl Budget {
     pub fn cache_bytes(&self) -> usize {
         let ledger = self.ledger();
         let unused = ledger.unused().saturating_sub(ledger[Pool::Unauthenticated].sums.total());
-        (unused / 6).clamp(self.sizes().margin, self.bytes() / 12)
+        (unused / 6).clamp(ledger.sizes.margin, ledger.sizes.budget / 12)
     }
 
     /// Resizes the clients' pool to fit the memory that the process really has left. Also logs the
