@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mainstay_command::{Fence, FenceChange, Op};
 use mainstay_config::Config;
 use mainstay_identity::switch::{Attempt, Ballot, Stage, Status, Step, may_follow_etcd, way_back};
@@ -79,7 +80,7 @@ pub(in crate::start) fn start(
 /// was emptied or restored and has started first, or if its disk is from before the way back.
 async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
     let has_etcd = std::sync::LazyLock::new(|| !launcher.minors().is_empty());
-    let began = member.runtime().now();
+    let (began, mut tried) = (member.runtime().now(), None::<(u64, Result<(), String>)>);
     // The first look must come before two outdated members can elect a leader.
     let (log, mut pause) = (LogLimit::new(member.runtime(), 15 * PATIENCE), Duration::ZERO);
     while let Some(local) = member.after(std::mem::replace(&mut pause, PEER_TIMEOUT)).await
@@ -87,30 +88,30 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
     {
         let (seats, ids) = (seats(&local.reader().members()), (local.id(), local.cluster_id()));
         drop(local);
-        let (voters, mut minors) =
-            (Vec::from_iter(seats.iter().filter(|it| !it.is_learner)), Vec::new());
-        for url in voters.iter().filter_map(|it| it.peer_urls.first()) {
-            let page = board.page(url, "/members").await.ok();
-            let report = page.and_then(|(head, body)| read_etcd(url, &head, &body));
-            if report.is_some_and(|it| it.cluster == ids.1) {
-                minors.extend(board.etcd_minor(url).await);
-            }
+        let peers = seats.iter().filter(|it| !it.is_learner && it.id != ids.0);
+        let probes = peers.filter_map(|it| it.peer_urls.first()).map(async |url| {
+            let (head, body) = board.page(url, "/members").await.ok()?;
+            read_etcd(url, &head, &body).filter(|it| it.cluster == ids.1)?;
+            board.etcd_minor(url).await
+        });
+        let minors = Vec::from_iter(join_all(Vec::from_iter(probes)).await.into_iter().flatten());
+        let Some(&minor) = minors.first() else { continue };
+        if tried.as_ref().is_none_or(|(known, _)| *known != minor) {
+            let (worker, launcher) = (member.runtime().worker("switch"), launcher.clone());
+            let result = worker.ask(move || launcher.try_settings(minor)).await;
+            tried = result.map(|it| (minor, it.map_err(|it| format!("etcd 3.{minor}: {it}"))));
         }
-        if minors.is_empty() {
-            continue;
-        }
-        let (round, minor) = (board.survey(&seats).await, minors[0]);
-        let Some(local) = member.now() else { return };
+        let round = board.survey(&seats).await;
+        let (Some(local), Some((_, usable))) = (member.now(), tried.clone()) else { return };
         let (disk, paths) = (local.runtime().disk(), &local.repairs().paths);
-        let usable = launcher.try_settings(minor).map_err(|it| format!("etcd 3.{minor}: {it}"));
         let is_current = local.status().leader.is_some() && local.read_barrier().await.is_ok();
         let applied = local.reader().applied().index;
         let history = report(&local).history.expect("a running member has one");
         let facts = round.facts(applied, /* is_late */ true);
         let digest = export::digest(local.reader());
-        let outcome = match may_follow_etcd(&facts, &history, digest, is_current) {
+        let outcome = match may_follow_etcd(&facts, minors.len(), &history, digest, is_current) {
             true => usable,
-            false => Err("it may have writes that they lack".to_owned()),
+            false => Err("it, or a member that is down, may have writes that they lack".to_owned()),
         };
         let follow = |()| {
             let staged = export::stage_empty(&*disk, paths, ids, minor);
