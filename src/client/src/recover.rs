@@ -125,7 +125,7 @@ impl Members {
         let stopped = stopped.into_iter().collect::<Result<Vec<_>, _>>()?;
         let keep = (!first.is_empty).then_some(first.chosen.url.as_str());
         // NB: A store may have returned too, and must then go on in spite of `--empty`.
-        let Plan { chosen, is_empty, .. } = plan(&stopped, keep, first.has_no_data())?;
+        let Plan { chosen, is_empty, .. } = plan(&stopped, keep, first.is_empty)?;
         let lead = match is_empty {
             true => Order::Lead { origin, revision: Revision(0) },
             false => Order::lead(origin, &stopped),

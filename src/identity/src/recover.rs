@@ -66,13 +66,6 @@ pub struct Plan<'a> {
     pub losers: Vec<&'a Report>,
 }
 
-impl Plan<'_> {
-    /// Returns `true` if the operator has accepted an empty cluster with this plan.
-    pub fn has_no_data(&self) -> bool {
-        self.is_empty || self.chosen.writes() == 0
-    }
-}
-
 /// Why `recover` does nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoPlan {

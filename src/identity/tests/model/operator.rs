@@ -258,7 +258,7 @@ impl World {
         if first.restarts && !aborts {
             let stopped = Vec::from_iter(followers.iter().map(|it| self.report(*it)));
             let keep = (!first.is_empty).then_some(first.chosen.url.as_str());
-            let chosen = host(self, plan(&stopped, keep, first.has_no_data())?.chosen);
+            let chosen = host(self, plan(&stopped, keep, first.is_empty)?.chosen);
             self.hosts[chosen].dir.order = Some(Order::lead(origin, &stopped));
         }
         Ok(())
