@@ -58,7 +58,7 @@ impl Recorder {
         }
         let changes: Vec<Change> = match changes {
             Changes::Listed(events) => events.iter().map(change_of).collect(),
-            Changes::LazyDeleted(deleted) => {
+            Changes::Unlisted(deleted) => {
                 let keys = self.live.iter().filter(|key| deleted.range.contains(key));
                 keys.map(|key| deletion(key, revision)).collect()
             }

@@ -97,8 +97,8 @@ pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
     for (_, changes) in &applied.events {
         let events = match changes {
             Changes::Listed(events) => events,
-            Changes::LazyDeleted(lazily_deleted) => {
-                deleted += lazily_deleted.keys;
+            Changes::Unlisted(unlisted) => {
+                deleted += unlisted.keys;
                 continue;
             }
         };

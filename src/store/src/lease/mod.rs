@@ -63,10 +63,10 @@
 //! clock has decided.
 
 pub mod clock;
-pub mod keys;
 pub mod table;
 #[cfg(test)]
 mod tests;
 
+pub use crate::mvcc::lease_keys as keys;
 pub use clock::{Clock, ClockOptions, Proposal, Renewal};
 pub use table::{Change, GrantError, Lease, Leases, TTL_SECONDS_MAX, by_remaining};

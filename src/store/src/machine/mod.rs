@@ -70,7 +70,7 @@ use tables::LockedState;
 
 use crate::cluster::level::{self, UnsupportedLevel};
 use crate::cluster::membership::RowError;
-use crate::mvcc::{LazyDeleted, StoreError};
+use crate::mvcc::{StoreError, Unlisted};
 use crate::{auth, lease};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -190,7 +190,7 @@ pub enum Changes {
     Listed(Vec<Event>),
     /// A large range was deleted lazily. Its events are not listed, and must be read from the
     /// store.
-    LazyDeleted(LazyDeleted),
+    Unlisted(Unlisted),
 }
 
 /// The count of consecutively applied commands with the same `kind` and `ok`.

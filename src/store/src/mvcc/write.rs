@@ -23,7 +23,7 @@ use std::collections::btree_map::Entry;
 use bytes::{Bytes, BytesMut};
 use group::Group;
 use lazy_delete::LazyDelete;
-pub use lazy_delete::LazyDeleted;
+pub use lazy_delete::Unlisted;
 use mainstay_command::{
     DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Rejection, RowId,
     Txn, TxnOp, TxnOutcome,
@@ -77,7 +77,7 @@ pub struct Finished {
     /// changed.
     pub events: Vec<Event>,
     /// A deleted range whose per-key work was deferred. Its delete events are not in `events`.
-    pub lazily_deleted: Option<LazyDeleted>,
+    pub unlisted: Option<Unlisted>,
     /// The current revision after the commit.
     pub revision: Revision,
     /// The keys whose lease has changed, in the order of the changes.
@@ -259,15 +259,15 @@ impl Writer<'_> {
         let mut set = empty_set(self.position);
         let mut publish = Publish::new(self.group.first, self.group.base);
         let mut buf = std::mem::take(&mut self.buf);
-        let mut lazily_deleted = None;
+        let mut unlisted = None;
         if let Some(mut lazy_delete) = self.lazy_delete.take() {
             let rows = self.pending.rows.len();
             assert!(rows == 0, "an entry deletes a range lazily and writes {rows} other rows");
             publish.counts = std::mem::take(&mut lazy_delete.counts);
             publish.recent = recent::Changes::TooMany(
-                -i64::try_from(lazy_delete.lazily_deleted.keys).expect("counts fit"),
+                -i64::try_from(lazy_delete.unlisted.keys).expect("counts fit"),
             );
-            lazily_deleted = Some(lazy_delete.lazily_deleted.clone());
+            unlisted = Some(lazy_delete.unlisted.clone());
             publish.deferred = Some(lazy_delete.deferred(self.store.storage()));
         } else if changed {
             match self.counted() {
@@ -300,7 +300,7 @@ impl Writer<'_> {
             publish.compact = Some((compact, previous));
         }
         let (events, lease_changes) = (self.events, self.lease_changes);
-        Finished { set, events, lazily_deleted, revision, lease_changes, publish }
+        Finished { set, events, unlisted, revision, lease_changes, publish }
     }
 
     /// Returns the rows written by the current log entry, without those of earlier entries that

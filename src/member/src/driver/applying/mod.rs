@@ -119,7 +119,7 @@ fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
         }
         steps += match changes {
             Changes::Listed(events) => hub.publish(*revision, events),
-            Changes::LazyDeleted(deleted) => hub.publish_many(*revision, &deleted.range),
+            Changes::Unlisted(deleted) => hub.publish_many(*revision, &deleted.range),
         };
         done += 1;
     }

@@ -538,8 +538,7 @@ impl Step<'_> {
         if self.is_halted() {
             return;
         }
-        let Finished { mut set, events, lazily_deleted, revision, lease_changes, publish } =
-            finished;
+        let Finished { mut set, events, unlisted, revision, lease_changes, publish } = finished;
         for change in lease_changes {
             set.writes.extend(lease::keys::moved(&change.key, change.from, change.to));
         }
@@ -549,8 +548,8 @@ impl Step<'_> {
         }
         self.store.commit_with(set, publish, change);
         self.rules = Rules::of(self.machine);
-        if let Some(lazily_deleted) = lazily_deleted {
-            self.out.push(revision, Changes::LazyDeleted(lazily_deleted));
+        if let Some(unlisted) = unlisted {
+            self.out.push(revision, Changes::Unlisted(unlisted));
         } else {
             self.out.list(events);
         }

@@ -229,8 +229,8 @@ pub(super) fn told(applied: &[Applied]) -> Vec<String> {
     let mut lines = Vec::new();
     for part in applied {
         lines.extend(part.events.iter().map(|(revision, changes)| match changes {
-            Changes::LazyDeleted(lazily_deleted) => {
-                format!("{revision}: {} deletions", lazily_deleted.keys)
+            Changes::Unlisted(unlisted) => {
+                format!("{revision}: {} deletions", unlisted.keys)
             }
             // A lazily deleted range prints the same.
             Changes::Listed(events) if events.iter().all(|e| matches!(e, Event::Delete { .. })) => {

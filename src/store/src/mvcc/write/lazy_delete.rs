@@ -20,14 +20,14 @@ use crate::mvcc::{Cost, codec, counts};
 
 /// Summarises a range deletion whose tombstones and events are computed later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LazyDeleted {
+pub struct Unlisted {
     pub range: KeyRange,
     pub keys: u64,
 }
 
 /// A deletion whose tombstone rows are not computed yet.
 pub(super) struct LazyDelete {
-    pub(super) lazily_deleted: LazyDeleted,
+    pub(super) unlisted: Unlisted,
     pub(super) counts: Vec<counts::Change>,
     /// The revision of the deletion.
     main: Revision,
@@ -71,14 +71,14 @@ impl Writer<'_> {
         if keys > 0 {
             let main = self.base.next();
             let before = self.store.storage().keep_view();
-            let lazily_deleted = LazyDeleted { range: range.clone(), keys };
+            let unlisted = Unlisted { range: range.clone(), keys };
             let all =
                 usize::try_from(self.store.estimate_keys(&KeyRange::all())).unwrap_or(usize::MAX);
             let key_bytes = Cost::deleted_key_bytes(
                 self.store.storage().index_bytes() / all.max(1),
                 /* has_lease */ false,
             );
-            self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before, key_bytes });
+            self.lazy_delete = Some(LazyDelete { unlisted, counts, main, before, key_bytes });
             self.lease_changes = leased;
         }
         Ok(keys)
@@ -104,7 +104,7 @@ impl LazyDelete {
             .map(|main| Bytes::copy_from_slice(&codec::row_key(RowId::new(main, 0))));
         let [from, to] = rows;
         let rows = Part { table: Table::Rows, from, to: Some(to) };
-        let KeyRange::Span { start, end } = &self.lazily_deleted.range else {
+        let KeyRange::Span { start, end } = &self.unlisted.range else {
             unreachable!("only a span of keys is deleted lazily")
         };
         let to = match end {
@@ -112,13 +112,13 @@ impl LazyDelete {
             RangeEnd::Open => None,
         };
         let keys = Part { table: Table::Keys, from: start.clone(), to };
-        let count = usize::try_from(self.lazily_deleted.keys).expect("the keys fit in memory");
+        let count = usize::try_from(self.unlisted.keys).expect("the keys fit in memory");
         storage.defer(vec![rows, keys], count * self.key_bytes, move || self.writes(count))
     }
 
     fn writes(self, count: usize) -> Result<Vec<Write>, Damage> {
-        let Self { lazily_deleted, main, before, .. } = self;
-        Ok(before.read(|view| writes(view, &lazily_deleted.range, main, count))?)
+        let Self { unlisted, main, before, .. } = self;
+        Ok(before.read(|view| writes(view, &unlisted.range, main, count))?)
     }
 }
 
