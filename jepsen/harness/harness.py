@@ -28,13 +28,15 @@ dir = tempfile.mkdtemp()
 _taken_ports = os.environ.get("TAKEN_PORTS", dir)
 FAILURES = (OSError, http.client.HTTPException, ValueError)
 broken = False
-_processes = []
+_processes, _cgroups = [], []
 
 
 def _clean():
     for process in _processes:
         process.kill()
         process.wait()
+    for group in _cgroups:
+        os.rmdir(group)
     shutil.rmtree(dir, ignore_errors=True)
 
 
@@ -127,6 +129,27 @@ def member_command(port=None, scheme="http"):
 def b64(value):
     """Encodes a string or bytes for a JSON field of the type bytes."""
     return base64.b64encode(value.encode() if isinstance(value, str) else value).decode()
+
+
+class MemoryLimit:
+    """A cgroup for commands that begin with `prefix`. Skips the test if it cannot be created."""
+
+    def __init__(self, megabytes):
+        root = "/sys/fs/cgroup"
+        is_v2 = os.path.exists(f"{root}/cgroup.controllers")
+        try:
+            group = tempfile.mkdtemp(dir=root if is_v2 else f"{root}/memory")
+            _cgroups.append(group)
+            self.file = group + ("/memory.max" if is_v2 else "/memory.limit_in_bytes")
+            self.set(megabytes)
+        except OSError as error:
+            skip("the memory limit", f"it needs a cgroup: {error}")
+            end()
+        self.prefix = ["sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "-"]
+
+    def set(self, megabytes):
+        with open(self.file, "w") as file:
+            file.write(f"{megabytes}M")
 
 
 class Member:

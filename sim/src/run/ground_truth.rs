@@ -23,6 +23,8 @@ struct Recorder {
     truth: GroundTruth,
     /// The keys that currently exist, needed to expand a lazy deletion, which names only a range.
     live: BTreeSet<Blob>,
+    /// The events that the running entry has spilled. An empty report says that it was undone.
+    spilled: Vec<Change>,
 }
 
 thread_local! {
@@ -47,17 +49,26 @@ fn observe(value: &dyn Any) {
             && let Some((revision, changes)) = value.downcast_ref::<(Revision, Changes)>()
         {
             recorder.add(*revision, changes);
+        } else if let Some(recorder) = recorder
+            && let Some(events) = value.downcast_ref::<Vec<Event>>()
+        {
+            if events.first().is_none_or(|it| it.sub() == 0) {
+                recorder.spilled.clear();
+            }
+            recorder.spilled.extend(events.iter().map(change_of));
         }
     });
 }
 
 impl Recorder {
     fn add(&mut self, revision: Revision, changes: &Changes) {
+        let spilled = std::mem::take(&mut self.spilled);
         if self.truth.revisions.last().is_some_and(|(last, _)| revision.get() <= *last) {
             return;
         }
         let changes: Vec<Change> = match changes {
             Changes::Listed(events) => events.iter().map(change_of).collect(),
+            Changes::Unlisted(_) if !spilled.is_empty() => spilled,
             Changes::Unlisted(deleted) => {
                 let keys = self.live.iter().filter(|key| deleted.range.contains(key));
                 keys.map(|key| deletion(key, revision)).collect()

@@ -67,10 +67,11 @@ const EARLY_PASSES: u64 = 4;
 
 /// Sites that are active with probability at least [`COMMON_DENSITY`] (unless the run has no active
 /// sites at all), because their effects show only in combination with other rare events.
-const COMMON: [&str; 4] = [
+const COMMON: [&str; 5] = [
     "counts_have_small_buckets",
     "counts_have_small_groups",
     "deletion_is_deferred",
+    "deletion_spills",
     "driver_trims_all",
 ];
 const COMMON_DENSITY: u32 = 500_000;
@@ -205,6 +206,7 @@ pub const SITES: &[&str] = &[
     "defragment_copies_little",
     "defragment_waits",
     "deletion_is_deferred",
+    "deletion_spills",
     "driver_asks_for_reads_again",
     "driver_asks_for_reads_later",
     "driver_gives_up_a_transfer",
@@ -246,7 +248,6 @@ pub const SITES: &[&str] = &[
     "message_is_lost",
     "messages_come_in_reverse",
     "messages_go_one_by_one",
-    "overlay_adds_runs",
     "overlay_starts_a_layer",
     "pages_are_offloaded",
     "preallocated_file_is_not_kept",
@@ -286,6 +287,8 @@ pub const SITES: &[&str] = &[
     "store_forgets_to_trim",
     "store_merges_before",
     "store_packs_small_blocks",
+    "store_spills_pages",
+    "store_spills_small_segments",
     "transport_dials_late",
     "transport_hangs_up",
     "transport_loses_a_batch",

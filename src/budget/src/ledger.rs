@@ -182,11 +182,8 @@ pub(crate) struct ClaimRow {
 pub(crate) struct Ledger {
     pub sizes: Sizes,
     /// The current size of the clients' pool. It is below `sizes.clients` while the process is
-    /// short of memory, or during a `loan`.
+    /// short of memory.
     pub clients: usize,
-    /// A temporary cap on `clients` and its expiry time, set while a large log entry borrows the
-    /// clients' memory.
-    pub loan: Option<(usize, Instant)>,
     /// The bytes in the lease, user and role tables, as last reported for [`Pool::Tables`].
     pub tables: usize,
     pools: [PoolRow; Pool::ALL.len()],
@@ -217,7 +214,6 @@ impl Ledger {
         Self {
             sizes,
             clients: sizes.clients,
-            loan: None,
             tables: 0,
             pools: Default::default(),
             identities: Table(Slab::new(), PhantomData),

@@ -53,9 +53,6 @@ const OUTSIDE_BYTES_MIN: usize = 40 << 20;
 /// The minimum memory that is left for running requests, in bytes. It is enough for a sorted range
 /// request.
 const ROOM_MIN: usize = 8 << 20;
-/// How long the clients' pool stays reduced after it has lent memory to a large log entry. The
-/// entry is in the store by then.
-const LOAN_TIME: Duration = Duration::from_secs(10);
 /// The time between two log lines about the same client and reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -273,44 +270,8 @@ impl Budget {
     /// Returns the most memory for applying one entry, in bytes. An entry cannot be applied in
     /// parts, so it may borrow process memory that is not taken by long-lived allocations.
     pub fn entry_bytes_max(&self) -> usize {
-        let (shared, slack) = self.entry_limits();
-        shared.saturating_sub(self.ledger().long_lived()).max(slack)
-    }
-
-    /// Returns `(shared, slack)`: the bytes available to a log entry and the long-lived memory
-    /// together, and the minimum that each of the two always gets.
-    fn entry_limits(&self) -> (usize, usize) {
-        (self.usable().saturating_sub(OUTSIDE_BYTES_MIN) / 3 * 2, self.usable() / 8)
-    }
-
-    /// Disconnects the heaviest clients if they leave too little memory to apply a committed entry.
-    /// This can happen if another member admitted the entry, or if it revokes a lease whose keys
-    /// were attached before these clients connected.
-    ///
-    /// `weigh` returns the entry's memory in bytes, and is only called if clients hold much. If the
-    /// result is `true`, wait for [`Budget::room_is_made`] before the entry is applied.
-    pub fn make_room(&self, weigh: impl FnOnce() -> usize) -> bool {
-        let ((shared, slack), held) = (self.entry_limits(), self.ledger().long_lived());
-        let bytes = if held > slack { weigh() } else { 0 };
-        let allowed = shared.saturating_sub(bytes) + slack;
-        let is_short = bytes > slack && held > allowed;
-        if is_short {
-            self.ledger().lend(allowed, self.0.runtime.now() + LOAN_TIME);
-        }
-        is_short
-    }
-
-    /// Waits until the clients that `make_room` disconnected have freed their memory, but at most
-    /// three seconds.
-    pub async fn room_is_made(&self) {
-        for _ in 0..12 {
-            let have_left = self.ledger()[Pool::Clients].leaving.held == 0;
-            // Sleep even if the clients have left, so that the allocator can release their memory.
-            self.0.runtime.sleep(rules::REVIEW_INTERVAL).await;
-            if have_left {
-                return;
-            }
-        }
+        let shared = self.usable().saturating_sub(OUTSIDE_BYTES_MIN) / 3 * 2;
+        shared.saturating_sub(self.ledger().long_lived()).max(self.usable() / 8)
     }
 
     /// Returns the size that the store's caches should have now, in bytes.
@@ -323,10 +284,10 @@ impl Budget {
     /// Resizes the clients' pool to fit the memory that the process really has left. Also logs the
     /// last rejection since the previous call. Call it several times a second.
     pub fn tick(&self) {
-        let (real, now) = (self.0.runtime.anonymous_bytes().unwrap_or(0), self.0.runtime.now());
+        let real = self.0.runtime.anonymous_bytes().unwrap_or(0);
         // Treat only 7/8 of the usable memory as available. The kernel and the program's code need
         // the rest.
-        self.ledger().fit((self.usable() / 8 * 7).cast_signed() - real.cast_signed(), now);
+        self.ledger().fit((self.usable() / 8 * 7).cast_signed() - real.cast_signed());
         let Some((client, reason)) = self.ledger().unlogged.take() else { return };
         *lock(&self.0.last_rejection) = Some(self.0.runtime.now());
         self.0.log.log(&client, reason, |since, _| {

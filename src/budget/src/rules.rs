@@ -26,7 +26,6 @@ const SPARE_BYTES_MAX: usize = 64 << 20;
 pub(crate) const TOO_MUCH_HELD: &str = "too many connections, streams, watchers or leases";
 const TOO_MANY_REQUESTS: &str = "too many requests at once";
 const TOO_LARGE: &str = "a request needs too much memory";
-const LARGE_ENTRY: &str = "a large deletion needs the memory";
 const STALLED: &str = "the client has stopped reading or sending";
 
 fn renews(claim: &ClaimRow) -> bool {
@@ -61,12 +60,10 @@ impl Ledger {
     /// Resizes the clients' pool to its current usage plus `free`, the memory that the process
     /// really has left (negative if it uses too much). The pool keeps at least half of its nominal
     /// size, because clients may not be the cause of the excess.
-    pub(crate) fn fit(&mut self, free: isize, now: Instant) {
+    pub(crate) fn fit(&mut self, free: isize) {
         let used = self.needed() + self[Pool::Unauthenticated].sums.total();
         self.clients =
             used.saturating_add_signed(free).clamp(self.sizes.clients / 2, self.sizes.clients);
-        self.loan.take_if(|(_, end)| *end <= now);
-        self.clients = self.loan.map_or(self.clients, |(most, _)| self.clients.min(most));
         self.serve_waiters();
     }
 
@@ -83,18 +80,6 @@ impl Ledger {
     /// Returns the long-lived bytes of all pools.
     pub(crate) fn long_lived(&self) -> usize {
         self.tables + Pool::SHARED.iter().map(|pool| self[*pool].sums.held).sum::<usize>()
-    }
-
-    /// Frees memory for a large log entry. Sheds clients until their long-lived memory and the
-    /// tables fit into `allowed` bytes, and caps the clients' pool until `end`. Neither applies to
-    /// lease renewals, because their clients would lose their locks.
-    pub(crate) fn lend(&mut self, allowed: usize, end: Instant) {
-        self.clients = self.clients.min(allowed + ROOM_MIN);
-        self.loan = Some((self.clients, end));
-        let target = allowed.saturating_sub(self.tables);
-        self.shed(Pool::Clients, |it| it.held, target, LARGE_ENTRY, |_, it| !renews(it));
-        self.trim(Pool::Unauthenticated);
-        self.serve_waiters();
     }
 
     /// Returns the size limit of the lease, user and role tables. Tables cannot be shed, so the
@@ -188,9 +173,7 @@ impl Ledger {
     ) -> bool {
         let (pool, own) = (self.owner(account).pool, self.owner(account).sums.held + bytes);
         let (most, margin) = (self.size(pool).1, self.sizes.margin);
-        let loan = self.loan.filter(|_| pool == Pool::Clients);
-        let lent = loan.map_or(0, |(left, _)| self.sizes.clients.saturating_sub(left) / 8 * 7);
-        if self[pool].sums.held + bytes <= most + if is_vital { margin + lent } else { 0 } {
+        if self[pool].sums.held + bytes <= most + if is_vital { margin } else { 0 } {
             return true;
         }
         // The factor of 2 keeps two similar identities from displacing each other back and forth.

@@ -213,46 +213,13 @@ fn requests_that_all_wait_do_not_block_each_other() {
 fn clients_get_less_only_while_the_process_really_lacks_memory() {
     run(|_, budget| async move {
         let served = fill(&budget, |_| "a".into());
-        budget.ledger().fit(-(10 << 20), Instant::default());
+        budget.ledger().fit(-(10 << 20));
         assert!(served[0].charge(0).try_cover(2 * MIB) && !served.iter().any(is_shed));
         let most = served.len();
         drop(served);
         assert!(fill(&budget, |_| "a".into()).len() < most * 2 / 3);
-        budget.ledger().fit(100 << 20, Instant::default());
+        budget.ledger().fit(100 << 20);
         assert_eq!(fill(&budget, |_| "a".into()).len(), most);
-    });
-}
-
-#[test]
-fn a_large_entry_neither_ends_nor_rejects_renewals() {
-    run(|runtime, _| async move {
-        let usable = runtime.memory().usable();
-        let budget = Budget::new(&runtime, usable / 4 * 3, 0);
-        let (largest, renewals) =
-            (budget.entry_bytes_max(), RequestKind { is_vital: true, ..STREAM });
-        let open = |bytes| budget.account(Pool::Clients, "a").admit(bytes, renewals);
-        let sessions = open(usable / 2).expect("there is room");
-        assert!(budget.make_room(|| largest) && !is_shed(&sessions));
-        assert!(open(MIB).is_ok() && open(usable / 4).is_err());
-    });
-}
-
-#[test]
-fn clients_make_room_only_for_an_entry_that_this_member_would_not_accept() {
-    run(|runtime, _| async move {
-        let usable = runtime.memory().usable();
-        let budget = Budget::new(&runtime, usable / 4 * 3, 0);
-        let largest = budget.entry_bytes_max();
-        assert!(!budget.make_room(|| unreachable!("nobody holds memory")));
-        let open = |name, bytes| budget.account(Pool::Clients, name).admit(bytes, STREAM);
-        let [light, heavy] = [open("a", MIB), open("b", usable / 2)].map(|it| it.expect("room"));
-        assert!(!budget.make_room(|| budget.entry_bytes_max()) && !is_shed(&heavy));
-        assert!(budget.make_room(|| largest) && is_shed(&heavy) && !is_shed(&light));
-        drop(heavy);
-        budget.tick();
-        assert!(open("b", usable / 2).is_err());
-        budget.ledger().fit(isize::MAX, runtime.now() + LOAN_TIME);
-        assert!(open("b", usable / 2).is_ok());
     });
 }
 

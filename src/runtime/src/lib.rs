@@ -65,6 +65,7 @@ mod memory;
 pub mod observe;
 mod process;
 pub mod secp521r1;
+pub mod swap;
 pub mod tokio;
 pub mod work;
 mod yielding;

@@ -27,11 +27,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use mainstay_types::LogPosition;
 
 use super::error::Damage;
-use super::overlay::{ChangeSet, Memtable, Write};
 use super::schema::Table;
+use super::spilled::Spilled;
 
 /// A key range in a table.
 #[derive(Clone, Debug)]
@@ -83,7 +82,7 @@ impl Drop for Counted {
     }
 }
 
-type Compute = Box<dyn FnOnce() -> Result<Vec<Write>, Damage> + Send>;
+type Compute = Box<dyn FnOnce() -> Result<Spilled, Damage> + Send>;
 
 /// Writes of a change set that are computed on first use, such as those of a large range deletion.
 pub struct Deferred {
@@ -92,7 +91,7 @@ pub struct Deferred {
     /// The estimated memory of the writes.
     pub(super) bytes: usize,
     compute: Mutex<Option<(Compute, Counted)>>,
-    computed: OnceLock<Result<Memtable, Damage>>,
+    computed: OnceLock<Result<Arc<Spilled>, Damage>>,
 }
 
 impl Deferred {
@@ -106,6 +105,13 @@ impl Deferred {
         Self { parts, bytes, compute, computed: OnceLock::new() }
     }
 
+    /// Wraps writes that are computed and sealed already.
+    pub fn computed(writes: Arc<Spilled>) -> Self {
+        let parts = Table::ALL.map(|table| Part { table, from: Bytes::new(), to: None }).into();
+        let bytes = writes.heap_bytes;
+        Self { parts, bytes, compute: Mutex::default(), computed: Ok(writes).into() }
+    }
+
     /// Tells whether any of the deferred writes may lie in `table` between `from` and `to`.
     pub(super) fn meets(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         self.parts.iter().any(|part| part.meets(table, from, to))
@@ -116,24 +122,20 @@ impl Deferred {
     }
 
     /// Returns the writes. The first call computes them, and others wait for it.
-    pub(super) fn writes(&self) -> Result<&Memtable, Damage> {
+    pub(super) fn writes(&self) -> Result<&Spilled, Damage> {
         let computed = self.computed.get_or_init(|| {
             let compute = self.compute.lock().unwrap_or_else(PoisonError::into_inner).take();
             let (compute, _counted) = compute.expect("an earlier call did not fail");
-            let writes = compute()?;
-            debug_assert!(
-                writes.iter().all(|Write { table, key, .. }| {
-                    let at = Bound::Included(&key[..]);
-                    self.meets(*table, at, at)
-                }),
-                "a write is not in {:?}",
-                self.parts
-            );
-            let mut generation = Memtable::default();
-            generation.add(ChangeSet { position: LogPosition::default(), writes });
-            Ok(generation)
+            let mut writes = compute()?;
+            writes.seal();
+            let is_declared = |table| {
+                let mut all = writes.segments(table).flat_map(|it| it.read()).flatten();
+                all.all(|(key, _)| self.meets(table, Bound::Included(&key), Bound::Included(&key)))
+            };
+            debug_assert!(Table::ALL.into_iter().all(is_declared), "a write is not in {self:?}");
+            Ok(Arc::new(writes))
         });
-        computed.as_ref().map_err(Damage::clone)
+        computed.as_deref().map_err(Damage::clone)
     }
 }
 

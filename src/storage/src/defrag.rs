@@ -48,8 +48,9 @@ use mainstay_runtime::Disk;
 use super::bulk::BulkLoader;
 use super::error::StorageError;
 use super::lmdb::{Closing, Lmdb, Order, corruption_in};
-use super::overlay::Memtable;
+use super::overlay::ENTRY_OVERHEAD;
 use super::schema::{RESERVED, Table};
+use super::spilled::Spilled;
 use super::{OpenStore, RowKey, Storage, StorageOptions, generations};
 
 /// The bytes to copy per step in an offline defragmentation.
@@ -91,7 +92,7 @@ pub(super) struct StoreCopy {
     /// The last copied key of `tables[0]`.
     last: Option<Vec<u8>>,
     /// The changes that the store has committed since the last copy step.
-    changes: Vec<Arc<Memtable>>,
+    changes: Vec<Spilled>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,19 +119,24 @@ impl StoreCopy {
 
     /// Adds the store's recent changes of already copied keys to the next batch. Returns the size
     /// of all recent changes, including the skipped ones.
-    fn add_changes(&mut self) -> usize {
+    fn add_changes(&mut self) -> Result<usize, StorageError> {
         let mut bytes = 0;
         for changes in std::mem::take(&mut self.changes) {
-            bytes += changes.bytes();
             for table in Table::ALL {
-                for (key, value) in changes.table(table) {
-                    if self.is_copied(table, key) {
-                        self.loader.batch.put(table, key.clone(), value.clone());
+                for segment in changes.segments(table) {
+                    for (key, value) in segment.read()? {
+                        bytes += ENTRY_OVERHEAD + key.len() + value.as_ref().map_or(0, Bytes::len);
+                        if self.is_copied(table, &key) {
+                            self.loader.batch.put(table, key, value);
+                        }
+                    }
+                    if self.loader.batch.bytes() >= TRANSACTION_BYTES {
+                        self.loader.write(|_| ())?;
                     }
                 }
             }
         }
-        bytes
+        Ok(bytes)
     }
 
     /// Adds the rows after the last copied key to the next batch, up to about `bytes_max` bytes.
@@ -195,7 +201,7 @@ impl Storage {
         let mut defrag = self.shared.defrag();
         let Some(mut copy) = defrag.take() else { return Ok(Copied::Ended) };
         let lmdb = self.shared.read().lmdb.clone();
-        let changed = copy.add_changes();
+        let changed = copy.add_changes()?;
         // Copy at least twice as much as was written meanwhile, so that the copy always finishes.
         let mut left = bytes_max.max(2 * changed);
         loop {
@@ -241,7 +247,7 @@ impl Storage {
         self.shared.check_poison()?;
         let mut copy = self.shared.defrag().take().ok_or(StorageError::Replaced)?;
         assert!(copy.tables.is_empty(), "the copy lacks {:?}", copy.tables);
-        copy.add_changes();
+        copy.add_changes()?;
         let (lmdb, durable, before, loaded) = {
             let state = self.shared.read();
             (state.lmdb.clone(), state.durable, state.before, state.loaded)
@@ -353,9 +359,9 @@ impl OpenStore {
     }
 
     /// Queues committed changes for the copy of a running defragmentation, if there is one.
-    pub(super) fn committed(&self, changes: &Arc<Memtable>) {
+    pub(super) fn committed(&self, changes: Spilled) {
         if let Defrag::Yes(copy) = &mut *self.defrag() {
-            copy.changes.push(changes.clone());
+            copy.changes.push(changes);
         }
     }
 }

@@ -69,12 +69,23 @@ impl FlushJob {
     fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<Committed, StorageError> {
         // Compute the deferred writes first. That can be slow, and the write transaction should
         // stay short.
-        self.batch.iter().try_for_each(|layer| layer.complete())?;
-        let layers = Vec::from_iter(self.batch.iter().map(|layer| &**layer));
-        self.shared.sweep_before(&layers)?;
+        let (mut steps, mut memtables) = (Vec::new(), Vec::new());
+        for layer in self.batch.iter() {
+            match layer.spilled()? {
+                Some(spilled) => steps.push((std::mem::take(&mut memtables), spilled)),
+                None => memtables.push(&**layer),
+            }
+        }
+        self.shared.sweep_before(&Vec::from_iter(self.batch.iter().map(|layer| &**layer)))?;
         let mut txn = lmdb.writer()?;
         write_applied(&mut txn, self.position, previous);
-        let work = |txn: &mut WriteTxn<'_>| txn.write_batch(&layers);
+        let work = |txn: &mut WriteTxn<'_>| {
+            for (earlier, spilled) in steps {
+                txn.write_batch(&earlier);
+                txn.write_spilled(spilled);
+            }
+            txn.write_batch(&memtables);
+        };
         Ok(self.shared.commit(lmdb, txn, "flush_before_commit", work)?.1)
     }
 }

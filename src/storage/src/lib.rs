@@ -81,6 +81,7 @@ mod packed;
 pub mod pages;
 pub mod schema;
 mod sizes;
+mod spilled;
 mod view;
 mod writeback;
 
@@ -105,6 +106,7 @@ pub use flush::FlushJob;
 pub use lmdb::{Closing, closing};
 use lmdb::{Lmdb, RawTxn};
 use mainstay_runtime::buggify;
+use mainstay_runtime::swap::Swap;
 use mainstay_types::{Index, LogPosition};
 use outcome::Running;
 pub use outcome::TxnOutcome;
@@ -113,6 +115,7 @@ use overlay::{Layers, Memtable, Overlay};
 use packed::{Packed, Sizes};
 pub use packed::{SentBlock, Space, UserKey, WriteTxn};
 pub use schema::{RowKey, Table};
+pub use spilled::Spilled;
 pub use view::{KeptView, View, is_crossed};
 pub use writeback::before_sync;
 
@@ -341,9 +344,14 @@ impl Storage {
         &self,
         parts: Vec<Part>,
         bytes: usize,
-        compute: impl FnOnce() -> Result<Vec<Write>, Damage> + Send + 'static,
+        compute: impl FnOnce() -> Result<Spilled, Damage> + Send + 'static,
     ) -> Deferred {
         Deferred::new(&self.shared.unfinished, parts, bytes, Box::new(compute))
+    }
+
+    /// Returns where and when the temporary data of one large change should leave the heap.
+    pub fn swap(&self) -> Swap {
+        self.shared.swap()
     }
 
     /// Returns how many change sets have deferred writes (see `defer`) that are not computed yet.
@@ -587,6 +595,12 @@ impl OpenStore {
         }
     }
 
+    fn swap(&self) -> Swap {
+        // A defragmentation may delete the environment's own directory at any time.
+        let dir = self.read().lmdb.dir().parent().map(Path::to_owned);
+        Swap { dir, heap_bytes: self.cache_bytes.load(Ordering::Relaxed) / 2, spare_bytes: 0 }
+    }
+
     /// Collects the current sizes and limits for a write transaction.
     fn sizes(&self, lmdb: &Lmdb) -> Sizes {
         let space = *self.space.lock().expect("it is only copied");
@@ -647,7 +661,7 @@ impl OpenStore {
         work: impl FnOnce(&mut WriteTxn<'_>) -> R,
     ) -> Result<(R, Committed), StorageError> {
         if self.is_copied() {
-            txn.remember_changes();
+            txn.remember_changes(Spilled::new(self.swap()));
         }
         let packed = Packed::clone(&self.read().packed);
         let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
@@ -657,7 +671,7 @@ impl OpenStore {
         let changes = txn.changes();
         self.crash_point(crash_point);
         txn.commit()?;
-        changes.iter().for_each(|changes| self.committed(changes));
+        changes.into_iter().for_each(|changes| self.committed(changes));
         Ok((result, Committed { used_bytes: lmdb.used_bytes()?, packed }))
     }
 

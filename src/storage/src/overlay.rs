@@ -28,10 +28,10 @@ use bytes::Bytes;
 use mainstay_runtime::buggify;
 use mainstay_types::LogPosition;
 
-use super::LARGE_SET;
 use super::deferred::Deferred;
 use super::error::Damage;
 use super::schema::{RESERVED, Table};
+use super::spilled::Spilled;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
@@ -73,10 +73,7 @@ pub(super) fn check_write(write: &Write) -> Result<(), &'static str> {
 }
 
 /// The approximate memory that one entry of an ordered map needs in addition to its bytes.
-const ENTRY_OVERHEAD: usize = 96;
-
-/// While `add_runs` drains its writes, it shrinks their vector once per this many writes.
-const SHRINK_WRITES: usize = 1 << 15;
+pub(super) const ENTRY_OVERHEAD: usize = 96;
 
 /// Consecutive change sets, merged into one sorted map per table.
 #[derive(Clone, Default)]
@@ -86,33 +83,32 @@ pub struct Memtable {
     /// The position of the newest change set.
     last: Option<LogPosition>,
     /// Writes that are computed on first use. If this is set, `tables` is empty, and readers must
-    /// go through [`Self::resolve`].
+    /// go through [`Self::spilled`].
     deferred: Option<Arc<Deferred>>,
 }
 
 impl Memtable {
-    fn deferred(position: LogPosition, deferred: Deferred) -> Self {
+    pub(super) fn deferred(position: LogPosition, deferred: Deferred) -> Self {
         let (bytes, deferred) = (deferred.bytes, Some(Arc::new(deferred)));
         Self { bytes, last: Some(position), deferred, ..Self::default() }
     }
 
-    /// Computes this memtable's deferred writes, if it has any that are not computed yet.
-    pub(super) fn complete(&self) -> Result<(), Damage> {
-        self.deferred.as_ref().map_or(Ok(()), |deferred| deferred.writes().map(drop))
+    /// Returns the deferred writes if this layer has any, and computes them if necessary.
+    pub(super) fn spilled(&self) -> Result<Option<&Spilled>, Damage> {
+        self.deferred.as_ref().map(|deferred| deferred.writes()).transpose()
     }
 
-    /// Returns the memtable to read for a key range. If the range overlaps a deferred part, that
-    /// part is computed and returned. Otherwise, the result is `self`.
+    /// Like [`Self::spilled`], but only if the writes may lie in this key range.
     #[inline]
-    pub(super) fn resolve(
+    pub(super) fn spilled_in(
         &self,
         table: Table,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-    ) -> Result<&Self, Damage> {
+    ) -> Result<Option<&Spilled>, Damage> {
         match &self.deferred {
-            Some(deferred) if deferred.meets(table, from, to) => deferred.writes(),
-            _ => Ok(self),
+            Some(deferred) if deferred.meets(table, from, to) => self.spilled(),
+            _ => Ok(None),
         }
     }
 
@@ -124,65 +120,13 @@ impl Memtable {
 
     /// Merges the next change set. The caller checks its position.
     pub(super) fn add(&mut self, set: ChangeSet) {
-        for write in &set.writes {
-            if let Err(why) = check_write(write) {
+        for write in set.writes {
+            if let Err(why) = check_write(&write) {
                 panic!("table {}, key {:?}: {why}", write.table.name(), write.key);
             }
-        }
-        if set.writes.len() >= buggify!("overlay_adds_runs", 1, LARGE_SET) {
-            self.add_runs(set.writes);
-        } else {
-            for write in set.writes {
-                self.put(write.table, write.key, write.value);
-            }
+            self.put(write.table, write.key, write.value);
         }
         self.last = Some(set.position);
-    }
-
-    /// Adds many writes by splitting them into sorted runs per table. Most writes are already in
-    /// ascending order, so the runs are long.
-    fn add_runs(&mut self, mut writes: Vec<Write>) {
-        let mut runs: [Vec<(Bytes, Option<Bytes>)>; Table::COUNT] = Default::default();
-        for table in Table::ALL {
-            let count = writes.iter().filter(|write| write.table == table).count();
-            runs[table.slot()].reserve_exact(count);
-        }
-        // Reverse the writes so that they can be popped in order and the vector can shrink. That
-        // way, a huge deletion is never in memory twice.
-        writes.reverse();
-        while let Some(Write { table, key, value }) = writes.pop() {
-            if writes.len() % SHRINK_WRITES == 0 {
-                writes.shrink_to_fit();
-            }
-            let run = &mut runs[table.slot()];
-            if run.last().is_some_and(|(last, _)| *last >= key) {
-                let run = std::mem::take(run);
-                self.put_run(table, run);
-            }
-            runs[table.slot()].push((key, value));
-        }
-        for (table, run) in Table::ALL.into_iter().zip(runs) {
-            self.put_run(table, run);
-        }
-    }
-
-    /// Adds ascending entries to a table. Building a map of many such entries is much faster than
-    /// adding each one.
-    fn put_run(&mut self, table: Table, run: Vec<(Bytes, Option<Bytes>)>) {
-        let known = &mut self.tables[table.slot()];
-        // `append` below rebuilds the whole map, which is not worth it for a few entries.
-        if run.len() < known.len() / 8 {
-            run.into_iter().for_each(|(key, value)| self.put(table, key, value));
-            return;
-        }
-        let cost = |key: &Bytes, value: &Option<Bytes>| {
-            key.len() + ENTRY_OVERHEAD + value.as_ref().map_or(0, Bytes::len)
-        };
-        let mut run = BTreeMap::from_iter(run);
-        self.bytes += run.iter().map(|(key, value)| cost(key, value)).sum::<usize>();
-        let replaced = known.iter().filter(|(key, _)| run.contains_key(*key));
-        self.bytes -= replaced.map(|(key, value)| cost(key, value)).sum::<usize>();
-        known.append(&mut run);
     }
 
     /// Sets one key, without any check.
@@ -220,10 +164,7 @@ impl Memtable {
 
     /// Returns all entries of a table in ascending order.
     pub(super) fn table(&self, table: Table) -> &BTreeMap<Bytes, Option<Bytes>> {
-        match &self.deferred {
-            Some(deferred) => deferred.writes().expect("a flush completes it first").table(table),
-            None => &self.tables[table.slot()],
-        }
+        &self.tables[table.slot()]
     }
 
     /// Returns the worst-case size of the pages that a flush would dirty in the [`INDEXES`]: one

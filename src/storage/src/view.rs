@@ -24,11 +24,13 @@ use mainstay_types::LogPosition;
 
 use super::OpenStore;
 use super::data::Data;
+use super::deferred::Deferred;
 use super::error::{Damage, StorageError};
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
-use super::overlay::{Entries, Layers};
+use super::overlay::{Entries, Layers, Memtable};
 use super::packed::{Changes, KeyScan, Packed, PhysicalRows, RowScan};
 use super::schema::{RowKey, Table};
+use super::spilled::{Records, Spilled};
 
 /// A consistent view of all tables at one position.
 pub struct View<'s> {
@@ -73,6 +75,12 @@ impl<'s> View<'s> {
         Ok(PhysicalRows::new(&self.lmdb, self.txn()?))
     }
 
+    /// Lets this view alone see uncommitted `writes`, which must be sealed.
+    pub fn include(&mut self, writes: Arc<Spilled>) {
+        let layer = Memtable::deferred(self.applied, Deferred::computed(writes));
+        Arc::make_mut(&mut self.layers).push(Arc::new(layer));
+    }
+
     /// Returns the position of the newest change set in this view.
     pub fn applied(&self) -> LogPosition {
         self.applied
@@ -91,8 +99,12 @@ impl<'s> View<'s> {
     fn lookup(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, StorageError> {
         let at = Bound::Included(key);
         for layer in self.layers.iter().rev() {
-            if let Some(said) = layer.resolve(table, at, at)?.get(table, key) {
+            if let Some(said) = layer.get(table, key) {
                 return Ok(said.as_ref().map(Data::Shared));
+            } else if let Some(spilled) = layer.spilled_in(table, at, at)?
+                && let Some(said) = spilled.get(table, key)?
+            {
+                return Ok(said.map(Data::Mapped));
             }
         }
         let (packed, physical) = (&self.packed, self.physical()?);
@@ -262,6 +274,7 @@ struct Layer<'v> {
 
 enum Source<'v> {
     Memtable(Entries<'v>),
+    Spilled(Records<'v>),
     Buffer(Changes<'v>),
     Rows(Box<RowScan<'v>>),
     Keys(Box<KeyScan<'v>>),
@@ -276,6 +289,9 @@ impl<'v> Source<'v> {
                     if order == Order::Ascending { entries.next() } else { entries.next_back() };
                 entry.map(|(key, value)| (Data::Mapped(key), value.as_ref().map(Data::Shared)))
             }
+            Self::Spilled(records) => records
+                .next(order)?
+                .map(|(key, value)| (Data::Mapped(key), value.map(Data::Mapped))),
             Self::Buffer(changes) => changes
                 .next(order)
                 .map(|(_, key, value)| (Data::Mapped(key), value.map(Data::Mapped))),
@@ -314,7 +330,11 @@ impl<'v> Scan<'v> {
     ) -> Result<(), StorageError> {
         let (view, order) = (self.view, self.order);
         for layer in view.layers.iter().rev() {
-            self.add(Source::Memtable(layer.resolve(table, from, to)?.range(table, from, to)))?;
+            self.add(Source::Memtable(layer.range(table, from, to)))?;
+            for run in layer.spilled_in(table, from, to)?.into_iter().flat_map(|it| it.runs(table))
+            {
+                self.add(Source::Spilled(run.range(from, to)?))?;
+            }
         }
         if table == Table::Rows {
             let rows = view.physical()?.scan(from, to, order)?;

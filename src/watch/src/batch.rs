@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use mainstay_command::Event;
 use mainstay_runtime::buggify;
+use mainstay_runtime::swap::{Spool, Swap};
 use mainstay_types::Revision;
 
 use super::bulk::Bulk;
@@ -15,6 +15,8 @@ use super::spec::WatchSpec;
 
 /// A revision with at least this many events is encoded as one `Bulk`.
 const MANY_EVENTS: usize = 2000;
+/// So is one whose deleted keys are larger than this.
+const MANY_BYTES: usize = 1 << 20;
 
 /// Returns the event count from which a revision is too large to queue for watchers directly. They
 /// read it from the store's history instead, as a [`Bulk`].
@@ -34,6 +36,8 @@ pub struct CatchUpBatch {
     bulks: Vec<usize>,
     /// The memory of the events in bytes.
     pub(super) cost: usize,
+    /// Whether some events are in a temporary file.
+    pub(super) is_swapped: bool,
     /// The first revision that is not covered.
     pub(super) next: Revision,
     /// The store's compact revision. A watcher that needs older events is cancelled, unless it
@@ -68,31 +72,37 @@ pub struct BatchBuilder {
     /// reaches the threshold `many`.
     revision: Revision,
     few: Vec<Event>,
-    bulk: Option<Bulk<BytesMut>>,
+    bulk: Option<Bulk<Spool>>,
+    /// The size of the keys that the revision has deleted.
+    deleted_bytes: usize,
+    swap: Swap,
 }
 
-impl Default for BatchBuilder {
-    fn default() -> Self {
+impl BatchBuilder {
+    pub fn new(swap: Swap) -> Self {
         Self {
             batch: CatchUpBatch::default(),
             many: many_events(),
             revision: Revision(0),
             few: Vec::new(),
             bulk: None,
+            deleted_bytes: 0,
+            swap,
         }
     }
-}
 
-impl BatchBuilder {
     /// Adds the next event of the history.
     pub fn push(&mut self, event: Event) {
         if event.revision() != self.revision {
             self.end_revision();
-            self.revision = event.revision();
+            (self.revision, self.deleted_bytes) = (event.revision(), 0);
+        }
+        if let Event::Delete { key, .. } = &event {
+            self.deleted_bytes += key.len();
         }
         self.few.push(event);
-        if self.bulk.is_some() || self.few.len() >= self.many {
-            let bulk = self.bulk.get_or_insert_default();
+        if self.bulk.is_some() || self.few.len() >= self.many || self.deleted_bytes > MANY_BYTES {
+            let bulk = self.bulk.get_or_insert_with(|| Bulk::new(&self.swap));
             self.few.drain(..).for_each(|event| bulk.push(&event));
         }
     }
@@ -102,6 +112,7 @@ impl BatchBuilder {
         let batch = &mut self.batch;
         if let Some(bulk) = self.bulk.take().map(Bulk::finish) {
             batch.cost += bulk.cost();
+            batch.is_swapped |= bulk.is_swapped();
             batch.bulks.push(batch.changes.len());
             batch.changes.push((self.revision, Change::Many(bulk)));
         }
@@ -124,7 +135,7 @@ impl BatchBuilder {
 impl CatchUpBatch {
     /// Makes a batch from whole revisions.
     pub fn new(revisions: Vec<(Revision, Vec<Event>)>, next: Revision) -> Self {
-        let mut builder = BatchBuilder::default();
+        let mut builder = BatchBuilder::new(Swap::default());
         revisions.into_iter().flat_map(|(_, events)| events).for_each(|event| builder.push(event));
         builder.finish(next)
     }

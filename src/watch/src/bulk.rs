@@ -2,33 +2,52 @@
 //!
 //! One request may delete hundreds of thousands of keys. Handling each event must block neither the
 //! hub's lock nor a serving thread. So the thread that reads the history encodes all these events
-//! back to back, and each watcher gets a part of the result. That also needs much less memory.
+//! back to back, and each watcher gets a part of the result. A buffer that is too large for the heap
+//! is a temporary file.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_command::{Event, RowId};
+use mainstay_runtime::swap::{Spool, Swap};
 use mainstay_types::Revision;
 
 use super::event::{Encoded, append};
 use super::spec::WatchSpec;
 
+/// So many bytes in a temporary file are charged like one byte of memory. That limits the disk
+/// space that slow watchers can hold.
+const SWAPPED_PER_CHARGED: usize = 32;
+
 /// The events of one very large revision, encoded back to back as in a watch response. The buffer
-/// type `W` is [`BytesMut`] while events are added.
-#[derive(Debug, Default, PartialEq, Eq)]
+/// type `W` is [`Spool`] while events are added.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Bulk<W = Bytes> {
-    revision: Revision,
     wire: W,
-    entries: Vec<Entry>,
+    /// An encoded [`Entry`] for each event.
+    entries: W,
+    summary: Summary,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Summary {
+    revision: Revision,
+    swap: Swap,
+    last_key: Bytes,
     /// Whether there is a put, or a key out of ascending order. If not, each watcher's events are
     /// contiguous and can be found by binary search.
     is_mixed: bool,
-    /// The memory of the puts in `entries`.
-    puts_cost: usize,
+    /// Copies of the puts, by their indexes. That is affordable, because the request size limits
+    /// their number. Deletes are rebuilt from their entries.
+    puts: BTreeMap<usize, Arc<Encoded>>,
+    cost: usize,
+    is_swapped: bool,
+    /// Whether the events were dropped, because they fit neither the disk nor the memory.
+    is_cut_off: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
     /// The offset in `wire` at which the event's tag and length begin.
     at: usize,
@@ -36,80 +55,126 @@ struct Entry {
     key: Range<usize>,
     sub: u32,
     prev: Option<RowId>,
-    /// A separate copy of the event if it is a put. That is affordable, because the request size
-    /// limits the number of puts. Deletes are rebuilt from the other fields.
-    put: Option<Arc<Encoded>>,
 }
 
-impl Bulk<BytesMut> {
-    /// Appends the next event of the revision.
-    pub(crate) fn push(&mut self, event: &Event) {
-        let put = matches!(event, Event::Put { .. }).then(|| Arc::new(Encoded::new(event)));
-        let (at, key) = (self.wire.len(), append(event, &mut self.wire));
-        self.revision = event.revision();
-        self.add(Entry { at, key, sub: event.sub(), prev: event.prev(), put });
+/// No budget grants this, so a watcher that needs it is cancelled for lack of memory.
+const UNAFFORDABLE: usize = usize::MAX >> 16;
+
+const ENTRY_BYTES: usize = 48;
+
+impl Entry {
+    fn encode(&self) -> [[u8; 8]; ENTRY_BYTES / 8] {
+        let [at, from, to] = [self.at, self.key.start, self.key.end].map(|it| it as i64);
+        let (main, sub) = self.prev.map_or((-1, 0), |it| (it.main.0, it.sub));
+        [at, from, to, self.sub.into(), main, sub.into()].map(i64::to_le_bytes)
     }
 
-    /// Adds the entry for the last event in `wire`.
-    fn add(&mut self, entry: Entry) {
-        let key = |entry: &Entry| &self.wire[entry.key.clone()];
-        self.is_mixed |=
-            entry.put.is_some() || self.entries.last().is_some_and(|last| key(last) >= key(&entry));
-        self.puts_cost += entry.put.as_ref().map_or(0, |put| put.cost());
-        self.entries.push(entry);
+    fn decode(bytes: &[u8; ENTRY_BYTES]) -> Self {
+        let [at, from, to, sub, prev_main, prev_sub] =
+            std::array::from_fn(|at| i64::from_le_bytes(bytes.as_chunks().0[at]));
+        let prev = (prev_main >= 0).then(|| RowId::new(Revision(prev_main), prev_sub as u32));
+        Self { at: at as usize, key: from as usize..to as usize, sub: sub as u32, prev }
+    }
+}
+
+impl Bulk<Spool> {
+    pub(crate) fn new(swap: &Swap) -> Self {
+        let [wire, entries] = [swap.clone(), swap.clone()].map(Spool::new);
+        Self { wire, entries, summary: Summary { swap: swap.clone(), ..Summary::default() } }
+    }
+
+    /// Appends the next event of the revision.
+    pub(crate) fn push(&mut self, event: &Event) {
+        let Self { wire, entries, summary } = self;
+        summary.is_cut_off |= wire.overflows() || entries.overflows();
+        if summary.is_cut_off {
+            [*wire, *entries] = [Swap::default(), Swap::default()].map(Spool::new);
+            return;
+        }
+        if matches!(event, Event::Put { .. }) {
+            summary.puts.insert(entries.end() / ENTRY_BYTES, Arc::new(Encoded::new(event)));
+        }
+        summary.is_mixed |= !summary.puts.is_empty() || summary.last_key >= event.key();
+        (summary.revision, summary.last_key) = (event.revision(), event.key().clone());
+        let mut encoded = BytesMut::with_capacity(event.key().len() + 32);
+        let (at, key) = (wire.end(), append(event, &mut encoded));
+        let key = at + key.start..at + key.end;
+        wire.push(&encoded);
+        entries
+            .push(Entry { at, key, sub: event.sub(), prev: event.prev() }.encode().as_flattened());
     }
 
     pub(crate) fn finish(self) -> Arc<Bulk> {
-        let Self { revision, wire, mut entries, is_mixed, puts_cost } = self;
-        let mut wire = Vec::from(wire);
-        wire.shrink_to_fit();
-        entries.shrink_to_fit();
-        Arc::new(Bulk { revision, wire: wire.into(), entries, is_mixed, puts_cost })
+        let mut summary = Summary { last_key: Bytes::new(), ..self.summary };
+        summary.cost = summary.puts.values().map(|put| put.cost()).sum();
+        let [wire, entries] = [self.wire, self.entries].map(|spool| {
+            let (bytes, heap_bytes) = spool.finish();
+            summary.cost += heap_bytes.max(bytes.len() / SWAPPED_PER_CHARGED);
+            summary.is_swapped |= heap_bytes < bytes.len();
+            bytes
+        });
+        Arc::new(Bulk { wire, entries, summary })
     }
 }
 
 impl Bulk {
-    /// Returns the memory in bytes.
+    /// Returns the bytes to charge to the memory budget.
     pub(crate) fn cost(&self) -> usize {
-        self.wire.len() + self.entries.len() * size_of::<Entry>() + self.puts_cost
+        self.summary.cost
+    }
+
+    /// Returns `true` if some of it is in a temporary file.
+    pub(crate) fn is_swapped(&self) -> bool {
+        self.summary.is_swapped
+    }
+
+    fn entries(&self) -> &[[u8; ENTRY_BYTES]] {
+        self.entries.as_chunks().0
     }
 
     /// Returns the events that match `spec`, and adds the number of examined events to `steps`. The
     /// result shares this buffer if all events match, or at least half of them for sorted deletes.
     /// Otherwise, the matches are copied, so that they do not keep the whole buffer alive.
     pub(crate) fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
-        let key = |entry: &Entry| &self.wire[entry.key.clone()];
-        let is_wanted = |entry: &Entry| {
-            let is_filtered = if entry.put.is_some() { spec.no_put } else { spec.no_delete };
-            !is_filtered && spec.range.contains(key(entry))
+        let (entries, key) = (self.entries(), |entry: &_| &self.wire[Entry::decode(entry).key]);
+        let is_wanted = |at: &usize| {
+            let is_filtered =
+                if self.summary.puts.contains_key(at) { spec.no_put } else { spec.no_delete };
+            !is_filtered && spec.range.contains(key(&entries[*at]))
         };
-        let mut part = 0..self.entries.len();
-        let may_share = if self.is_mixed {
+        let mut part = 0..entries.len();
+        let may_share = if self.summary.is_mixed {
             *steps += part.len();
-            self.entries.iter().all(is_wanted)
+            part.clone().all(|at| is_wanted(&at))
         } else {
-            let from = self.entries.partition_point(|it| key(it) < spec.range.start());
-            part = from..from + self.entries[from..].partition_point(is_wanted);
-            2 * part.len() >= self.entries.len()
+            let from = entries.partition_point(|it| key(it) < spec.range.start());
+            let is_within = |it: &_| !spec.no_delete && spec.range.contains(key(it));
+            part = from..from + entries[from..].partition_point(is_within);
+            2 * part.len() >= entries.len()
         };
         if may_share {
             return Part { bulk: self.clone(), part };
         }
         *steps += part.len();
-        let mut copy = Bulk::<BytesMut> { revision: self.revision, ..Bulk::default() };
-        for number in part.filter(|number| is_wanted(&self.entries[*number])) {
-            let (entry, at) = (&self.entries[number], copy.wire.len());
-            copy.wire.extend_from_slice(&self.wire[entry.at..self.place(number + 1)]);
-            let key = entry.key.start - entry.at + at..entry.key.end - entry.at + at;
-            copy.add(Entry { at, key, ..entry.clone() });
+        let mut copy = Bulk::new(&self.summary.swap);
+        part.filter(is_wanted).for_each(|at| copy.push(&self.event(at)));
+        let bulk = copy.finish();
+        Part { part: 0..bulk.entries().len(), bulk }
+    }
+
+    fn event(&self, at: usize) -> Event {
+        let Entry { key, sub, prev, .. } = Entry::decode(&self.entries()[at]);
+        let revision = self.summary.revision;
+        match self.summary.puts.get(&at) {
+            Some(put) => put.event().clone(),
+            None => Event::Delete { key: self.wire.slice(key), revision, sub, prev },
         }
-        Part { part: 0..copy.entries.len(), bulk: copy.finish() }
     }
 
     /// Returns the offset in `wire` of the event with this index, or the end of `wire` if there is
     /// none.
     fn place(&self, number: usize) -> usize {
-        self.entries.get(number).map_or(self.wire.len(), |it| it.at)
+        self.entries().get(number).map_or(self.wire.len(), |it| Entry::decode(it).at)
     }
 }
 
@@ -126,35 +191,58 @@ impl Part {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.part.is_empty()
+        self.part.is_empty() && !self.bulk.summary.is_cut_off
     }
 
     /// Returns the size of the whole underlying `Bulk`, because the part keeps all of it alive.
     pub fn cost(&self) -> usize {
-        self.bulk.cost()
+        if self.bulk.summary.is_cut_off { UNAFFORDABLE } else { self.bulk.cost() }
     }
 
     /// Returns the events as fields of a watch response.
     pub fn wire(&self) -> Bytes {
+        assert!(!self.bulk.summary.is_cut_off, "dropped events are delivered");
         self.bulk.wire.slice(self.bulk.place(self.part.start)..self.bulk.place(self.part.end))
     }
 
     pub fn events(&self) -> impl Iterator<Item = Arc<Encoded>> {
-        self.bulk.entries[self.part.clone()].iter().map(|it| {
-            it.put.clone().unwrap_or_else(|| {
-                Arc::new(Encoded::new(&Event::Delete {
-                    key: self.bulk.wire.slice(it.key.clone()),
-                    revision: self.bulk.revision,
-                    sub: it.sub,
-                    prev: it.prev,
-                }))
-            })
+        assert!(!self.bulk.summary.is_cut_off, "dropped events are delivered");
+        self.part.clone().map(|at| {
+            let put = self.bulk.summary.puts.get(&at).cloned();
+            put.unwrap_or_else(|| Arc::new(Encoded::new(&self.bulk.event(at))))
         })
     }
 
     /// Returns the first event and all later puts, for callers that do not need every delete.
     pub fn first_and_puts(&self) -> impl Iterator<Item = Arc<Encoded>> {
-        let later = self.bulk.entries[self.part.clone()].iter().skip(1);
-        self.events().take(1).chain(later.filter_map(|it| it.put.clone()))
+        let later =
+            self.bulk.summary.puts.range(self.part.clone()).filter(|it| *it.0 > self.part.start);
+        self.events().take(1).chain(later.map(|it| it.1.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_command::KeyRange;
+
+    use super::*;
+
+    #[test]
+    fn without_a_disk_only_a_huge_revision_is_refused_and_never_skipped() {
+        let swap = Swap { dir: Some("/dev/null".into()), ..Swap::default() };
+        for (events, is_refused) in [(10, false), (40, true)] {
+            let mut bulk = Bulk::new(&swap);
+            for sub in 0..events {
+                let key = vec![sub; 1 << 20].into();
+                bulk.push(&Event::Delete {
+                    key,
+                    revision: Revision(2),
+                    sub: sub.into(),
+                    prev: None,
+                });
+            }
+            let part = bulk.finish().part(&WatchSpec::new(KeyRange::all()), &mut 0);
+            assert_eq!((part.is_empty(), part.cost() == UNAFFORDABLE), (false, is_refused));
+        }
     }
 }

@@ -367,7 +367,7 @@ pub fn catch_up(
     locked.supply(supply);
     // Cache a very large batch, so that it is not read again for each stream.
     if let Ok(batch) = &history
-        && batch.cost > 2 * locked.options.stream_bytes
+        && (batch.is_swapped || batch.cost > 2 * locked.options.stream_bytes)
         && is_new
     {
         locked.kept = Some(Kept { batch: batch.clone(), from, younger });

@@ -96,7 +96,8 @@ impl Watch for Api {
         let (responses, stream) = mpsc::channel(RESPONSES_MAX);
         let due = Arc::new(Notify::new());
         let watchers = self.handle.open_watch(caller, due.clone());
-        let session = Session { api: self.clone(), watchers, responses, due };
+        let is_compressed = request.metadata().get("grpc-encoding").is_some_and(|it| it == "gzip");
+        let session = Session { api: self.clone(), watchers, responses, due, is_compressed };
         let connection = request.extensions().get().cloned();
         self.start_session(connection, session.run(request.into_inner(), wants_leader));
         let messages = Messages::new(stream);
@@ -171,6 +172,8 @@ struct Session {
     responses: Responses,
     /// Notified when the hub has something to deliver to this stream.
     due: Arc<Notify>,
+    /// Whether tonic copies each response to compress it, so that all its bytes need memory.
+    is_compressed: bool,
 }
 
 /// The session must end: the client is gone, or has been sent a final error.
@@ -576,7 +579,7 @@ impl Session {
             Delivery::Bulk { watch_id, revision, part, prev_kv, fragment } => {
                 let (head, charge) =
                     (self.head(watch_id, revision), backlog.charge.split(part.cost()));
-                if prev_kv || fragment {
+                if prev_kv || fragment || self.is_compressed {
                     let mut events = part.events().peekable();
                     return self
                         .send_events(

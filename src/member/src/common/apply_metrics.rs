@@ -99,6 +99,7 @@ pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
             Changes::Listed(events) => events,
             Changes::Unlisted(unlisted) => {
                 deleted += unlisted.keys;
+                put_bytes += unlisted.put_bytes;
                 continue;
             }
         };

@@ -48,7 +48,7 @@ pub enum ServeError {
     /// Applying a command would need more than this many bytes.
     #[error(
         "the request deletes or copies more keys than fit into {0} bytes of memory; split it into \
-         smaller ranges, or raise the memory limit of all members"
+         smaller ranges, raise the memory limit of all members, or free disk space for a deletion"
     )]
     EntryTooLarge(usize),
     /// Clients have raised too many alarms that concern no member.

@@ -7,7 +7,7 @@ use mainstay_watch::Hub;
 
 use super::background::Background;
 use super::compaction_backlog::CompactionBacklog;
-use super::proposing::{FullLeases, LastLeases};
+use super::proposing::LastLeases;
 use crate::common::Authentication;
 
 /// The watch hub, the worker threads, and the limits on what slow clients may hold.
@@ -16,7 +16,6 @@ pub struct ClientResources {
     pub(crate) erasure_requested: Arc<tokio::sync::Notify>,
     hub: Arc<Mutex<Hub>>,
     background: Background,
-    full_leases: FullLeases,
     last_leases: Mutex<LastLeases>,
     raising_alarms: tokio::sync::Mutex<()>,
     compaction_backlog: CompactionBacklog,
@@ -34,7 +33,6 @@ impl ClientResources {
         let background = Background::new(runtime);
         Self {
             erasure_requested: Arc::default(),
-            full_leases: FullLeases::default(),
             last_leases: Mutex::default(),
             raising_alarms: Default::default(),
             hub,
@@ -50,11 +48,6 @@ impl ClientResources {
 
     pub(super) fn background(&self) -> &Background {
         &self.background
-    }
-
-    /// Returns the leases that have so many keys that no more may be attached.
-    pub(super) fn full_leases(&self) -> &FullLeases {
-        &self.full_leases
     }
 
     /// Locks the record of the leases that were granted while the memory for leases was nearly

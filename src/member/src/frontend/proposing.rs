@@ -4,14 +4,14 @@
 //! Nothing local may influence an entry's outcome. So every limit that depends on this member's
 //! memory applies here, before the command is proposed.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_budget::{Charge, Claim, Pool};
 use mainstay_command::{AuthOp, Command, Op, Put, Rejection, Txn, TxnOp};
-use mainstay_runtime::Instant;
+use mainstay_runtime::{Instant, swap};
 use mainstay_store::mvcc::{Cost, CostWalk};
 use mainstay_types::LeaseId;
 
@@ -29,13 +29,6 @@ const INLINE_OPS_MAX: usize = 128;
 const FREE_BYTES: usize = 512;
 /// Weights reads in a command's cost: reading this many bytes takes about as long as writing one.
 const READ_BYTES_PER_WRITTEN: usize = 8;
-
-/// Roughly how many times a lease's size is measured as it grows from empty to full. See
-/// [`FullLeases::check`].
-const LEASE_SAMPLES: usize = 64;
-
-/// A lease counts as full for this long before its size is measured again.
-const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
 
 /// Each client identity may hold one of the [`LastLeases`] per this many bytes of `Pool::Tables`.
 /// That gives it about a sixteenth of those leases.
@@ -60,10 +53,7 @@ pub(super) async fn encode(
     let command = command.get();
     check_tables(local, &caller.claim, &command.op)?;
     let size = Size::of(&command.op);
-    for (&id, &added) in &size.leases {
-        // Box the rare paths in this function, so that they do not enlarge every write's future.
-        Box::pin(local.resources().full_leases().check(local, caller, id, added)).await?;
-    }
+    // Box the rare paths in this function, so that they do not enlarge every write's future.
     let prepare = |command: &Command| (command.encode(), CostWalk::of(&command.op));
     let (data, walk) = if size.is_small() {
         prepare(command)
@@ -76,7 +66,7 @@ pub(super) async fn encode(
     } else {
         Box::pin(afford(local, caller, walk)).await?
     };
-    let cost = cost.memory_bytes + cost.read_bytes / READ_BYTES_PER_WRITTEN;
+    let cost = cost.memory_bytes + cost.tombstone_bytes + cost.read_bytes / READ_BYTES_PER_WRITTEN;
     if data.len() + cost <= FREE_BYTES {
         return Ok((data, Charge::default()));
     }
@@ -110,7 +100,10 @@ async fn afford(
     let (mut cost, mut is_done) = (walk.cost(), walk.is_done());
     let mut walk = Chunked::new(local, caller.origin, (walk, store.clone()));
     loop {
-        if cost.memory_bytes > most {
+        // Tombstones need space twice: in their temporary files, and in the store.
+        let needed = swap::RESERVE_BYTES + 2 * cost.tombstone_bytes as u64;
+        let fits_disk = local.context().disk_space.free_bytes().is_none_or(|free| free >= needed);
+        if cost.memory_bytes + if fits_disk { 0 } else { cost.tombstone_bytes } > most {
             caller.claim.note_rejection("one request deletes or copies too many keys");
             return Err(ServeError::EntryTooLarge(most));
         } else if cost.reads_too_much(&store) {
@@ -205,61 +198,13 @@ impl LastLeases {
     }
 }
 
-/// The leases that accept no more keys, each with the time when it was last measured as full.
-///
-/// When a lease expires, a single log entry deletes all its keys, and that entry cannot be
-/// rejected. So a lease must not get more keys than one entry can afford to delete.
-#[derive(Default)]
-pub(super) struct FullLeases(Mutex<BTreeMap<LeaseId, Instant>>);
-
-impl FullLeases {
-    /// Rejects a write that attaches keys to a full lease. `added` is the memory that deleting
-    /// those keys will need.
-    ///
-    /// Measuring a lease scans all its keys. So a write triggers a measurement only at random, with
-    /// a probability proportional to `added`. That happens about [`LEASE_SAMPLES`] times while a
-    /// lease fills up.
-    async fn check(
-        &self,
-        local: &LocalMember,
-        caller: &Caller,
-        id: LeaseId,
-        added: usize,
-    ) -> Result<(), ServeError> {
-        let (runtime, most) = (local.runtime(), local.budget().entry_bytes_max());
-        let found = self.lock().get(&id).copied();
-        let is_due = match found {
-            Some(at) => runtime.now() >= at + FULL_LEASE_TIME,
-            None => runtime.random_u64() % ((most / LEASE_SAMPLES).max(1) as u64) < added as u64,
-        };
-        let mut is_full = found.is_some();
-        if is_due {
-            let (reader, background) = (local.reader().clone(), local.resources().background());
-            is_full =
-                background.job(caller.origin, move || reader.is_lease_heavier(id, most)).await?;
-            let mut full = self.lock();
-            full.retain(|other, _| *other != id && local.reader().lease(*other).is_some());
-            full.extend(is_full.then(|| (id, runtime.now())));
-        }
-        if is_full {
-            caller.claim.note_rejection("too many keys on one lease");
-            return Err(ServeError::TablesFull("keys on this lease"));
-        }
-        Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseId, Instant>> {
-        self.0.lock().expect("a panic with this lock held ends the process")
-    }
-}
-
 /// The size of a command, as far as it is known before it is encoded.
 #[derive(Default)]
 pub(super) struct Size {
     /// The number of operations and comparisons in a transaction, including nested ones.
     ops: usize,
-    /// For each lease, the memory for deleting the keys that the command attaches to it.
-    pub(super) leases: BTreeMap<LeaseId, usize>,
+    /// The leases to which the command attaches keys.
+    pub(super) leases: BTreeSet<LeaseId>,
 }
 
 impl Size {
@@ -280,8 +225,7 @@ impl Size {
 
     fn add_put(&mut self, put: &Put) {
         if put.lease != LeaseId(0) {
-            *self.leases.entry(put.lease).or_default() +=
-                Cost::deleted_key_bytes(put.key.len(), true);
+            self.leases.insert(put.lease);
         }
     }
 

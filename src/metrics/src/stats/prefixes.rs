@@ -16,10 +16,6 @@ use super::units;
 const WRITES_MAX: f64 = 5000.0;
 const BYTES_MAX: f64 = 16e6;
 
-/// A revision with more writes than this (the default `--max-txn-ops`) is taken to be a range
-/// deletion.
-const USUAL_WRITES_MAX: usize = 128;
-
 /// A prefix has at most this many path components, and `PREFIX_BYTES_MAX` bytes.
 const DEPTH_MAX: usize = 4;
 const PREFIX_BYTES_MAX: usize = 120;
@@ -73,6 +69,10 @@ impl Busy {
 }
 
 impl Prefixes {
+    /// A revision with more writes than this (the default `--max-txn-ops`) is taken to be a range
+    /// deletion.
+    pub const USUAL_WRITES_MAX: usize = 128;
+
     /// Adds a put or a delete. `together` is the number of writes in its revision.
     pub fn add(&mut self, key: &[u8], value_bytes: usize, together: usize) {
         let load = Load { writes: 1.0, bytes: (key.len() + value_bytes) as f64 };
@@ -89,7 +89,7 @@ impl Prefixes {
             }
         }
         let [usual, large] = self.loads.entry(prefix.to_vec()).or_default();
-        if together > USUAL_WRITES_MAX {
+        if together > Self::USUAL_WRITES_MAX {
             large.add(load, 1.0);
         } else {
             usual.add(load, 1.0);

@@ -35,6 +35,10 @@ const PIECE_BYTES: usize = 32 << 10;
 /// costs more than the copy.
 const LARGE_BYTES: usize = 4 << 10;
 
+/// The connection charges for each chunk that it takes, but a buffer may be a mapped file that is
+/// larger than the memory. Above this length, it is sent in slices, and keeps its own charge.
+const FRAME_BYTES_MAX: usize = 2 << 20;
+
 /// A queue of byte chunks that together form the encoded messages of a stream.
 #[derive(Default)]
 pub struct Parts {
@@ -143,7 +147,9 @@ impl<T: prost::Message + 'static> http_body::Body for ZeroCopyBody<T> {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let Self { messages, write, parts, end } = self.get_mut();
         loop {
-            if let Some(part) = parts.whole.pop_front() {
+            if let Some(huge) = parts.whole.front_mut().filter(|it| it.len() > FRAME_BYTES_MAX) {
+                return Poll::Ready(Some(Ok(Frame::data(huge.split_to(FRAME_BYTES_MAX / 8)))));
+            } else if let Some(part) = parts.whole.pop_front() {
                 let is_last = parts.whole.is_empty() && parts.small.is_empty();
                 let left =
                     if is_last { 0 } else { parts.charge.bytes().saturating_sub(part.len()) };

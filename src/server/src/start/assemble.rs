@@ -295,7 +295,8 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
 /// compacted, the error is the compact revision.
 fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revision> {
     let store = reader.store();
-    let (budget, mut batch) = (mainstay_store::mvcc::Budget::default(), BatchBuilder::default());
+    let (budget, mut batch) =
+        (mainstay_store::mvcc::Budget::default(), BatchBuilder::new(store.storage().swap()));
     match store.retained_history(from, budget, &mut |event| batch.push(event)) {
         Ok(next) => {
             let compact = store.compact_revision().unwrap_or_default();

@@ -3,11 +3,11 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use heed::types::Bytes as Raw;
-use heed::{PutFlags, RwTxn};
+use heed::{MdbError, PutFlags, RwTxn};
+use mainstay_runtime::{buggify, machine_page_bytes};
 
 use super::digests::Digests;
 use super::{
@@ -17,8 +17,9 @@ use crate::checksum::add_checksum;
 use crate::data_file;
 use crate::error::StorageError;
 use crate::long_keys::{self, Place};
-use crate::overlay::Memtable;
+use crate::overlay::Write;
 use crate::schema::Table;
+use crate::spilled::Spilled;
 use crate::writeback::in_steps;
 
 /// A transaction that writes more than this many bytes uses incremental writeback (`writeback.rs`).
@@ -33,20 +34,35 @@ pub(crate) struct RawTxn<'e> {
     /// A buffer for a value with its checksum.
     checksummed: Vec<u8>,
     /// A copy of all writes, recorded only while a defragmentation needs them.
-    changes: Option<Memtable>,
+    changes: Option<Spilled>,
     /// The numbers of the pages from which this transaction has deleted rows. A deletion verifies
     /// the adjacent pages, and this set avoids repeating that.
     deleted_in: BTreeSet<u64>,
     /// The size of the written keys and values.
     written_bytes: usize,
     digests: Digests,
+    /// An upper estimate of the pages that LMDB holds on the heap, in bytes.
+    dirty_bytes: usize,
+    /// Above this, the dirty pages are written to the file before the commit.
+    pub(crate) dirty_bytes_max: usize,
 }
 
 impl<'e> RawTxn<'e> {
     pub(super) fn new(lmdb: &'e Lmdb, txn: RwTxn<'e>) -> Result<Self, StorageError> {
         let digests = Digests::begin(lmdb, &txn)?;
         let (failed, checksummed, changes, deleted_in, written_bytes) = Default::default();
-        Ok(Self { lmdb, txn, failed, checksummed, changes, deleted_in, written_bytes, digests })
+        Ok(Self {
+            lmdb,
+            txn,
+            failed,
+            checksummed,
+            changes,
+            deleted_in,
+            written_bytes,
+            digests,
+            dirty_bytes: 0,
+            dirty_bytes_max: usize::MAX,
+        })
     }
 
     /// Looks up a key. This includes the writes of this transaction.
@@ -109,13 +125,14 @@ impl<'e> RawTxn<'e> {
     }
 
     /// Starts recording all writes, for a running defragmentation.
-    pub(crate) fn remember_changes(&mut self) {
-        self.changes = Some(Memtable::default());
+    pub(crate) fn remember_changes(&mut self, into: Spilled) {
+        self.changes = Some(into);
     }
 
     /// Takes the writes recorded since `remember_changes`.
-    pub(crate) fn changes(&mut self) -> Option<Arc<Memtable>> {
-        self.changes.take().map(Arc::new)
+    pub(crate) fn changes(&mut self) -> Option<Spilled> {
+        self.changes.iter_mut().for_each(Spilled::seal);
+        self.changes.take()
     }
 
     /// Updates the byte count, the digest and the recorded changes. Call it before the write,
@@ -128,7 +145,8 @@ impl<'e> RawTxn<'e> {
             self.digests.replace(table, key, old, value);
         }
         if let Some(changes) = &mut self.changes {
-            changes.put(table, Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
+            let (key, value) = (Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
+            changes.push(Write { table, key, value });
         }
     }
 
@@ -168,8 +186,29 @@ impl<'e> RawTxn<'e> {
         }
     }
 
+    /// Makes LMDB write its dirty pages to the file and free them. The transaction stays atomic,
+    /// because no committed page refers to them.
+    ///
+    /// LMDB does that by itself only at 512 MB, and has no call for it. But it also spills to make
+    /// room for a large value, before it checks that the key may have one. So we ask for a huge
+    /// value under the name of a table, which it then rejects without failing the transaction.
+    fn spill_pages(&mut self) -> Result<(), StorageError> {
+        self.dirty_bytes = 0;
+        // LMDB has room for 2^17 pages, and reserves twice what a value needs.
+        let bytes = (machine_page_bytes() << 16).min(u32::MAX as usize);
+        let (name, refuse) = (Table::Meta.name().as_bytes(), std::io::ErrorKind::Unsupported);
+        match self.lmdb.main.put_reserved(&mut self.txn, name, bytes, |_| Err(refuse.into())) {
+            Err(heed::Error::Mdb(MdbError::Incompatible)) => Ok(()),
+            other => Ok(other?),
+        }
+    }
+
     /// Writes a key of any length, or deletes it if `value` is `None`.
     fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
+        if self.dirty_bytes > self.dirty_bytes_max || buggify!("store_spills_pages") {
+            self.spill_pages()?;
+        }
+        self.dirty_bytes += machine_page_bytes() + key.len() + value.map_or(0, <[u8]>::len);
         if key.len() > PLAIN_KEY_MAX {
             return long_keys::set(&mut LongRows { txn: self, table }, key, value);
         }

@@ -266,7 +266,7 @@ pub(super) struct Pace {
 
 impl Pace {
     /// Tells whether a commit with `bytes` of changes is large enough to bypass the buffer.
-    fn is_direct(self, bytes: usize) -> bool {
+    pub(super) fn is_direct(self, bytes: usize) -> bool {
         bytes >= self.round_bytes / 2
     }
 }

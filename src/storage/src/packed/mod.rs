@@ -60,6 +60,7 @@ use super::lmdb::{Order, RawTxn};
 use super::outcome::TxnOutcome;
 use super::overlay::Memtable;
 use super::schema::{RowKey, SUMMARY, Table};
+use super::spilled::Spilled;
 
 // The first byte of an LMDB key tells the kind of its record. See the table in the module docs.
 const BLOCKS: u8 = 0x80;
@@ -179,7 +180,9 @@ impl Packed {
             let entries = layers.iter().flat_map(move |layer| layer.table(table));
             entries.map(move |(key, value)| weight(&(table, &key[..], value.as_deref())))
         });
-        self.journal.is_behind(&self.buffer, changes.sum(), self.pace(sizes))
+        let spilled =
+            layers.iter().filter_map(|layer| Some(layer.spilled().ok()??.bytes(&BUFFERED)));
+        self.journal.is_behind(&self.buffer, changes.chain(spilled).sum(), self.pace(sizes))
     }
 
     /// Loads the state from the stored summary record, and rebuilds the change buffer from the
@@ -265,7 +268,8 @@ pub struct WriteTxn<'e> {
 }
 
 impl<'e> WriteTxn<'e> {
-    pub(super) fn new(raw: RawTxn<'e>, packed: Packed, mut sizes: Sizes) -> Self {
+    pub(super) fn new(mut raw: RawTxn<'e>, packed: Packed, mut sizes: Sizes) -> Self {
+        raw.dirty_bytes_max = (sizes.cache_bytes / 2).max(1 << 20);
         sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
         let (pending, outcome) = Default::default();
         Self { raw, packed, sizes, pending, is_verbatim: false, user_key: None, outcome }
@@ -371,6 +375,27 @@ impl<'e> WriteTxn<'e> {
         self.write_changes(&changes);
     }
 
+    /// Writes rows and index entries, one segment at a time.
+    pub(super) fn write_spilled(&mut self, spilled: &Spilled) {
+        let mut pace = self.packed.pace(self.sizes);
+        // Each segment alone would go to the change buffer, which would then hold all of them.
+        if pace.is_direct(spilled.bytes(&BUFFERED)) {
+            pace = Pace { round_bytes: 0, swept_max: usize::MAX };
+        }
+        for table in Table::ALL {
+            for segment in spilled.segments(table) {
+                let Some(records) = self.raw.keep(segment.read()) else { return };
+                if table == Table::Rows {
+                    let rows = Vec::from_iter(records.iter().map(|(key, row)| (key, row)));
+                    self.attempt(|txn| txn.write_rows(&rows));
+                } else {
+                    let changes = records.iter().map(|it| (table, &it.0[..], it.1.as_deref()));
+                    self.advance_journal(&Vec::from_iter(changes), pace);
+                }
+            }
+        }
+    }
+
     /// Writes the physical records of another store as they are, for a defragmentation.
     pub(super) fn write_verbatim(&mut self, records: &Memtable) {
         self.is_verbatim = true;
@@ -382,21 +407,19 @@ impl<'e> WriteTxn<'e> {
 
     fn write_changes(&mut self, changes: &[Change<'_>]) {
         if !changes.is_empty() {
-            self.advance_journal(changes);
+            self.advance_journal(changes, self.packed.pace(self.sizes));
         }
     }
 
     /// Moves the next part of the change buffer into the indexes.
     pub(super) fn sweep(&mut self) {
-        self.advance_journal(&[]);
+        self.advance_journal(&[], self.packed.pace(self.sizes));
     }
 
     /// Adds `changes` to the journal and the change buffer, and moves a part of the older buffered
     /// changes into the indexes.
-    fn advance_journal(&mut self, changes: &[Change<'_>]) {
-        let packed = &self.packed;
-        let (mut journal, old, pace) =
-            (packed.journal.clone(), packed.buffer.clone(), packed.pace(self.sizes));
+    fn advance_journal(&mut self, changes: &[Change<'_>], pace: Pace) {
+        let (mut journal, old) = (self.packed.journal.clone(), self.packed.buffer.clone());
         self.packed.buffer = Arc::new(journal.commit(self, &old, changes, pace));
         self.packed.journal = journal;
     }

@@ -426,3 +426,21 @@ fn no_change_waits_for_a_view() {
     drop(views);
     assert_eq!(keys(&storage), ["a=20"]);
 }
+
+/// This relies on the order of LMDB's checks (see `spill_pages`), which a new version could change.
+#[test]
+fn dirty_pages_leave_the_heap_before_the_commit_and_a_crash_still_loses_them_all() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let crashed = dir.path().join("crashed");
+    let storage = open(dir.path());
+    storage.fit_caches(0);
+    let write = |txn: &mut WriteTxn<'_>| {
+        (0..4000u32).for_each(|key| txn.put(Table::AuthUsers, &key.to_be_bytes(), &[7; 1000]));
+        copy_dir(dir.path(), &crashed);
+    };
+    storage.maintenance(write).expect("committed");
+    let file = std::fs::read(crashed.join("data.mdb")).expect("read");
+    assert!(file.iter().filter(|byte| **byte == 7).count() > 3_000_000);
+    let rows = |it: Storage| it.view().read_table(Table::AuthUsers).expect("intact").len();
+    assert_eq!([reopen(storage, dir.path()), open(&crashed)].map(rows), [4000, 0]);
+}

@@ -188,8 +188,7 @@ pub const RELEASED_KEYS_MAX: usize = 1000;
 pub enum Changes {
     /// All events of the revision, in order.
     Listed(Vec<Event>),
-    /// A large range was deleted lazily. Its events are not listed, and must be read from the
-    /// store.
+    /// Many keys were deleted. The events must be read from the store.
     Unlisted(Unlisted),
 }
 

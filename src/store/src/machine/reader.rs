@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_command::KeyRange;
-use mainstay_command::Op;
 use mainstay_storage::{Damage, Table};
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Revision};
 
@@ -15,7 +14,6 @@ use crate::auth::Auth;
 use crate::cluster::alarms::CORRUPT;
 use crate::cluster::{Alarm, Membership};
 use crate::lease::{self, Leases};
-use crate::mvcc::{Cost, CostWalk};
 use crate::mvcc::{LeaseChange, Store};
 
 /// A reader of the machine's current state. It is cheap to clone, and any thread may have one.
@@ -132,28 +130,7 @@ impl Reader {
 
     /// Returns the keys of a lease in byte order.
     pub fn lease_keys(&self, id: LeaseId) -> Result<Vec<Bytes>, Damage> {
-        lease_keys(&self.store(), id)
-    }
-
-    /// Tells whether revoking a lease would need more memory than `bytes_max`. It may scan all keys
-    /// of the lease.
-    pub fn is_lease_heavier(&self, id: LeaseId, bytes_max: usize) -> bool {
-        self.lease_end_bytes(id, bytes_max) > bytes_max
-    }
-
-    /// Estimates the memory for deleting the keys of a lease. It stops counting above `most`.
-    fn lease_end_bytes(&self, id: LeaseId, most: usize) -> usize {
-        self.weigh_lease(id, most, |len| Cost::deleted_key_bytes(len, /* has_lease */ true))
-    }
-
-    /// Estimates the memory for applying a command now, by scanning all keys that it deletes.
-    pub(super) fn memory_bytes(&self, op: &Op) -> usize {
-        let lease = |id| self.lease_end_bytes(id, usize::MAX);
-        match op {
-            Op::LeaseRevoke { id } => lease(*id),
-            Op::LeaseExpire { leases, .. } => leases.iter().map(|it| lease(it.id)).sum(),
-            _ => CostWalk::of(op).finish(&self.store()).memory_bytes,
-        }
+        lease_keys(&self.store(), id, usize::MAX, usize::MAX)
     }
 
     /// Sums `weight` over the keys of a lease, and stops once the sum exceeds `most`. `weight` is
@@ -187,12 +164,21 @@ impl Reader {
     }
 }
 
-/// Reads the keys of a lease in byte order.
-pub(super) fn lease_keys(store: &Store, id: LeaseId) -> Result<Vec<Bytes>, Damage> {
+/// Reads the first `most` keys of a lease in byte order, each cut off at about `len_max` bytes.
+pub(super) fn lease_keys(
+    store: &Store,
+    id: LeaseId,
+    most: usize,
+    len_max: usize,
+) -> Result<Vec<Bytes>, Damage> {
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();
     let rows = view.try_scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
-    rows.filter_map(|entry| entry.map(|(row, _)| key_of(&row)).transpose()).collect()
+    rows.take(most)
+        .filter_map(|entry| {
+            entry.map(|(row, _)| key_of(&row[..row.len().min(len_max)])).transpose()
+        })
+        .collect()
 }
 
 fn key_of(row: &[u8]) -> Option<Bytes> {
@@ -212,15 +198,18 @@ pub(super) fn lease_key_from(
 }
 
 /// Counts the keys of a lease, but stops at `most + 1`, which shows that the limit is exceeded.
+/// A long key counts once for each 512 bytes.
 pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();
     let rows = view.try_scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
-    (0..=most).zip(rows).count() as u64
+    let weights = (0..=most).zip(rows).map(|(_, it)| it.map_or(1, |it| it.0.len().div_ceil(512)));
+    weights.sum::<usize>() as u64
 }
 
 /// Returns the changes that detach all keys of `range` from their leases. It must scan all leased
-/// keys of the store, so it gives up and returns `None` if there are more than `most`.
+/// keys of the store, so it gives up and returns `None` if there are more than `most`. A long
+/// key counts once for each 128 bytes.
 pub(super) fn leased_keys(
     store: &Store,
     range: &KeyRange,
@@ -230,7 +219,7 @@ pub(super) fn leased_keys(
     let (mut leased, mut passed) = (Vec::new(), 0);
     for entry in view.try_scan(Table::LeaseKeys, Bound::Unbounded, Bound::Unbounded) {
         let (row, _) = entry?;
-        passed += 1;
+        passed += row.len().div_ceil(128);
         if passed > most {
             return Ok(None);
         }

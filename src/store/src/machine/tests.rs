@@ -216,24 +216,6 @@ fn no_chunk_of_a_read_has_many_large_values() {
     }
 }
 
-#[test]
-fn a_lease_weighs_as_much_as_the_deletion_of_its_keys() {
-    let (mut world, lease) = (World::new(), LeaseId(7));
-    world.apply_op(Op::LeaseGrant { id: lease, ttl: 10 });
-    for n in 0..1500 {
-        world.apply_op(Op::Put(mainstay_command::Put {
-            key: bytes(&format!("k{n}")),
-            lease,
-            ..Default::default()
-        }));
-    }
-    let reader = world.machine().reader();
-    assert!(
-        reader.is_lease_heavier(lease, 1500 * 512) && !reader.is_lease_heavier(lease, 1500 * 700)
-    );
-    assert!(!reader.is_lease_heavier(LeaseId(6), 0));
-}
-
 fn cost(store: &crate::mvcc::Store, op: &Op) -> crate::mvcc::Cost {
     let mut walk = crate::mvcc::CostWalk::of(op);
     walk.begin(store);
@@ -250,16 +232,16 @@ fn the_cost_of_a_small_command_follows_the_state() {
     assert!(cost(&store, &copies).memory_bytes > 4 << 20);
     let delete = Op::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: false });
     assert_eq!(
-        cost(&store, &delete).memory_bytes,
+        cost(&store, &delete).tombstone_bytes,
         3 * crate::mvcc::Cost::deleted_key_bytes(2, false)
     );
     let both = vec![TxnOp::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: false })];
     let both = Op::Txn(Txn { success: both.clone(), failure: both, ..Txn::default() });
-    assert_eq!(cost(&store, &both).memory_bytes, cost(&store, &delete).memory_bytes);
+    assert_eq!(cost(&store, &both).tombstone_bytes, cost(&store, &delete).tombstone_bytes);
     assert!(store.storage().unwritten().total > 6 << 20, "memtables and dirty pages count");
     world.apply_op(delete.clone());
     world.flush();
-    assert_eq!((cost(&store, &delete).memory_bytes, store.storage().unwritten().total), (0, 0));
+    assert_eq!((cost(&store, &delete).tombstone_bytes, store.storage().unwritten().total), (0, 0));
 }
 
 #[test]
@@ -275,7 +257,7 @@ fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
     let needs = |start, end| {
         let range = KeyRange::from_wire(bytes(start), bytes(end));
         let delete = Op::DeleteRange(DeleteRange { range, prev_kv: false });
-        cost(&store, &delete).memory_bytes
+        cost(&store, &delete).tombstone_bytes
     };
     assert!(needs("long/", "long0") > most && needs("short/", "short0") < most);
 }
@@ -426,23 +408,4 @@ fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
         world.machine().check();
         assert_eq!(world.machine().reader().store().live_keys(), 1235 + 235 + 1);
     }
-}
-
-#[test]
-fn only_a_permitted_deletion_needs_memory() {
-    use mainstay_command::{AuthOp, DeleteRange, KeyRange, Put, Secret};
-    let mut world = World::new();
-    world.apply_op(Op::Put(Put { key: vec![b'k'; 1000].into(), ..Put::default() }));
-    let all = DeleteRange { range: KeyRange::all(), prev_kv: false };
-    let deletion = world.command(Op::DeleteRange(all));
-    assert!(world.machine().memory_bytes(&deletion) > 5500, "a long key takes about this much");
-    let root = || "root".to_owned();
-    for op in [
-        AuthOp::UserAdd { user: root(), password: Secret(bytes("")), no_password: true },
-        AuthOp::UserGrantRole { user: root(), role: root() },
-        AuthOp::Enable,
-    ] {
-        world.apply_op(Op::Auth(op));
-    }
-    assert_eq!(world.machine().memory_bytes(&deletion), 0);
 }

@@ -13,13 +13,10 @@ use mainstay_command::{CompareTarget, KeyRange, Op, Put, Txn, TxnOp};
 use super::Store;
 use super::read_view::{Direction, Flow, bounds_after};
 
-/// The memory for deleting one key, excluding the key's bytes: row, state, event and dirty pages.
-const DELETED_KEY_BYTES: usize = 416;
-/// About this many copies of a deleted key, or of a value reused by `ignore_value`, are in memory.
+/// The size of a tombstone's row and index entry, without the key.
+const DELETED_KEY_BYTES: usize = 96;
+/// About this many copies of a value reused by `ignore_value` are in memory.
 const COPIES: usize = 3;
-/// A key longer than this gets its own row in the index, which can leave most of a dirty page
-/// empty.
-const PACKED_KEY_BYTES_MAX: usize = 480;
 /// Visiting a key takes about as long as reading this many bytes.
 const PASSED_KEY_BYTES: usize = 256;
 /// A command may read this many bytes, or the whole store twice if that is more.
@@ -34,21 +31,17 @@ const STEP_BYTES: usize = 2 << 20;
 pub struct Cost {
     /// The memory that it needs until its changes are durable.
     pub memory_bytes: usize,
+    /// The size of its tombstones. They need either temporary disk space or memory.
+    pub tombstone_bytes: usize,
     /// The bytes of keys, tombstones and values that the command scans while later writes wait.
     pub read_bytes: usize,
 }
 
 impl Cost {
-    /// Returns the memory for deleting a key of `len` bytes. A key with a lease costs more, because
-    /// it also has a row in the table of that lease's keys.
-    pub fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
-        let pages = if len > PACKED_KEY_BYTES_MAX {
-            (COPIES * len).min(mainstay_runtime::machine_page_bytes())
-        } else {
-            0
-        };
-        let bytes = DELETED_KEY_BYTES + COPIES * len + pages;
-        if has_lease { bytes + bytes / 2 } else { bytes }
+    /// Returns the size of the writes that delete a key of `len` bytes. The key is in its row, in
+    /// the index, and in the table of its lease's keys.
+    pub(crate) fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
+        DELETED_KEY_BYTES + (2 + usize::from(has_lease)) * len
     }
 
     /// Tells whether the command scans more than `READ_BYTES_MAX`, and also more than twice the
@@ -158,7 +151,8 @@ impl CostWalk {
     }
 
     /// Does all remaining steps, and returns the cost.
-    pub fn finish(mut self, store: &Store) -> Cost {
+    #[cfg(test)]
+    pub(crate) fn finish(mut self, store: &Store) -> Cost {
         while !self.is_done() {
             self.advance(store);
         }
@@ -194,7 +188,8 @@ impl CostWalk {
                     }
                     Action::Delete if key > &deleted[..] => {
                         key.clone_into(deleted);
-                        cost.memory_bytes += Cost::deleted_key_bytes(key.len(), state.lease.0 != 0);
+                        cost.tombstone_bytes +=
+                            Cost::deleted_key_bytes(key.len(), state.lease.0 != 0);
                     }
                     Action::Delete | Action::CompareState => {}
                 }

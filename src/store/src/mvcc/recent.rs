@@ -73,6 +73,19 @@ impl Changes {
         Self::All(changed().map(change).collect())
     }
 
+    /// Adds later changes of the same revision.
+    pub(super) fn append(&mut self, later: Self) {
+        let gained = self.gained() + later.gained();
+        if let (Self::All(all), Self::All(later)) = (&mut *self, later) {
+            all.extend(later);
+            let bytes = all.iter().map(|it| it.key.len()).sum::<usize>();
+            if all.len() <= CHANGES_MAX && bytes <= KEY_BYTES_MAX {
+                return;
+            }
+        }
+        *self = Self::TooMany(gained);
+    }
+
     /// Returns how many more keys there are after these changes.
     pub(super) fn gained(&self) -> i64 {
         match self {

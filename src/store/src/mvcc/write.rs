@@ -17,19 +17,21 @@ mod deleting;
 mod group;
 mod lazy_delete;
 mod response;
+mod spill;
 
 use std::collections::btree_map::Entry;
 
 use bytes::{Bytes, BytesMut};
 use group::Group;
 use lazy_delete::LazyDelete;
-pub use lazy_delete::Unlisted;
 use mainstay_command::{
     DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Rejection, RowId,
     Txn, TxnOp, TxnOutcome,
 };
 use mainstay_storage::{ChangeSet, Table, View, Write};
 use mainstay_types::{LeaseId, LogPosition, Revision};
+use spill::Spill;
+pub use spill::Unlisted;
 
 use super::codec::{self, KeyState};
 use super::counts::{self, Counts};
@@ -37,12 +39,12 @@ use super::long_read::Allowance;
 use super::read_view::{
     ALL_ROWS, Before, Copier, Corruption, Direction, Flow, Pending, PendingKey, ReadView, span,
 };
-use super::recent;
 use super::scan::BATCH_KEYS;
 use super::store::{
     META_COMPACT, META_REVISION, Publish, Store, count_writes, empty_set, revision_write,
 };
 use super::txn::{Path, ReadViews, branch, check_path, check_range, decide};
+use super::{lease_keys, recent};
 
 /// The approximate size of an encoded row id or index entry, for preallocating a buffer.
 const INDEX_BYTES: usize = 24;
@@ -76,12 +78,10 @@ pub struct Finished {
     /// The events of the last entry, unless [`Writer::pause`] has returned them. Empty if no key
     /// changed.
     pub events: Vec<Event>,
-    /// A deleted range whose per-key work was deferred. Its delete events are not in `events`.
+    /// Replaces `events` if there are too many.
     pub unlisted: Option<Unlisted>,
     /// The current revision after the commit.
     pub revision: Revision,
-    /// The keys whose lease has changed, in the order of the changes.
-    pub lease_changes: Vec<LeaseChange>,
     /// Pass this to [`Store::commit`] together with the set.
     pub publish: Publish,
 }
@@ -108,6 +108,9 @@ pub struct Writer<'s> {
     /// The new compact revision and the previous one, if this entry compacts.
     compaction: Option<(Revision, Option<Revision>)>,
     lazy_delete: Option<LazyDelete>,
+    spill: Option<Box<Spill>>,
+    /// The memory that deleted ranges and leases take in the buffers.
+    deleted_bytes: usize,
     /// How much of the response may still be read inline. `None` if no client of this member waits
     /// for the outcome of the entry.
     allowance: Option<Allowance>,
@@ -153,6 +156,8 @@ impl Store {
             lease_changes: Vec::new(),
             compaction: None,
             lazy_delete: None,
+            spill: None,
+            deleted_bytes: 0,
             allowance: Some(Allowance::new()),
             buf: BytesMut::new(),
         }
@@ -180,7 +185,7 @@ impl From<Rejection> for Failure {
 impl Writer<'_> {
     /// Returns the current revision as this entry sees it. It is one higher after the first change.
     pub fn revision(&self) -> Revision {
-        let unchanged = self.own_rows().is_empty() && self.lazy_delete.is_none();
+        let unchanged = self.next_sub() == 0 && self.lazy_delete.is_none();
         if unchanged { self.base } else { self.base.next() }
     }
 
@@ -208,13 +213,10 @@ impl Writer<'_> {
         }
     }
 
-    /// Deletes those of the keys that exist, in the given order, and returns their number. This is
-    /// for the keys of a lease, which the caller passes in byte order.
-    pub fn delete_keys<'k>(&mut self, keys: impl IntoIterator<Item = &'k Bytes>) -> u64 {
-        self.delete_each(keys).unwrap_or_else(|damage| {
-            self.store.halt(damage);
-            0
-        })
+    /// Deletes the keys of a lease in byte order.
+    pub fn delete_leased(&mut self, lease: LeaseId) {
+        self.delete_all(|writer, after, batch| writer.next_leased_keys(lease, after, batch))
+            .map_or_else(|damage| self.store.halt(damage), drop);
     }
 
     /// Runs a transaction. It must be the only operation of its entry.
@@ -258,7 +260,6 @@ impl Writer<'_> {
         let changed = revision != self.group.base;
         let mut set = empty_set(self.position);
         let mut publish = Publish::new(self.group.first, self.group.base);
-        let mut buf = std::mem::take(&mut self.buf);
         let mut unlisted = None;
         if let Some(mut lazy_delete) = self.lazy_delete.take() {
             let rows = self.pending.rows.len();
@@ -269,41 +270,62 @@ impl Writer<'_> {
             );
             unlisted = Some(lazy_delete.unlisted.clone());
             publish.deferred = Some(lazy_delete.deferred(self.store.storage()));
+        } else if self.spill.is_some() {
+            self.spill().unwrap_or_else(|damage| self.store.halt(damage));
+            unlisted = self.spill.take().map(|spill| spill.finish(&mut publish));
         } else if changed {
             match self.counted() {
                 Ok(counted) => (publish.counts, publish.recent) = counted,
                 Err(damage) => self.store.halt(damage),
             }
         }
-        if changed {
+        if changed && self.store.halted().is_none() {
             self.view = None;
             self.check_rows();
             self.check_keys();
             let (rows, keys) = (self.pending.rows.len(), self.pending.keys.len());
             set.writes.reserve(rows + keys);
-            buf.reserve(((rows + keys) * INDEX_BYTES).min(deleting::ROWS_BUFFER));
+            self.buf.reserve(((rows + keys) * INDEX_BYTES).min(deleting::ROWS_BUFFER));
             set.writes.extend(count_writes(&publish.counts));
             publish.revision = Some(revision);
             set.writes.push(revision_write(META_REVISION, revision));
-            for (id, row) in self.pending.rows {
-                buf.extend_from_slice(&codec::row_key(id));
-                set.writes.push(Write::put(Table::Rows, buf.split().freeze(), row));
-            }
-            for (key, PendingKey { state, .. }) in self.pending.keys {
-                let stored = state.encode(&key, &mut buf);
-                set.writes.push(Write::put(Table::Keys, key, stored));
-            }
+            self.drain_writes(|write| set.writes.push(write));
         }
         if let Some((compact, previous)) = self.compaction {
             set.writes.push(revision_write(META_COMPACT, compact));
             set.writes.push(super::compaction::compaction_write(compact, previous));
             publish.compact = Some((compact, previous));
         }
-        let (events, lease_changes) = (self.events, self.lease_changes);
-        Finished { set, events, unlisted, revision, lease_changes, publish }
+        Finished { set, events: self.events, unlisted, revision, publish }
     }
 
-    /// Returns the rows written by the current log entry, without those of earlier entries that
+    /// Turns the buffered rows, states and changes of leases into writes.
+    fn drain_writes(&mut self, mut add: impl FnMut(Write)) {
+        let Pending { rows, keys, .. } = std::mem::take(&mut self.pending);
+        for (id, row) in rows {
+            self.buf.extend_from_slice(&codec::row_key(id));
+            add(Write::put(Table::Rows, self.buf.split().freeze(), row));
+        }
+        for (key, PendingKey { state, .. }) in keys {
+            let stored = state.encode(&key, &mut self.buf);
+            add(Write::put(Table::Keys, key, stored));
+        }
+        for change in self.lease_changes.drain(..) {
+            lease_keys::moved(&change.key, change.from, change.to).for_each(&mut add);
+        }
+    }
+
+    /// Returns the sub-revision of the current entry's next row.
+    fn next_sub(&self) -> u32 {
+        u32::try_from(self.spilled_rows() + self.own_rows().len())
+            .expect("an entry has fewer changes")
+    }
+
+    fn spilled_rows(&self) -> usize {
+        self.spill.as_ref().map_or(0, |spill| spill.rows)
+    }
+
+    /// Returns the buffered rows of the current log entry, without those of earlier entries that
     /// share this writer.
     fn own_rows(&self) -> &[(RowId, Bytes)] {
         &self.pending.rows[self.group.rows..]
@@ -318,7 +340,7 @@ impl Writer<'_> {
             "{revision} has {rows} rows, {} events",
             self.events.len()
         );
-        for (place, (id, _)) in self.own_rows().iter().enumerate() {
+        for (place, (id, _)) in (self.spilled_rows()..).zip(self.own_rows()) {
             let fits = id.main == revision && usize::try_from(id.sub) == Ok(place);
             assert!(fits, "row {id} is at place {place} of {revision}");
         }
@@ -429,7 +451,8 @@ impl Writer<'_> {
     /// keeps LMDB from reusing old pages.
     fn release_view(&mut self) {
         self.view = None;
-        self.view = Some(self.store.storage().view());
+        let view = self.view.insert(self.store.storage().view());
+        self.spill.iter().for_each(|spill| view.include(spill.writes.clone()));
     }
 
     /// Turns a failure into the entry's outcome. Damage also halts the store.
@@ -581,7 +604,7 @@ impl Writer<'_> {
         tombstone: bool,
         kv: KeyValue,
     ) -> Result<(Bytes, KeyState), Corruption> {
-        let sub = u32::try_from(self.own_rows().len()).expect("an entry has fewer changes");
+        let sub = self.next_sub();
         let main = self.base.next();
         let id = RowId::new(main, sub);
         let prev = old.map(|old| old.id);

@@ -115,8 +115,8 @@ serve_errors! {
             its share; try again later";
     EntryTooLarge(9)
         => ResourceExhausted, "mainstay: the request deletes or copies more keys than fit into 9 \
-            bytes of memory; split it into smaller ranges, or raise the memory limit of all \
-            members";
+            bytes of memory; split it into smaller ranges, raise the memory limit of all \
+            members, or free disk space for a deletion";
     TooManyAlarms
         => ResourceExhausted, "mainstay: there are too many alarms; clear some with `alarm disarm`";
     NotAudited

@@ -112,6 +112,15 @@ impl Observations {
     }
 }
 
+/// Moves consecutive events of one revision into `sample`.
+fn add_events(sample: &mut Prefixes, events: &mut Vec<Event>) {
+    let together = events.last().map_or(0, |it| it.sub() as usize + 1);
+    for event in events.drain(..) {
+        let value_bytes = if let Event::Put { kv, .. } = &event { kv.value.len() } else { 0 };
+        sample.add(event.key(), value_bytes, together);
+    }
+}
+
 /// Samples the writes in the revisions `(after, upto]` by key prefix. If the sample fills up early,
 /// its counts are extrapolated to the whole interval.
 fn sample(store: &Store, after: Revision, upto: Revision) -> Prefixes {
@@ -119,19 +128,21 @@ fn sample(store: &Store, after: Revision, upto: Revision) -> Prefixes {
     let first = after.next().max(store.compact_revision().unwrap_or_default());
     let mut from = first;
     // If a compaction removes the history meanwhile, the loop ends early with a smaller sample.
-    while from <= upto
-        && !sample.is_full()
-        && let Ok(batch) = store.history(from, Budget::default())
-    {
-        let wanted = batch.revisions.iter().filter(|(revision, _)| *revision <= upto);
-        for (event, together) in wanted.flat_map(|(_, all)| all.iter().map(|it| (it, all.len()))) {
-            let value_bytes = match event {
-                Event::Put { kv, .. } => kv.value.len(),
-                Event::Delete { .. } => 0,
-            };
-            sample.add(event.key(), value_bytes, together);
-        }
-        from = batch.next;
+    while from <= upto && !sample.is_full() {
+        // A revision may not fit into memory, so hold only enough of it to know that it is large.
+        let mut held = Vec::new();
+        let next = store.retained_history(from, Budget::default(), &mut |event| {
+            if event.sub() == 0
+                || event.key().len() > 4096
+                || held.len() > Prefixes::USUAL_WRITES_MAX
+            {
+                add_events(&mut sample, &mut held);
+            }
+            held.extend(Some(event).filter(|it| it.revision() <= upto));
+        });
+        add_events(&mut sample, &mut held);
+        let Ok(next) = next else { break };
+        from = next;
     }
     sample.extrapolate(from.min(upto.next()).0 - first.0, upto.0 - after.0);
     sample

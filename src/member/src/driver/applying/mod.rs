@@ -33,11 +33,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use mainstay_budget::Budget;
 use mainstay_command::Command;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, Payload, SnapshotRequest};
-use mainstay_runtime::{Executor, Instant, Runtime, Worker, buggify};
+use mainstay_runtime::{Instant, Runtime, Worker, buggify};
 use mainstay_storage::Storage;
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
 use mainstay_store::machine::{Applied, ApplyError, Changes, Machine, MachineError, Reader};
@@ -98,7 +97,6 @@ pub(super) struct Applier {
     store_writer: StoreWriter,
     events: mpsc::UnboundedSender<Event>,
     metrics: Arc<Metrics>,
-    budget: Budget,
 }
 
 /// Publishes the events of applied entries to the watchers, up to the hub's limit of steps per
@@ -156,7 +154,6 @@ impl Applier {
             store_writer,
             events,
             metrics: settings.metrics.clone(),
-            budget: settings.budget.clone(),
         }
     }
 
@@ -255,48 +252,35 @@ impl Applier {
         // The simulator runs each job atomically. Publishing in a second job lets clients see the
         // store ahead of the watch hub, as they can with real threads.
         let later = buggify!("events_are_published_late").then(|| self.worker.clone());
-        let (budget, worker, runtime) = (self.budget.clone(), self.worker.clone(), clock.clone());
         self.worker.run(move || {
             let began = clock.now();
             let (mut applied, mut done) = machine.apply_inline(entries.make_contiguous());
-            // `done == 0` means that the first entry is expensive. It may have to wait until the
-            // budget has reclaimed enough memory from clients.
-            let waits = done == 0 && budget.make_room(|| machine.memory_bytes(&entries[0].payload));
-            let apply = move || {
-                if done == 0 {
-                    match machine.try_apply(&entries[0]) {
-                        Ok(long) => (applied, done) = (long, 1),
-                        // The member stops, so it does not need the machine back.
-                        Err(error @ ApplyError::Damaged(_)) => {
-                            return drop(events.send(Event::ApplyFailed(error.to_string())));
-                        }
-                        Err(error) => {
-                            return drop(events.send(Event::Unreadable(error.to_string())));
-                        }
+            if done == 0 {
+                match machine.try_apply(&entries[0]) {
+                    Ok(long) => (applied, done) = (long, 1),
+                    // The member stops, so it does not need the machine back.
+                    Err(error @ ApplyError::Damaged(_)) => {
+                        return drop(events.send(Event::ApplyFailed(error.to_string())));
+                    }
+                    Err(error) => {
+                        return drop(events.send(Event::Unreadable(error.to_string())));
                     }
                 }
-                apply_metrics::count(&metrics, &applied);
-                let finish = move || {
-                    publish(&hub, &mut applied);
-                    let took = clock.now() - began;
-                    apply_metrics::time(&metrics, &applied, took);
-                    let left = entries.split_off(done);
-                    let back = ApplyFinished { machine, done: entries.into(), left, applied, took };
-                    // An error means that the driver has ended, so nobody needs the machine.
-                    let _ = events.send(Event::ApplyFinished(Box::new(back)));
-                };
-                match later {
-                    Some(worker) => worker.run(finish),
-                    None => finish(),
-                }
-            };
-            if !waits {
-                return apply();
             }
-            drop(runtime.spawn(Executor::Serve, "room for an entry", async move {
-                budget.room_is_made().await;
-                worker.run(apply);
-            }));
+            apply_metrics::count(&metrics, &applied);
+            let finish = move || {
+                publish(&hub, &mut applied);
+                let took = clock.now() - began;
+                apply_metrics::time(&metrics, &applied, took);
+                let left = entries.split_off(done);
+                let back = ApplyFinished { machine, done: entries.into(), left, applied, took };
+                // An error means that the driver has ended, so nobody needs the machine.
+                let _ = events.send(Event::ApplyFinished(Box::new(back)));
+            };
+            match later {
+                Some(worker) => worker.run(finish),
+                None => finish(),
+            }
         });
     }
 

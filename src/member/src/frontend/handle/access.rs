@@ -200,7 +200,7 @@ impl Handle {
         let check = move || auth.permits_op(&who, &command.op, &|_, _| None);
         let checked = if size.is_small() { check() } else { self.job(caller, check).await? };
         checked.map_err(|rejection| self.rejected(rejection))?;
-        let leases = Vec::from_iter(size.leases.into_keys());
+        let leases = Vec::from_iter(size.leases);
         if !leases.is_empty() {
             self.permit_leases(caller, &leases, Auth::permits_lease_end).await?;
         }

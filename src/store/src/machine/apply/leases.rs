@@ -7,7 +7,9 @@ use super::{Step, or_halt};
 use crate::lease::{self, Change, GrantError};
 use crate::machine::RELEASED_KEYS_MAX;
 use crate::machine::reader::lease_keys;
-use crate::mvcc::Corruption;
+
+/// More than the audit log shows of one key.
+const RELEASED_KEY_BYTES: usize = 4096;
 
 impl Step<'_> {
     pub(super) fn grant(&mut self, id: LeaseId, ttl: i64) -> Outcome {
@@ -58,20 +60,21 @@ impl Step<'_> {
     /// of each lease in byte order. All deletes have the same revision. Readers see the leases and
     /// their keys go together.
     fn end_leases(&mut self, by: RequestId, ids: &[LeaseId]) {
-        let keys: Vec<_> =
-            ids.iter().flat_map(|id| or_halt(self.store, lease_keys(self.store, *id))).collect();
+        if self.machine.responds_to == Some((by.member, by.boot)) {
+            let keys = |id: &_| lease_keys(self.store, *id, RELEASED_KEYS_MAX, RELEASED_KEY_BYTES);
+            let keys = ids.iter().flat_map(|id| or_halt(self.store, keys(id)));
+            self.out.released.push((by, keys.take(RELEASED_KEYS_MAX).collect()));
+        }
         let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
         self.out.leases.extend(ids.iter().map(|id| Change::Revoked(*id)));
         let shared = self.machine.shared.clone();
         let mut writer = self.store.writer(self.position);
-        let deleted = writer.delete_keys(&keys);
-        if usize::try_from(deleted) != Ok(keys.len()) {
-            return self.store.halt(Corruption::LeaseKeys(ids[0]));
+        for id in ids {
+            writer.delete_leased(*id);
+            if self.is_halted() {
+                return;
+            }
         }
-        if self.machine.responds_to == Some((by.member, by.boot)) {
-            self.out.released.push((by, keys[..keys.len().min(RELEASED_KEYS_MAX)].to_vec()));
-        }
-        drop(keys);
         self.commit_with(writer.finish(), writes, || {
             let mut state = shared.write();
             for id in ids {

@@ -18,8 +18,8 @@ use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, terms};
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{Alarm, ChangeError, MembershipError, alarms, level};
-use crate::lease::{self, Change};
-use crate::mvcc::{Defer, Finished, LeaseChange, Store, Writer};
+use crate::lease::Change;
+use crate::mvcc::{CostWalk, Defer, Finished, LeaseChange, Store, Writer};
 
 /// The base cost of applying one entry, in the simulator's units of work.
 const ENTRY_WORK: usize = 50;
@@ -61,14 +61,6 @@ impl Machine {
     pub fn apply_inline(&mut self, entries: &[Entry]) -> (Applied, usize) {
         let (applied, done, _) = self.apply_while(entries, /* is_inline */ true);
         (applied, done)
-    }
-
-    /// Estimates the memory for applying the next entry, by scanning all keys that it deletes.
-    /// Returns 0 for an unauthorised command.
-    pub fn memory_bytes(&self, payload: &Payload) -> usize {
-        let (Payload::Command(bytes), reader) = (payload, self.reader()) else { return 0 };
-        let is_permitted = |it: &Command| Rules::of(self).authorise(&reader.store(), it).is_ok();
-        Command::decode(bytes).ok().filter(is_permitted).map_or(0, |it| reader.memory_bytes(&it.op))
     }
 
     /// Applies entries until one fails. With `is_inline`, it also stops at the limits of
@@ -141,7 +133,7 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// Returns the bytes of the keys and values that a revision has written.
 fn weight(changes: &Changes) -> usize {
-    let Changes::Listed(events) = changes else { return 0 };
+    let Changes::Listed(events) = changes else { return PAGE_BYTES };
     let of = |event: &Event| match event {
         Event::Put { kv, .. } => kv.key.len() + kv.value.len(),
         Event::Delete { key, .. } => key.len(),
@@ -326,7 +318,16 @@ impl Step<'_> {
             Op::FenceChange(_) => self.machine.shared.read().leases.len() as u64,
             _ => 0,
         };
-        keys > SHORT_KEYS || self.needs_deferred(op) || buggify!("entry_is_offloaded")
+        // A few long keys can be enough for a deletion to wait for temporary files.
+        let has_long_keys = || {
+            let mut walk = CostWalk::of(op);
+            walk.advance(self.store);
+            !walk.is_done()
+        };
+        keys > SHORT_KEYS
+            || self.needs_deferred(op)
+            || (keys > 1 && has_long_keys())
+            || buggify!("entry_is_offloaded")
     }
 
     /// Tells whether `op` touches keys of an unfinished lazy deletion. It would have to complete
@@ -538,10 +539,7 @@ impl Step<'_> {
         if self.is_halted() {
             return;
         }
-        let Finished { mut set, events, unlisted, revision, lease_changes, publish } = finished;
-        for change in lease_changes {
-            set.writes.extend(lease::keys::moved(&change.key, change.from, change.to));
-        }
+        let Finished { mut set, events, unlisted, revision, publish } = finished;
         set.writes.extend(writes);
         if std::mem::take(&mut self.machine.must_store_cluster_id) {
             set.writes.push(self.machine.shared.read().membership.cluster_row());

@@ -229,12 +229,14 @@ pub(super) fn told(applied: &[Applied]) -> Vec<String> {
     let mut lines = Vec::new();
     for part in applied {
         lines.extend(part.events.iter().map(|(revision, changes)| match changes {
-            Changes::Unlisted(unlisted) => {
-                format!("{revision}: {} deletions", unlisted.keys)
-            }
-            // A lazily deleted range prints the same.
-            Changes::Listed(events) if events.iter().all(|e| matches!(e, Event::Delete { .. })) => {
-                format!("{revision}: {} deletions", events.len())
+            Changes::Unlisted(it) => format!("{revision}: -{} +{}", it.keys, it.put_bytes),
+            // Any revision with a deletion may be unlisted on another member.
+            Changes::Listed(events) if events.iter().any(|e| matches!(e, Event::Delete { .. })) => {
+                let (keys, put_bytes) = events.iter().fold((0, 0), |sum, event| match event {
+                    Event::Put { kv, .. } => (sum.0, sum.1 + kv.key.len() + kv.value.len()),
+                    Event::Delete { .. } => (sum.0 + 1, sum.1),
+                });
+                format!("{revision}: -{keys} +{put_bytes}")
             }
             Changes::Listed(events) => format!("{revision}: {events:?}"),
         }));
@@ -312,6 +314,8 @@ proptest! {
         for (batch, disturbance) in local {
             let (now, later) = rest.split_at(batch.min(rest.len()));
             rest = later;
+            // Without a cache, a deletion spills after each key.
+            busy.machine().storage().fit_caches([0, 1000, 1 << 20][batch % 3]);
             busy_told.push(settled(busy.machine().apply(now)));
             match disturbance {
                 0 => {

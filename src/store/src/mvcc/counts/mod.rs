@@ -24,7 +24,7 @@
 
 mod rebalance;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard};
 
@@ -338,6 +338,15 @@ impl Counts {
         &self,
         deltas: impl Iterator<Item = (&'a Bytes, Delta)>,
     ) -> Result<Vec<Change>, Corruption> {
+        self.changes_after(&BTreeMap::new(), deltas)
+    }
+
+    /// Like [`Self::changes`], if the same entry has already given some buckets `earlier` numbers.
+    pub(super) fn changes_after<'a>(
+        &self,
+        earlier: &BTreeMap<Bytes, Numbers>,
+        deltas: impl Iterator<Item = (&'a Bytes, Delta)>,
+    ) -> Result<Vec<Change>, Corruption> {
         let mut changes: Vec<Change> = Vec::new();
         let mut end: Option<&Bytes> = None;
         for (key, delta) in deltas {
@@ -348,6 +357,7 @@ impl Counts {
                 let bucket = self.bucket(at);
                 end = self.after(at).map(|next| &self.bucket(next).fence);
                 let now = Numbers { live: bucket.live, dead: bucket.dead };
+                let now = *earlier.get(&bucket.fence).unwrap_or(&now);
                 changes.push(Change { fence: bucket.fence.clone(), now: Some(now) });
             }
             let change = changes.last_mut().expect("one was just made");

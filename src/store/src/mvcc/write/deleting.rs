@@ -1,15 +1,20 @@
-//! Deletes ranges of any length.
+//! Deletes ranges and leases with any number of keys.
 //!
 //! Entries are applied in the order of the log, so a long deletion delays all later ones. That is
 //! why it goes through its keys only once, and allocates memory for many rows at a time.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_command::{KeyRange, KeyValue};
+use mainstay_runtime::buggify;
+use mainstay_storage::Table;
+use mainstay_types::LeaseId;
 
 use super::{Failure, Writer};
 use crate::mvcc::codec::KeyState;
+use crate::mvcc::lease_keys;
 use crate::mvcc::read_view::{
     Before, Copier, Corruption, Direction, Flow, PendingKey, bounds_after,
 };
@@ -17,6 +22,12 @@ use crate::mvcc::scan::BATCH_KEYS;
 
 /// The size of the buffers for the rows of a long deletion.
 pub(super) const ROWS_BUFFER: usize = 64 << 10;
+
+/// The memory of a buffered deletion without its key: the row, the state and the event.
+const BUFFERED_KEY_BYTES: usize = 400;
+
+/// A writer spills when its buffered deletions take this much, or as much as the store's caches.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 impl Writer<'_> {
     /// Deletes the existing keys of a range. Returns their number.
@@ -34,59 +45,39 @@ impl Writer<'_> {
             }
             return Ok(deleted);
         }
-        let mut after = None;
-        let mut live_keys = Vec::new();
-        let mut written = Vec::new();
+        Ok(self.delete_all(|writer, after, batch| writer.next_live_keys(range, after, batch))?)
+    }
+
+    /// Deletes keys in batches, and returns their number. `fill` adds ascending keys to a batch,
+    /// beginning after the `Batch::last` of the previous one.
+    pub(super) fn delete_all(
+        &mut self,
+        fill: impl Fn(&Self, Option<&[u8]>, &mut Batch) -> Result<(), Corruption>,
+    ) -> Result<u64, Corruption> {
+        let (mut after, mut deleted) = (None, 0);
+        let bytes_max = self.store.storage().cache_bytes_max().min(BUFFERED_BYTES_MAX);
+        let bytes_max = buggify!("deletion_spills", 0, bytes_max);
         loop {
-            after = self.next_live_keys(range, after.as_deref(), &mut live_keys)?;
+            let mut batch = Batch { bytes_max, ..Batch::default() };
+            fill(self, after.as_deref(), &mut batch)?;
             // If the first batch did not finish the range, preallocate for a long deletion.
-            if after.is_some() && deleted == 0 {
+            if batch.last.is_some() && deleted == 0 {
                 self.buf = BytesMut::with_capacity(ROWS_BUFFER);
             }
-            deleted += u64::try_from(live_keys.len()).expect("counts fit");
-            if after.is_some() && written.is_empty() {
-                let keys = usize::try_from(self.store.estimate_keys(range)).unwrap_or(0);
-                written.reserve(keys);
-                self.pending.rows.reserve(keys);
-                self.events.reserve(keys);
+            deleted += u64::try_from(batch.live.len()).expect("counts fit");
+            let written = batch.live.into_iter().map(|(key, state)| self.tombstone(key, &state));
+            let written = written.collect::<Result<_, _>>()?;
+            self.buffer_states(written);
+            self.deleted_bytes += batch.bytes;
+            if self.deleted_bytes > bytes_max {
+                self.spill()?;
             }
-            for (key, state) in live_keys.drain(..) {
-                written.push(self.tombstone(key, &state)?);
-            }
+            after = batch.last;
             if after.is_none() {
-                break;
+                return Ok(deleted);
             }
             self.release_view();
         }
-        self.buffer_states(written);
-        Ok(deleted)
-    }
-
-    /// See [`Writer::delete_keys`].
-    pub(super) fn delete_each<'k>(
-        &mut self,
-        keys: impl IntoIterator<Item = &'k Bytes>,
-    ) -> Result<u64, Corruption> {
-        let (mut deleted, mut written) = (0, Vec::<(Bytes, _)>::new());
-        for (at, key) in (1..).zip(keys) {
-            if at == BATCH_KEYS {
-                self.buf = BytesMut::with_capacity(ROWS_BUFFER);
-            }
-            if at % BATCH_KEYS == 0 {
-                self.release_view();
-            }
-            // The lookup below does not see the deletions in `written`. A key that is out of order
-            // may repeat one of them, so flush them first to avoid deleting it twice.
-            if written.last().is_some_and(|(last, _)| last >= key) {
-                self.buffer_states(std::mem::take(&mut written));
-            }
-            if let Some(state) = self.read_view().state(key)?.filter(|state| !state.tombstone) {
-                written.push(self.tombstone(Bytes::copy_from_slice(key), &state)?);
-                deleted += 1;
-            }
-        }
-        self.buffer_states(written);
-        Ok(deleted)
     }
 
     /// Buffers the row and the event for the deletion of a key, and returns the key's new state.
@@ -112,29 +103,62 @@ impl Writer<'_> {
         }
     }
 
-    /// Appends the next batch of existing keys to `live_keys`. Returns the key after which to
-    /// resume, or `None` at the end of the range.
     fn next_live_keys(
         &self,
         range: &KeyRange,
         after: Option<&[u8]>,
-        live_keys: &mut Vec<(Bytes, KeyState)>,
-    ) -> Result<Option<Bytes>, Corruption> {
+        batch: &mut Batch,
+    ) -> Result<(), Corruption> {
         let (from, to) = bounds_after(range, after, Direction::Up);
-        let (mut passed, mut last) = (0, None);
-        // These key copies live only for one batch, because each tombstone row gets its own copy.
-        let mut copier = Copier::default();
-        self.read_view().walk(from, to, Direction::Up, |key, state| {
-            if !state.tombstone {
-                live_keys.push((copier.keep(key), state));
+        self.read_view().walk(from, to, Direction::Up, |key, state| Ok(batch.add(key, state)))
+    }
+
+    pub(super) fn next_leased_keys(
+        &self,
+        lease: LeaseId,
+        after: Option<&[u8]>,
+        batch: &mut Batch,
+    ) -> Result<(), Corruption> {
+        let (from, (_, to)) =
+            (lease_keys::row(lease, after.unwrap_or_default()), lease_keys::rows(lease));
+        let (read_view, to) = (self.read_view(), to.as_ref().map(|it| &it[..]));
+        for entry in read_view.view.try_scan(Table::LeaseKeys, Bound::Excluded(&from), to) {
+            let (row, _) = entry?;
+            let (_, key) = lease_keys::parse(&row).ok_or(Corruption::LeaseKeys(lease))?;
+            let state = read_view.state(key)?.filter(|it| !it.tombstone && it.lease == lease);
+            if batch.add(key, state.ok_or(Corruption::LeaseKeys(lease))?) == Flow::Stop {
+                break;
             }
-            passed += 1;
-            if passed < BATCH_KEYS {
-                return Ok(Flow::Go);
-            }
-            last = Some(Bytes::copy_from_slice(key));
-            Ok(Flow::Stop)
-        })?;
-        Ok(last)
+        }
+        Ok(())
+    }
+}
+
+/// The next keys to delete.
+#[derive(Default)]
+pub(super) struct Batch {
+    live: Vec<(Bytes, KeyState)>,
+    copier: Copier,
+    /// The number of visited keys, including tombstones.
+    passed: usize,
+    /// The memory that the deletion of `live` will take in the writer's buffers.
+    bytes: usize,
+    bytes_max: usize,
+    /// The last visited key if the batch is full, or `None` if no key follows.
+    last: Option<Bytes>,
+}
+
+impl Batch {
+    fn add(&mut self, key: &[u8], state: KeyState) -> Flow {
+        if !state.tombstone {
+            self.live.push((self.copier.keep(key), state));
+            self.bytes += BUFFERED_KEY_BYTES + key.len();
+        }
+        self.passed += 1;
+        if self.passed < BATCH_KEYS && self.bytes <= self.bytes_max {
+            return Flow::Go;
+        }
+        self.last = Some(Bytes::copy_from_slice(key));
+        Flow::Stop
     }
 }

@@ -86,5 +86,9 @@ impl Writer<'_> {
         self.pending.keys.extend(self.group.replaced.drain(..));
         self.events.clear();
         self.lease_changes.clear();
+        if self.spill.take().is_some() {
+            mainstay_runtime::observe::report(&self.events);
+            self.release_view();
+        }
     }
 }

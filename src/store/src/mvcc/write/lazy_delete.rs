@@ -10,20 +10,13 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
-use mainstay_storage::{Damage, Deferred, KeptView, Part, Storage, Table, View, Write};
+use mainstay_storage::{Damage, Deferred, KeptView, Part, Spilled, Storage, Table, View, Write};
 use mainstay_types::Revision;
 
 use super::deleting::ROWS_BUFFER;
-use super::{Failure, LeaseChange, Writer, next_row};
+use super::{Failure, LeaseChange, Unlisted, Writer, next_row};
 use crate::mvcc::read_view::{ALL_ROWS, Copier, Corruption, Direction, Flow, ReadView, span};
 use crate::mvcc::{Cost, codec, counts};
-
-/// Summarises a range deletion whose tombstones and events are computed later.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unlisted {
-    pub range: KeyRange,
-    pub keys: u64,
-}
 
 /// A deletion whose tombstone rows are not computed yet.
 pub(super) struct LazyDelete {
@@ -33,7 +26,7 @@ pub(super) struct LazyDelete {
     main: Revision,
     /// The state before the deletion, from which the tombstones are computed.
     before: KeptView,
-    /// The memory for deleting a key of the mean length.
+    /// The size of the writes for a key of the mean length.
     key_bytes: usize,
 }
 
@@ -71,7 +64,7 @@ impl Writer<'_> {
         if keys > 0 {
             let main = self.base.next();
             let before = self.store.storage().keep_view();
-            let unlisted = Unlisted { range: range.clone(), keys };
+            let unlisted = Unlisted { range: range.clone(), keys, put_bytes: 0 };
             let all =
                 usize::try_from(self.store.estimate_keys(&KeyRange::all())).unwrap_or(usize::MAX);
             let key_bytes = Cost::deleted_key_bytes(
@@ -113,12 +106,16 @@ impl LazyDelete {
         };
         let keys = Part { table: Table::Keys, from: start.clone(), to };
         let count = usize::try_from(self.unlisted.keys).expect("the keys fit in memory");
-        storage.defer(vec![rows, keys], count * self.key_bytes, move || self.writes(count))
+        let swap = storage.swap();
+        let bytes = count * self.key_bytes;
+        storage.defer(vec![rows, keys], bytes.min(swap.heap_bytes), move || {
+            self.writes(count, Spilled::new(swap))
+        })
     }
 
-    fn writes(self, count: usize) -> Result<Vec<Write>, Damage> {
+    fn writes(self, count: usize, into: Spilled) -> Result<Spilled, Damage> {
         let Self { unlisted, main, before, .. } = self;
-        Ok(before.read(|view| writes(view, &unlisted.range, main, count))?)
+        Ok(before.read(|view| writes(view, &unlisted.range, main, count, into))?)
     }
 }
 
@@ -129,7 +126,8 @@ fn writes(
     range: &KeyRange,
     main: Revision,
     count: usize,
-) -> Result<Vec<Write>, Corruption> {
+    mut writes: Spilled,
+) -> Result<Spilled, Corruption> {
     let read_view = ReadView {
         view,
         pending: None,
@@ -138,16 +136,15 @@ fn writes(
         compact: None,
         count_check: None,
     };
-    let mut writes = Vec::with_capacity(2 * count);
+    let mut sub = 0;
     let (mut buf, mut copier) = (BytesMut::with_capacity(ROWS_BUFFER), Copier::default());
     let (from, to) = range.bounds();
     read_view.walk(from, to, Direction::Up, |key, state| {
         if state.tombstone {
             return Ok(Flow::Go);
         }
-        // Each key adds two writes, so half their number is the next sub-revision.
-        let sub = u32::try_from(writes.len() / 2).expect("an entry has fewer changes");
         let id = RowId::new(main, sub);
+        sub += 1;
         let kv = KeyValue { key: copier.keep(key), ..KeyValue::default() };
         let (row, fields, state) =
             next_row(id, Some(&state), /* tombstone */ true, &kv, &mut buf)?;
@@ -158,9 +155,8 @@ fn writes(
         writes.push(Write::put(Table::Keys, key, stored));
         Ok(Flow::Go)
     })?;
-    if writes.len() / 2 != count {
-        let found = i64::try_from(writes.len() / 2).unwrap_or(i64::MAX);
-        return Err(Corruption::Live { found, counted: count as u64 });
+    if sub as usize != count {
+        return Err(Corruption::Live { found: sub.into(), counted: count as u64 });
     }
     Ok(writes)
 }

@@ -100,9 +100,9 @@ impl Writer<'_> {
 
     /// Returns the position at which a read sees exactly the writes made so far.
     fn position(&self) -> Position {
-        match self.own_rows().len() {
+        match self.next_sub() {
             0 => (self.base, ALL_ROWS),
-            rows => (self.base.next(), u32::try_from(rows).expect("an entry has fewer changes")),
+            rows => (self.base.next(), rows),
         }
     }
 

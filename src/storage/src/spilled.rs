@@ -1,0 +1,233 @@
+//! Any number of writes in bounded memory, for changes that are too large for a memtable.
+//!
+//! About each megabyte of writes becomes one sorted *segment* per table. The first segments stay on
+//! the heap, and later ones go to temporary files. Segments whose keys continue in ascending order
+//! form a *run*, so the tombstones of one range are one run, however many there are.
+//!
+//! ```text
+//!   segment  the records │ the offset of each record │ the end of the last one
+//!   record   crc │ length of the key │ 1 if it has a value, u8 │ key │ value
+//! ```
+//!
+//! Numbers are little-endian u32. The crc is seeded with the record's number, counted from 1.
+
+use std::ops::{Bound, Range, RangeBounds};
+
+use bytes::Bytes;
+use mainstay_runtime::buggify;
+use mainstay_runtime::swap::{Spool, Swap};
+
+use super::error::StorageError;
+use super::lmdb::Order;
+use super::overlay::{Write, check_write};
+use super::schema::Table;
+
+const OPEN_BYTES_MAX: usize = 1 << 20;
+
+/// A key, with its value or with `None` for a deletion.
+type Record<'s> = (&'s [u8], Option<&'s [u8]>);
+
+/// A set of writes. If a key is written twice, the later write wins.
+#[derive(Clone, Default)]
+pub struct Spilled {
+    /// The runs of each table, the oldest first.
+    runs: [Vec<Run>; Table::COUNT],
+    /// The writes since the last call of `seal`.
+    open: Vec<Write>,
+    open_bytes: usize,
+    swap: Swap,
+    pub(super) heap_bytes: usize,
+}
+
+impl Spilled {
+    pub fn new(swap: Swap) -> Self {
+        Self { swap, ..Self::default() }
+    }
+
+    /// Adds a write. Readers are only sure to see it after [`Spilled::seal`].
+    pub fn push(&mut self, write: Write) {
+        assert_eq!(check_write(&write), Ok(()), "{write:?}");
+        self.open_bytes +=
+            size_of::<Write>() + write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
+        self.open.push(write);
+        if self.open_bytes >= buggify!("store_spills_small_segments", 0, OPEN_BYTES_MAX) {
+            self.seal();
+        }
+    }
+
+    /// Makes all writes readable. It may wait for the disk.
+    pub fn seal(&mut self) {
+        let mut tables: [Vec<Write>; Table::COUNT] = Default::default();
+        // Newest first, so that the stable sort and the deduplication keep the latest write.
+        for write in std::mem::take(&mut self.open).into_iter().rev() {
+            tables[write.table.slot()].push(write);
+        }
+        self.open_bytes = 0;
+        for (runs, mut writes) in self.runs.iter_mut().zip(tables) {
+            writes.sort_by(|a, b| a.key.cmp(&b.key));
+            writes.dedup_by(|a, b| a.key == b.key);
+            let Some(first) = writes.first() else { continue };
+            let precedes = |run: &Run| run.record(run.len() - 1).is_ok_and(|it| it.0 < first.key);
+            if !runs.last().is_some_and(precedes) {
+                runs.push(Run::default());
+            }
+            let (bytes, heap_bytes) = encode(&writes, Spool::new(self.swap.clone()));
+            self.heap_bytes += heap_bytes;
+            self.swap.heap_bytes = self.swap.heap_bytes.saturating_sub(heap_bytes);
+            // The commit of these writes needs disk space too.
+            self.swap.spare_bytes += bytes.len() as u64;
+            let run = runs.last_mut().expect("there is one");
+            run.0.push(Segment { bytes, records: run.len()..run.len() + writes.len() });
+        }
+    }
+
+    /// Returns the last write of a key. `Some(None)` means that the key was removed.
+    pub(super) fn get(
+        &self,
+        table: Table,
+        key: &[u8],
+    ) -> Result<Option<Option<&[u8]>>, StorageError> {
+        for run in self.runs(table) {
+            let at = run.partition_point(|it| it < key)?;
+            if at < run.len()
+                && let (found, value) = run.record(at)?
+                && found == key
+            {
+                return Ok(Some(value));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the runs of a table, the newest first.
+    pub(super) fn runs(&self, table: Table) -> impl DoubleEndedIterator<Item = &Run> {
+        assert!(self.open.is_empty(), "writes are read before they are sealed");
+        self.runs[table.slot()].iter().rev()
+    }
+
+    /// Returns the segments of a table, the oldest first.
+    pub(super) fn segments(&self, table: Table) -> impl Iterator<Item = &Segment> {
+        self.runs(table).rev().flat_map(|run| &run.0)
+    }
+
+    /// Returns the size of the writes to some tables.
+    pub(super) fn bytes(&self, tables: &[Table]) -> usize {
+        tables.iter().flat_map(|table| self.segments(*table)).map(|it| it.bytes.len()).sum()
+    }
+}
+
+fn encode(writes: &[Write], mut spool: Spool) -> (Bytes, usize) {
+    let number = |it: usize| u32::try_from(it).expect("a segment is small").to_le_bytes();
+    let (mut offsets, mut body) = (vec![number(0)], Vec::new());
+    for (index, Write { key, value, .. }) in (1..).zip(writes) {
+        body.clear();
+        body.extend(number(key.len()));
+        body.push(value.is_some().into());
+        body.extend_from_slice(key);
+        body.extend_from_slice(value.as_deref().unwrap_or_default());
+        spool.push(&crc32c::crc32c_append(index, &body).to_le_bytes());
+        spool.push(&body);
+        offsets.push(number(spool.end()));
+    }
+    spool.push(offsets.as_flattened());
+    spool.finish()
+}
+
+#[derive(Clone)]
+pub(super) struct Segment {
+    bytes: Bytes,
+    /// The indexes of its records in the run.
+    records: Range<usize>,
+}
+
+impl Segment {
+    /// Returns all records in ascending order.
+    pub(super) fn read(&self) -> Result<Vec<(Bytes, Option<Bytes>)>, StorageError> {
+        let share = |part| self.bytes.slice_ref(part);
+        let records = self.records.clone().map(|at| self.record(at));
+        records.map(|it| it.map(|(key, value)| (share(key), value.map(share)))).collect()
+    }
+
+    fn record(&self, at: usize) -> Result<Record<'_>, StorageError> {
+        let parse = || {
+            let offsets = self.bytes.as_rchunks().1;
+            let offset = |at| offsets[offsets.len() - 1 - (self.records.end - at)];
+            let [from, to] = [at, at + 1].map(|at| u32::from_le_bytes(offset(at)) as usize);
+            let (crc, body) = self.bytes.get(from..to)?.split_first_chunk()?;
+            let (&[len @ .., has_value], rest) = body.split_first_chunk::<5>()?;
+            let (key, value) = rest.split_at_checked(u32::from_le_bytes(len) as usize)?;
+            let index = u32::try_from(at - self.records.start + 1).ok()?;
+            (crc32c::crc32c_append(index, body).to_le_bytes() == *crc)
+                .then_some((key, (has_value == 1).then_some(value)))
+        };
+        parse().ok_or_else(|| StorageError::Corruption("a temporary file is damaged".into()))
+    }
+}
+
+/// Segments whose keys are strictly ascending.
+#[derive(Clone, Default)]
+pub(super) struct Run(Vec<Segment>);
+
+impl Run {
+    fn len(&self) -> usize {
+        self.0.last().map_or(0, |it| it.records.end)
+    }
+
+    fn record(&self, at: usize) -> Result<Record<'_>, StorageError> {
+        self.0[self.0.partition_point(|it| it.records.end <= at)].record(at)
+    }
+
+    fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> Result<usize, StorageError> {
+        // Most reads are for keys outside the run, so try its ends first.
+        let (mut left, mut ends) = (0..self.len(), [self.len() - 1, 0].into_iter());
+        while !left.is_empty() {
+            let at = ends.next().unwrap_or(left.start.midpoint(left.end));
+            left = if is_before(self.record(at)?.0) { at + 1..left.end } else { left.start..at };
+        }
+        Ok(left.start)
+    }
+
+    pub(super) fn range(
+        &self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Result<Records<'_>, StorageError> {
+        let has = |bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]| {
+            RangeBounds::<[u8]>::contains(&bounds, key)
+        };
+        let start = self.partition_point(|key| !has((from, Bound::Unbounded), key))?;
+        let end = self.partition_point(|key| has((Bound::Unbounded, to), key))?;
+        Ok(Records { run: self, left: start..end })
+    }
+}
+
+/// A cursor over a part of a run.
+pub(super) struct Records<'s> {
+    run: &'s Run,
+    left: Range<usize>,
+}
+
+impl<'s> Records<'s> {
+    pub(super) fn next(&mut self, order: Order) -> Result<Option<Record<'s>>, StorageError> {
+        let at = if order == Order::Ascending { self.left.next() } else { self.left.next_back() };
+        at.map(|at| self.run.record(at)).transpose()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_flipped_bit_goes_unnoticed() {
+        let writes = [Write::put(Table::Keys, "a", "1"), Write::delete(Table::Keys, "b")];
+        let (intact, _) = encode(&writes, Spool::new(Swap::default()));
+        let read = |bytes| Segment { bytes, records: 3..5 }.read().ok();
+        assert_eq!(read(intact.clone()), Some(writes.map(|it| (it.key, it.value)).to_vec()));
+        for bit in 0..8 * intact.len() {
+            let mut bytes = intact.to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(read(bytes.into()), None, "bit {bit}");
+        }
+    }
+}
