@@ -103,6 +103,22 @@ follow_helm_page() {
         /```$/ { code = 0 } inside && code; /```sh$/ { code = 1 }' "$repository/docs/helm.md" | grep . || echo false)"
 }
 
+revoke_a_client() {
+    local file serial pods
+    local call=(on 1 "$etcdctl" --endpoints mainstay.store.svc:2379 --cacert "$dir/ca.crt"
+        --cert "$dir/shop.crt" --key "$dir/shop.key" get a)
+    must "a client" change --set 'tls.clients={shop}' --wait
+    for file in crt key; do
+        kn get secret mainstay-client-shop -o "jsonpath={.data.tls\\.$file}" |
+            base64 -d >"$dir/shop.$file"
+    done
+    like "its certificate is accepted" 'permission denied' "$("${call[@]}" 2>&1)"
+    serial=$(openssl x509 -in "$dir/shop.crt" -noout -serial) pods=$(pod_ids mainstay-{0,1,2})
+    must "a revocation" change --set-string "tls.revoked={${serial#*=}}" --wait
+    must "the certificate is rejected" until_true 180 eval '[[ $("${call[@]}" 2>&1) = *revoked* ]]'
+    same "a revocation restarts no member" "$pods" "$(pod_ids mainstay-{0,1,2})"
+}
+
 step_chart() {
     local file before pods lost_at install=(install mainstay "$chart" --set "image=$image" --wait)
     NO_SKIP=1 needs "the chart" helm minio mc || return
@@ -122,6 +138,7 @@ step_chart() {
     on 1 systemd-run --unit=writer bash -c "$(declare -f write_for_ever)"'; write_for_ever "$@"' - \
         "$etcdctl" --endpoints mainstay.store.svc:2379 --cacert "$dir/ca.crt" \
         --cert "$dir/tls.crt" --key "$dir/tls.key"
+    revoke_a_client
     before=$(certificates)
 
     survives "the archive" 3 change --wait \
