@@ -73,8 +73,13 @@ func search(program string, megabytes int, load workload) {
 		most = size
 	}
 	member, carried, bound, code := start(program, megabytes), 0, "at least ", 0
+	// A server without a limit would otherwise have to load the keys of every step.
+	triesMost := !*check && load.restarts && most > connectionsMax
+	if triesMost && member.verify(load.grow(member, 0, most)) == nil {
+		carried = most
+	}
 	for ; carried < most; size = min(size+size/4, most) {
-		if load.restarts && carried > 0 {
+		if load.restarts && (carried > 0 || triesMost) {
 			member.stop()
 			for _, client := range append(member.clients, member.admin) {
 				client.Close()

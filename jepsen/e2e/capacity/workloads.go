@@ -30,8 +30,8 @@ var workloads = []workload{
 	{"sessions", 300, 900, connectionsMax, false, sessions},
 	{"lists", 50, 500, connectionsMax, false, lists},
 	{"logins", 300, 500, connectionsMax, true, logins},
-	{"deletion", 30000, 60000, 4000000, true, deletion(0)},
-	{"long-keys", 4000, 8000, 4000000, true, deletion(1000)},
+	{"deletion", 30000, 60000, 2000000, true, deletion(0)},
+	{"long-keys", 4000, 20000, 400000, true, deletion(1000)},
 }
 
 // join adds clients until there are `to`, and calls work once for each new one.
