@@ -15,13 +15,11 @@ use bytes::Bytes;
 use crate::Disk;
 use crate::files::Files;
 
-/// The free space that spools leave on a disk. With less, a member could raise NOSPACE.
+/// The free space that spools should leave on a disk. With less, a member could raise NOSPACE.
 pub const RESERVE_BYTES: u64 = 128 << 20;
 
 /// How much a spool with a file collects for one write.
 const WRITE_BYTES: usize = 1 << 20;
-
-const OVERFLOW_BYTES_MIN: usize = 24 << 20;
 
 /// Where and when data leaves the heap. With the default, it never does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,8 +28,15 @@ pub struct Swap {
     pub dir: Option<PathBuf>,
     /// Data up to this size stays on the heap.
     pub heap_bytes: usize,
-    /// The space that must stay free in addition to [`RESERVE_BYTES`].
+    /// The space that must stay free.
     pub spare_bytes: u64,
+}
+
+impl Swap {
+    /// Returns the most that should stay on the heap even if the disk is nearly full.
+    pub fn heap_bytes_max(&self) -> usize {
+        (16 * self.heap_bytes).max(24 << 20)
+    }
 }
 
 /// An append-only buffer. Its methods may wait for the disk.
@@ -58,7 +63,7 @@ impl Spool {
 
     /// Returns `true` if the disk has refused the data, and it is far too large for the heap.
     pub fn overflows(&self) -> bool {
-        self.is_refused && self.end() > OVERFLOW_BYTES_MIN.max(16 * self.swap.heap_bytes)
+        self.is_refused && self.end() > self.swap.heap_bytes_max()
     }
 
     /// Appends `bytes`.
@@ -77,7 +82,7 @@ impl Spool {
 
     fn write(&mut self) -> io::Result<()> {
         let dir = self.swap.dir.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        if Files.free_bytes(dir)? < RESERVE_BYTES + self.swap.spare_bytes + self.tail.len() as u64 {
+        if Files.free_bytes(dir)? < self.swap.spare_bytes + self.tail.len() as u64 {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let file = match &mut self.file {

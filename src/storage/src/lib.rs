@@ -106,7 +106,7 @@ pub use flush::FlushJob;
 pub use lmdb::{Closing, closing};
 use lmdb::{Lmdb, RawTxn};
 use mainstay_runtime::buggify;
-use mainstay_runtime::swap::Swap;
+use mainstay_runtime::swap::{RESERVE_BYTES, Swap};
 use mainstay_types::{Index, LogPosition};
 use outcome::Running;
 pub use outcome::TxnOutcome;
@@ -598,7 +598,11 @@ impl OpenStore {
     fn swap(&self) -> Swap {
         // A defragmentation may delete the environment's own directory at any time.
         let dir = self.read().lmdb.dir().parent().map(Path::to_owned);
-        Swap { dir, heap_bytes: self.cache_bytes.load(Ordering::Relaxed) / 2, spare_bytes: 0 }
+        Swap {
+            dir,
+            heap_bytes: self.cache_bytes.load(Ordering::Relaxed) / 2,
+            spare_bytes: RESERVE_BYTES,
+        }
     }
 
     /// Collects the current sizes and limits for a write transaction.

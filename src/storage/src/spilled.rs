@@ -71,9 +71,14 @@ impl Spilled {
             if !runs.last().is_some_and(precedes) {
                 runs.push(Run::default());
             }
-            let (bytes, heap_bytes) = encode(&writes, Spool::new(self.swap.clone()));
+            let mut swap = self.swap.clone();
+            // The entry is committed, so the disk's reserve is better than an OOM kill.
+            if self.heap_bytes > swap.heap_bytes_max() {
+                swap.spare_bytes = 0;
+            }
+            swap.heap_bytes = swap.heap_bytes.saturating_sub(self.heap_bytes);
+            let (bytes, heap_bytes) = encode(&writes, Spool::new(swap));
             self.heap_bytes += heap_bytes;
-            self.swap.heap_bytes = self.swap.heap_bytes.saturating_sub(heap_bytes);
             // The commit of these writes needs disk space too.
             self.swap.spare_bytes += bytes.len() as u64;
             let run = runs.last_mut().expect("there is one");
@@ -217,6 +222,15 @@ impl<'s> Records<'s> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_heap_stays_bounded_on_a_disk_that_has_only_its_reserve() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let swap = Swap { dir: Some(dir.path().into()), heap_bytes: 0, spare_bytes: 1 << 62 };
+        let mut spilled = Spilled::new(swap);
+        (0..30).for_each(|key| spilled.push(Write::delete(Table::Keys, vec![key; 1 << 20])));
+        assert_eq!(spilled.heap_bytes >> 20, 24);
+    }
 
     #[test]
     fn no_flipped_bit_goes_unnoticed() {
