@@ -16,7 +16,13 @@ PUT = {"request_put": {"key": b64("other")}}
 CASES = {
     "a range": (60_000, 1000, 0, "kv/deleterange", RANGE),
     "a lease": (600, 100_000, 1, "lease/revoke", {"ID": 1}),
-    "a transaction": (200_000, 20, 50, "kv/txn", {"success": [{"request_delete_range": RANGE}, PUT]}),
+    "a transaction": (
+        200_000,
+        20,
+        50,
+        "kv/txn",
+        {"success": [{"request_delete_range": RANGE}, PUT]},
+    ),
 }
 
 

@@ -2,8 +2,8 @@
 //!
 //! One request may delete hundreds of thousands of keys. Handling each event must block neither the
 //! hub's lock nor a serving thread. So the thread that reads the history encodes all these events
-//! back to back, and each watcher gets a part of the result. A buffer that is too large for the heap
-//! is a temporary file.
+//! back to back, and each watcher gets a part of the result. A buffer that is too large for the
+//! heap is a temporary file.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
