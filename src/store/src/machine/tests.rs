@@ -302,7 +302,7 @@ fn an_entry_that_may_take_long_is_left_to_somebody_else_and_does_the_same_there(
     assert_eq!((done, applied.outcomes.len(), applied.position), (1, 1, entries[0].position()));
     assert_eq!(world.machine().apply_inline(&entries[1..]).1, 0);
     let applied = world.machine().apply(&entries[1..2]);
-    assert!(matches!(&applied.events[0].1, Changes::Listed(events) if events.len() == 3000));
+    assert!(matches!(&applied.events[0].1, Changes::Unlisted(it) if it.keys == 3000));
     assert_eq!(world.machine().apply_inline(&entries[2..]).1, 1);
     world.machine().check();
 }

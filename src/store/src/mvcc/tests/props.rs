@@ -584,7 +584,7 @@ fn a_transaction_that_only_reads_holds_little_of_a_large_response() {
 }
 
 #[test]
-fn a_very_long_deletion_has_the_events_of_its_history() {
+fn a_very_long_deletion_leaves_its_events_to_the_history() {
     let mut member = Member::new();
     let name = |n: u32| bytes(&format!("k{n:05}"));
     for first in (0..10_000).step_by(1000) {
@@ -605,8 +605,14 @@ fn a_very_long_deletion_has_the_events_of_its_history() {
     let history = member.store().history(Revision(12), Budget::default()).expect("it is readable");
     let told = &history.revisions[0].1;
     assert_eq!((history.revisions.len(), told.len()), (1, 8001));
-    assert_eq!(events, *told);
-    assert!(matches!(&told[8000], Event::Delete { key, .. } if *key == name(8999)));
+    assert!(events.is_empty(), "the writer has kept the events");
+    for (sub, n) in (1..).zip(1000..9000) {
+        let prev = Some(mainstay_command::RowId::new(Revision((2 + n / 1000).into()), n % 1000));
+        assert_eq!(
+            told[sub as usize],
+            Event::Delete { key: name(n), revision: Revision(12), sub, prev }
+        );
+    }
     member.store().check();
     member.restart();
     assert_eq!(member.store().live_keys(), 2000);
