@@ -115,7 +115,8 @@ revoke_a_client() {
     like "its certificate is accepted" 'permission denied' "$("${call[@]}" 2>&1)"
     serial=$(openssl x509 -in "$dir/shop.crt" -noout -serial) pods=$(pod_ids mainstay-{0,1,2})
     must "a revocation" change --set-string "tls.revoked={${serial#*=}}" --wait
-    must "the certificate is rejected" until_true 180 eval '[[ $("${call[@]}" 2>&1) = *revoked* ]]'
+    must "the certificate is rejected" until_true 180 eval '[[ $("${call[@]}" 2>&1) != *denied* ]]'
+    like "a member says why" 'serial .* revoked' "$(for n in 0 1 2; do kn logs mainstay-$n; done)"
     same "a revocation restarts no member" "$pods" "$(pod_ids mainstay-{0,1,2})"
 }
 
