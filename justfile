@@ -106,6 +106,11 @@ bench *arguments:
 capacity *arguments:
     scripts/long/capacity "$@"
 
+# Search generated workloads for those that cost more than on etcd
+[group("measurements")]
+workloads *arguments:
+    scripts/long/workloads "$@"
+
 # Measure the pause of a migration from etcd, and of the way back
 [group("measurements")]
 migration-pause *arguments:
