@@ -14,7 +14,9 @@ from harness import Member, b64, check, dir, end, server
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 member = Member("--serving-threads=64", through=["prlimit", "--nofile=1024"])
 writer = http.client.HTTPConnection("127.0.0.1", member.port, timeout=30)
-writer.connect()
+# A connection that has sent no request would have to give way.
+writer.request("POST", "/v3/kv/put", json.dumps({"key": b64("a")}))
+writer.getresponse().read()
 idle = []
 for _ in range(1024):
     idle.append(socket.create_connection(("127.0.0.1", member.port)))
