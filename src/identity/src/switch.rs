@@ -291,13 +291,12 @@ pub fn way_back(facts: &Facts<'_>, is_released: bool) -> Step {
 }
 
 /// Decides whether a member of Mainstay may set its files aside and run an empty etcd, given that
-/// `etcd_voters` of its peers run etcd. `digest` is the one that its export would have. With
+/// some member of its cluster runs etcd. `digest` is the one that its export would have. With
 /// `is_current`, a leader has confirmed that `history` has all writes.
 ///
 /// It must not if the others were rolled back, because it then has the only copy of later writes.
 pub fn may_follow_etcd(
     facts: &Facts<'_>,
-    etcd_voters: usize,
     history: &History,
     digest: u64,
     is_current: bool,
@@ -309,10 +308,9 @@ pub fn may_follow_etcd(
     let is_older = |it: Promise| it.digest == digest && history.last < it.attempt.start();
     let has_returned = |it: &Status| matches!(it.ballot.stage, Stage::Returned(it) if is_older(it));
     let is_unused = history.writes == 0 && facts.own.ballot.stage == Stage::Untouched;
-    // A silent voter may have later writes, so an empty etcd must not complete a quorum without it.
-    let voters = facts.voters.len();
-    let is_alone = (etcd_voters > voters / 2 || etcd_voters + 1 == voters)
-        && facts.present.iter().all(|it| it.runs_etcd || it.member == facts.own.member);
+    // We do not wait for silent peers, because etcd on this disk would not either: it would restore
+    // the quorum. As in etcd, that loses writes if the other member of that quorum lacks them.
+    let is_alone = facts.present.iter().all(|it| it.runs_etcd || it.member == facts.own.member);
     // A member that is on its way back has a better directory for etcd.
     let is_returning = facts.own.attempt.is_some() || facts.own.exported.is_some();
     let has_nothing = (has_had_no_leader && is_alone)

@@ -109,9 +109,9 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         let history = report(&local).history.expect("a running member has one");
         let facts = round.facts(applied, /* is_late */ true);
         let digest = export::digest(local.reader());
-        let outcome = match may_follow_etcd(&facts, minors.len(), &history, digest, is_current) {
+        let outcome = match may_follow_etcd(&facts, &history, digest, is_current) {
             true => usable,
-            false => Err("it, or a member that is down, may have writes that they lack".to_owned()),
+            false => Err("it may have writes that they lack".to_owned()),
         };
         let follow = |()| {
             let staged = export::stage_empty(&*disk, paths, ids, minor);
