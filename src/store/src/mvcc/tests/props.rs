@@ -254,6 +254,10 @@ impl World {
         let (got, events) = self.member.apply(op.clone());
         assert_eq!(got, expected, "{op:?}");
         let expected = self.model.history(before + 1).expect("what is new is not compacted");
+        // A writer that has spilled leaves its events to the history.
+        if events.is_empty() && expected.len() > 2000 {
+            return self.history(before + 1, Budget::default());
+        }
         assert_eq!(events.len(), expected.len(), "{op:?}: {events:?}");
         for (event, row) in events.iter().zip(expected) {
             assert_eq!(plain(event), (row.main, row.sub, row.tombstone, row.kv));
