@@ -74,8 +74,9 @@ impl Spool {
         }
     }
 
-    fn swap_out(&mut self) {
-        if self.end() > self.swap.heap_bytes && self.write().is_err() {
+    /// Writes the collected bytes, after which [`Spool::overflows`] also holds for `finish`.
+    pub fn swap_out(&mut self) {
+        if !self.tail.is_empty() && self.end() > self.swap.heap_bytes && self.write().is_err() {
             self.is_refused |= self.swap.dir.take().is_some();
         }
     }
@@ -92,6 +93,16 @@ impl Spool {
         file.write_all(&self.tail)?;
         // Only clean pages can be evicted, and after a failed writeback we would read zeros.
         file.sync_data()?;
+        // Some readers send the mapped bytes unseen, so check now what an eviction would bring.
+        let mut stored = vec![0; self.tail.len().min(WRITE_BYTES)];
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&*file, self.written as u64, None, rustix::fs::Advice::DontNeed)?;
+        for (at, part) in (self.written..).step_by(WRITE_BYTES).zip(self.tail.chunks(WRITE_BYTES)) {
+            file.read_exact_at(&mut stored[..part.len()], at as u64)?;
+            if !stored.starts_with(part) {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+        }
         self.written += std::mem::take(&mut self.tail).len();
         Ok(())
     }
@@ -120,6 +131,16 @@ impl Spool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_misdirected_write_is_not_served() {
+        let dir = tempfile::tempdir().expect("created");
+        let mut spool = Spool::new(Swap { dir: Some(dir.path().into()), ..Swap::default() });
+        let file = spool.file.insert(tempfile::tempfile().expect("created"));
+        io::Seek::seek_relative(file, 1).expect("moved");
+        spool.push(b"events");
+        assert_eq!(spool.finish().0, "events");
+    }
 
     #[test]
     fn the_content_is_the_same_whenever_the_disk_fills_up() {
