@@ -35,7 +35,8 @@ pub(super) struct Bulk<W = Bytes> {
 struct Summary {
     revision: Revision,
     swap: Swap,
-    last_key: Bytes,
+    /// The lowest and the highest key.
+    hull: Option<[Bytes; 2]>,
     /// Whether there is a put, or a key out of ascending order. If not, each watcher's events are
     /// contiguous and can be found by binary search.
     is_mixed: bool,
@@ -85,17 +86,22 @@ impl Bulk<Spool> {
 
     /// Appends the next event of the revision.
     pub(crate) fn push(&mut self, event: &Event) {
-        let Self { wire, entries, summary } = self;
-        summary.is_cut_off |= wire.overflows() || entries.overflows();
-        if summary.is_cut_off {
-            [*wire, *entries] = [Swap::default(), Swap::default()].map(Spool::new);
+        let (summary, key) = (&mut self.summary, event.key());
+        summary.is_mixed |= summary.hull.as_ref().is_some_and(|[_, highest]| highest >= key);
+        match summary.hull.get_or_insert_with(|| [key.clone(), key.clone()]) {
+            [lowest, _] if key < lowest => *lowest = key.clone(),
+            [_, highest] if key > highest => *highest = key.clone(),
+            _ => {}
+        }
+        if self.cut_off_if_too_large() {
             return;
         }
+        let Self { wire, entries, summary } = self;
         if matches!(event, Event::Put { .. }) {
             summary.puts.insert(entries.end() / ENTRY_BYTES, Arc::new(Encoded::new(event)));
         }
-        summary.is_mixed |= !summary.puts.is_empty() || summary.last_key >= event.key();
-        (summary.revision, summary.last_key) = (event.revision(), event.key().clone());
+        summary.is_mixed |= !summary.puts.is_empty();
+        summary.revision = event.revision();
         let mut encoded = BytesMut::with_capacity(event.key().len() + 32);
         let (at, key) = (wire.end(), append(event, &mut encoded));
         let key = at + key.start..at + key.end;
@@ -104,8 +110,22 @@ impl Bulk<Spool> {
             .push(Entry { at, key, sub: event.sub(), prev: event.prev() }.encode().as_flattened());
     }
 
-    pub(crate) fn finish(self) -> Arc<Bulk> {
-        let mut summary = Summary { last_key: Bytes::new(), ..self.summary };
+    /// Returns `true` if the events are dropped.
+    fn cut_off_if_too_large(&mut self) -> bool {
+        if self.wire.overflows() || self.entries.overflows() {
+            [self.wire, self.entries] = [Swap::default(), Swap::default()].map(Spool::new);
+            self.summary.is_cut_off = true;
+        }
+        self.summary.is_cut_off
+    }
+
+    pub(crate) fn finish(mut self) -> Arc<Bulk> {
+        self.wire.swap_out();
+        self.entries.swap_out();
+        // The hull's keys may keep larger buffers alive, so it stays only if it is needed.
+        let is_cut_off = self.cut_off_if_too_large();
+        let mut summary =
+            Summary { hull: self.summary.hull.filter(|_| is_cut_off), ..self.summary };
         summary.cost = summary.puts.values().map(|put| put.cost()).sum();
         let [wire, entries] = [self.wire, self.entries].map(|spool| {
             let (bytes, heap_bytes) = spool.finish();
@@ -143,7 +163,11 @@ impl Bulk {
             !is_filtered && spec.range.contains(key(&entries[*at]))
         };
         let mut part = 0..entries.len();
-        let may_share = if self.summary.is_mixed {
+        let may_share = if let Some([lowest, highest]) = &self.summary.hull {
+            // The events are dropped, which matters only if the watcher could want one.
+            let first = lowest.max(spec.range.start());
+            first <= highest && spec.range.contains(first)
+        } else if self.summary.is_mixed {
             *steps += part.len();
             part.clone().all(|at| is_wanted(&at))
         } else {
@@ -230,7 +254,7 @@ mod tests {
     #[test]
     fn without_a_disk_only_a_huge_revision_is_refused_and_never_skipped() {
         let swap = Swap { dir: Some("/dev/null".into()), ..Swap::default() };
-        for (events, is_refused) in [(10, false), (40, true)] {
+        for (events, is_refused) in [(10, false), (24, true), (40, true)] {
             let mut bulk = Bulk::new(&swap);
             for sub in 0..events {
                 let key = vec![sub; 1 << 20].into();
@@ -241,7 +265,9 @@ mod tests {
                     prev: None,
                 });
             }
-            let part = bulk.finish().part(&WatchSpec::new(KeyRange::all()), &mut 0);
+            let (bulk, elsewhere) = (bulk.finish(), WatchSpec::new(KeyRange::One("z".into())));
+            assert!(bulk.part(&elsewhere, &mut 0).is_empty());
+            let part = bulk.part(&WatchSpec::new(KeyRange::all()), &mut 0);
             assert_eq!((part.is_empty(), part.cost() == UNAFFORDABLE), (false, is_refused));
         }
     }
