@@ -96,7 +96,8 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         });
         let minors = Vec::from_iter(join_all(Vec::from_iter(probes)).await.into_iter().flatten());
         let Some(&minor) = minors.first() else { continue };
-        if tried.as_ref().is_none_or(|(known, _)| *known != minor) {
+        // A failure is not final, because the operator may install etcd meanwhile.
+        if tried != Some((minor, Ok(()))) {
             let (worker, launcher) = (member.runtime().worker("switch"), launcher.clone());
             let result = worker.ask(move || launcher.try_settings(minor)).await;
             tried = result.map(|it| (minor, it.map_err(|it| format!("etcd 3.{minor}: {it}"))));
