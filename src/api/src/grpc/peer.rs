@@ -289,9 +289,8 @@ impl Peer for PeerApi {
         let (ttl, granted_ttl) = found.map_or((-1, 0), |(millis, lease)| {
             (i64::try_from(millis / 1000).unwrap_or(i64::MAX), lease.granted_seconds)
         });
-        let reader = self.local.reader();
-        let keys = if request.keys && ttl >= 0 { reader.lease_keys(id) } else { Ok(Vec::new()) };
-        let keys = keys.map_err(|damage| Status::data_loss(damage.to_string()))?;
+        // Each member lists the keys from its own store, within its client's budget.
+        let keys = Vec::new();
         Ok(Response::new(wire::ForwardLeaseTimeToLiveResponse { ttl, granted_ttl, keys }))
     }
 
