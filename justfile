@@ -106,6 +106,11 @@ bench *arguments:
 capacity *arguments:
     scripts/long/capacity "$@"
 
+# Measure how much of the put rate the audit log costs
+[group("measurements")]
+audit-cost *arguments:
+    scripts/long/audit-cost "$@"
+
 # Search generated workloads for those that cost more than on etcd
 [group("measurements")]
 workloads *arguments:

@@ -1,8 +1,11 @@
 //! Builds the JSON of audit lines. Fields keep their order, and parts can be formatted in advance.
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
+use std::io::Write as _;
+use std::time::Duration;
 
 use mainstay_command::{KeyRange, RangeEnd};
+use mainstay_runtime::timestamp;
 
 /// Longer names and messages are cut, because a client without a login can choose them.
 const TEXT_BYTES_MAX: usize = 1024;
@@ -43,7 +46,7 @@ impl Fields {
     #[must_use]
     pub fn number(self, name: &str, value: impl Display) -> Self {
         let mut this = self.raw(&[",\"", name, "\":"]);
-        std::io::Write::write_fmt(&mut this.0, format_args!("{value}")).expect("it is a vector");
+        write!(this.0, "{value}").expect("it is a vector");
         this
     }
 
@@ -89,9 +92,43 @@ impl Fields {
     }
 }
 
+/// Formats times, and computes the date only once per second.
+#[derive(Default)]
+pub(super) struct Clock {
+    second: Option<u64>,
+    text: Vec<u8>,
+}
+
+impl Clock {
+    /// Returns the same text as [`timestamp`].
+    pub(super) fn show(&mut self, now: Duration) -> &[u8] {
+        if self.second.replace(now.as_secs()) != Some(now.as_secs()) {
+            self.text = timestamp(now).into();
+        }
+        let mut micros = now.subsec_micros();
+        for digit in self.text.iter_mut().rev().skip("Z".len()).take(6) {
+            (*digit, micros) = (b'0' + (micros % 10) as u8, micros / 10);
+        }
+        &self.text
+    }
+}
+
 /// Appends a whole line to `text`.
-pub(super) fn line(text: &mut String, time: &str, number: u64, parts: [&Fields; 2]) {
-    write!(text, "{{\"time\":\"{time}\",\"line\":{number}").expect("a string takes all text");
-    text.extend(parts.map(|it| std::str::from_utf8(&it.0).expect("it consists of strings")));
-    text.push_str("}\n");
+pub(super) fn line(text: &mut Vec<u8>, time: &[u8], number: u64, [common, own]: [&Fields; 2]) {
+    [b"{\"time\":\"", time, b"\",\"line\":"].iter().for_each(|it| text.extend_from_slice(it));
+    write!(text, "{number}").expect("it is a vector");
+    [&common.0[..], &own.0, b"}\n"].iter().for_each(|it| text.extend_from_slice(it));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_clock_shows_each_time_also_after_a_jump_back() {
+        let mut clock = Clock::default();
+        for now in [0, 999_999, 1_000_000, 1_123_456, 1_000_007, 5].map(Duration::from_micros) {
+            assert_eq!(clock.show(now), timestamp(now).as_bytes());
+        }
+    }
 }

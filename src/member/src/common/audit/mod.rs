@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_command::{KeyRange, Op, Outcome, RangeEnd};
 use mainstay_config::AuditSettings;
-use mainstay_runtime::{Executor, LogLimit, Runtime, timeout, timestamp};
+use mainstay_runtime::{Executor, LogLimit, Runtime, timeout};
 use tokio::sync::{Notify, oneshot};
 
 pub use self::json::Fields;
@@ -31,8 +31,10 @@ use super::error::ServeError;
 /// Lines are dropped while this many bytes wait for the output.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 
-/// Outside strict mode, the lines of this long share one write.
-const BATCH_TIME: Duration = Duration::from_millis(10);
+/// Outside strict mode, the lines of this long share one write, up to about `BATCH_BYTES`. Each
+/// write wakes two threads, which costs more than formatting dozens of lines.
+const BATCH_TIME: Duration = Duration::from_millis(100);
+const BATCH_BYTES: usize = 96 << 10;
 
 /// How long a request in strict mode, or the end of the process, waits for the output.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -52,7 +54,9 @@ struct Log {
     reads: Vec<KeyRange>,
     ignored: Vec<KeyRange>,
     queue: Mutex<Queue>,
+    /// Signals the first line of a batch, and that the batch must not wait any longer.
     filled: Notify,
+    due: Notify,
 }
 
 #[derive(Default)]
@@ -60,11 +64,12 @@ struct Queue {
     batch: Batch,
     last_number: u64,
     lost: u64,
+    clock: json::Clock,
 }
 
 #[derive(Default)]
 struct Batch {
-    text: String,
+    text: Vec<u8>,
     lines: u64,
     /// They get a message if the batch was written.
     waiters: Vec<oneshot::Sender<()>>,
@@ -82,6 +87,7 @@ impl Audit {
             ignored: settings.ignored.iter().map(|it| with_prefix(it)).collect(),
             queue: Mutex::default(),
             filled: Notify::new(),
+            due: Notify::new(),
         });
         drop(runtime.spawn(Executor::Serve, "audit", log.clone().write_batches(output)));
         let audit = Self(Some(log));
@@ -165,18 +171,21 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Log {
     fn push(&self, fields: &Fields, waiter: Option<oneshot::Sender<()>>) {
-        let time = timestamp(self.runtime.wall());
-        let Queue { batch, last_number, lost } = &mut *lock(&self.queue);
+        let now = self.runtime.wall();
+        let Queue { batch, last_number, lost, clock } = &mut *lock(&self.queue);
         *last_number += 1;
         if batch.text.len() >= QUEUE_BYTES_MAX {
             *lost += 1;
             return;
         }
-        json::line(&mut batch.text, &time, *last_number, [&self.common, fields]);
+        json::line(&mut batch.text, clock.show(now), *last_number, [&self.common, fields]);
         batch.waiters.extend(waiter);
         batch.lines += 1;
         if batch.lines == 1 {
             self.filled.notify_one();
+        }
+        if self.is_strict || !batch.waiters.is_empty() || batch.text.len() >= BATCH_BYTES {
+            self.due.notify_one();
         }
     }
 
@@ -193,11 +202,9 @@ impl Log {
         let problems = LogLimit::new(&self.runtime, Duration::from_secs(60));
         loop {
             self.filled.notified().await;
-            if !self.is_strict {
-                self.runtime.sleep(BATCH_TIME).await;
-            }
+            let _ = timeout(&self.runtime, BATCH_TIME, self.due.notified()).await;
             let Batch { text, lines, waiters } = std::mem::take(&mut lock(&self.queue).batch);
-            let written = worker.ask(move || (output(text.as_bytes()), output));
+            let written = worker.ask(move || (output(&text), output));
             let Some((result, returned)) = written.await else { return };
             output = returned;
             match result {
