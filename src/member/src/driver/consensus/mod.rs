@@ -349,7 +349,8 @@ impl Consensus {
         Ok((status.peers.get(&of).map(|peer| peer.matched), status.commit))
     }
 
-    /// Warns if this leader's heartbeats are more than one interval late. The message is etcd's.
+    /// Warns if this leader's heartbeats are more than one interval late. The message begins like
+    /// etcd's. That one blames the disk, but our heartbeats wait for no sync.
     pub(super) fn note_late_heartbeats(&self, late: Duration, interval: Duration) {
         if late <= interval || self.node.role() != Role::Leader {
             return;
@@ -362,7 +363,7 @@ impl Consensus {
                 expected_duration = ?(interval * 2),
                 exceeded_duration = ?(late - interval),
                 "leader failed to send out heartbeat on time; took too long, leader is overloaded \
-                 likely from slow disk"
+                 or was paused; check its CPU and memory"
             );
         }
     }
