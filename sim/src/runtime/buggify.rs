@@ -257,7 +257,7 @@ pub const SITES: &[&str] = &[
     "raft_checks_itself",
     "range_is_read_later",
     "read_chunk_is_short",
-    "read_counts_by_walking",
+    "read_counts_one_bucket",
     "read_sorts_few_keys",
     "read_takes_few_bytes",
     "read_takes_one_key",

@@ -8,10 +8,13 @@
 
 use std::cmp::Reverse;
 
+use bytes::Bytes;
 use mainstay_command::{CompareTarget, KeyRange, Op, Put, Txn, TxnOp};
 
 use super::Store;
 use super::read_view::{Direction, Flow, bounds_after};
+use super::scan::BATCH_KEYS;
+use super::store::Published;
 
 /// The size of a tombstone's row and index entry, without the key.
 const DELETED_KEY_BYTES: usize = 96;
@@ -68,7 +71,11 @@ pub struct CostWalk {
     /// The ranges that are still to be scanned, as a stack. The last one is next.
     ranges: Vec<(KeyRange, Action)>,
     /// The last visited key of the current range. The next step resumes after it.
-    after: Option<Vec<u8>>,
+    after: Option<Bytes>,
+    /// The number of visited keys of the current range.
+    passed: usize,
+    /// Whether the command has a put, after which deletions may have to visit every tombstone.
+    has_put: bool,
     /// The highest key counted as deleted so far. Keys up to it are skipped, so that overlapping
     /// delete ranges are not counted twice.
     deleted: Vec<u8>,
@@ -108,6 +115,7 @@ impl CostWalk {
     /// Adds a put with `ignore_value`, which copies the key's stored value. Other puts cost nothing
     /// extra.
     fn add_put(&mut self, put: &Put) {
+        self.has_put = true;
         if put.ignore_value {
             self.ranges.push((KeyRange::One(put.key.clone()), Action::CopyValue));
         }
@@ -162,7 +170,7 @@ impl CostWalk {
     /// Scans about `bytes` more, and adds to the cost. Unless `may_wait` is set, it stops before a
     /// range that has a deferred deletion.
     fn step(&mut self, store: &Store, bytes: usize, may_wait: bool) {
-        let Self { ranges, after, deleted, cost } = self;
+        let Self { ranges, after, passed, has_put, deleted, cost } = self;
         let end = cost.read_bytes + bytes;
         while cost.read_bytes < end
             && let Some((range, action)) = ranges.last()
@@ -171,7 +179,15 @@ impl CostWalk {
             if !may_wait && store.is_deferred(range) {
                 return;
             }
-            let (entered, start) = (store.inner.enter_with(published), after.take());
+            let Published { counts, revision, .. } = &*published;
+            // Skip tombstones only where the command will: after each full batch.
+            let skips =
+                passed.is_multiple_of(BATCH_KEYS) && !(*has_put && *action == Action::Delete);
+            let skip = |it: Bytes| {
+                if skips { counts.skip_empty(&it, Direction::Up, *revision) } else { it }
+            };
+            let start = after.take().map(skip);
+            let entered = store.inner.enter_with(published);
             let view = entered.read_view(entered.revision);
             let (from, to) = bounds_after(range, start.as_deref(), Direction::Up);
             cost.read_bytes += PASSED_KEY_BYTES;
@@ -193,14 +209,16 @@ impl CostWalk {
                     }
                     Action::Delete | Action::CompareState => {}
                 }
-                let pauses = cost.read_bytes >= end && matches!(range, KeyRange::Span { .. });
-                *after = pauses.then(|| key.to_vec());
+                *passed += 1;
+                let pauses = (cost.read_bytes >= end || passed.is_multiple_of(BATCH_KEYS))
+                    && matches!(range, KeyRange::Span { .. });
+                *after = pauses.then(|| Bytes::copy_from_slice(key));
                 Ok(if pauses { Flow::Stop } else { Flow::Go })
             });
             // Move on if the range is finished or damaged. Running the command will report the
             // damage.
             if walked.is_err() || after.is_none() {
-                *after = None;
+                (*after, *passed) = (None, 0);
                 ranges.pop();
             }
         }

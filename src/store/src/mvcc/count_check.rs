@@ -111,7 +111,8 @@ mod tests {
     ) -> Result<(), Corruption> {
         let name = |n: u32| format!("{n:02}").into_bytes();
         let fences = (0..10).map(|n| (if n == 0 { vec![] } else { name(n * 10) }, 10));
-        let counts = Counts::load(fences.map(|(fence, live)| (fence.into(), live)));
+        let counts =
+            Counts::load(fences.map(|(fence, live)| (fence.into(), live)), Default::default());
         let (first, last) = (name(from), name(to));
         let lower = if from == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
         let upper = if to > 99 { Bound::Unbounded } else { Bound::Excluded(&last[..]) };

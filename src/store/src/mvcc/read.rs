@@ -109,6 +109,7 @@ impl Store {
         let published = self.inner.published();
         let bytes_max = buggify!("read_takes_few_bytes", 1, bytes_max);
         on_compaction.check(at, published.compact)?;
+        scan.skip_empty(&published.counts, at);
         let count_check = scan.count_check(request, &published.counts);
         let entered = self.inner.enter_with(published);
         let read_view = ReadView { count_check: Some(&count_check), ..entered.read_view(at) };
@@ -328,7 +329,7 @@ impl Begun {
         // empty chunk, so that the caller calls again.
         let (count, more) = self.total.as_mut().expect("the walk is done");
         for _ in 0..CHUNK_BATCHES {
-            if let Some(count) = count.step(store, &request.range, at, on_compaction)? {
+            if let Some(count) = count.step(store, (at, self.scan.rows), on_compaction)? {
                 return Ok(RangeChunk::End { count, more: *more });
             }
         }
@@ -351,8 +352,8 @@ impl Begun {
             Some((counting, now)) if request.count_only || self.scan.full() => {
                 Count::at(&request.range, at, &counting.since, *now)
             }
-            None if self.scan.full() => Count::walk(&request.range, self.scan.rows),
-            _ => Count::Done(self.scan.seen),
+            None if self.scan.full() => Count::walk(&request.range),
+            _ => Count::done(self.scan.seen),
         }
     }
 }

@@ -137,7 +137,7 @@ pub(super) struct ReadView<'v, 's> {
     pub rows: u32,
     /// The compact revision when the view was taken.
     pub compact: Option<Revision>,
-    /// The expected key counts per bucket. If set, `walk_living` checks them to detect lost keys.
+    /// The expected key counts per bucket. If set, walks check them to detect lost keys.
     pub count_check: Option<&'v CountCheck>,
 }
 
@@ -188,6 +188,11 @@ impl<'v> ReadView<'v, '_> {
         }
     }
 
+    /// Returns the first row that is too new to be visible.
+    fn end(&self) -> RowId {
+        RowId::new(self.at, self.rows)
+    }
+
     /// Returns a key if it exists at the read view's revision.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<Found<'v>>, Corruption> {
         match self.state(key)? {
@@ -199,10 +204,14 @@ impl<'v> ReadView<'v, '_> {
     /// Follows a key's history back from its newest `state` to the read view's revision. Returns
     /// `None` if the key did not exist then.
     pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Corruption> {
-        let end = RowId::new(self.at, self.rows);
+        let end = self.end();
         if state.id < end {
             let KeyState { id, create, version, lease, .. } = *state;
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
+        }
+        // The key was created later, and has no row from before that.
+        if state.create > self.at && state.chain.depth + 1 == state.version.cast_unsigned() {
+            return Ok(None);
         }
         let beyond = |id: &&RowId| **id >= end;
         // Skip-list search: take the longest link that still lands on a row too new to be visible.
@@ -381,11 +390,16 @@ impl<'v> ReadView<'v, '_> {
 
     /// Counts the existing keys of a range with a walk.
     pub(super) fn count(&self, range: &KeyRange) -> Result<u64, Corruption> {
-        let mut count = 0;
-        self.walk_living(range, None, Direction::Up, usize::MAX, |_, _| {
-            count += 1;
+        let ((from, to), mut count) = (range.bounds(), 0);
+        let mut audit = Audit::new(self.count_check, Direction::Up);
+        self.walk(from, to, Direction::Up, |key, state| {
+            audit.see(key, !state.tombstone)?;
+            // Updates do not matter, so a key that has existed throughout needs no row.
+            let is_older = !state.tombstone && RowId::new(state.create, ALL_ROWS) <= self.end();
+            count += u64::from(is_older || self.resolve(&state)?.is_some());
             Ok(Flow::Go)
         })?;
+        audit.end()?;
         Ok(count)
     }
 }

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use mainstay_command::{KeyRange, KeyValue, Range, SortOrder, SortTarget};
+use mainstay_types::Revision;
 
 use super::count_check::CountCheck;
 use super::counts::Counts;
@@ -80,9 +81,11 @@ impl Scan {
         }
     }
 
-    /// Starts a walk that only counts.
-    pub(super) fn counting(request: &Range, rows: u32) -> Self {
-        Self { rows, discard: true, want: usize::MAX, ..Self::new(request, 0) }
+    /// Skips the tombstones that lie ahead. The counts cannot tell them within a revision.
+    pub(super) fn skip_empty(&mut self, counts: &Counts, at: Revision) {
+        if let (Some(last), ALL_ROWS) = (&mut self.last, self.rows) {
+            *last = counts.skip_empty(last, self.direction, at);
+        }
     }
 
     /// Tells whether the request's limit and filters let the walk visit more than `keys` keys.

@@ -194,7 +194,7 @@ impl Store {
         if newest < revision && revision > compact.unwrap_or_default().max(FIRST) {
             return Err(Corruption::MissingRevision(revision).into());
         }
-        let counts = stored_counts(&view)?;
+        let counts = stored_counts(&view, revision)?;
         let physical_compaction = PhysicalCompaction::load(&view, compact)?;
         drop(view);
         let published = Published { revision, compact, counts, recent: Recent::new(revision) };
@@ -321,7 +321,7 @@ impl Store {
         let mut published = self.inner.published.write().expect("no writer panicked");
         publish.check(&published);
         let before = published.counts.total();
-        published.counts.apply(&publish.counts);
+        published.counts.apply(&publish.counts, publish.revision.unwrap_or(publish.base));
         let after = published.counts.total();
         assert!(
             before.checked_add_signed(gained) == Some(after),
@@ -370,7 +370,7 @@ impl Store {
         assert!(found == *revision, "the stored revision is {found}, not {revision}");
         let found = stored(META_COMPACT);
         assert!(found == *compact, "the stored compact revision is {found:?}, not {compact:?}");
-        let found = stored_counts(&view).expect("the stored counts can be decoded");
+        let found = stored_counts(&view, *revision).expect("the stored counts can be decoded");
         let total = counts.total();
         assert!(
             found.buckets().eq(counts.buckets()),
@@ -464,7 +464,7 @@ pub(super) fn revision_write(key: &'static [u8], revision: Revision) -> Write {
     Write::put(Table::Meta, Bytes::from_static(key), value)
 }
 
-fn stored_counts(view: &View<'_>) -> Result<Counts, Corruption> {
+fn stored_counts(view: &View<'_>, revision: Revision) -> Result<Counts, Corruption> {
     let mut buckets = Vec::new();
     for entry in view.try_scan(Table::Counts, Bound::Unbounded, Bound::Unbounded) {
         let (fence, stored) = entry?;
@@ -475,7 +475,7 @@ fn stored_counts(view: &View<'_>) -> Result<Counts, Corruption> {
         let fence: &[u8] = if fence[..] == [0] { &[] } else { &fence };
         buckets.push((Bytes::copy_from_slice(fence), live));
     }
-    Ok(Counts::load(buckets.into_iter()))
+    Ok(Counts::load(buckets.into_iter(), revision))
 }
 
 fn parse_revision(key: &[u8], stored: &[u8]) -> Option<Revision> {

@@ -43,8 +43,9 @@ pub(super) struct Path {
 pub(super) trait ReadViews {
     fn read_view(&self) -> ReadView<'_, '_>;
     /// Reopens the view on the same state. Called after each batch of keys, because an open view
-    /// keeps LMDB from reusing old pages.
-    fn release_view(&mut self);
+    /// keeps LMDB from reusing old pages. Returns the key after which to continue: `last`, or a
+    /// later one if only tombstones lie between them.
+    fn next_batch(&mut self, last: &[u8]) -> Bytes;
 }
 
 /// Evaluates the compares of a transaction, and of the nested ones in the chosen branch.
@@ -130,10 +131,8 @@ fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corr
             BATCH_KEYS,
             each,
         )?;
-        if after.is_none() || !all {
-            break;
-        }
-        read_views.release_view();
+        let Some(last) = after.filter(|_| all) else { break };
+        after = Some(read_views.next_batch(&last));
     }
     if any {
         return Ok(all);
@@ -345,8 +344,11 @@ impl ReadViews for StateBefore<'_> {
         self.entered.as_ref().expect("there is a view").read_view(self.at)
     }
 
-    fn release_view(&mut self) {
+    fn next_batch(&mut self, last: &[u8]) -> Bytes {
         self.entered = None;
-        self.entered = Some(self.store.enter());
+        let published = self.store.inner.published();
+        let last = published.counts.skip_empty(last, Direction::Up, self.at);
+        self.entered = Some(self.store.inner.enter_with(published));
+        last
     }
 }

@@ -105,6 +105,8 @@ pub struct Writer<'s> {
     pending: Pending,
     events: Vec<Event>,
     lease_changes: Vec<LeaseChange>,
+    /// Whether this writer has created a key, which the published counts do not have yet.
+    has_created: bool,
     /// The new compact revision and the previous one, if this entry compacts.
     compaction: Option<(Revision, Option<Revision>)>,
     lazy_delete: Option<LazyDelete>,
@@ -154,6 +156,7 @@ impl Store {
             pending: Pending::default(),
             events: Vec::new(),
             lease_changes: Vec::new(),
+            has_created: false,
             compaction: None,
             lazy_delete: None,
             spill: None,
@@ -455,6 +458,14 @@ impl Writer<'_> {
         self.spill.iter().for_each(|spill| view.include(spill.writes.clone()));
     }
 
+    /// Moves the cursor of an ascending walk over tombstones. `cost.rs` must not skip any more.
+    fn skip_empty(&self, last: &[u8]) -> Bytes {
+        if self.has_created {
+            return Bytes::copy_from_slice(last);
+        }
+        self.store.inner.published().counts.skip_empty(last, Direction::Up, self.base)
+    }
+
     /// Turns a failure into the entry's outcome. Damage also halts the store.
     fn rejected(&self, failure: Failure) -> Outcome {
         match failure {
@@ -498,6 +509,7 @@ impl Writer<'_> {
             Some(alive) => (alive.create, alive.version + 1),
             None => (main, 1),
         };
+        self.has_created |= alive.is_none();
         let kv = KeyValue {
             key: put.key.clone(),
             create_revision: create,
@@ -643,8 +655,9 @@ impl ReadViews for Writer<'_> {
         Writer::read_view(self)
     }
 
-    fn release_view(&mut self) {
-        Writer::release_view(self);
+    fn next_batch(&mut self, last: &[u8]) -> Bytes {
+        self.release_view();
+        self.skip_empty(last)
     }
 }
 

@@ -11,6 +11,9 @@
 //! restart, the counts are exactly those of the applied position, and nothing has to be counted
 //! again.
 //!
+//! Each bucket also knows since which revision it has had the same keys. So reads can skip buckets
+//! that have only tombstones, and counts at older revisions can skip those without a change.
+//!
 //! The places of the fences differ between members, because they depend on when deleted keys were
 //! removed. They never affect a result. The counts themselves only change when entries are applied.
 //!
@@ -31,6 +34,7 @@ use std::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 use mainstay_command::RangeEnd;
 use mainstay_runtime::buggify;
+use mainstay_types::Revision;
 
 use super::count_check::CountCheck;
 use super::read_view::{Corruption, Direction};
@@ -41,6 +45,9 @@ pub(super) const BUCKET_KEYS_MAX: usize = 64;
 /// The maximum number of buckets whose counts one batch of a read verifies. A batch only reaches
 /// this limit if its buckets have very few live keys.
 const COUNT_CHECK_BUCKETS_MAX: usize = 256;
+
+/// The most buckets that a walk or a count skips at once. Commits wait meanwhile.
+const SKIPPED_BUCKETS_MAX: usize = 2048;
 
 /// A group with this many buckets is split.
 const GROUP_BUCKETS_MAX: usize = 512;
@@ -103,6 +110,8 @@ struct Bucket {
     fence: Bytes,
     live: u32,
     dead: u32,
+    /// No later revision has created or deleted one of its keys.
+    changed: Revision,
 }
 
 /// The new counts of a bucket, or its removal. The change is applied in memory and also stored.
@@ -138,17 +147,18 @@ pub(super) struct Plan {
 
 impl Default for Counts {
     fn default() -> Self {
-        Self::load(std::iter::empty())
+        Self::load(std::iter::empty(), Revision(1))
     }
 }
 
 impl Counts {
     /// Builds the counts from the stored buckets, given as (start key, live keys) in key order.
-    pub(super) fn load(stored: impl Iterator<Item = (Bytes, u32)>) -> Self {
+    /// `changed` is the store's revision.
+    pub(super) fn load(stored: impl Iterator<Item = (Bytes, u32)>, changed: Revision) -> Self {
         let sizes = Sizes::choose();
         let mut groups: Vec<Group> = Vec::new();
         // The first bucket must start at the empty key. Add this one if none is stored.
-        let mut first = Some(Bucket { fence: Bytes::new(), live: 0, dead: 0 });
+        let mut first = Some(Bucket { fence: Bytes::new(), live: 0, dead: 0, changed });
         let mut push = |bucket: Bucket| match groups.last_mut() {
             Some(group) if group.buckets.len() < sizes.group / 2 => {
                 group.live += u64::from(bucket.live);
@@ -166,7 +176,7 @@ impl Counts {
             {
                 push(bucket);
             }
-            push(Bucket { fence, live, dead: 0 });
+            push(Bucket { fence, live, dead: 0, changed });
         }
         if let Some(bucket) = first {
             push(bucket);
@@ -219,6 +229,54 @@ impl Counts {
             }
         }
         plan
+    }
+
+    /// Plans the next part of a count of the non-empty range `start..end` at an older revision.
+    /// Buckets that have changed after `at` must be walked, and the plan ends after `walks_max` of
+    /// them. Also returns the start of the next part, if there is one.
+    pub(super) fn plan_at(
+        &self,
+        (start, end): (&Bytes, &RangeEnd),
+        at: Revision,
+        walks_max: usize,
+    ) -> (Plan, Option<Bytes>) {
+        let (mut plan, mut walks) = (Plan { whole: 0, edges: Vec::new() }, 0);
+        let buckets = std::iter::successors(Some(self.locate(start)), |it| self.after(*it));
+        for (passed, here) in buckets.enumerate() {
+            let Bucket { fence, live, changed, .. } = self.bucket(here);
+            if walks == walks_max || passed == SKIPPED_BUCKETS_MAX {
+                return (plan, Some(fence.clone()));
+            }
+            let next = self.after(here).map(|it| &self.bucket(it).fence);
+            let next = next.filter(|it| end.is_after(it));
+            if fence >= start && next.is_some() && *changed <= at {
+                plan.whole += u64::from(*live);
+                continue;
+            }
+            walks += 1;
+            let stop = next.cloned().map_or_else(|| end.clone(), RangeEnd::Before);
+            match plan.edges.last_mut() {
+                Some((_, last)) if *last == RangeEnd::Before(fence.clone()) => *last = stop,
+                _ => plan.edges.push((fence.max(start).clone(), stop)),
+            }
+            if next.is_none() {
+                break;
+            }
+        }
+        (plan, None)
+    }
+
+    /// Moves the cursor of a walk, which has visited `last`, over the buckets that have no existing
+    /// key at the revision `at`. The result counts as visited.
+    pub(super) fn skip_empty(&self, last: &[u8], direction: Direction, at: Revision) -> Bytes {
+        let step = if direction == Direction::Up { Self::after } else { Self::before };
+        let buckets = std::iter::successors(Some(self.locate(last)), |it| step(self, *it));
+        let empty =
+            buckets.map(|it| self.bucket(it)).take_while(|it| it.live == 0 && it.changed <= at);
+        // The fence of the cursor's own bucket may lie behind it, and the first fence is no key.
+        let farthest =
+            empty.take(SKIPPED_BUCKETS_MAX).skip(1).filter(|it| !it.fence.is_empty()).last();
+        farthest.map_or_else(|| Bytes::copy_from_slice(last), |it| it.fence.clone())
     }
 
     /// Estimates how many keys a walk from `start` up to `end` visits, including tombstones.
@@ -419,10 +477,10 @@ impl Counts {
     }
 
     /// Updates, inserts or removes the buckets that `changes` lists.
-    pub(super) fn apply(&mut self, changes: &[Change]) {
+    pub(super) fn apply(&mut self, changes: &[Change], revision: Revision) {
         for change in changes {
             match change.now {
-                Some(now) => self.set(&change.fence, now),
+                Some(now) => self.set(&change.fence, now, revision),
                 None => self.remove(&change.fence),
             }
         }
@@ -497,7 +555,7 @@ impl Counts {
 
     /// Sets the counts of the bucket at `fence`, and inserts the bucket if it is new. Splits a full
     /// group at once, and queues an oversized bucket for a later split.
-    fn set(&mut self, fence: &Bytes, now: Numbers) {
+    fn set(&mut self, fence: &Bytes, now: Numbers, changed: Revision) {
         let (at, bucket) = self.locate(fence);
         let group = &mut self.groups[at];
         let found = &mut group.buckets[bucket];
@@ -506,8 +564,9 @@ impl Counts {
             self.total = self.total - u64::from(found.live) + u64::from(now.live);
             found.live = now.live;
             found.dead = now.dead;
+            found.changed = changed;
         } else {
-            let new = Bucket { fence: fence.clone(), live: now.live, dead: now.dead };
+            let new = Bucket { fence: fence.clone(), live: now.live, dead: now.dead, changed };
             group.buckets.insert(bucket + 1, new);
             group.live += u64::from(now.live);
             self.total += u64::from(now.live);
@@ -557,7 +616,7 @@ mod tests {
 
     impl World {
         fn take(&mut self, changes: Vec<Change>) {
-            self.counts.apply(&changes);
+            self.counts.apply(&changes, Revision(1));
             for change in changes {
                 match change.now {
                     Some(now) => self.stored.insert(change.fence, now.live),
@@ -646,7 +705,7 @@ mod tests {
 
         fn reload(&mut self) {
             let stored = self.stored.iter().map(|(fence, live)| (fence.clone(), *live));
-            let loaded = Counts::load(stored);
+            let loaded = Counts::load(stored, Revision(1));
             loaded.check();
             let before: Vec<_> = self.counts.buckets().filter(|(_, n)| *n > 0).collect();
             let after: Vec<_> = loaded.buckets().filter(|(_, n)| *n > 0).collect();

@@ -375,6 +375,94 @@ proptest! {
     }
 }
 
+fn numbered(n: u32) -> bytes::Bytes {
+    bytes(&format!("n{n:05}"))
+}
+
+fn put_run(keys: std::ops::Range<u32>) -> Txn {
+    let success = keys.map(|n| TxnOp::Put(Put { key: numbered(n), ..Put::default() })).collect();
+    Txn { success, ..Txn::default() }
+}
+
+fn delete_run(keys: std::ops::Range<u32>) -> DeleteRange {
+    let range = KeyRange::from_wire(numbered(keys.start), numbered(keys.end));
+    DeleteRange { range, prev_kv: false }
+}
+
+/// Leaves islands of keys in runs of tombstones that are longer than a batch.
+fn step_on_runs() -> impl Strategy<Value = Step> {
+    let delete = || (0..300u32, 1200..1500u32).prop_map(|(from, to)| delete_run(from..to));
+    let puts = || (300..1200u32, select(vec![1, 1, 70])).prop_map(|(at, n)| put_run(at..at + n));
+    let read = || (range(), delete()).prop_map(|(it, of)| Range { range: of.range, ..it });
+    let back = || (0..6i64).prop_map(Place::Back);
+    let is_empty = |of: DeleteRange| Txn {
+        compares: vec![Compare {
+            range: of.range,
+            result: CompareResult::Equal,
+            target: CompareTarget::Version,
+            operand: Operand::Version(0),
+        }],
+        ..Txn::default()
+    };
+    let within = prop_oneof![
+        puts().prop_map(TxnOp::Txn),
+        read().prop_map(TxnOp::Range),
+        delete().prop_map(TxnOp::DeleteRange),
+    ];
+    prop_oneof![
+        2 => puts().prop_map(|it| Step::Apply(Op::Txn(it))),
+        4 => (delete().prop_map(is_empty), vec(within, 1..6)).prop_map(|(it, ops)| {
+            Step::Apply(Op::Txn(Txn { success: ops.clone(), failure: ops, ..it }))
+        }),
+        4 => (read(), back()).prop_map(|(it, at)| Step::Range(it, at)),
+        4 => (delete(), back()).prop_map(|(it, at)| Step::Count(it.range, at)),
+        1 => delete().prop_map(is_empty).prop_map(Step::ReadOnly),
+        1 => Just(Step::Flush),
+        1 => Just(Step::Restart),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(cases() / 4))]
+
+    #[test]
+    #[ignore = "slow; scripts/check runs it"]
+    fn skipped_buckets_hide_no_key(steps in vec(step_on_runs(), 1..120)) {
+        let mut world = World { member: Member::new(), model: Model::default() };
+        (0..15).for_each(|n| world.apply(Op::Txn(put_run(100 * n..100 * n + 100))));
+        for step in steps {
+            forget_recent_changes(world.member.store());
+            world.step(step);
+        }
+    }
+}
+
+/// Has the effect of a huge deletion elsewhere.
+fn forget_recent_changes(store: &Store) {
+    store.inner.published.write().expect("no panic").recent.forget_up_to(store.revision());
+}
+
+#[test]
+fn tombstones_and_changes_elsewhere_add_no_steps_to_a_read() {
+    let mut member = Member::new();
+    (0..140).for_each(|n| drop(member.apply(Op::Txn(put_run(100 * n..100 * n + 100)))));
+    member.apply(Op::DeleteRange(delete_run(0..9000)));
+    let store = member.store();
+    forget_recent_changes(store);
+    let first =
+        |keys, revision| Range { revision, limit: 1, ..Range::newest(delete_run(keys).range) };
+    for request in [first(0..14_000, 0), first(9000..14_000, 141)] {
+        let Ok(Read::Long(mut read)) = store.read(&request) else { panic!("it needs two batches") };
+        assert!(matches!(read.next_chunk(), Ok(RangeChunk::Keys(it)) if it.len() == 1));
+        assert!(matches!(read.next_chunk(), Ok(RangeChunk::End { count: 5000, .. })));
+    }
+    let cost = crate::mvcc::CostWalk::of(&Op::DeleteRange(delete_run(0..9000))).finish(store);
+    assert!(cost.read_bytes < 200_000, "{cost:?}");
+    let success = vec![TxnOp::Txn(put_run(8999..9000)), TxnOp::DeleteRange(delete_run(0..8000))];
+    let cost = crate::mvcc::CostWalk::of(&Op::Txn(Txn { success, ..Txn::default() })).finish(store);
+    assert!(cost.read_bytes > 2_000_000, "after a put, the writer skips nothing: {cost:?}");
+}
+
 /// A deletion of a range counts the keys of the buckets at its two ends, and others wait for that.
 #[test]
 fn transactions_that_add_thousands_of_keys_leave_small_buckets() {

@@ -109,7 +109,8 @@ impl Writer<'_> {
         after: Option<&[u8]>,
         batch: &mut Batch,
     ) -> Result<(), Corruption> {
-        let (from, to) = bounds_after(range, after, Direction::Up);
+        let after = after.map(|last| self.skip_empty(last));
+        let (from, to) = bounds_after(range, after.as_deref(), Direction::Up);
         self.read_view().walk(from, to, Direction::Up, |key, state| Ok(batch.add(key, state)))
     }
 
