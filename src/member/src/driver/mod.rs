@@ -658,7 +658,7 @@ impl Driver {
         if applied.alarms_changed {
             self.alarms_changed();
         }
-        self.applier.note_changes(entries, now);
+        self.applier.note_changes(entries, &applied, now);
         self.pending_requests.open_reads(last);
     }
 

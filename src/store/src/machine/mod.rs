@@ -169,6 +169,8 @@ pub struct Applied {
     pub conf: Vec<(Index, Result<ConfChange, Rejection>)>,
     /// The lease changes, from which the leader updates its lease deadlines.
     pub leases: Vec<lease::Change>,
+    /// The number of entries that have only advanced the lease time.
+    pub ticks: usize,
     /// The new tokens and permission changes, for the token table and for rechecking watches.
     pub auth: Vec<auth::Change>,
     /// Whether the members, their addresses, or the cluster's version or level have changed.

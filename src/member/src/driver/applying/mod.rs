@@ -346,8 +346,9 @@ impl Applier {
     }
 
     /// Reports applied entries to the store writer, which schedules their flush.
-    pub(super) fn note_changes(&mut self, entries: &[Entry], now: Instant) {
-        self.store_writer.applied(&self.reader, entries.iter().map(Entry::bytes).sum(), now);
+    pub(super) fn note_changes(&mut self, entries: &[Entry], applied: &Applied, now: Instant) {
+        let bytes = entries.iter().map(Entry::bytes).sum();
+        self.store_writer.applied(&self.reader, bytes, applied.ticks == entries.len(), now);
     }
 
     /// Wakes all watch streams, because the permissions of their users may have changed.

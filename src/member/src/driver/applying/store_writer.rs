@@ -57,6 +57,10 @@ const COMPACTION_STEP_FACTOR: usize = 16;
 /// commits short, and also the replay after a crash.
 const FLUSH_BYTES: usize = 8 << 20;
 
+/// Entries that only advance the lease time cause no flush until they have this size, so an idle
+/// member hardly writes its store. Losing them with the log could only make leases longer.
+const TICK_BYTES_MAX: u64 = 8 << 10;
+
 /// The time before the next attempt on a full disk.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
@@ -212,14 +216,22 @@ impl StoreWriter {
     }
 
     /// Schedules the flush of newly applied entries, and any compaction work that they cause.
-    /// `entry_bytes` is their total size.
-    pub(crate) fn applied(&mut self, reader: &Reader, entry_bytes: u64, now: Instant) {
+    /// `entry_bytes` is their total size. `are_ticks` means that they only advance the lease time.
+    pub(crate) fn applied(
+        &mut self,
+        reader: &Reader,
+        entry_bytes: u64,
+        are_ticks: bool,
+        now: Instant,
+    ) {
         self.entry_bytes += entry_bytes;
         let compact_revision = reader.store().compact_revision();
         self.awaits_compaction |=
             std::mem::replace(&mut self.compact_revision, compact_revision) != compact_revision;
         self.measure(reader.store().storage().unwritten());
-        self.dirty_since.get_or_insert(now);
+        if !are_ticks || self.entry_bytes >= TICK_BYTES_MAX || self.is_behind() {
+            self.dirty_since.get_or_insert(now);
+        }
         if self.compaction_at.is_none() && has_steps(reader) {
             self.compaction_at = Some(now);
         }

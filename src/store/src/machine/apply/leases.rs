@@ -92,6 +92,7 @@ impl Step<'_> {
         time_millis: u64,
         leases: &[LeaseRemaining],
     ) -> Outcome {
+        self.out.ticks += usize::from(leases.is_empty());
         let mut writes = Vec::new();
         let mut state = self.machine.shared.write();
         state.leases.advance(self.position, term, time_millis, &mut writes);
