@@ -98,7 +98,7 @@ impl Store {
 
     /// Advances `scan` by one batch in a fresh view. `on_compaction` decides whether it fails if
     /// `at` was compacted since the previous batch.
-    pub(super) fn next_step(
+    fn next_step(
         &self,
         request: &Range,
         scan: &mut Scan,

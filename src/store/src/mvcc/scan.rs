@@ -29,8 +29,6 @@ pub(super) struct Scan {
     filtered: bool,
     /// The number of matching keys after which the walk stops.
     want: usize,
-    /// Whether the read only counts.
-    discard: bool,
     /// The keys of the result that were read and not taken yet.
     kvs: Vec<KeyValue>,
     /// The candidates for the result so far, if it is sorted by a field other than the key.
@@ -70,7 +68,6 @@ impl Scan {
             },
             filtered,
             want: limit.filter(|_| stops).map_or(usize::MAX, |limit| limit.saturating_add(1)),
-            discard: request.count_only,
             kvs: Vec::new(),
             selection,
             copier: Copier::default(),
@@ -146,7 +143,7 @@ impl Scan {
             keys_max,
             |key, found| {
                 self.seen += 1;
-                if !self.discard && (!self.filtered || passes(request, &found)) {
+                if !request.count_only && (!self.filtered || passes(request, &found)) {
                     self.matched += 1;
                     self.keep(request, read_view, key, &found)?;
                     if self.full() {
