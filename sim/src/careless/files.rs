@@ -116,6 +116,12 @@ pub(super) fn files_below(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
+/// Returns the folders into which repairs have moved the stores of `data_dir`, sorted.
+pub(super) fn quarantined_stores(data_dir: &Path) -> BTreeSet<PathBuf> {
+    let folders = fs::read_dir(data_dir.join("member/snap/store").join(QUARANTINE));
+    folders.into_iter().flatten().map(|it| it.expect(REAL_FILES).path()).collect()
+}
+
 /// Makes `dir` an empty directory.
 pub(super) fn clear(dir: &Path) {
     if dir.exists() {

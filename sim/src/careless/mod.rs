@@ -5,6 +5,7 @@
 //! |---|---|
 //! | damage to a minority heals without a command | `heals-by-itself` |
 //! | the server never destroys the last copy of a write | `last-copy-stays` |
+//! | a repair fetches the new files before it gives up the old ones | `repair-keeps-copy` |
 //! | no member serves while a reachable one knows better | `no-stale-history`, `one-history` |
 //! | settings outrank callers | `settings-outrank-callers` |
 //! | automation never lowers availability | `quorum-stays`, `repairs-are-limited` |
@@ -26,7 +27,7 @@ mod oracle;
 mod steps;
 
 use std::cell::{RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -70,6 +71,7 @@ pub async fn run(world: Arc<World>, sequence: &Sequence, found: Found) -> Option
         moved_away: Writes::new(),
         stored_ids: Vec::new(),
         exited_at: BTreeMap::new(),
+        checked_repairs: BTreeSet::new(),
     };
     // A hasty operator begins before the members have flushed their first entries to their stores.
     let is_hasty = Rng::new(seed, "haste").below(6) == 0;
@@ -117,6 +119,8 @@ struct Operator {
     stored_ids: Vec<u64>,
     /// When the init system noticed the exits that it has not yet reacted to.
     exited_at: BTreeMap<usize, Duration>,
+    /// The random names of the folders in quarantine that `check_repairs` has seen.
+    checked_repairs: BTreeSet<std::ffi::OsString>,
 }
 
 struct Snapshot {
@@ -182,6 +186,7 @@ impl Operator {
 
     async fn supervise(&mut self) {
         self.oracle().tick();
+        (0..self.size).for_each(|i| self.check_repairs(i));
         for i in 0..self.world.slots.len() {
             let now = self.now();
             if lock(&self.world.slots[i].machine).disk.stalled_until < now {
@@ -213,6 +218,7 @@ impl Operator {
         self.oracle().disturb(i);
         self.world.kill(i).await;
         self.world.slots[i].disk.sync_all();
+        self.check_repairs(i);
         self.exited_at.remove(&i);
         self.oracle().assess();
     }
@@ -286,6 +292,19 @@ impl Operator {
         change(self);
         let (held, intact) = self.holdings();
         self.oracle().note_holdings(held, &intact);
+    }
+
+    /// Compares each store that machine `i` has just quarantined with the files that it still uses.
+    fn check_repairs(&mut self, i: usize) {
+        let disk = &self.world.slots[i].disk;
+        for folder in files::quarantined_stores(&disk.data_dir()) {
+            if self.checked_repairs.insert(folder.file_stem().unwrap_or_default().to_owned()) {
+                let mut kept = self.read_dir(&disk.data_dir());
+                kept.add(&self.read_dir(&disk.root().join("wrong-wal")));
+                let old = self.read_dir(&folder).anywhere.applied;
+                self.oracle().check_repair(i, &old, &kept.in_use.traces);
+            }
+        }
     }
 
     fn audit(&self) {

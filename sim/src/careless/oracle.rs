@@ -335,6 +335,18 @@ impl Oracle {
         self.held = held;
     }
 
+    /// Checks that machine `i` has `kept` the writes of the `old` store that it has given up. Other
+    /// machines do not count, because the operator could destroy their files in the next moment.
+    pub(super) fn check_repair(&self, i: usize, old: &Writes, kept: &Writes) {
+        if let Some(missing) = self.first_missing(&(old & &self.acknowledged), kept)
+            && self.fork.is_none()
+            && !self.has_recovered
+        {
+            let name = &self.world.slots[i].name;
+            self.report("repair-keeps-copy", &format!("{name} has given up its copy of {missing}"));
+        }
+    }
+
     /// Notes what is left after a change by the operator, on all machines and on intact volumes.
     pub(super) fn note_holdings(&mut self, held: Holdings, intact: &Writes) {
         self.held = held;

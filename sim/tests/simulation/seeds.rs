@@ -150,6 +150,13 @@ fn only_the_loss_of_most_logs_needs_a_command() {
 }
 
 #[test]
+fn a_rejoining_member_keeps_its_writes_if_its_leader_is_rolled_back() {
+    let steps = "2 replace:2 snapshot:1,2 write revert:1 write revert:1 wait".parse().unwrap();
+    let result = run::run_plan(Plan::careless(702_375, steps), &Options::default());
+    result.unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_seed_ends_with_the_same_events_each_time() {
     let options = Options::default();
     for (seed, mtls) in [(3, false), (40, false), (22, true)] {

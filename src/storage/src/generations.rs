@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, OpenMode};
 
-const CURRENT: &str = "CURRENT";
+/// The file that names the current generation.
+pub const CURRENT: &str = "CURRENT";
 
 /// The temporary file that a switch renames to `CURRENT`.
 const NEXT: &str = "CURRENT.new";

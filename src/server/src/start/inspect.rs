@@ -153,7 +153,7 @@ impl Recovery<'_> {
         let is_new = new_store != 0 && datadir::read_store_id(disk, paths).ok() == Some(new_store);
         if !datadir::exists(disk, paths) {
             // An interrupted rejoin may have quarantined all files of the old member.
-            if !is_new && (new_store == 0 || has_store(disk, paths)) {
+            if new_store == 0 || has_store(disk, paths) {
                 datadir::check_fresh(disk, paths)?;
             }
             if !self.config.join {

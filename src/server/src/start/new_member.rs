@@ -5,19 +5,20 @@
 //! member runs. So a step that is interrupted, or fails on a full disk, is repeated with the same
 //! ids, and no member id is ever used with two directories.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_config::{Config, texts};
-use mainstay_identity::{Founding, Intent, Report};
+use mainstay_identity::{Founding, History, Intent, Report};
 use mainstay_member::transport::grpc::client_at;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::cluster::level;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
-use mainstay_store::datadir::{self, NewMember};
-use mainstay_store::machine::bootstrap_entries;
-use mainstay_types::{FormatLevel, HistoryName, NodeId, StoreId, UPGRADE_PATH};
+use mainstay_store::datadir::{self, BootError, NewMember, rebuild, replay, report};
+use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
+use mainstay_types::{FormatLevel, HistoryName, Index, LogPosition, NodeId, StoreId, UPGRADE_PATH};
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
@@ -101,8 +102,8 @@ impl Recovery<'_> {
         self.create(&member, own, Some(peer), peer.origin).await
     }
 
-    /// Asks `leader` for a new member id, and creates an empty member with it. `cause` is what made
-    /// the repair necessary. A new member, which has lost nothing, has none.
+    /// Asks `leader` for a new member id, and creates a member with it. `cause` is what made the
+    /// repair necessary. A new member, which has lost nothing, has none.
     pub(super) async fn rejoin(
         &mut self,
         own: &Report,
@@ -168,8 +169,42 @@ impl Recovery<'_> {
         self.repairs.update(|record| record.new_store = store.0).await.map(|()| store)
     }
 
+    /// Copies the state of `peer` for `member` into a new generation of the store, beside the files
+    /// that `own` describes. Returns its directory and what it holds.
+    async fn fetch_state(
+        &mut self,
+        member: &NewMember,
+        own: &Report,
+        peer: &Report,
+    ) -> Result<(PathBuf, Report), Obstacle> {
+        self.answer_probes();
+        let (id, cluster_id) = (member.id, member.cluster_id);
+        let identity = rebuild::Identity { id, cluster_id, base: LogPosition::default() };
+        let storage = self.copy_from(&[peer], &identity).await?;
+        let dir = storage.dir();
+        let machine =
+            Machine::open(storage, MachineOptions { cluster_id }).map_err(BootError::from)?;
+        let state = report::of_state(&machine.reader());
+        let copy = Report { holds: peer.holds, origin: peer.origin, ..state };
+        replay::close(machine);
+        self.runtime.crash_point("copy_complete");
+        // The transfer may have taken minutes, and another process may have sent it.
+        let obstacle = if self.repairs.record().order != own.order {
+            "`recover` has given another order"
+        } else if own.order.is_none() && own.has_writes_beyond(&copy) {
+            "the copy of a peer lacks writes that this member has"
+        } else {
+            return Ok((dir, copy));
+        };
+        self.runtime.disk().remove_dir_all(&dir)?;
+        Err(Obstacle::Temporary(obstacle.to_owned()))
+    }
+
     /// Quarantines the files that `own` describes, and writes those of `member`. The old files may
     /// be deleted later only if `peer` proves that its cluster contains them.
+    ///
+    /// Files with writes stay in use until the state of `peer` has arrived. If that peer is lost or
+    /// rolled back meanwhile, they may be the last copy.
     async fn create(
         &mut self,
         member: &NewMember,
@@ -177,6 +212,10 @@ impl Recovery<'_> {
         peer: Option<&Report>,
         origin: Option<HistoryName>,
     ) -> Result<(), Obstacle> {
+        let fetched = match peer.zip(own.history.clone().filter(|it| it.writes > 0)) {
+            Some((peer, history)) => Some((self.fetch_state(member, own, peer).await?, history)),
+            None => None,
+        };
         let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
         let has_files = !own.holds.is_blank();
         // A wrong `--wal-dir` may be that of a running member, which holds this lock.
@@ -188,7 +227,12 @@ impl Recovery<'_> {
             record.origin = origin.unwrap_or_default().0;
         };
         self.repairs.update(give_up).await?;
-        if has_files {
+        if let Some(((dir, copy), history)) = &fetched {
+            let committed = History { last_write: Index(0), ..history.clone() };
+            let continues = copy.history.as_ref().is_some_and(|it| it.contains(&committed));
+            let tag = findings::tag(runtime.random_u64(), copy.contains(own));
+            rebuild::switch_without_log(disk, paths, dir, &tag, continues)?;
+        } else if has_files {
             let tag = findings::tag(runtime.random_u64(), peer.is_some_and(|it| it.contains(own)));
             findings::quarantine_member(disk, paths, &tag)?;
         }
@@ -198,7 +242,8 @@ impl Recovery<'_> {
         let mut store_id = Some(self.repairs.record().new_store);
         let random = || store_id.take().unwrap_or_else(|| runtime.random_u64());
         let crash_point = |name| runtime.crash_point(name);
-        let created = datadir::create(disk, paths, member, self.log_options, random, crash_point);
+        let create = if fetched.is_some() { datadir::create_around_store } else { datadir::create };
+        let created = create(disk, paths, member, self.log_options, random, crash_point);
         // A member that has a place in a cluster waits for room. A new one reports the error.
         created.map_err(|error| match self.repairs.record().unfinished {
             Some(_) => Obstacle::Temporary(error.to_string()),

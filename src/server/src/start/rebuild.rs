@@ -171,7 +171,7 @@ impl Recovery<'_> {
 
     /// Asks each of the `sources` in turn for a copy of its state, and returns the first usable
     /// one.
-    async fn copy_from(
+    pub(super) async fn copy_from(
         &self,
         sources: &[&Report],
         identity: &Identity,

@@ -1,4 +1,4 @@
-//! Creates a data directory for a new member, either empty or from a backup.
+//! Creates a data directory for a new member, either empty, with a peer's state, or from a backup.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -32,6 +32,24 @@ pub fn create(
     let salt = begin(disk, paths, new_member, &mut random, NO_MARK)?;
     let empty = |dir: &Path| Ok(Storage::create(dir, StorageOptions::default())?);
     create_with(disk, paths, new_member, log_options, salt, crash_point, empty)
+}
+
+/// Like [`create`], in a directory whose current store is a peer's copy. If this is interrupted,
+/// the directory counts as one that has lost its log, so no empty member replaces the copy.
+pub fn create_around_store(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    new_member: &NewMember,
+    log_options: WalOptions,
+    mut random: impl FnMut() -> u64,
+    crash_point: impl Fn(&'static str),
+) -> Result<(), BootError> {
+    // A start finishes an interrupted move to the new layout only if there is no mark.
+    let moves = paths.is_level_3() && new_member.level >= LAYOUT_LEVEL;
+    let salt = begin(disk, paths, new_member, &mut random, if moves { NO_MARK } else { LOG_MARK })?;
+    crash_point("store_id_written");
+    create_folders(disk, paths)?;
+    create_log(disk, paths, new_member, log_options, salt)
 }
 
 /// Chooses the layout and writes the store id. Returns the salt for the log.
@@ -155,14 +173,7 @@ fn create_with<E: From<BootError>>(
     fill: impl FnOnce(&Path) -> Result<Storage, E>,
 ) -> Result<(), E> {
     crash_point("store_id_written");
-    for dir in [&paths.log, &paths.stores] {
-        disk.create_dir_all(dir).map_err(io(dir))?;
-    }
-    sync_above(disk, paths)?;
-    if !paths.is_level_3() {
-        disk.sync_dir(&paths.snap()).map_err(io(&paths.stores))?;
-        identity::claim_store(disk, paths)?;
-    }
+    create_folders(disk, paths)?;
     let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     let storage = fill(&dir)?;
     // The initial members' entries are applied here and never replicated. So every initial member
@@ -180,6 +191,28 @@ fn create_with<E: From<BootError>>(
     storage.close().wait();
     generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
     crash_point("store_created");
+    Ok(create_log(disk, paths, new_member, log_options, salt)?)
+}
+
+fn create_folders(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    for dir in [&paths.log, &paths.stores] {
+        disk.create_dir_all(dir).map_err(io(dir))?;
+    }
+    sync_above(disk, paths)?;
+    if !paths.is_level_3() {
+        disk.sync_dir(&paths.snap()).map_err(io(&paths.stores))?;
+        identity::claim_store(disk, paths)?;
+    }
+    Ok(())
+}
+
+fn create_log(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    new_member: &NewMember,
+    log_options: WalOptions,
+    salt: u64,
+) -> Result<(), BootError> {
     let (cluster, member) = (new_member.cluster_id.0, new_member.id.0);
     let begin = new_member.entries.last().map(|last| {
         let hard_state = HardState { term: last.term, vote: None, commit: last.index };
@@ -196,8 +229,7 @@ fn create_with<E: From<BootError>>(
         let entries = Vec::from_iter(entries);
         Wal::create_with_trimmed(disk, &paths.log, log_options, owner, salt, begin, &entries)
     };
-    log.and_then(Wal::close).map_err(BootError::from)?;
-    Ok(())
+    Ok(log.and_then(Wal::close)?)
 }
 
 /// Checks that a new member may be created in a directory without a log. It fails if the directory

@@ -94,6 +94,26 @@ pub fn own_source(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) 
     verify::is_index_unreadable(&machine.reader()).then_some(machine)
 }
 
+/// Like [`switch`], but also gives up the log, as [`findings::quarantine_member`] does.
+///
+/// If the new store `continues` the old history, it fits the old log like a snapshot. It then takes
+/// over first, so that the member can show its writes after a crash at any point.
+pub fn switch_without_log(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    dir: &Path,
+    tag: &str,
+    continues: bool,
+) -> io::Result<()> {
+    if continues {
+        generations::switch(disk, &paths.stores, dir)?;
+    }
+    let stays = |name: &str| dir.ends_with(name) || (continues && name == generations::CURRENT);
+    findings::quarantine(disk, &paths.log, tag, mainstay_wal::is_segment)?;
+    findings::quarantine(disk, &paths.stores, tag, |name| !stays(name))?;
+    if continues { Ok(()) } else { generations::switch(disk, &paths.stores, dir) }
+}
+
 /// Switches to the complete and closed store in `dir`, and moves the old one into quarantine. `tag`
 /// names this repair's folder in the quarantine.
 pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: &str) -> io::Result<()> {
