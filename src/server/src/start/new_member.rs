@@ -9,16 +9,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_config::{Config, texts};
-use mainstay_identity::{Founding, History, Intent, Report};
+use mainstay_identity::{Founding, Intent, Report};
 use mainstay_member::transport::grpc::client_at;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_runtime::timeout;
+use mainstay_storage::generations;
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::cluster::level;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::{self, BootError, NewMember, rebuild, replay, report};
 use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
-use mainstay_types::{FormatLevel, HistoryName, Index, LogPosition, NodeId, StoreId, UPGRADE_PATH};
+use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId, UPGRADE_PATH};
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
@@ -178,6 +179,15 @@ impl Recovery<'_> {
         peer: &Report,
     ) -> Result<(PathBuf, Report), Obstacle> {
         self.answer_probes();
+        // The disk may have no room for a third store. So delete the copy of an interrupted
+        // attempt, unless it has taken over already.
+        let current = generations::current(&*self.runtime.disk(), &self.repairs.paths.stores);
+        let store = StoreId(self.repairs.record().new_store);
+        if let Ok(dir) = current
+            && own.seat(member.id).is_some_and(|it| it.store == Some(store))
+        {
+            return Ok((dir, own.clone()));
+        }
         let (id, cluster_id) = (member.id, member.cluster_id);
         let identity = rebuild::Identity { id, cluster_id, base: LogPosition::default() };
         let storage = self.copy_from(&[peer], &identity).await?;
@@ -197,7 +207,9 @@ impl Recovery<'_> {
             return Ok((dir, copy));
         };
         self.runtime.disk().remove_dir_all(&dir)?;
-        Err(Obstacle::Temporary(obstacle.to_owned()))
+        // Release 0.3.0 reports no history, so the next decision would be the same.
+        let kind = if peer.history.is_some() { Obstacle::Temporary } else { Obstacle::Permanent };
+        Err(kind(obstacle.to_owned()))
     }
 
     /// Quarantines the files that `own` describes, and writes those of `member`. The old files may
@@ -212,8 +224,8 @@ impl Recovery<'_> {
         peer: Option<&Report>,
         origin: Option<HistoryName>,
     ) -> Result<(), Obstacle> {
-        let fetched = match peer.zip(own.history.clone().filter(|it| it.writes > 0)) {
-            Some((peer, history)) => Some((self.fetch_state(member, own, peer).await?, history)),
+        let fetched = match peer.filter(|_| own.history.as_ref().is_some_and(|it| it.writes > 0)) {
+            Some(peer) => Some(self.fetch_state(member, own, peer).await?),
             None => None,
         };
         let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
@@ -227,9 +239,8 @@ impl Recovery<'_> {
             record.origin = origin.unwrap_or_default().0;
         };
         self.repairs.update(give_up).await?;
-        if let Some(((dir, copy), history)) = &fetched {
-            let committed = History { last_write: Index(0), ..history.clone() };
-            let continues = copy.history.as_ref().is_some_and(|it| it.contains(&committed));
+        if let Some((dir, copy)) = &fetched {
+            let continues = !own.has_forked_from(copy) && !own.has_writes_beyond(copy);
             let tag = findings::tag(runtime.random_u64(), copy.contains(own));
             rebuild::switch_without_log(disk, paths, dir, &tag, continues)?;
         } else if has_files {

@@ -47,6 +47,9 @@ pub fn create_around_store(
     // A start finishes an interrupted move to the new layout only if there is no mark.
     let moves = paths.is_level_3() && new_member.level >= LAYOUT_LEVEL;
     let salt = begin(disk, paths, new_member, &mut random, if moves { NO_MARK } else { LOG_MARK })?;
+    if moves && let Some(own) = identity::read(disk, paths)? {
+        identity::write(disk, paths, Identity { mark: *LOG_MARK, ..own })?;
+    }
     crash_point("store_id_written");
     create_folders(disk, paths)?;
     create_log(disk, paths, new_member, log_options, salt)
