@@ -496,7 +496,9 @@ impl<'a> Recovery<'a> {
         if revision.0 == 0 {
             return self.bootstrap_alone(own, origin).await;
         }
-        let Some(seat) = own.seat(own.member) else {
+        // An interrupted attempt may have given the member another id.
+        let successor = own.seat_at(&own.peer_urls).filter(|_| own.removed.contains(&own.member));
+        let Some(seat) = own.seat(own.member).or(successor) else {
             warn!("this member has lost its store since it was chosen; repeat the recovery");
             let follow = Order::Follow { cluster: ClusterId(0), origin };
             return Ok(self.repairs.set_order(follow).await?);
@@ -507,18 +509,17 @@ impl<'a> Recovery<'a> {
         let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
         let urls = self.own_urls();
         let has_moved = !seat.is_at(&own.peer_urls) && urls != [DEFAULT_URL];
+        let urls = if has_moved { urls } else { seat.peer_urls.clone() };
+        let (options, random) = (self.log_options, || runtime.random_u64());
         let led = async {
             if own.holds == Holds::Fragments {
-                let store =
-                    seat.store.or(own.store).unwrap_or(StoreId(runtime.random_u64().max(1)));
-                restart_log(disk, paths, self.log_options, (seat.id, store), || {
-                    runtime.random_u64()
-                })?;
+                let store = seat.store.or(own.store).unwrap_or(StoreId(random().max(1)));
+                restart_log(disk, paths, options, (seat.id, store), random)?;
             }
-            let booted = self.boot().await?;
-            Ok::<_, StartError>(lead(booted, revision, has_moved.then_some(urls), || {
-                runtime.random_u64()
-            })?)
+            if let Some(ids) = lead(self.boot().await?, revision, (urls, has_moved), random)? {
+                restart_log(disk, paths, options, ids, random)?;
+            }
+            Ok::<_, StartError>(())
         };
         let led = led.await;
         // After an error, drop the order too, so that the operator can choose another member.

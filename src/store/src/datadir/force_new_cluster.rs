@@ -38,22 +38,28 @@ pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), 
     if is_alone {
         return Ok(());
     }
-    take_over(booted, random(), |other| Change::Remove(other.id), None)?;
+    apply_log(booted)?;
+    if let Some(own) = booted.machine.reader().members().member(booted.id) {
+        take_over(booted, own, random(), |other| Change::Remove(other.id))?;
+    }
     flush(&booted.machine)
 }
 
 /// Gives each other member a new id as a learner, so that it can rejoin without an operator. Then
-/// raises the revision to at least `revision`. `peer_urls` replace the member's stored ones. The
-/// caller must open the directory again before it runs the member.
+/// raises the revision to at least `revision`. `peer_urls` replace the member's stored ones if it
+/// `has_moved`. The caller must open the directory again before it runs the member.
+///
+/// The end of the log may remove the member itself. It then goes on under another id, which this
+/// returns together with a store id, and with which the caller must [`restart_log`].
 ///
 /// # Errors
 /// As [`stand_alone`].
 pub fn lead(
     mut booted: Booted,
     revision: Revision,
-    peer_urls: Option<Vec<String>>,
+    (peer_urls, has_moved): (Vec<String>, bool),
     random: impl Fn() -> u64,
-) -> Result<(), BootError> {
+) -> Result<Option<(NodeId, StoreId)>, BootError> {
     // No directory has the random store id, so nobody can run as the learner before a rejoin.
     let replace = |other: &Member| Change::Replace {
         old: other.id,
@@ -61,9 +67,14 @@ pub fn lead(
         store_id: random().max(1),
         promote: false,
     };
-    let update = peer_urls.map(|peer_urls| Change::Update { id: booted.id, peer_urls });
+    apply_log(&mut booted)?;
+    let members = booted.machine.reader().members();
+    let is_here = |it: &&Member| it.peer_urls.iter().any(|url| peer_urls.contains(url));
+    let seat = members.member(booted.id).or_else(|| members.members().find(is_here));
+    let peer_urls = seat.filter(|_| !has_moved).map_or(peer_urls, |it| it.peer_urls.clone());
+    let own = Member::new(seat.map_or_else(|| NodeId(random().max(1)), |it| it.id), peer_urls);
     booted.restored.hard_state.term.0 += SKIPPED_TERMS;
-    take_over(&mut booted, random(), replace, update)?;
+    take_over(&mut booted, &own, random(), replace)?;
     let (last, jump) = (booted.machine.applied(), Op::RevisionJump { revision });
     let payload = Payload::Command(Command::own(RequestId::anonymous(0), jump).encode());
     let entry = Entry { term: last.term, index: last.index.next(), payload };
@@ -72,26 +83,33 @@ pub fn lead(
     flush(&booted.machine)?;
     // Neither a running member nor release 0.3.0 can apply the jump.
     booted.log.trim(entry.index)?;
-    Ok(booted.log.close()?)
+    booted.log.close()?;
+    super::replay::close(booted.machine);
+    let store = StoreId(members.store_of(own.id).unwrap_or(booted.store_id));
+    Ok((own.id != booted.id).then_some((own.id, store)))
 }
 
-/// Applies the whole log. Then begins a term called `name`, in which this member becomes a voter,
-/// `dismiss` changes each other member, and `last` follows.
+fn apply_log(booted: &mut Booted) -> Result<(), ApplyError> {
+    booted.restored.entries.iter().try_for_each(|entry| booted.machine.try_apply(entry).map(drop))
+}
+
+/// Begins a term called `name`, in which `member` becomes a voter at its peer URLs, and `dismiss`
+/// changes each other member. The whole log must be applied.
 fn take_over(
     booted: &mut Booted,
+    member: &Member,
     name: u64,
     dismiss: impl Fn(&Member) -> Change,
-    last: Option<Change>,
 ) -> Result<(), BootError> {
-    let own = booted.id;
-    for entry in &booted.restored.entries {
-        booted.machine.try_apply(entry)?;
-    }
-    let members = booted.machine.reader().members();
-    let Some(member) = members.member(own) else { return Ok(()) };
-    let promotes = member.learner.then_some(Change::Promote(own));
-    let others = members.members().filter(|other| other.id != own);
-    let changes = promotes.into_iter().chain(others.map(dismiss)).chain(last);
+    let (own, members) = (member.id, booted.machine.reader().members());
+    let first = match members.member(own) {
+        Some(listed) => listed.learner.then_some(Change::Promote(own)),
+        None => Some(Change::Add { member: member.clone(), learners_max: None }),
+    };
+    let has_moved = members.member(own).is_some_and(|it| it.peer_urls != member.peer_urls);
+    let last = has_moved.then(|| Change::Update { id: own, peer_urls: member.peer_urls.clone() });
+    let others = Vec::from_iter(members.members().filter(|other| other.id != own).map(dismiss));
+    let (removed, changes) = (others.len(), first.into_iter().chain(others).chain(last));
     let opening = match members.level() >= FormatLevel::NAMED_HISTORIES {
         true => Payload::Command(terms::opening(name)),
         false => Payload::Empty,
@@ -108,11 +126,7 @@ fn take_over(
     restored.entries.extend(added);
     restored.conf_state = booted.machine.conf_state();
     restored.applied = booted.machine.applied().index;
-    warn!(
-        removed = members.members().count() - 1,
-        index = restored.applied.0,
-        "forcing a new cluster with this member only"
-    );
+    warn!(removed, index = restored.applied.0, "forcing a new cluster with this member only");
     let voters = &restored.conf_state.voters;
     assert!(voters.iter().eq([&own]), "{voters:?} are left where only {own} should be");
     Ok(())
@@ -181,5 +195,45 @@ impl From<ApplyError> for BootError {
             ApplyError::Unknown(unknown) => unknown.into(),
             ApplyError::Damaged(damage) => Self::Storage(damage.into()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_runtime::files::Files;
+
+    use super::super::{NewMember, boot, create, replay, take};
+    use super::*;
+    use crate::machine::bootstrap_entries;
+
+    #[test]
+    fn a_member_whose_log_ends_with_its_removal_goes_on_under_another_id() {
+        let (dir, counter) = (tempfile::tempdir().unwrap(), std::cell::Cell::new(1));
+        let (paths, random) =
+            (DataDirPaths::new(dir.path(), None), || counter.replace(counter.get() + 1));
+        let options = WalOptions { segment_bytes: 64 << 10, unsynced: true };
+        let lock = || take(&Files, &paths).unwrap();
+        let open = || boot(&Files, &paths, lock(), options, 1, false).unwrap();
+        let initial = ["a", "b"].map(|it| (it.to_owned(), vec![format!("http://{it}:1")]));
+        let (cluster_id, conf, entries) = bootstrap_entries(&initial, "").unwrap();
+        let (id, last) = (*conf.voters.first().unwrap(), entries.last().unwrap().position());
+        let member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
+        drop(lock());
+        create(&Files, &paths, &member, options, random, |_| ()).unwrap();
+
+        let mut booted = open();
+        let urls = booted.machine.reader().members().member(id).unwrap().peer_urls.clone();
+        let payload = Payload::ConfChange(conf_change(&Change::Remove(id), None));
+        append(&mut booted, &[Entry { term: last.term, index: last.index.next(), payload }])
+            .unwrap();
+        replay::close({ booted }.machine);
+
+        // The second call stands for a start after a crash.
+        let ids = [100, 200].map(|to| lead(open(), Revision(to), (urls.clone(), false), random));
+        let [first, second] = ids.map(|it| it.unwrap().expect("the old id is removed"));
+        assert_eq!(first, second);
+        restart_log(&Files, &paths, options, second, random).unwrap();
+        let booted = open();
+        assert!(booted.restored.conf_state.voters.iter().eq([&booted.id]));
     }
 }
