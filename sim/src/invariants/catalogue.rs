@@ -377,6 +377,12 @@ pub const CHECKS: &[Check] = &[
     ),
     check(
         "L1",
+        "repair-keeps-copy",
+        REPAIR,
+        "a repair fetches new files before it gives up old ones",
+    ),
+    check(
+        "L1",
         "no-stale-history",
         REPAIR,
         "no member serves without a write that a reachable member knows of",

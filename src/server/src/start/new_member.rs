@@ -186,7 +186,8 @@ impl Recovery<'_> {
         if let Ok(dir) = current
             && own.seat(member.id).is_some_and(|it| it.store == Some(store))
         {
-            return Ok((dir, own.clone()));
+            // `own` describes the copy, so it proves nothing about the old files that are left.
+            return Ok((dir, Report { history: None, ..own.clone() }));
         }
         let (id, cluster_id) = (member.id, member.cluster_id);
         let identity = rebuild::Identity { id, cluster_id, base: LogPosition::default() };

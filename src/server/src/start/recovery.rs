@@ -497,7 +497,8 @@ impl<'a> Recovery<'a> {
             return self.bootstrap_alone(own, origin).await;
         }
         // An interrupted attempt may have given the member another id.
-        let successor = own.seat_at(&own.peer_urls).filter(|_| own.removed.contains(&own.member));
+        let has_no_id = own.member.0 == 0 || own.removed.contains(&own.member);
+        let successor = own.seat_at(&own.peer_urls).filter(|_| has_no_id);
         let Some(seat) = own.seat(own.member).or(successor) else {
             warn!("this member has lost its store since it was chosen; repeat the recovery");
             let follow = Order::Follow { cluster: ClusterId(0), origin };

@@ -75,18 +75,22 @@ pub fn lead(
     let own = Member::new(seat.map_or_else(|| NodeId(random().max(1)), |it| it.id), peer_urls);
     booted.restored.hard_state.term.0 += SKIPPED_TERMS;
     take_over(&mut booted, &own, random(), replace)?;
-    let (last, jump) = (booted.machine.applied(), Op::RevisionJump { revision });
-    let payload = Payload::Command(Command::own(RequestId::anonymous(0), jump).encode());
-    let entry = Entry { term: last.term, index: last.index.next(), payload };
-    append(&mut booted, std::slice::from_ref(&entry))?;
-    booted.machine.try_apply(&entry)?;
+    // With this binding, the store alone tells whose it is while the log is being replaced.
+    let store_id = members.store_of(own.id).unwrap_or(booted.store_id);
+    let bind = (own.id != booted.id).then_some(Op::MemberStoreSet { member: own.id, store_id });
+    for op in bind.into_iter().chain([Op::RevisionJump { revision }]) {
+        let last = booted.machine.applied();
+        let payload = Payload::Command(Command::own(RequestId::anonymous(0), op).encode());
+        let entry = Entry { term: last.term, index: last.index.next(), payload };
+        append(&mut booted, std::slice::from_ref(&entry))?;
+        booted.machine.try_apply(&entry)?;
+    }
     flush(&booted.machine)?;
     // Neither a running member nor release 0.3.0 can apply the jump.
-    booted.log.trim(entry.index)?;
+    booted.log.trim(booted.machine.applied().index)?;
     booted.log.close()?;
     super::replay::close(booted.machine);
-    let store = StoreId(members.store_of(own.id).unwrap_or(booted.store_id));
-    Ok((own.id != booted.id).then_some((own.id, store)))
+    Ok((own.id != booted.id).then_some((own.id, StoreId(store_id))))
 }
 
 fn apply_log(booted: &mut Booted) -> Result<(), ApplyError> {
@@ -235,5 +239,8 @@ mod tests {
         restart_log(&Files, &paths, options, second, random).unwrap();
         let booted = open();
         assert!(booted.restored.conf_state.voters.iter().eq([&booted.id]));
+        let reader = booted.machine.reader();
+        assert_eq!(reader.members().store_of(booted.id), Some(booted.store_id));
+        assert_eq!(reader.revision(), Revision(200));
     }
 }
