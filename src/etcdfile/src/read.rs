@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use mainstay_runtime::DiskFile;
-use sha2::{Digest, Sha256};
+use ring::digest::{self, SHA256};
 
 use super::HASH_BYTES;
 use super::page::{
@@ -132,7 +132,7 @@ impl Image {
         if !self.has_hash {
             return Ok(());
         }
-        let mut hasher = Sha256::new();
+        let mut hasher = digest::Context::new(&SHA256);
         let mut buffer = vec![0; HASHED_BYTES];
         let mut offset = 0;
         while offset < self.body_bytes {
@@ -144,7 +144,7 @@ impl Image {
         }
         let mut expected = [0; HASH_BYTES];
         self.read_into(self.body_bytes, &mut expected)?;
-        let got: [u8; HASH_BYTES] = hasher.finalize().into();
+        let got = *hasher.finish().as_ref().first_chunk().expect("a SHA-256 has 32 bytes");
         if got == expected { Ok(()) } else { Err(FileError::Hash { expected, got }) }
     }
 

@@ -22,8 +22,7 @@ fn try_all(bytes: &[u8]) -> Result<Content, FileError> {
 
 /// Adds the hash to a database, which makes it a backup.
 fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
-    use sha2::Digest;
-    let hash = sha2::Sha256::digest(&bytes);
+    let hash = ring::digest::digest(&ring::digest::SHA256, &bytes).as_ref().to_vec();
     bytes.extend_from_slice(&hash);
     bytes
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use mainstay_proto::etcdserverpb::SnapshotResponse;
 use mainstay_runtime::{DiskFile, Instant, OpenMode, timeout};
-use sha2::{Digest, Sha256};
+use ring::digest::{self, SHA256};
 
 use crate::ctl::cli::{Args, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};
@@ -125,7 +125,8 @@ pub(super) async fn fetch(
     log("created temporary db file", serde_json::json!({ "path": part.display().to_string() }));
     let mut stream = client.snapshot(shell.globals.command_timeout).await.map_err(interrupted)?;
     log("fetching snapshot", serde_json::json!({ "endpoint": endpoint }));
-    let mut download = Download { file, bytes: 0, hasher: Sha256::new(), last: Vec::new() };
+    let mut download =
+        Download { file, bytes: 0, hasher: digest::Context::new(&SHA256), last: Vec::new() };
     let began = shell.runtime.now();
     let mut logged_at = began;
     let mut version = String::new();
@@ -164,7 +165,7 @@ fn log_progress(logged_at: &mut Instant, now: Instant, done: u64, left: u64) {
 struct Download {
     file: Box<dyn DiskFile>,
     bytes: u64,
-    hasher: Sha256,
+    hasher: digest::Context,
     last: Vec<u8>,
 }
 
@@ -186,7 +187,7 @@ impl Download {
         if self.bytes % SECTOR_BYTES != HASH_BYTES as u64 {
             return Err(format!("sha256 checksum not found [bytes: {}]", self.bytes));
         }
-        if self.hasher.finalize()[..] != self.last {
+        if self.hasher.finish().as_ref() != self.last {
             return Err("the snapshot was damaged on its way: its sha256 is another one".to_owned());
         }
         self.file.sync_data().map_err(|error| format!("could not sync the snapshot ({error})"))?;

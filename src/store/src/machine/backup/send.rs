@@ -10,7 +10,7 @@ use mainstay_runtime::buggify;
 use mainstay_storage::{Table, View};
 use mainstay_types::{LogPosition, Revision};
 use prost::Message;
-use sha2::{Digest, Sha256};
+use ring::digest::{self, SHA256};
 
 use super::{NAME_BYTES_MAX, STORAGE_VERSION};
 use crate::cluster::{Alarms, Membership, Version};
@@ -85,7 +85,7 @@ pub struct Backup {
     /// The layout of the file. It is `None` during the first pass, which only measures the rows.
     layout: Option<Layout>,
     /// `None` for a database, which has no hash at its end.
-    hasher: Option<Sha256>,
+    hasher: Option<digest::Context>,
 }
 
 impl Backup {
@@ -116,7 +116,7 @@ impl Backup {
             after: Vec::new(),
             gap_check: GapCheck::above(facts.compact.unwrap_or_default()),
             layout: None,
-            hasher: Some(Sha256::new()),
+            hasher: Some(digest::Context::new(&SHA256)),
         })
     }
 
@@ -167,7 +167,8 @@ impl Backup {
     /// If the store is damaged, or if a name is too long for the format.
     pub fn step(&mut self) -> Result<Piece, BackupError> {
         let Some(mut writer) = self.writer.take() else {
-            return Ok(Piece::Hash(self.hasher.clone().unwrap_or_default().finalize().into()));
+            let hash = self.hasher.clone().and_then(|it| it.finish().as_ref().try_into().ok());
+            return Ok(Piece::Hash(hash.unwrap_or_default()));
         };
         let measures = self.layout.is_none();
         if self.next_rows(measures, |row| writer.row_within(row.room, row.key(), row.value))? {
