@@ -333,7 +333,8 @@ impl Operator {
         let id = bootstrap_member_id(&members[i].1, &token);
         let member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
         let fill = |dir: &Path| {
-            let restored = backup::restore(&image, dir, /* bump_revision */ 0);
+            let restored =
+                backup::restore(&image, dir, /* bump_revision */ 0, FormatLevel::NEWEST);
             Ok::<_, BootError>(restored.expect("the backup is sound").storage)
         };
         // On a full disk, the operator makes just enough room.

@@ -18,7 +18,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_types::LogPosition;
+use mainstay_types::{FormatLevel, LogPosition};
 
 use super::bloom::BloomFilter;
 use super::error::StorageError;
@@ -182,9 +182,10 @@ impl BulkLoader {
         Ok(())
     }
 
-    /// See [`Storage::compress_by`].
-    pub fn compress_by(&self, user_key: super::UserKey) {
-        self.storage.compress_by(user_key);
+    /// See [`Storage::compress_by`] and [`Storage::allow_heads`].
+    pub fn compress_by(&self, format: super::RowFormat, level: FormatLevel) {
+        self.storage.compress_by(format);
+        self.storage.allow_heads(level);
     }
 
     /// Adds a value. See [`BulkLoader::add`].

@@ -107,13 +107,13 @@ pub use lmdb::{Closing, closing};
 use lmdb::{Lmdb, RawTxn};
 use mainstay_runtime::buggify;
 use mainstay_runtime::swap::{RESERVE_BYTES, Swap};
-use mainstay_types::{Index, LogPosition};
+use mainstay_types::{FormatLevel, Index, LogPosition};
 use outcome::Running;
 pub use outcome::TxnOutcome;
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
-use packed::{Packed, Sizes};
-pub use packed::{SentBlock, Space, UserKey, WriteTxn};
+pub use packed::{Detail, RowFormat, SentBlock, Space, WriteTxn};
+use packed::{Heads, Packed, Sizes};
 pub use schema::{RowKey, Table};
 pub use spilled::Spilled;
 pub use view::{KeptView, View, is_crossed};
@@ -186,7 +186,8 @@ struct OpenStore {
     block_bytes: AtomicUsize,
     cache_bytes: AtomicUsize,
     space: Mutex<Space>,
-    user_key: OnceLock<UserKey>,
+    format: OnceLock<RowFormat>,
+    allows_heads: AtomicBool,
 }
 
 /// The in-memory results of a commit, which must become visible to views atomically.
@@ -244,11 +245,30 @@ pub enum Prepared {
 }
 
 impl Storage {
-    /// Sets the function that extracts a row's user key, so that rows with similar keys are
-    /// compressed against each other. Without it, a row is compressed against the previous row.
-    /// Later calls are ignored.
-    pub fn compress_by(&self, user_key: UserKey) {
-        self.shared.user_key.get_or_init(|| user_key);
+    /// Describes the rows, so that those with similar keys are compressed against each other.
+    /// Without it, a row is compressed against the previous row. Later calls are ignored.
+    pub fn compress_by(&self, format: RowFormat) {
+        self.shared.format.get_or_init(|| format);
+    }
+
+    /// Lets blocks have heads from the next commit on, if `level` permits that. The store remembers
+    /// this, and release 0.3.0 can then no longer open it.
+    pub fn allow_heads(&self, level: FormatLevel) {
+        self.shared.allows_heads.fetch_or(level >= FormatLevel::ROW_HEADS, Ordering::Relaxed);
+    }
+
+    /// Returns `true` if [`WriteTxn::convert`] has work to do.
+    pub fn is_converting(&self) -> bool {
+        let state = self.shared.read();
+        state.packed.converts_from(self.shared.space(), state.used_bytes).is_some()
+    }
+
+    /// Returns the lowest format level that can read this store.
+    pub fn level(&self) -> FormatLevel {
+        match self.shared.read().packed.heads {
+            Heads::Off => FormatLevel::OLDEST,
+            _ => FormatLevel::ROW_HEADS,
+        }
     }
 
     /// Sets the target size of new blocks, from which the other sizes of the packed format are
@@ -605,9 +625,13 @@ impl OpenStore {
         }
     }
 
+    fn space(&self) -> Space {
+        *self.space.lock().expect("it is only copied")
+    }
+
     /// Collects the current sizes and limits for a write transaction.
     fn sizes(&self, lmdb: &Lmdb) -> Sizes {
-        let space = *self.space.lock().expect("it is only copied");
+        let space = self.space();
         Sizes {
             block_bytes: self.block_bytes.load(Ordering::Relaxed),
             cache_bytes: self.cache_bytes.load(Ordering::Relaxed),
@@ -669,7 +693,10 @@ impl OpenStore {
         }
         let packed = Packed::clone(&self.read().packed);
         let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
-        txn.user_key = self.user_key.get().copied();
+        txn.format = self.format.get().copied();
+        if self.allows_heads.load(Ordering::Relaxed) {
+            txn.begin_heads();
+        }
         let result = work(&mut txn);
         let (mut txn, packed) = txn.finish();
         let changes = txn.changes();

@@ -15,7 +15,8 @@ use super::overlay::Overlay;
 use super::packed::{Packed, PhysicalRows};
 use super::schema::Table;
 use super::schema::{
-    FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING, format_row,
+    FORMAT_MAGIC, FORMAT_VERSION, HEADS_VERSION, META_APPLIED, META_FORMAT, META_LOADED,
+    META_LOADING, format_row,
 };
 use super::{OpenStore, State, Storage, StorageOptions, data_file, flush, packed, pages};
 
@@ -87,7 +88,7 @@ impl Storage {
         let Found::Empty(blank) = Lmdb::open(dir, &options)? else {
             return Err(StorageError::Exists(dir.to_owned()));
         };
-        let format = format_row();
+        let format = format_row(FORMAT_VERSION);
         let mut meta = vec![(META_FORMAT, &format[..])];
         if loading {
             meta.push((META_LOADING, b"1"));
@@ -142,7 +143,8 @@ impl Storage {
             block_bytes: AtomicUsize::new(packed::BLOCK_BYTES),
             cache_bytes: AtomicUsize::default(),
             space: Mutex::default(),
-            user_key: OnceLock::new(),
+            format: OnceLock::new(),
+            allows_heads: false.into(),
         };
         let storage = Self { shared: Arc::new(shared) };
         storage.fit_caches(options.cache_bytes);
@@ -159,7 +161,7 @@ fn load_packed(dir: &Path, lmdb: &Lmdb) -> Result<Packed, StorageError> {
         Some(FORMAT_VERSION) if lmdb.rows(Table::Rows)? == 0 && !has_applied => {
             Ok(Packed::default())
         }
-        Some(FORMAT_VERSION) => {
+        Some(FORMAT_VERSION | HEADS_VERSION) => {
             Packed::load(PhysicalRows::new(lmdb, &reader))?.ok_or(StorageError::TooOld(dir))
         }
         Some(..FORMAT_VERSION) => Err(StorageError::TooOld(dir)),

@@ -140,11 +140,14 @@ pub(super) const DIGESTS: &[u8] = b"digests";
 /// The beginning of the value of [`META_FORMAT`]. The version follows as a big-endian u32.
 pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 
-/// The format version of the store, at format levels 3 and 4.
+/// The format version with which a store begins. Release 0.3.0 knows no later one.
 pub const FORMAT_VERSION: u32 = 4;
 
-pub(crate) fn format_row() -> Vec<u8> {
-    [FORMAT_MAGIC, &FORMAT_VERSION.to_be_bytes()].concat()
+/// The format version of a store whose blocks may have heads.
+pub(crate) const HEADS_VERSION: u32 = 5;
+
+pub(crate) fn format_row(version: u32) -> Vec<u8> {
+    [FORMAT_MAGIC, &version.to_be_bytes()].concat()
 }
 
 #[cfg(test)]

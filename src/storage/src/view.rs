@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use mainstay_types::LogPosition;
+use mainstay_types::{FormatLevel, LogPosition};
 
 use super::OpenStore;
 use super::data::Data;
@@ -28,7 +28,7 @@ use super::deferred::Deferred;
 use super::error::{Damage, StorageError};
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers, Memtable};
-use super::packed::{Changes, KeyScan, Packed, PhysicalRows, RowScan};
+use super::packed::{Changes, Detail, KeyScan, Packed, PhysicalRows, RowScan};
 use super::schema::{RowKey, Table};
 use super::spilled::{Records, Spilled};
 
@@ -91,12 +91,23 @@ impl<'s> View<'s> {
     /// blocks' deletion bitmaps. Scans never return such a row.
     #[inline]
     pub fn try_get(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, Damage> {
-        self.lookup(table, key).map_err(|error| self.failed(error))
+        self.lookup(table, key, Detail::Whole).map_err(|error| self.failed(error))
+    }
+
+    /// Like [`View::try_get`] for [`Table::Rows`].
+    #[inline]
+    pub fn try_get_row(&self, key: &RowKey, detail: Detail) -> Result<Option<Data<'_>>, Damage> {
+        self.lookup(Table::Rows, key, detail).map_err(|error| self.failed(error))
     }
 
     /// Searches the overlay, then the packed structures, and then the table's tree.
     #[inline]
-    fn lookup(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, StorageError> {
+    fn lookup(
+        &self,
+        table: Table,
+        key: &[u8],
+        detail: Detail,
+    ) -> Result<Option<Data<'_>>, StorageError> {
         let at = Bound::Included(key);
         for layer in self.layers.iter().rev() {
             if let Some(said) = layer.get(table, key) {
@@ -109,7 +120,7 @@ impl<'s> View<'s> {
         }
         let (packed, physical) = (&self.packed, self.physical()?);
         if table == Table::Rows {
-            return physical.row(key, &packed.cache);
+            return physical.row(key, detail, &packed.cache);
         } else if !packed.buffer.is_empty()
             && let Some(change) = packed.buffer.get(table, key)
         {
@@ -138,13 +149,18 @@ impl<'s> View<'s> {
     /// entries.
     #[inline]
     pub fn try_scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
-        Scan::new(self, table, from, to, Order::Ascending)
+        Scan::new(self, table, from, to, Order::Ascending, Detail::Whole)
+    }
+
+    /// Like [`View::try_scan`] for [`Table::Rows`], with [`Detail::Head`].
+    pub fn try_scan_heads(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
+        Scan::new(self, Table::Rows, from, to, Order::Ascending, Detail::Head)
     }
 
     /// Scans a table in descending order. The entries are the same as those of [`View::try_scan`].
     #[inline]
     pub fn try_scan_rev(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
-        Scan::new(self, table, from, to, Order::Descending)
+        Scan::new(self, table, from, to, Order::Descending, Detail::Whole)
     }
 
     /// Returns the first block that ends after the row `after`, for sending in a snapshot. The
@@ -152,14 +168,16 @@ impl<'s> View<'s> {
     /// block's last row. The value is the encoding that [`SentBlock`](super::SentBlock) parses.
     ///
     /// The value is `None` if the block cannot be sent whole, because it has rows outside
-    /// `(after, last]` or only deleted rows. The caller then sends the rows one by one.
+    /// `(after, last]` or only deleted rows, or is too new for `level`. The caller then sends the
+    /// rows one by one.
     pub fn block_after(
         &self,
         after: &[u8],
         last: &[u8],
-        user_key: super::UserKey,
+        level: FormatLevel,
     ) -> Result<Option<(Bytes, Option<Bytes>)>, Damage> {
-        let block = self.physical().and_then(|rows| rows.export(after, last, user_key));
+        let (format, heads) = (self.shared.format.get().copied(), level >= FormatLevel::ROW_HEADS);
+        let block = self.physical().and_then(|rows| rows.export(after, last, format, heads));
         block.map_err(|error| self.failed(error))
     }
 
@@ -310,11 +328,12 @@ impl<'v> Scan<'v> {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         order: Order,
+        detail: Detail,
     ) -> Self {
         let layers = Vec::new();
         let mut scan = Self { view, damage: None, layers, stored: None, stored_head: None, order };
         if !is_crossed(from, to)
-            && let Err(error) = scan.open(table, from, to)
+            && let Err(error) = scan.open(table, from, to, detail)
         {
             scan.damage = Some(scan.fail(error));
         }
@@ -327,6 +346,7 @@ impl<'v> Scan<'v> {
         table: Table,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
+        detail: Detail,
     ) -> Result<(), StorageError> {
         let (view, order) = (self.view, self.order);
         for layer in view.layers.iter().rev() {
@@ -337,7 +357,7 @@ impl<'v> Scan<'v> {
             }
         }
         if table == Table::Rows {
-            let rows = view.physical()?.scan(from, to, order)?;
+            let rows = view.physical()?.scan(from, to, order, detail)?;
             return self.add(Source::Rows(Box::new(rows)));
         }
         self.add(Source::Buffer(view.packed.buffer.range(table, from, to)))?;

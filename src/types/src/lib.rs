@@ -130,6 +130,9 @@ impl FormatLevel {
     /// The level from which the log names its histories and records where directories lie.
     pub const NAMED_HISTORIES: Self = Self(4);
 
+    /// The level from which stores keep the metadata of their rows outside of the compression.
+    pub const ROW_HEADS: Self = Self(4);
+
     /// The highest level that this release supports.
     pub const NEWEST: Self = Self(4);
 

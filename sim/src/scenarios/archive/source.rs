@@ -255,7 +255,8 @@ impl Source {
             let member =
                 NewMember { id, cluster_id, entries: entries.clone(), level: FormatLevel::NEWEST };
             let fill = |dir: &Path| {
-                let restored = restore(&image, dir, /* bump_revision */ 0);
+                let restored =
+                    restore(&image, dir, /* bump_revision */ 0, FormatLevel::NEWEST);
                 Ok::<_, BootError>(restored.expect("the backup is sound").storage)
             };
             let held = datadir::take(&disk, &paths).map_err(violation)?;

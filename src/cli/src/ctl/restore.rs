@@ -421,7 +421,7 @@ fn make(
     let mut held = Some(unfinished.hold());
     let fill = |dir: &Path| -> Result<_, MakeError> {
         held = None;
-        let restored = restore(image, dir, bump_revision);
+        let restored = restore(image, dir, bump_revision, member.level);
         held = Some(unfinished.hold());
         let Restored { storage, revision, alarms } = restored?;
         summary = (revision.0, alarms);

@@ -43,7 +43,7 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
 fn defragment(runtime: &Runtime, dir: &Path) -> Outcome {
     let (disk, began) = (runtime.disk(), runtime.now());
     let storage = member_store(&*disk, dir)?;
-    storage.compress_by(mainstay_store::mvcc::user_key);
+    storage.compress_by(mainstay_store::mvcc::ROW_FORMAT);
     let (before, used_before) = (storage.file_bytes(), storage.used_bytes());
     let fields = serde_json::json!({
         "path": storage.dir().display().to_string(),

@@ -13,7 +13,8 @@
 //! that does not shrink stays *raw*, and readers borrow it from LMDB's map. If it is short, it may
 //! be *spliced* instead: it lacks the part of its user key that a raw base has too.
 //!
-//! `widths` has the byte widths of an entry's first three numbers, in four bits each.
+//! `widths` has the byte widths of an entry's first three numbers, in four bits each. Its top bit
+//! says that the block was built with heads (`heads.rs`).
 //!
 //! The first two numbers of an entry are big-endian, and all others are little-endian. `crc` is the
 //! CRC-32C of the block's key in LMDB and of all that follows the crc.
@@ -21,6 +22,7 @@
 use std::cell::RefCell;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::io::{Cursor, Write};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -28,6 +30,7 @@ use zstd::zstd_safe::{self, CCtx, DCtx};
 
 use super::super::data::Data;
 use super::super::error::StorageError;
+use super::heads::{Detail, NewHead, RowFormat, StoredHead, split_frame};
 use super::{BLOCKS, RowKey, physical, seal};
 
 const HEADER_BYTES: usize = 24;
@@ -42,6 +45,19 @@ const ALONE: u16 = u16::MAX - 1;
 /// payload begins with three bytes: the offset of the missing part in the row, its offset in the
 /// base, and its length.
 const SPLICED: u16 = 1 << 14;
+
+/// The flag in `base` for a compressed row whose payload begins with its head. Such a row without
+/// a base names itself.
+const HEADED: u16 = 1 << 13;
+
+/// The flag for a block with heads, in the second byte of `widths`.
+const HAS_HEADS: u8 = 1 << 7;
+
+/// Each zstd frame begins with these bytes (RFC 8878, §3.1.1). After a head, they are left out.
+const MAGIC: [u8; 4] = zstd_safe::MAGICNUMBER.to_le_bytes();
+
+/// The longest header of a zstd frame, without `MAGIC`.
+const FRAME_HEADER_BYTES_MAX: usize = 14;
 
 /// A row omits the key bytes that it shares with its base (is *spliced*) only if there are at least
 /// this many.
@@ -93,7 +109,10 @@ thread_local! {
 
 /// Compresses `data` into `out` with zstd. `dictionary` may be empty. NB: It must not begin with
 /// zstd's dictionary magic number, or zstd would parse it as a trained dictionary.
-pub(super) fn compress(data: &[u8], dictionary: &[u8], out: &mut Vec<u8>) {
+///
+/// `expects_small` says that the result is probably below `HUFFMAN_BYTES_MIN`. If that is wrong,
+/// the data is compressed twice.
+pub(super) fn compress(data: &[u8], dictionary: &[u8], expects_small: bool, out: &mut Vec<u8>) {
     out.clear();
     out.reserve(zstd_safe::compress_bound(data.len()));
     let mut compress = |level| {
@@ -101,30 +120,33 @@ pub(super) fn compress(data: &[u8], dictionary: &[u8], out: &mut Vec<u8>) {
             COMPRESSOR.with_borrow_mut(|it| it.compress_using_dict(out, data, dictionary, level));
         done.expect("the buffer is large enough")
     };
-    if dictionary.is_empty() || compress(FAST_LEVEL) >= HUFFMAN_BYTES_MIN {
+    if !expects_small || compress(FAST_LEVEL) >= HUFFMAN_BYTES_MIN {
         compress(HUFFMAN_LEVEL);
     }
 }
 
-/// Reverses [`compress`]. Returns `None` if the data is damaged, or would be longer than
-/// `bytes_max`.
-pub(super) fn decompress(frame: &[u8], dictionary: &[u8], bytes_max: u64) -> Option<Vec<u8>> {
+/// Reverses [`compress`], and returns `start` followed by the data. Returns `None` if the data is
+/// damaged, or would be longer than `bytes_max`.
+pub(super) fn decompress(
+    start: &[u8],
+    frame: &[u8],
+    dictionary: &[u8],
+    bytes_max: u64,
+) -> Option<Vec<u8>> {
     let bytes = zstd_safe::get_frame_content_size(frame).ok()?.filter(|it| *it <= bytes_max)?;
-    let mut data = Vec::with_capacity(usize::try_from(bytes).ok()?);
+    let mut data = Cursor::new(Vec::with_capacity(start.len() + usize::try_from(bytes).ok()?));
+    data.write_all(start).ok()?;
     DECOMPRESSOR
         .with_borrow_mut(|it| it.decompress_using_dict(&mut data, frame, dictionary))
         .ok()?;
-    Some(data)
+    Some(data.into_inner())
 }
 
-/// Returns the part of a row that serves as a dictionary. It skips the leading checksum, which
-/// could equal zstd's dictionary magic number. The flags that follow cannot.
+/// Returns the part of a base and a head that serves as a dictionary. It skips the leading
+/// checksum, which could equal zstd's dictionary magic number. The flags that follow cannot.
 fn dictionary_of(row: &[u8]) -> &[u8] {
     row.get(4..).unwrap_or_default()
 }
-
-/// Finds the user key within a row. It only guides the compression, so a wrong result does no harm.
-pub type UserKey = fn(&[u8]) -> Option<&[u8]>;
 
 #[inline]
 pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
@@ -140,16 +162,6 @@ pub(super) fn numbers(&[main @ .., a, b, c, d]: &RowKey) -> (u64, u32) {
 /// Returns the number of bytes that a number needs.
 fn width(number: u64) -> usize {
     (u64::BITS - number.leading_zeros()).div_ceil(8) as usize
-}
-
-/// Decodes a big-endian number.
-#[inline]
-fn number<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
-    let mut number = 0;
-    for byte in bytes {
-        number = number << 8 | u64::from(*byte);
-    }
-    number
 }
 
 /// A cache of decompressed rows, keyed by their index in one block.
@@ -183,13 +195,29 @@ pub(super) struct Block<'t> {
     first_revision: u64,
     /// The revision and sub-revision of the first row.
     first: (u64, u32),
-    /// The offsets of the sub-revision, the payload end and the base within a row's entry, followed
-    /// by the length of an entry.
-    offsets: [usize; 4],
+    /// The byte widths of an entry's revision, sub-revision and payload end, and then its length.
+    widths: [u8; 4],
+    /// The entries, after the last eight bytes of the header (see `word`).
     entries: &'t [u8],
     payloads: &'t [u8],
     /// The size of all rows without compression.
     pub row_bytes: u64,
+    pub has_heads: bool,
+}
+
+/// How one row is stored.
+struct Entry<'t> {
+    head: Option<StoredHead<'t>>,
+    /// The stored bytes after the head.
+    payload: &'t [u8],
+    /// The `base` field without `HEADED`. It says how to decode `payload`.
+    base: u16,
+    /// The length of the head and `payload` in the block.
+    bytes: usize,
+}
+
+fn is_compressed(base: u16) -> bool {
+    base < SPLICED || base == ALONE
 }
 
 #[cold]
@@ -202,18 +230,25 @@ impl<'t> Block<'t> {
         let parse = || {
             let (&[a, b, c, d], rest) = stored.get(4..)?.split_first_chunk()?;
             let (row_bytes, rest) = rest.split_first_chunk()?;
-            let ([main, sub, end], (first_revision, rest)) = match [c & 15, c >> 4, d] {
-                widths @ [..=8, ..=4, 1..=4] => (widths, rest.split_first_chunk()?),
+            let ([main, sub, end], first_revision) = match [c & 15, c >> 4, d & !HAS_HEADS] {
+                widths @ [..=8, ..=4, 1..=4] => (widths, rest.first_chunk()?),
                 _ => return None,
             };
-            let (main, sub, end) = (usize::from(main), usize::from(sub), usize::from(end));
-            let offsets = [main, main + sub, main + sub + end, main + sub + end + 2];
+            let widths = [main, sub, end, main + sub + end + 2];
             let rows = Some(usize::from(u16::from_le_bytes([a, b]))).filter(|it| *it > 0)?;
-            let (entries, payloads) = rest.split_at_checked(rows * offsets[3])?;
+            let (entries, payloads) = rest.split_at_checked(8 + rows * usize::from(widths[3]))?;
             let (row_bytes, first_revision) =
                 (u64::from_le_bytes(*row_bytes), u64::from_le_bytes(*first_revision));
-            let block =
-                Self { rows, first_revision, first: (0, 0), offsets, entries, payloads, row_bytes };
+            let block = Self {
+                rows,
+                first_revision,
+                first: (0, 0),
+                widths,
+                entries,
+                payloads,
+                row_bytes,
+                has_heads: d & HAS_HEADS != 0,
+            };
             Some(Self { first: block.numbers(0), ..block })
         };
         parse().ok_or_else(damaged)
@@ -223,19 +258,29 @@ impl<'t> Block<'t> {
         self.rows
     }
 
-    /// Returns the fields of entry `at`: revision, sub-revision, end of the payload, and base.
+    /// Returns the eight bytes that end at `offset` within entry `at`. One load and a mask are much
+    /// faster than a loop over a field's bytes.
     #[inline(always)]
-    fn fields(&self, at: usize) -> [&'t [u8]; 4] {
-        let [sub, end, base, len] = self.offsets;
-        let entry = &self.entries[at * len..][..len];
-        [&entry[..sub], &entry[sub..end], &entry[end..base], &entry[base..]]
+    fn word(&self, at: usize, offset: u8) -> [u8; 8] {
+        let start = at * usize::from(self.widths[3]) + usize::from(offset);
+        *self.entries[start..].first_chunk().expect("the block has this row")
     }
 
     /// Returns the revision and sub-revision of row `at`.
-    #[inline]
+    #[inline(always)]
     fn numbers(&self, at: usize) -> (u64, u32) {
-        let [main, sub, ..] = self.fields(at);
-        (self.first_revision.wrapping_add(number(main)), number(sub) as u32)
+        let [main, sub, ..] = self.widths;
+        let mask = |width: u8| !u64::MAX.unbounded_shl(8 * u32::from(width));
+        let offset = u64::from_be_bytes(self.word(at, main)) & mask(main);
+        let sub = u64::from_be_bytes(self.word(at, main + sub)) & mask(sub);
+        (self.first_revision.wrapping_add(offset), sub as u32)
+    }
+
+    /// Returns the end of the payload of row `at`, and its `base` field.
+    #[inline(always)]
+    fn end_and_base(&self, at: usize) -> (usize, u16) {
+        let word = u64::from_le_bytes(self.word(at, self.widths[3]));
+        ((word << 16 >> (64 - 8 * self.widths[2])) as usize, (word >> 48) as u16)
     }
 
     #[inline]
@@ -292,29 +337,45 @@ impl<'t> Block<'t> {
         Some(at)
     }
 
-    /// Returns the stored bytes of row `at`, and its `base` field, which says how to decode them.
-    #[inline]
-    fn entry(&self, at: usize) -> Result<(&'t [u8], u16), StorageError> {
-        let field = |at: usize, field: usize| number(self.fields(at)[field].iter().rev()) as usize;
-        let start = at.checked_sub(1).map_or(0, |before| field(before, 2));
-        Ok((self.payloads.get(start..field(at, 2)).ok_or_else(damaged)?, field(at, 3) as u16))
+    #[inline(always)]
+    fn entry(&self, at: usize) -> Option<Entry<'t>> {
+        let start = if at == 0 { 0 } else { self.end_and_base(at - 1).0 };
+        let (end, base) = self.end_and_base(at);
+        let payload = self.payloads.get(start..end)?;
+        let mut entry = Entry { head: None, payload, base, bytes: payload.len() };
+        if (HEADED..SPLICED).contains(&base) {
+            entry.head = Some(StoredHead::take(&mut entry.payload, start)?);
+            entry.base = if usize::from(base - HEADED) == at { ALONE } else { base - HEADED };
+        }
+        Some(entry)
     }
 
     /// Returns the space that a row takes in the block, and its size without compression.
     pub(crate) fn sizes(&self, at: usize) -> Result<(usize, u64), StorageError> {
-        let (payload, base) = self.entry(at)?;
+        let Entry { head, payload, base, bytes: stored } = self.entry(at).ok_or_else(damaged)?;
+        let content_size = |frame: &[u8]| zstd_safe::get_frame_content_size(frame).ok().flatten();
         let bytes = match base {
             RAW => Some(payload.len() as u64),
-            _ if (SPLICED..ALONE).contains(&base) => {
+            _ if !is_compressed(base) => {
                 payload.get(2).map(|len| payload.len() as u64 - 3 + u64::from(*len))
             }
-            _ => zstd_safe::get_frame_content_size(payload).ok().flatten(),
+            _ if head.is_none() => content_size(payload),
+            _ => split_frame(payload).and_then(|(start, frame)| {
+                let header = &frame[..frame.len().min(FRAME_HEADER_BYTES_MAX)];
+                content_size(&[&MAGIC, header].concat())?.checked_add(start.len() as u64)
+            }),
         };
-        Ok((self.offsets[3] + payload.len(), bytes.ok_or_else(damaged)?))
+        Ok((usize::from(self.widths[3]) + stored, bytes.ok_or_else(damaged)?))
+    }
+
+    /// Returns `true` if the block has compressed rows, and was built without heads.
+    pub(crate) fn lacks_heads(&self) -> bool {
+        let mut entries = (0..self.rows()).filter_map(|at| self.entry(at));
+        !self.has_heads && entries.any(|it| is_compressed(it.base))
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        HEADER_BYTES + self.entries.len() + self.payloads.len()
+        HEADER_BYTES - 8 + self.entries.len() + self.payloads.len()
     }
 
     /// Tells whether this block is worth merging with a neighbour. It must be below 3/8 of each
@@ -326,10 +387,47 @@ impl<'t> Block<'t> {
             && self.rows() < ROWS_MAX * 3 / 8
     }
 
-    /// Returns row `at`, decompressed if necessary.
+    /// Returns row `at`, decompressed if necessary, or only its head.
     #[inline]
-    pub(super) fn row(&self, at: usize, memo: &mut impl Memo) -> Result<Data<'t>, StorageError> {
+    pub(super) fn row(
+        &self,
+        at: usize,
+        detail: Detail,
+        memo: &mut impl Memo,
+    ) -> Result<Data<'t>, StorageError> {
+        if detail == Detail::Head && (HEADED..SPLICED).contains(&self.end_and_base(at).1) {
+            let mut head = Vec::new();
+            let found = self.entry(at).and_then(|entry| self.append_head(at, &entry, &mut head));
+            return found.map(|()| Data::Assembled(head)).ok_or_else(damaged);
+        }
         self.row_within(at, memo, DEPTH_MAX)
+    }
+
+    /// Appends the head of `entry`, which is row `at`. Returns `None` if the block is damaged.
+    #[inline]
+    fn append_head(&self, mut at: usize, entry: &Entry<'t>, out: &mut Vec<u8>) -> Option<()> {
+        let mut base = entry.base;
+        entry.head?.assemble(out, || {
+            at = Some(usize::from(base)).filter(|base| *base < at)?;
+            let entry = self.entry(at)?;
+            base = entry.base;
+            entry.head
+        })
+    }
+
+    /// Decompresses `entry`, which is row `at`, given the row that is its `base`.
+    fn decompress(&self, at: usize, entry: &Entry<'t>, base: &[u8]) -> Option<Vec<u8>> {
+        if entry.head.is_none() {
+            return decompress(&[], entry.payload, dictionary_of(base), self.row_bytes);
+        }
+        let (start, frame) = split_frame(entry.payload)?;
+        // The extra room is for the shared part of a usual key.
+        let mut joined = Vec::with_capacity(entry.bytes + base.len() + 256);
+        [&MAGIC, frame, base].iter().for_each(|part| joined.extend_from_slice(part));
+        self.append_head(at, entry, &mut joined)?;
+        let (frame, dictionary) = joined.split_at(MAGIC.len() + frame.len());
+        let start = dictionary[base.len()..].get(start)?;
+        decompress(start, frame, dictionary_of(dictionary), self.row_bytes)
     }
 
     /// Reassembles a spliced row by inserting the omitted key bytes from row `base`.
@@ -339,7 +437,7 @@ impl<'t> Block<'t> {
             payload.split_first_chunk().filter(|_| base < self.rows())?;
         let (at, from, len) = (usize::from(at), usize::from(from), usize::from(len));
         let (before, after) = rest.split_at_checked(at)?;
-        Some([before, self.entry(base).ok()?.0.get(from..from + len)?, after].concat())
+        Some([before, self.entry(base)?.payload.get(from..from + len)?, after].concat())
     }
 
     /// Decodes row `at`, after recursively decoding at most `depth` base rows as dictionaries.
@@ -349,7 +447,7 @@ impl<'t> Block<'t> {
         memo: &mut M,
         depth: u8,
     ) -> Result<Data<'t>, StorageError> {
-        let (payload, base) = self.entry(at)?;
+        let entry @ Entry { payload, base, .. } = self.entry(at).ok_or_else(damaged)?;
         if base == RAW {
             return Ok(Data::Mapped(payload));
         } else if (SPLICED..ALONE).contains(&base) {
@@ -368,9 +466,7 @@ impl<'t> Block<'t> {
             }
             _ => return Err(damaged()),
         };
-        let row = Bytes::from(
-            decompress(payload, dictionary_of(&base), self.row_bytes).ok_or_else(damaged)?,
-        );
+        let row = Bytes::from(self.decompress(at, &entry, &base).ok_or_else(damaged)?);
         if is_kept {
             memo.keep(at, &row);
         }
@@ -382,18 +478,15 @@ impl<'t> Block<'t> {
 struct Added {
     key: RowKey,
     row: Bytes,
+    head: NewHead,
+    /// Whether the row is large even with a dictionary, as the next of its kind will probably be.
+    is_distinct: bool,
     /// The offset in `Builder::payloads` at which its stored bytes end.
     end: usize,
     /// The index of the row that is its dictionary, or `RAW`, `ALONE`, or `SPLICED` plus an index.
     base: u16,
     /// The number of rows that must be decompressed before this one.
     depth: u8,
-}
-
-impl Added {
-    fn is_compressed(&self) -> bool {
-        self.base < SPLICED || self.base == ALONE
-    }
 }
 
 /// Maps user keys to row indexes in the block that is being built.
@@ -417,7 +510,8 @@ fn offset_in(row: &[u8], part: &[u8]) -> Option<u8> {
 #[derive(Default)]
 pub(super) struct Builder {
     block_bytes: usize,
-    user_key: Option<UserKey>,
+    format: Option<RowFormat>,
+    has_heads: bool,
     /// The keys and values of the complete blocks.
     blocks: Vec<(Vec<u8>, Vec<u8>)>,
     payloads: Vec<u8>,
@@ -430,15 +524,15 @@ pub(super) struct Builder {
     bases: Bases,
     /// The short uncompressed rows, from which spliced rows can take key bytes.
     raw: Bases,
-    /// The number of consecutive rows for which `compress` has returned `RAW`.
+    /// The number of consecutive rows for which `compress` has returned `None`.
     misses: u32,
     /// A buffer for the encoded form of the row that is being added.
     frame: Vec<u8>,
 }
 
 impl Builder {
-    pub(crate) fn new(block_bytes: usize, user_key: Option<UserKey>) -> Self {
-        Self { block_bytes, user_key, ..Self::default() }
+    pub(crate) fn new(block_bytes: usize, format: Option<RowFormat>, has_heads: bool) -> Self {
+        Self { block_bytes, format, has_heads: has_heads && format.is_some(), ..Self::default() }
     }
 
     /// Takes the keys and values of the blocks that are complete.
@@ -447,7 +541,7 @@ impl Builder {
     }
 
     fn user_key<'r>(&self, row: &'r [u8]) -> &'r [u8] {
-        self.user_key.and_then(|find| find(row)).unwrap_or_default()
+        self.format.and_then(|it| (it.user_key)(row)).unwrap_or_default()
     }
 
     /// Tries to shorten `row` by omitting the prefix or suffix that its user key, `key`, shares
@@ -478,15 +572,15 @@ impl Builder {
     }
 
     /// Compresses `row` into `self.frame`. The dictionary is the earlier row whose user key is
-    /// closest to `key`. Returns the row's `base` field, which is `RAW` if compression is skipped
-    /// or saves less than an eighth.
-    fn compress(&mut self, row: &[u8], key: &[u8]) -> u16 {
+    /// closest to `key`. Returns the row's `base` field and its head, or `None` if compression is
+    /// skipped or saves less than an eighth.
+    fn compress(&mut self, name: &RowKey, row: &[u8], key: &[u8]) -> Option<(u16, NewHead)> {
         let nearest = nearest(&self.bases, key).map(|it| it.1);
         let is_hopeless = self.misses >= 2
-            && nearest.is_none_or(|at| !self.rows[usize::from(at)].is_compressed());
+            && nearest.is_none_or(|at| !is_compressed(self.rows[usize::from(at)].base));
         self.misses += 1;
         if is_hopeless && !self.misses.is_multiple_of(RETRY_ROWS) {
-            return RAW;
+            return None;
         }
         // If the nearest row's dictionary chain is at its limit, use that row's own dictionary.
         let mut base = nearest.map_or(ALONE, |at| match &self.rows[usize::from(at)] {
@@ -494,24 +588,39 @@ impl Builder {
             _ => at,
         });
         let added = self.rows.get(usize::from(base));
-        compress(row, added.map_or(&[], |it| dictionary_of(&it.row)), &mut self.frame);
+        let format = self.format.filter(|_| self.has_heads);
+        let head = format.and_then(|it| NewHead::of(it, name, row)).unwrap_or_default();
+        let dictionary = [added.map_or(&[][..], |it| &it.row), &head.bytes].concat();
+        let expects_small = added.is_some_and(|it| !it.is_distinct);
+        let rest = &row[head.start_of_row.len()..];
+        compress(rest, dictionary_of(&dictionary), expects_small, &mut self.frame);
         // Poor compression suggests a new kind of object. So compress the row without a dictionary,
         // unless the result is over 50 % larger. It then starts a new dictionary chain, which later
         // rows of its kind can extend to the full depth.
         if added.is_some_and(|it| it.depth > 0) && self.frame.len() > row.len() / 4 {
             let delta = self.frame.clone();
-            compress(row, &[], &mut self.frame);
+            compress(
+                rest,
+                dictionary_of(&head.bytes),
+                /* expects_small */ false,
+                &mut self.frame,
+            );
             if self.frame.len() > delta.len() * 3 / 2 {
                 self.frame = delta;
             } else {
                 base = ALONE;
             }
         }
+        if !head.bytes.is_empty() {
+            let mut stored = Vec::with_capacity(head.bytes.len());
+            head.encode(self.rows.get(usize::from(base)).map(|it| &it.head), &mut stored);
+            self.frame.splice(..MAGIC.len(), stored);
+        }
         if self.frame.len() > row.len() - row.len() / 8 {
-            return RAW;
+            return None;
         }
         self.misses = 0;
-        base
+        Some((base, head))
     }
 
     /// Appends a row in compressed, spliced or raw form, and closes the block if it is full.
@@ -519,7 +628,8 @@ impl Builder {
         let user_key = self.user_key(&row);
         let is_tried = row.len() >= COMPRESSED_BYTES_MIN;
         let place = u16::try_from(self.rows.len()).expect("a block has few rows");
-        let mut base = if is_tried { self.compress(&row, user_key) } else { RAW };
+        let compressed = if is_tried { self.compress(key, &row, user_key) } else { None };
+        let (mut base, head) = compressed.unwrap_or((RAW, NewHead::default()));
         if base == RAW && row.len() <= SPLICED_ROW_BYTES_MAX {
             base = self.splice(&row, user_key).unwrap_or(RAW);
             if base == RAW {
@@ -539,7 +649,11 @@ impl Builder {
         let depth = self.rows.get(usize::from(base)).map_or(0, |it| it.depth + 1);
         assert!(depth <= DEPTH_MAX, "row {place} needs {depth} others");
         assert!(base >= ALONE || base % SPLICED < place, "row {place} has the base {base}");
-        self.rows.push(Added { key: *key, row, end: self.payloads.len(), base, depth });
+        // Without a base, only a very large frame says anything about the next row.
+        let distinct_bytes = HUFFMAN_BYTES_MIN * if depth > 0 { 1 } else { 16 };
+        let is_distinct = payload.len() >= head.bytes.len() + distinct_bytes;
+        let end = self.payloads.len();
+        self.rows.push(Added { key: *key, row, head, is_distinct, end, base, depth });
         let entry_bytes = self.widths().iter().sum::<usize>() + size_of::<u16>();
         let next_bytes = next_bytes + (self.rows.len() + 1) * entry_bytes;
         if (next_bytes > self.block_bytes && self.rows.len() >= ROWS_MIN)
@@ -567,7 +681,8 @@ impl Builder {
         let Some(last) = self.rows.last() else { return };
         let (key, first_revision) = (physical(BLOCKS, &last.key), numbers(&self.rows[0].key).0);
         let ([main_bytes, sub_bytes, end_bytes], mut entries) = (self.widths(), Vec::new());
-        for Added { key, end, base, .. } in &self.rows {
+        for (at, Added { key, head, end, base, .. }) in (0..).zip(&self.rows) {
+            let base = if head.bytes.is_empty() { *base } else { HEADED + u16::min(*base, at) };
             entries.extend_from_slice(
                 &(numbers(key).0 - first_revision).to_be_bytes()[8 - main_bytes..],
             );
@@ -578,9 +693,10 @@ impl Builder {
         assert!(self.rows.len() <= ROWS_MAX, "a block has {} rows", self.rows.len());
         assert_eq!(last.end, self.payloads.len(), "the last row does not end the block");
         let count = u16::try_from(self.rows.len()).expect("a block has few rows");
+        let flags = if self.has_heads { HAS_HEADS } else { 0 };
         let parts = [
             &count.to_le_bytes()[..],
-            &[(main_bytes | sub_bytes << 4) as u8, end_bytes as u8],
+            &[(main_bytes | sub_bytes << 4) as u8, end_bytes as u8 | flags],
             &(self.row_bytes as u64).to_le_bytes(),
             &first_revision.to_le_bytes(),
             &entries,

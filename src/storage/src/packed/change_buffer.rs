@@ -301,7 +301,7 @@ impl Journal {
             let stored = physical.tree.get(&key)?.ok_or_else(damaged)?;
             physical.tree.read_ahead(stored);
             let piece =
-                decompress(unseal(&key, stored)?, &[], u32::MAX.into()).ok_or_else(damaged)?;
+                decompress(&[], unseal(&key, stored)?, &[], u32::MAX.into()).ok_or_else(damaged)?;
             let next = position + PIECE_OVERHEAD + piece.len() as u64;
             pieces.push((std::mem::replace(&mut position, next), piece));
         }
@@ -388,7 +388,7 @@ impl Journal {
             let piece = &buffer.bytes[written..];
             if piece.len() >= PIECE_BYTES || at + 1 == changes.len() {
                 let key = piece_key(self.positions.end);
-                compress(piece, &[], &mut frame);
+                compress(piece, &[], /* expects_small */ false, &mut frame);
                 txn.put(Table::Rows, &key, &seal(&key, &[&frame]));
                 self.positions.end += PIECE_OVERHEAD + piece.len() as u64;
                 written = buffer.bytes.len();

@@ -1,7 +1,8 @@
 //! The packed format: how a store writes little, in order, and compressed.
 //!
 //! Readers and writers see ordered tables. Below them:
-//! - Rows are packed into compressed blocks (`block.rs`).
+//! - Rows are packed into compressed blocks (`block.rs`). Their metadata stays readable
+//!   (`heads.rs`).
 //! - The entries of [`Table::Keys`] are packed into key blocks (`key_blocks.rs`).
 //! - Changes of the indexes are buffered, and written to their trees in key order
 //!   (`change_buffer.rs`).
@@ -14,7 +15,7 @@
 //! | `0x80` ‖ the key of the last row | a block |
 //! | `0x81` ‖ the same key | a bitmap of the block's deleted rows |
 //! | `0x82` ‖ a position | a piece of the journal |
-//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, and the size of the key blocks |
+//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the key blocks, and whether blocks have heads |
 //! | `0x84` ‖ the last user key | a key block |
 //!
 //! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of
@@ -32,6 +33,7 @@
 
 mod block;
 mod change_buffer;
+mod heads;
 mod key_blocks;
 mod rows;
 mod tree;
@@ -43,10 +45,11 @@ use bytes::Bytes;
 use mainstay_runtime::buggify;
 use mainstay_runtime::machine_page_bytes;
 
-pub use self::block::UserKey;
 use self::block::{Block, Builder};
 use self::change_buffer::{Change, Journal, Pace, weight};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
+pub(super) use self::heads::Heads;
+pub use self::heads::{Detail, RowFormat};
 pub(super) use self::key_blocks::KeyScan;
 use self::key_blocks::{KEY_BYTES_MAX, KeyBytes, write_keys};
 pub(super) use self::rows::RowScan;
@@ -59,7 +62,7 @@ use super::error::StorageError;
 use super::lmdb::{Order, RawTxn};
 use super::outcome::TxnOutcome;
 use super::overlay::Memtable;
-use super::schema::{RowKey, SUMMARY, Table};
+use super::schema::{HEADS_VERSION, META_FORMAT, RowKey, SUMMARY, Table, format_row};
 use super::spilled::Spilled;
 
 // The first byte of an LMDB key tells the kind of its record. See the table in the module docs.
@@ -150,9 +153,17 @@ pub(super) struct Packed {
     /// The uncompressed size that the live rows in blocks would have in a backup.
     pub row_bytes: u64,
     pub key_bytes: KeyBytes,
+    pub heads: Heads,
 }
 
 impl Packed {
+    /// Returns the row at which the conversion goes on. Heads take space, so it pauses near the
+    /// quota and on a nearly full disk.
+    pub(crate) fn converts_from(&self, space: Space, used_bytes: u64) -> Option<RowKey> {
+        let Heads::Converting(from) = self.heads else { return None };
+        (!space.is_near_quota(used_bytes) && !space.is_disk_tight).then_some(from)
+    }
+
     /// Computes how fast commits must sweep the change buffer into the indexes.
     fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
         let (index_bytes, memory) = (index_bytes + self.key_bytes.stored as usize, cache_bytes / 2);
@@ -192,11 +203,12 @@ impl Packed {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
-        let [row_bytes, first, next, stored, expanded, is_converting] = numbers[..] else {
+        let [row_bytes, first, next, stored, expanded, heads] = numbers[..] else {
             return Err(damaged());
         };
         let (journal, buffer) = Journal::load(physical, first..next)?;
-        Ok((is_converting == 0).then(|| Self {
+        Ok(Heads::from_number(heads).map(|heads| Self {
+            heads,
             buffer: Arc::new(buffer),
             cache: Arc::default(),
             journal,
@@ -207,8 +219,9 @@ impl Packed {
 
     /// Encodes the summary record that `load` reads.
     fn summary(&self) -> Vec<u8> {
-        let (journal, keys) = (&self.journal.positions, self.key_bytes);
-        let numbers = [self.row_bytes, journal.start, journal.end, keys.stored, keys.expanded, 0];
+        let (journal, keys, heads) = (&self.journal.positions, self.key_bytes, self.heads.number());
+        let numbers =
+            [self.row_bytes, journal.start, journal.end, keys.stored, keys.expanded, heads];
         seal(SUMMARY, &[numbers.map(u64::to_le_bytes).as_flattened()])
     }
 }
@@ -233,6 +246,12 @@ pub struct Space {
     /// Whether the disk is nearly full. New blocks need contiguous free pages, so the file may grow
     /// although it has many free pages.
     pub is_disk_tight: bool,
+}
+
+impl Space {
+    fn is_near_quota(self, used_bytes: u64) -> bool {
+        self.quota_bytes.is_some_and(|quota| used_bytes >= quota / 10 * 9)
+    }
 }
 
 /// The sizes that a write transaction works with.
@@ -263,7 +282,7 @@ pub struct WriteTxn<'e> {
     pending: Memtable,
     /// Whether this transaction copies the records of another store, including its summary.
     is_verbatim: bool,
-    pub(super) user_key: Option<UserKey>,
+    pub(super) format: Option<RowFormat>,
     pub(super) outcome: TxnOutcome,
 }
 
@@ -272,7 +291,7 @@ impl<'e> WriteTxn<'e> {
         raw.dirty_bytes_max = (sizes.cache_bytes / 2).max(1 << 20);
         sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
         let (pending, outcome) = Default::default();
-        Self { raw, packed, sizes, pending, is_verbatim: false, user_key: None, outcome }
+        Self { raw, packed, sizes, pending, is_verbatim: false, format: None, outcome }
     }
 
     /// Returns a handle with which another thread can wait for this maintenance transaction.
@@ -309,8 +328,9 @@ impl<'e> WriteTxn<'e> {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
+        detail: Detail,
     ) -> impl Iterator<Item = (Data<'_>, Data<'_>)> + use<'_, 'e> {
-        let mut rows = self.raw.keep(self.raw.physical().scan(from, to, Order::Ascending));
+        let mut rows = self.raw.keep(self.raw.physical().scan(from, to, Order::Ascending, detail));
         std::iter::from_fn(move || self.raw.keep(rows.as_mut()?.next())?)
     }
 
@@ -336,7 +356,7 @@ impl<'e> WriteTxn<'e> {
     /// Removes a key. Returns whether it existed.
     pub fn remove(&mut self, table: Table, key: &[u8]) -> bool {
         match table {
-            Table::Rows => self.attempt(|txn| txn.delete_row(&row_key(key)?)),
+            Table::Rows => self.attempt(|txn| txn.delete_rows(&[row_key(key)?])) > 0,
             _ if BUFFERED.contains(&table) => {
                 let exists = self.get(table, key).is_some();
                 self.pending.put(table, Bytes::copy_from_slice(key), None);
@@ -468,7 +488,7 @@ impl<'e> WriteTxn<'e> {
             match row {
                 Some(row) if **key > last_packed => new.push((row_key(key)?, row.clone())),
                 Some(row) => self.put_row(&row_key(key)?, row)?,
-                None => _ = self.delete_row(&row_key(key)?)?,
+                None => _ = self.delete_rows(&[row_key(key)?])?,
             }
         }
         let (new_bytes, block_bytes) =
@@ -489,6 +509,31 @@ impl<'e> WriteTxn<'e> {
             self.pack(step_bytes + new_bytes, new)?;
         }
         Ok(())
+    }
+
+    fn builder(&self) -> Builder {
+        Builder::new(self.sizes.block_bytes, self.format, self.packed.heads != Heads::Off)
+    }
+
+    /// Gives heads to all further blocks, and schedules the conversion of the existing ones.
+    pub(super) fn begin_heads(&mut self) {
+        self.packed.heads = match self.packed.heads {
+            Heads::Off if self.packed.row_bytes == 0 => Heads::Complete,
+            Heads::Off => Heads::Converting(RowKey::default()),
+            _ => return,
+        };
+        self.raw.put(Table::Meta, META_FORMAT, &format_row(HEADS_VERSION));
+    }
+
+    /// Rewrites the next blocks that lack heads, a few megabytes at most. Returns `true` if there
+    /// may be more. See [`Storage::allow_heads`](super::Storage::allow_heads).
+    pub fn convert(&mut self) -> bool {
+        let Some(from) = self.packed.converts_from(self.sizes.space, self.sizes.used_bytes) else {
+            return false;
+        };
+        let next = self.repack(&from, /* is_thorough */ false);
+        self.packed.heads = next.map_or(Heads::Complete, Heads::Converting);
+        next.is_some()
     }
 
     fn write_plain(&mut self, rows: &[(RowKey, Bytes)]) {
@@ -516,7 +561,7 @@ impl<'e> WriteTxn<'e> {
         drop(plain);
         assert!(!is_left || new.is_empty(), "new rows are packed before plain ones");
         rows.iter().for_each(|(key, _)| _ = self.raw.delete(Table::Rows, key));
-        let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
+        let mut builder = self.builder();
         for (key, row) in rows.into_iter().chain(new) {
             self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
             builder.add(&key, row);
@@ -550,7 +595,7 @@ impl<'e> WriteTxn<'e> {
         unseal(key, stored)?;
         let (block, mut rows) = (Block::parse(stored)?, Vec::new());
         let mut open = OpenBlock::new(block, physical.deleted(&block)?);
-        while let Some((key, row)) = open.next(Order::Ascending)? {
+        while let Some((key, row)) = open.next(Order::Ascending, Detail::Whole)? {
             rows.push((key, row.to_bytes()));
         }
         Ok(Some((block.name(), rows)))
@@ -558,44 +603,56 @@ impl<'e> WriteTxn<'e> {
 
     /// Writes one row. If it belongs in an existing block, that block is rewritten.
     fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
-        self.delete_row(key)?;
+        self.delete_rows(&[*key])?;
         self.packed.cache.forget(key);
         let Some((name, mut rows)) = self.read_block(key)? else {
             self.raw.put(Table::Rows, key, row);
             return Ok(());
         };
         rows.insert(rows.partition_point(|it| it.0 < *key), (*key, Bytes::copy_from_slice(row)));
-        let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
+        let mut builder = self.builder();
         rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
         self.replace_blocks(&[name], builder);
         self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
         Ok(())
     }
 
-    /// Deletes a plain row, or marks a packed row in its block's bitmap. Returns whether the row
-    /// existed.
-    fn delete_row(&mut self, key: &RowKey) -> Result<bool, StorageError> {
-        let rows = self.raw.physical();
-        let Some((block, at)) = rows.locate(key)? else {
-            let is_deleted = self.raw.delete(Table::Rows, key);
-            return if is_deleted {
-                Ok(true)
-            } else {
-                self.raw.physical().check_absence(key).map(|()| false)
+    /// Removes rows, and returns how many of them existed. Ascending `keys` are the fastest.
+    pub fn remove_rows(&mut self, keys: &[RowKey]) -> u64 {
+        self.attempt(|txn| txn.delete_rows(keys))
+    }
+
+    /// Deletes plain rows, and marks packed rows in the bitmaps of their blocks.
+    fn delete_rows(&mut self, mut keys: &[RowKey]) -> Result<u64, StorageError> {
+        let mut count = 0;
+        while let Some(first) = keys.split_off_first() {
+            let rows = self.raw.physical();
+            let Some((block, at)) = rows.locate(first)? else {
+                match self.raw.delete(Table::Rows, first) {
+                    true => count += 1,
+                    false => self.raw.physical().check_absence(first)?,
+                }
+                continue;
             };
-        };
-        let (mut deleted, bytes) = (rows.deleted(&block)?.to_vec(), block.sizes(at)?.1);
-        if is_marked(&deleted, at) {
-            return Ok(false);
+            let (name, before, mut deleted) = (block.name(), count, rows.deleted(&block)?.to_vec());
+            deleted.resize(block.rows().div_ceil(8), 0);
+            let others = Vec::from_iter(keys.iter().map_while(|key| block.find(key, &name)));
+            keys = &keys[others.len()..];
+            for at in [at].into_iter().chain(others) {
+                if !is_marked(&deleted, at) {
+                    deleted[at / 8] |= 1 << (at % 8);
+                    let (packed, bytes) = (&mut self.packed, block.sizes(at)?.1);
+                    packed.cache.forget(&block.key(at));
+                    packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
+                    count += 1;
+                }
+            }
+            if count > before {
+                let name = physical(DELETED, &name);
+                self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
+            }
         }
-        deleted.resize(block.rows().div_ceil(8), 0);
-        deleted[at / 8] |= 1 << (at % 8);
-        let name = physical(DELETED, &block.name());
-        self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
-        self.packed.cache.forget(key);
-        let packed = &mut self.packed;
-        packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
-        Ok(true)
+        Ok(count)
     }
 
     /// Stores a block from a peer's snapshot without recompressing it. Its rows must sort after all
@@ -604,6 +661,9 @@ impl<'e> WriteTxn<'e> {
         self.attempt(|txn| {
             txn.pack(usize::MAX, Vec::new())?;
             let block = sent.block();
+            if txn.packed.heads == Heads::Complete && block.lacks_heads() {
+                txn.packed.heads = Heads::Converting(block.name());
+            }
             txn.raw.put(Table::Rows, &physical(BLOCKS, &block.name()), &sent.stored);
             for at in 0..block.rows() {
                 txn.packed.row_bytes += BACKUP_ROW_BYTES + block.sizes(at)?.1;
@@ -617,7 +677,7 @@ impl<'e> WriteTxn<'e> {
     ///
     /// A block is rewritten when a third of it is deleted, or when a large uncompressed row in it
     /// is deleted. With `is_thorough`, or above nine tenths of the quota, any deleted row is
-    /// enough.
+    /// enough. A block that should have heads is rewritten too.
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
         self.attempt(|txn| {
             let (found, next) = txn.survey(from, is_thorough)?;
@@ -627,7 +687,7 @@ impl<'e> WriteTxn<'e> {
                 if run.len() == 1 && run[0].1 != Worth::Rewriting {
                     continue;
                 }
-                let mut builder = Builder::new(txn.sizes.block_bytes, txn.user_key);
+                let mut builder = txn.builder();
                 for (name, _) in run {
                     let (_, rows) =
                         txn.read_block(name)?.filter(|it| it.0 == *name).ok_or_else(|| {
@@ -653,7 +713,7 @@ impl<'e> WriteTxn<'e> {
         let (mut found, mut work) = (Vec::new(), 0);
         let Sizes { used_bytes, space, .. } = self.sizes;
         let quota = space.quota_bytes.unwrap_or(u64::MAX);
-        let is_thorough = is_thorough || used_bytes >= quota / 10 * 9;
+        let is_thorough = is_thorough || space.is_near_quota(used_bytes);
         let large = if used_bytes > quota / 3 * 2 {
             URGENTLY_FREED_ROW_BYTES_MIN
         } else {
@@ -667,7 +727,9 @@ impl<'e> WriteTxn<'e> {
             }
             let block = Block::parse(stored)?;
             let deleted = physical.deleted(&block)?;
-            let (mut dead, mut is_urgent) = (0, false);
+            let mut is_urgent =
+                self.packed.converts_from(space, used_bytes).is_some() && block.lacks_heads();
+            let mut dead = 0;
             for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
                 let (stored, bytes) = block.sizes(at)?;
                 dead += stored;

@@ -10,7 +10,8 @@ use quick_cache::{OptionsBuilder, Weighter};
 use super::super::data::Data;
 use super::super::error::StorageError;
 use super::super::lmdb::{Cursor, Order};
-use super::block::{Block, Builder, Memo, UserKey};
+use super::block::{Block, Builder, Memo};
+use super::heads::{Detail, RowFormat};
 use super::{BLOCKS, DELETED, PhysicalRows, RowKey, physical, unseal};
 
 /// The memory of a cached row in addition to its bytes.
@@ -109,6 +110,7 @@ impl<'t> PhysicalRows<'t> {
     pub(crate) fn row(
         self,
         key: &[u8],
+        detail: Detail,
         cache: &RowCache,
     ) -> Result<Option<Data<'t>>, StorageError> {
         let Ok(key) = <&RowKey>::try_from(key) else { return Ok(None) };
@@ -117,11 +119,12 @@ impl<'t> PhysicalRows<'t> {
         let known =
             self.known_block(key).and_then(|(name, block)| Some((block, block.find(key, &name)?)));
         if known.is_none()
+            && detail == Detail::Whole
             && let Some(row) = cache.0.get(key)
         {
             return Ok(Some(Data::Owned(row)));
         } else if let Some((block, at)) = if known.is_some() { known } else { self.locate(key)? } {
-            let row = block.row(at, &mut (cache, block))?;
+            let row = block.row(at, detail, &mut (cache, block))?;
             self.tree.read_ahead(&row);
             return Ok(Some(row));
         }
@@ -165,6 +168,7 @@ impl<'t> PhysicalRows<'t> {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         order: Order,
+        detail: Detail,
     ) -> Result<RowScan<'t>, StorageError> {
         // Blocks are stored under their last row, so a descending scan must start at the first
         // block that ends at or after `to`. An ascending scan just stops at the first row beyond
@@ -187,6 +191,7 @@ impl<'t> PhysicalRows<'t> {
             plain: self.plain(from, to, order)?,
             bounds: (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec)),
             order,
+            detail,
         })
     }
 }
@@ -217,13 +222,15 @@ impl<'t> OpenBlock<'t> {
     pub(crate) fn next(
         &mut self,
         order: Order,
+        detail: Detail,
     ) -> Result<Option<(RowKey, Data<'t>)>, StorageError> {
         let is_present = |at: &usize| !is_marked(self.deleted, *at);
         let at = match order {
             Order::Ascending => self.left.find(is_present),
             Order::Descending => self.left.rfind(is_present),
         };
-        at.map(|at| Ok((self.block.key(at), self.block.row(at, &mut self.memo)?))).transpose()
+        at.map(|at| Ok((self.block.key(at), self.block.row(at, detail, &mut self.memo)?)))
+            .transpose()
     }
 }
 
@@ -235,6 +242,7 @@ pub(crate) struct RowScan<'t> {
     plain: Cursor<'t>,
     bounds: (Bound<Vec<u8>>, Bound<Vec<u8>>),
     order: Order,
+    detail: Detail,
 }
 
 impl<'t> RowScan<'t> {
@@ -256,7 +264,7 @@ impl<'t> RowScan<'t> {
     fn next_packed(&mut self) -> Result<Option<Row<'t>>, StorageError> {
         loop {
             if let Some(open) = &mut self.open
-                && let Some((key, row)) = open.next(self.order)?
+                && let Some((key, row)) = open.next(self.order, self.detail)?
             {
                 return Ok(Some((Data::RowKey(key), row)));
             }
@@ -320,7 +328,8 @@ impl<'t> PhysicalRows<'t> {
         self,
         after: &[u8],
         last: &[u8],
-        user_key: UserKey,
+        format: Option<RowFormat>,
+        allows_heads: bool,
     ) -> Result<Option<(Bytes, Option<Bytes>)>, StorageError> {
         let start = physical(BLOCKS, after);
         let mut blocks = self.tree.cursor(
@@ -331,7 +340,10 @@ impl<'t> PhysicalRows<'t> {
         let Some((key, stored)) = blocks.next()? else { return Ok(None) };
         blocks.check_current()?;
         let block = Block::parse(stored)?;
-        if block.key(0)[..] <= *after || block.name()[..] > *last {
+        if block.key(0)[..] <= *after
+            || block.name()[..] > *last
+            || (block.has_heads && !allows_heads)
+        {
             return Ok(Some((Bytes::copy_from_slice(key), None)));
         }
         let sent = |key: &[u8], stored: &[u8]| {
@@ -345,8 +357,8 @@ impl<'t> PhysicalRows<'t> {
         // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
         // not reach another member. The huge size limit keeps the remaining rows in one block.
         let (mut rows, mut builder) =
-            (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, Some(user_key)));
-        while let Some((key, row)) = rows.next(Order::Ascending)? {
+            (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, format, allows_heads));
+        while let Some((key, row)) = rows.next(Order::Ascending, Detail::Whole)? {
             builder.add(&key, row.to_bytes());
         }
         let rebuilt = builder.finish().first().map(|(key, stored)| sent(key, stored));
@@ -402,6 +414,6 @@ impl SentBlock {
     /// Decompresses its rows in ascending order.
     pub fn rows(&self) -> impl Iterator<Item = Result<(RowKey, Data<'_>), StorageError>> {
         let mut open = OpenBlock::new(self.block(), &[]);
-        std::iter::from_fn(move || open.next(Order::Ascending).transpose())
+        std::iter::from_fn(move || open.next(Order::Ascending, Detail::Whole).transpose())
     }
 }

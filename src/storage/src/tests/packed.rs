@@ -1,5 +1,6 @@
 //! Tests of the packed format. Small blocks let few rows reach every rule.
 
+use mainstay_types::FormatLevel;
 use proptest::prelude::*;
 
 use super::*;
@@ -8,7 +9,7 @@ const BLOCK_BYTES: usize = 256;
 
 fn open(dir: &Path) -> Storage {
     let storage = super::open(dir);
-    storage.compress_by(user_key);
+    storage.compress_by(FORMAT);
     storage.set_block_bytes(BLOCK_BYTES);
     storage
 }
@@ -45,6 +46,13 @@ fn user_key(row: &[u8]) -> Option<&[u8]> {
     row.get(9..9 + usize::from(*row.get(8)?))
 }
 
+/// Returns the part of a [`row`] that precedes its bulk.
+fn head(row: &[u8]) -> Option<&[u8]> {
+    row.get(..17 + user_key(row)?.len())
+}
+
+const FORMAT: RowFormat = RowFormat { user_key, head: |_, row| head(row).map(Vec::from) };
+
 fn index_key(number: u16) -> (Table, Bytes) {
     let table =
         [Table::Keys, Table::Keys, Table::LeaseKeys, Table::Counts][usize::from(number % 4)];
@@ -61,6 +69,8 @@ enum Step {
     Delete(usize, usize, Vec<u16>),
     Overwrite(usize),
     Repack(bool),
+    /// Allows heads, and does one step of the conversion.
+    Convert,
     /// Makes the caches tiny or not, and the disk nearly full or not.
     Limit(bool, bool),
     Defragment,
@@ -83,6 +93,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => any::<bool>().prop_map(Step::Repack),
         2 => any::<(bool, bool)>().prop_map(|(memory, disk)| Step::Limit(memory, disk)),
         1 => Just(Step::Defragment),
+        2 => Just(Step::Convert),
         4 => (0..300u64, 0..300u64, 0..900u16,
             0..900u16).prop_map(|(a, b, c, d)| Step::Scan(a, b, c, d)),
     ]
@@ -110,8 +121,26 @@ fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8
         "{table:?}"
     );
     for (key, value) in expected {
+        if table == Table::Rows {
+            let found = view.try_get_row(key[..].try_into().expect("12 bytes"), Detail::Head);
+            let found = found.expect("intact").expect("it exists");
+            assert!(found == value || Some(&found[..]) == head(&value), "{found:?} of {value:?}");
+        }
         assert_eq!(view.get(table, &key).map(|it| it.to_bytes()), Some(value));
     }
+}
+
+fn convert(storage: &Storage) -> bool {
+    storage.allow_heads(FormatLevel::ROW_HEADS);
+    storage.maintenance(|txn| txn.convert()).expect("written")
+}
+
+/// Counts the rows whose heads can be read without their bulk.
+fn count_heads(storage: &Storage) -> usize {
+    let view = storage.view();
+    let heads = view.try_scan_heads(Bound::Unbounded, Bound::Unbounded);
+    let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
+    heads.zip(rows).filter(|(head, row)| head.as_ref().expect("intact").1 != row.1).count()
 }
 
 fn repack(storage: &Storage, is_thorough: bool) {
@@ -182,6 +211,7 @@ fn run(steps: Vec<Step>) {
                 }
             }
             Step::Repack(is_thorough) => repack(&storage, is_thorough),
+            Step::Convert => _ = convert(&storage),
             Step::Limit(is_memory_tight, is_disk_tight) => {
                 storage.fit_caches(if is_memory_tight { 4096 } else { 1 << 20 });
                 storage.fit_space(Space { quota_bytes: None, is_disk_tight });
@@ -247,7 +277,7 @@ proptest! {
 
 fn packed(dir: &Path) -> Storage {
     let storage = Storage::create(dir, options()).expect("it is created");
-    storage.compress_by(user_key);
+    storage.compress_by(FORMAT);
     storage
 }
 
@@ -451,12 +481,44 @@ fn a_store_of_format_version_4_still_opens() {
         (1..=100).flat_map(write).map(|(table, key, value)| ((table, key), value)),
     );
     mirror.remove(&(Table::Rows, row_key(7)));
+    assert_eq!(count_heads(&storage), 0);
     for _ in 0..10 {
         for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
             compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
         }
-        storage.maintenance(|_| ()).expect("written");
+        convert(&storage);
     }
+    assert_eq!((count_heads(&storage), storage.is_converting()), (17, false));
+}
+
+#[test]
+fn heads_wait_for_their_level_and_their_conversion_survives_restarts() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut storage = open(dir.path());
+    storage.allow_heads(FormatLevel::OLDEST);
+    apply(
+        &storage,
+        (1..=600).map(|at| Write::put(Table::Rows, row_key(at), row(at, 41))).collect(),
+    );
+    flush(&storage);
+    assert!(count_heads(&storage) == 0 && !storage.is_converting());
+    storage.fit_space(Space { quota_bytes: Some(storage.used_bytes()), is_disk_tight: false });
+    assert!(!convert(&storage) && count_heads(&storage) == 0, "it converts at its quota");
+    storage.fit_space(Space::default());
+    assert!(convert(&storage), "one step has converted everything");
+    while storage.is_converting() {
+        storage.maintenance(|txn| txn.convert()).expect("written");
+        storage.close().wait();
+        storage = open(dir.path());
+    }
+    assert_eq!(count_heads(&storage), 600);
+    let sent = |level| storage.view().block_after(&[], &[0xff], level).expect("intact")?.1;
+    assert!(sent(FormatLevel::OLDEST).is_none() && sent(FormatLevel::ROW_HEADS).is_some());
+    storage.begin_copy(&dir.path().join("copy"), options()).expect("begun");
+    while storage.copy_piece(1 << 20).expect("copied") == Copied::Piece {}
+    storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched");
+    let version = storage.view().get(Table::Meta, schema::META_FORMAT).map(|it| it.to_vec());
+    assert_eq!(version, Some(schema::format_row(5)), "release 0.3.0 would open the copy");
 }
 
 /// Returns a key of few letters. Some are prefixes of others, and some are about as long as a key

@@ -61,12 +61,12 @@ fn opening_rejects_what_is_not_a_store_of_this_version() {
     assert!(matches!(open("foreign"), Err(StorageError::NotMainstay(_))));
 
     let storage = Storage::create(&path("newer"), options()).expect("created");
-    let version = [schema::FORMAT_MAGIC, &5u32.to_be_bytes()].concat();
+    let version = [schema::FORMAT_MAGIC, &6u32.to_be_bytes()].concat();
     storage.maintenance(|txn| txn.put(Table::Meta, schema::META_FORMAT, &version)).expect("put");
     storage.close().wait();
     let error = open("newer").expect_err("a newer version");
-    assert!(matches!(error, StorageError::Version { found: 5, .. }));
-    assert!(error.to_string().contains("has format version 5, which this program does not"));
+    assert!(matches!(error, StorageError::Version { found: 6, .. }));
+    assert!(error.to_string().contains("has format version 6, which this program does not"));
 
     let loader = BulkLoader::create(&path("loading"), options()).expect("created");
     drop(loader);

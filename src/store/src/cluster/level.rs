@@ -15,7 +15,7 @@
 //! | level | first release | change |
 //! |---|---|---|
 //! | 3 | 0.3.0 | the oldest level that this release supports |
-//! | 4 | 0.4.0 | leaders name their histories (`machine/terms.rs`); rows for the places of members and for replaced ids; the files are in `member/wal` and `member/snap` (`datadir/layout.rs`) |
+//! | 4 | 0.4.0 | leaders name their histories (`machine/terms.rs`); rows for the places of members and for replaced ids; the files are in `member/wal` and `member/snap` (`datadir/layout.rs`); blocks of rows have heads (`storage/src/packed/heads.rs`) |
 
 use mainstay_types::FormatLevel;
 

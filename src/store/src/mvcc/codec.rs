@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! Rows    main u64 BE ‖ sub u32 BE → crc ‖ flags ‖ depth ‖ [prev] ‖ anchors ‖ KeyValue (protobuf)
+//!         the head of such a row   → crc ‖ HEAD ‖ omitted bytes ‖ the row without its value
 //! Keys    user key                 → crc ‖ flags ‖ row ‖ create ‖ version ‖ lease ‖ depth ‖ anchors
 //! Counts  fence (a user key)       → crc ‖ live keys u32 BE
 //! ```
@@ -19,12 +20,14 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_command::{KeyValue, RowId};
+use mainstay_storage::{RowFormat, RowKey};
 use mainstay_types::{LeaseId, Revision};
 
-/// The fan-out of the skip list in `Chain`: every 16th node of a level is also on the next level.
-const FAN: u64 = 16;
+/// The fan-out of the skip list in `Chain`: every fourth node of a level is also on the next level.
+/// Release 0.3.0 has 16. Readers follow any link to an older row, so a chain may mix both.
+const FAN: u64 = 4;
 
-/// The maximum number of skip-list levels. It is enough for 16^15 updates of one key.
+/// The maximum number of skip-list levels. It is enough for a billion updates of one key.
 const LEVELS: usize = 15;
 
 /// A row has at least this many bytes before its protobuf part. The checksum takes four bytes. The
@@ -33,6 +36,9 @@ pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 
 const TOMBSTONE: u8 = 1;
 const HAS_PREV: u8 = 2;
+
+/// A head has this in the place of a row's flags.
+const HEAD: u8 = 4;
 
 pub(super) fn row_key(id: RowId) -> [u8; 12] {
     let mut key = [0; 12];
@@ -56,10 +62,10 @@ pub(super) fn parse_row_key(key: &[u8]) -> Option<RowId> {
 /// The position of a row among the rows of its key, with skip-list links to older rows.
 ///
 /// The rows of a key are a list from the newest to the oldest. `depth` counts them, beginning with
-/// 0 for the oldest. A row whose depth is a multiple of 16 is an anchor of level 1, a multiple of
-/// 256 is an anchor of level 2, and so on. An anchor contains the id of the previous anchor for
+/// 0 for the oldest. A row whose depth is a multiple of 4 is an anchor of level 1, a multiple of
+/// 16 is an anchor of level 2, and so on. An anchor contains the id of the previous anchor for
 /// each of its levels. A read at an old revision takes the longest shortcut that does not go too
-/// far. So it costs at most 16 lookups per level, instead of one per update.
+/// far. So it costs a few lookups per level, instead of one per update.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct Chain {
     /// The number of older rows of the key.
@@ -175,7 +181,7 @@ impl<'a> Row<'a> {
     /// Reads a row without looking at its checksum, and so without touching most of it.
     pub(super) fn decode_unchecked(stored: &'a [u8]) -> Option<Self> {
         let mut rest = stored.get(4..)?;
-        let flags = take_u8(&mut rest)?;
+        let flags = take_u8(&mut rest).filter(|flags| *flags != HEAD)?;
         let depth = take_u64(&mut rest)?;
         let prev = if flags & HAS_PREV != 0 { Some(take_row_id(&mut rest)?) } else { None };
         let anchors = take_anchors(&mut rest)?;
@@ -195,9 +201,53 @@ impl<'a> Row<'a> {
     }
 }
 
-/// Returns the user key of a stored row, without verifying the row.
-pub fn user_key(stored: &[u8]) -> Option<&[u8]> {
-    Some(Body::parse(Row::decode_unchecked(stored)?.body)?.key)
+/// A row that was read with [`Detail::Head`](mainstay_storage::Detail), so that its body may lack
+/// the value.
+pub(super) struct Head<'a> {
+    pub row: Row<'a>,
+    /// The bytes of the row before its body. They begin with the checksum of the whole row.
+    pub header: &'a [u8],
+    /// How many bytes `row.body` lacks.
+    pub omitted: usize,
+}
+
+impl<'a> Head<'a> {
+    /// Decodes a head or a whole row. Returns `None` if it is damaged.
+    pub(super) fn decode(row_key: &[u8], stored: &'a [u8]) -> Option<Self> {
+        strip_checksum(row_key, stored)?;
+        Self::decode_unchecked(stored)
+    }
+
+    fn decode_unchecked(mut stored: &'a [u8]) -> Option<Self> {
+        let mut omitted = 0;
+        if let [_, _, _, _, HEAD, rest @ ..] = stored {
+            stored = rest;
+            omitted = usize::try_from(take_u64(&mut stored)?).ok()?;
+        }
+        let row = Row::decode_unchecked(stored)?;
+        Some(Self { header: &stored[..row.body_at], row, omitted })
+    }
+
+    /// Makes the head of a row. The row is verified first, or damage would get a valid checksum.
+    fn encode(row_key: &RowKey, stored: &[u8]) -> Option<Vec<u8>> {
+        let value = Body::parse(Row::decode(row_key, stored)?.body)?.value;
+        let end = std::ptr::from_ref(value.last()?).addr() + 1 - stored.as_ptr().addr();
+        let omitted = 1 + prost::length_delimiter_len(value.len()) + value.len();
+        let mut buf = BytesMut::with_capacity(stored.len() - omitted + 16);
+        buf.extend_from_slice(&[0, 0, 0, 0, HEAD]);
+        put_u64(&mut buf, omitted as u64);
+        buf.extend_from_slice(&stored[..end - omitted]);
+        buf.extend_from_slice(&stored[end..]);
+        Some(add_checksum(row_key, &mut buf).to_vec())
+    }
+}
+
+/// Tells `storage` how to pack rows.
+pub const ROW_FORMAT: RowFormat = RowFormat { user_key, head: Head::encode };
+
+/// Returns the user key of a stored row or head, without verifying it.
+fn user_key(stored: &[u8]) -> Option<&[u8]> {
+    Some(Body::parse(Head::decode_unchecked(stored)?.row.body)?.key)
 }
 
 /// Encodes a row. `kv` is what etcd would store, which is only the key for a tombstone. Returns the
@@ -620,7 +670,7 @@ mod tests {
                 steps += 1;
             }
             assert_eq!(here.main.0, target);
-            assert!(steps <= 4 * 16 + 2, "{steps} steps to {target}");
+            assert!(steps <= 7 * 4 + 2, "{steps} steps to {target}");
         }
     }
 

@@ -36,12 +36,12 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use mainstay_command::RowId;
 use mainstay_runtime::buggify;
-use mainstay_storage::{RowKey, Table, TxnOutcome, View, Write, WriteTxn};
+use mainstay_storage::{Detail, RowKey, Table, TxnOutcome, View, Write, WriteTxn};
 use mainstay_types::Revision;
 
 use super::codec::{self, Body, KeyState};
-use super::hash::{HashKv, Present, Remembered, Rows, step_weight};
-use super::read_view::{Corruption, decode_row};
+use super::hash::{HashKv, Present, Remembered, Rows, head_weight};
+use super::read_view::{Corruption, decode_head};
 use super::store::{Inner, Store};
 
 /// In `Meta`, followed by the revision of a compaction that is not physically complete. The value
@@ -334,7 +334,8 @@ impl Store {
     }
 
     /// Does one step of physical compaction in a maintenance transaction on the storage worker. It
-    /// reads about `rows_max` rows and deletes at most twice as many.
+    /// reads about `rows_max` rows and deletes at most twice as many. If no compaction is pending,
+    /// it converts blocks of the previous format level instead.
     ///
     /// # Errors
     /// If the store is damaged. Nothing is removed from such a store any more.
@@ -353,7 +354,13 @@ impl Store {
         let (target, previous, work) = {
             let mut physical_compaction = self.inner.physical_compaction();
             let Some(&(target, previous)) = physical_compaction.pending.front() else {
-                return Ok(CompactionProgress::Idle);
+                drop(physical_compaction);
+                let has_more = txn.convert();
+                return Ok(if has_more {
+                    CompactionProgress::More
+                } else {
+                    CompactionProgress::Idle
+                });
             };
             if !is_durable(txn, target) {
                 return Ok(CompactionProgress::Idle);
@@ -444,10 +451,11 @@ impl Store {
         let from = codec::row_key(next);
         let to = codec::row_key(RowId::new(target.next(), 0));
         for (key, stored) in
-            txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to)).take(rows_max)
+            txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to), Detail::Head).take(rows_max)
         {
             let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
-            let row = decode_row(id, &stored)?;
+            let head = decode_head(id, &stored)?;
+            let row = &head.row;
             if let Some(prev) = row.prev
                 && prev.main < target
             {
@@ -461,7 +469,7 @@ impl Store {
             }
             next = RowId::new(id.main, id.sub + 1);
             // Reaching the limit on key bytes ends the step, just like the limit on rows.
-            seen = if key_bytes < KEY_BYTES_MAX { seen + step_weight(&stored) } else { rows_max };
+            seen = if key_bytes < KEY_BYTES_MAX { seen + head_weight(&head) } else { rows_max };
             if seen >= rows_max {
                 break;
             }
@@ -469,9 +477,7 @@ impl Store {
         // A tombstone can be listed twice, for itself and as a later row's `prev`. So count only
         // the removals that find a row.
         rows.sort_unstable();
-        let removed =
-            rows.iter().filter(|row| txn.remove(Table::Rows, &codec::row_key(**row))).count()
-                as u64;
+        let removed = txn.remove_rows(&Vec::from_iter(rows.into_iter().map(codec::row_key)));
         // Remove deleted keys from the index, unless they were written again since.
         for (key, id) in keys {
             let newest = match txn.get(Table::Keys, &key) {
@@ -507,6 +513,7 @@ impl Store {
         if txn.has_failed() {
             return CompactionProgress::More;
         }
+        let is_converting = self.storage().is_converting();
         let mut physical_compaction = self.inner.physical_compaction();
         if let Some(next) = next {
             physical_compaction.work = Some(Work::Repack(next));
@@ -522,7 +529,7 @@ impl Store {
         assert!(front.is_some_and(|(front, _)| front == target), "compactions out of order");
         physical_compaction.finished_compaction = Some(target);
         physical_compaction.sweep = true;
-        let is_last = physical_compaction.pending.is_empty();
+        let is_last = physical_compaction.pending.is_empty() && !is_converting;
         let removed = std::mem::take(&mut physical_compaction.removed_now);
         drop(physical_compaction);
         tracing::info!(

@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_command::RowId;
-use mainstay_storage::{Storage, StorageError, Table};
+use mainstay_storage::{Detail, Storage, StorageError, Table};
 
 use super::codec::{self, Body};
 use super::read_view::decode_row;
@@ -19,7 +19,7 @@ use super::read_view::decode_row;
 pub fn alter_value(storage: &Storage) -> Result<Option<RowId>, StorageError> {
     storage.maintenance(|txn| {
         let mut newest = None;
-        for (key, stored) in txn.scan_rows(Bound::Unbounded, Bound::Unbounded) {
+        for (key, stored) in txn.scan_rows(Bound::Unbounded, Bound::Unbounded, Detail::Whole) {
             let Some(id) = codec::parse_row_key(&key) else { continue };
             let Ok(row) = decode_row(id, &stored) else { continue };
             let body = Bytes::copy_from_slice(row.body);

@@ -27,6 +27,9 @@
 //! stores it in the tables. So all members always give the same result. It is the result of an etcd
 //! that has not restarted since and whose compactions did not overlap.
 //!
+//! No value is decompressed, because the checksum of its row stands in for it (`crc.rs`). The scan
+//! verifies the checksum of each block, so it still finds damage on the disk.
+//!
 //! A hash also finds missing rows. The scan continues to the newest revision, and the number of
 //! keys that exist according to the rows must be equal to the counted number (see `counts`).
 //! Otherwise, it is [`Corruption`].
@@ -35,12 +38,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use mainstay_command::{Rejection, RowId};
-use mainstay_storage::Table;
 use mainstay_types::Revision;
 
-use super::codec::{self, Body};
+use super::codec::{self, Body, Head};
 use super::compaction::{CompactionGuard, finished_compaction_in};
-use super::read_view::{Corruption, GapCheck, decode_row};
+use super::crc::append_body;
+use super::read_view::{Corruption, GapCheck, decode_head};
 use super::store::{Inner, Published, Store};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -231,6 +234,11 @@ pub(super) fn step_weight(stored: &[u8]) -> usize {
     1 + stored.len() / (8 << 10)
 }
 
+/// Like [`step_weight`]. An omitted value counts too, because the scan verifies its whole block.
+pub(super) fn head_weight(head: &Head<'_>) -> usize {
+    step_weight(head.row.body) + head.omitted / (32 << 10)
+}
+
 /// The two-pass scan behind a hash. The first pass (`learning`) finds out which rows were replaced
 /// by later ones. The second pass computes the hash.
 #[derive(Debug)]
@@ -330,23 +338,23 @@ impl Rows {
         let from = codec::row_key(start);
         let upto = if self.learning { self.revision } else { self.present.revision };
         let to = codec::row_key(RowId::new(upto.next(), 0));
-        let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
+        let rows = entered.view.try_scan_heads(Bound::Included(&from), Bound::Excluded(&to));
         let mut seen = 0;
         for entry in rows.take(rows_max) {
             let (key, stored) = entry?;
             let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
-            let row = decode_row(id, &stored)?;
+            let head = decode_head(id, &stored)?;
             self.gap_check.see(id)?;
             self.pass_keyless(inner, next, Some(id));
             if self.learning {
-                self.learn(id, &row)
+                self.learn(id, &head.row)
             } else if id.main > self.revision {
-                self.gained += change_of(id, &row)?;
+                self.gained += change_of(id, &head.row)?;
             } else {
-                self.feed(id, &row)?
+                self.feed(id, &head)?
             }
             next = RowId::new(id.main, id.sub + 1);
-            seen += step_weight(&stored);
+            seen += head_weight(&head);
             if seen >= rows_max {
                 break;
             }
@@ -386,8 +394,8 @@ impl Rows {
     }
 
     /// Second pass: adds a row to the key count and the hashes, unless compaction discards it.
-    fn feed(&mut self, id: RowId, row: &codec::Row<'_>) -> Result<(), Corruption> {
-        let mut keep = true;
+    fn feed(&mut self, id: RowId, head: &Head<'_>) -> Result<(), Corruption> {
+        let (row, mut keep) = (&head.row, true);
         if self.compact.is_some_and(|compact| id.main <= compact) {
             if row.tombstone || self.gone.binary_search(&id).is_ok() {
                 return Ok(());
@@ -398,7 +406,7 @@ impl Rows {
             self.alive += change_of(id, row)?;
             self.keeps_other |= self.compaction && row.tombstone && id.main == self.revision;
         }
-        self.add(id, row.tombstone, row.body, keep);
+        self.add(id, row.tombstone, |crc| append_body(crc, id, head), keep);
         Ok(())
     }
 
@@ -408,16 +416,16 @@ impl Rows {
         let Some(id) = inner.keyless.map(|revision| RowId::new(revision, 0)) else { return };
         if !self.learning && id.main <= self.revision && from <= id && to.is_none_or(|to| id < to) {
             self.keeps_other = true;
-            self.add(id, /* tombstone */ false, &[], /* keep */ true);
+            self.add(id, /* tombstone */ false, |crc| crc, /* keep */ true);
         }
     }
 
     /// Feeds a row in etcd's encoding into the two running hashes: always into `keeping_all`, and
     /// into `keeping` only if `keep` is set.
-    fn add(&mut self, id: RowId, tombstone: bool, body: &[u8], keep: bool) {
+    fn add(&mut self, id: RowId, tombstone: bool, add_body: impl Fn(u32) -> u32, keep: bool) {
         let key = etcd_row_key(id, tombstone);
         let key = if tombstone { &key[..] } else { &key[..17] };
-        let add = |crc| crc32c::crc32c_append(crc32c::crc32c_append(crc, key), body);
+        let add = |crc| add_body(crc32c::crc32c_append(crc, key));
         // Both hashes are equal until the first row is left out, so one CRC computation serves
         // both.
         let same = self.keeping == self.keeping_all;

@@ -28,7 +28,7 @@
 //! | `read_view` | the keys as they were at one revision |
 //! | `read`, `txn`, `write` | ranges; transactions; the writes of one entry or group |
 //! | `scan`, `sorting`, `long_read` | the walk over the keys of a range; other orders; reads that pause |
-//! | `history`, `hash`, `compaction` | the history for watchers; HashKV; the removal of compacted rows |
+//! | `history`, `hash`, `crc`, `compaction` | the history for watchers; HashKV; the removal of compacted rows |
 //! | `counts`, `recent`, `counting` | the number of keys in a range without a walk, now and at older revisions |
 //! | `count_check` | compares a walk with the counts, so that no key is missed |
 //! | `index_builder`, `etcd_compat` | the index for rows from a peer; rows in etcd's form, for backups |
@@ -65,6 +65,7 @@ mod cost;
 mod count_check;
 mod counting;
 mod counts;
+mod crc;
 mod etcd_compat;
 mod hash;
 mod history;
@@ -85,7 +86,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub use codec::{last_row_key, user_key};
+pub use codec::{ROW_FORMAT, last_row_key};
 pub use compaction::{CompactionGuard, CompactionProgress, HistoryGuard};
 pub use cost::{Cost, CostWalk};
 pub(crate) use etcd_compat::row_key;

@@ -17,10 +17,10 @@ use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_command::{KeyRange, KeyValue, RangeEnd, RowId};
-use mainstay_storage::{Damage, Data, Table, View, is_crossed};
+use mainstay_storage::{Damage, Data, Detail, Table, View, is_crossed};
 use mainstay_types::{LeaseId, Revision};
 
-use super::codec::{self, Body, KeyState, Row};
+use super::codec::{self, Body, Head, KeyState, Row};
 use super::count_check::{Audit, CountCheck};
 use super::counts::Delta;
 
@@ -218,12 +218,12 @@ impl<'v> ReadView<'v, '_> {
         // The longest links come last in `anchors`, hence `rev`.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
         let (next, data) = loop {
-            let data = self.row_data(here)?.ok_or(Corruption::MissingRow(here))?;
-            let row = decode_row(here, data.as_slice())?;
+            let data = self.stored_row(here, Detail::Head)?.ok_or(Corruption::MissingRow(here))?;
+            let row = decode_head(here, &data)?.row;
             match (row.chain.anchors.iter().rev().find(beyond), row.prev) {
                 (Some(anchor), _) => here = *anchor,
                 (None, Some(prev)) if prev >= end => here = prev,
-                (None, Some(prev)) => match self.row_data(prev)? {
+                (None, Some(prev)) => match self.stored_row(prev, Detail::Head)? {
                     Some(data) => break (prev, data),
                     None => {
                         let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
@@ -233,13 +233,13 @@ impl<'v> ReadView<'v, '_> {
                 (None, None) => return Ok(None),
             }
         };
-        let row = decode_row(next, data.as_slice())?;
+        let Head { row, omitted, .. } = decode_head(next, &data)?;
         if row.tombstone {
             return Ok(None);
         }
         let body = Body::parse(row.body).ok_or(Corruption::Row(next))?;
         let (create, version, lease) = (body.create, body.version, body.lease);
-        Ok(Some(Found { id: next, create, version, lease, row: Some(data) }))
+        Ok(Some(Found { id: next, create, version, lease, row: (omitted == 0).then_some(data) }))
     }
 
     /// Decides whether it is legitimate that the row `id`, which a read needs, is missing. That is
@@ -254,12 +254,16 @@ impl<'v> ReadView<'v, '_> {
     }
 
     pub(super) fn row_data(&self, id: RowId) -> Result<Option<Data<'v>>, Corruption> {
+        self.stored_row(id, Detail::Whole)
+    }
+
+    fn stored_row(&self, id: RowId, detail: Detail) -> Result<Option<Data<'v>>, Corruption> {
         if let Some(pending) = self.pending
             && let Ok(at) = pending.rows.binary_search_by_key(&id, |(id, _)| *id)
         {
             return Ok(Some(Data::Shared(&pending.rows[at].1)));
         }
-        Ok(self.view.try_get(Table::Rows, &codec::row_key(id))?)
+        Ok(self.view.try_get_row(&codec::row_key(id), detail)?)
     }
 
     /// Reads the key-value pair of a found key.
@@ -500,6 +504,10 @@ impl GapCheck {
 
 pub(super) fn decode_row(id: RowId, stored: &[u8]) -> Result<Row<'_>, Corruption> {
     Row::decode(&codec::row_key(id), stored).ok_or(Corruption::Row(id))
+}
+
+pub(super) fn decode_head(id: RowId, stored: &[u8]) -> Result<Head<'_>, Corruption> {
+    Head::decode(&codec::row_key(id), stored).ok_or(Corruption::Row(id))
 }
 
 pub(super) fn decode_state(key: &[u8], stored: &[u8]) -> Result<KeyState, Corruption> {

@@ -150,7 +150,7 @@ impl Store {
     /// # Errors
     /// If the data that it reads is damaged.
     pub fn open(storage: Storage) -> Result<Self, StoreError> {
-        storage.compress_by(codec::user_key);
+        storage.compress_by(codec::ROW_FORMAT);
         let view = storage.view();
         let revision = match view.try_get(Table::Meta, META_REVISION)? {
             None => FIRST,

@@ -133,10 +133,11 @@ fn compaction_outcome(
     }
 }
 
-/// Returns `true` if there are compacted rows to delete.
+/// Returns `true` if there are compacted rows to delete, or old blocks to convert.
 fn has_steps(reader: &Reader) -> bool {
     let store = reader.store();
-    store.storage().damage().is_none() && store.compaction_pending()
+    store.storage().damage().is_none()
+        && (store.compaction_pending() || store.storage().is_converting())
 }
 
 impl StoreWriter {
@@ -380,7 +381,9 @@ impl StoreWriter {
     fn compact(&mut self, reader: &Reader, now: Instant) {
         self.busy = true;
         let store = reader.store();
-        self.compacting_since.get_or_insert(now);
+        if store.compaction_pending() {
+            self.compacting_since.get_or_insert(now);
+        }
         let rows = self.compaction_rows.saturating_mul(COMPACTION_STEP_FACTOR);
         let rows = buggify!("compaction_takes_one_row", 1, rows);
         let fit_space = self.fit_space.clone();

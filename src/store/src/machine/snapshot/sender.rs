@@ -223,7 +223,7 @@ impl Sender {
         while bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
-            let Some((key, value)) = view.block_after(after, &self.last, mvcc::user_key)? else {
+            let Some((key, value)) = view.block_after(after, &self.last, self.header.level)? else {
                 break;
             };
             // Without a value, the block cannot be sent whole. Its key is one prefix byte, followed

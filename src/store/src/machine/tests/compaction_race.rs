@@ -8,6 +8,8 @@ use std::time::Duration;
 use mainstay_command::{DeleteRange, KeyRange, Op, Put};
 use tempfile::TempDir;
 
+use mainstay_storage::Detail;
+
 use super::backups::made_of;
 use super::snapshots::receive;
 use super::{CLUSTER, World, bytes};
@@ -47,7 +49,7 @@ fn race<R: FnOnce(&dyn Fn()) -> T + Send, T: Send>(begin: impl FnOnce(&mut World
     std::thread::scope(|scope| {
         let reader = store.storage().maintenance(|txn| {
             store.compaction_step(txn, usize::MAX).unwrap();
-            let rows = txn.scan_rows(Bound::Unbounded, Bound::Unbounded).count();
+            let rows = txn.scan_rows(Bound::Unbounded, Bound::Unbounded, Detail::Whole).count();
             assert_eq!(rows as u64, FILLERS, "the step has deleted everything");
             let reader = begin(&mut world);
             let reader = scope.spawn(move || reader(&|| _ = (has_read.send(()), committed.recv())));

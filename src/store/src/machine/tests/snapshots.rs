@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use mainstay_command::{DeleteRange, KeyRange, Op, Put};
-use mainstay_storage::{CrashPoint, Storage, StorageOptions, Table};
+use mainstay_storage::{CrashPoint, Detail, Storage, StorageOptions, Table};
 use mainstay_types::{ClusterId, LeaseId};
 use proptest::prelude::*;
 use tempfile::TempDir;
@@ -149,7 +149,7 @@ fn a_snapshot_of_packed_rows_has_their_blocks() {
         let view = storage.view();
         let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
         (
-            view.block_after(&[], &[0xff], crate::mvcc::user_key),
+            view.block_after(&[], &[0xff], storage.level()),
             Vec::from_iter(rows.map(|(key, _)| key.to_bytes())),
         )
     };
@@ -385,7 +385,7 @@ fn a_snapshot_of_a_store_that_has_lost_a_row_is_rejected() {
         world.machine().storage().set_block_bytes(block_bytes);
         world.flush();
         let lost = world.machine().storage().maintenance(|txn| {
-            let rows = txn.scan_rows(Bound::Unbounded, Bound::Unbounded);
+            let rows = txn.scan_rows(Bound::Unbounded, Bound::Unbounded, Detail::Whole);
             let keys = Vec::from_iter(rows.map(|(key, _)| key.to_vec()));
             txn.delete(Table::Rows, &keys[keys.len() - 2]);
         });
