@@ -39,6 +39,9 @@ use super::spec::{Need, WatchSpec};
 /// least this far after the read does, because the read would not reach them.
 const READ_REVISIONS: i64 = 1000;
 
+/// With more watchers, reading all events is cheaper than comparing each key with each watcher.
+const COMPARED_WATCHERS_MAX: usize = 32;
+
 /// A stream's sort key in the round-robin queue: `(was_already_behind, sequence_number)`. `false`
 /// sorts first, so streams that have only just fallen behind come before all others. Each of the
 /// two classes is in FIFO order.
@@ -143,6 +146,12 @@ struct Share {
 }
 
 impl Plan {
+    /// Returns `false` if no planned watcher needs the events of `key`.
+    pub fn may_want(&self, key: &[u8]) -> bool {
+        let mut watchers = self.streams.iter().flat_map(|it| &it.2).enumerate();
+        watchers.any(|(count, it)| count == COMPARED_WATCHERS_MAX || it.spec.range.contains(key))
+    }
+
     /// Finds the events of each planned watcher in `history`. Pass `Err(compact_revision)` if the
     /// read failed because `self.from` is compacted.
     pub fn select(self, history: Result<&CatchUpBatch, Revision>) -> Supply {
@@ -342,13 +351,14 @@ impl Hub {
 /// supply. Returns `false` if there was nothing to do. The caller loops until it gets `false`, and
 /// then sleeps until it is woken.
 ///
-/// `read` gets a start revision, and must return at least one whole revision of history. If the
+/// `read` must return at least one whole revision of history from [`Plan::from`] on, or else skip
+/// revisions that the plan does not [want](Plan::may_want), with a batch that has no events. If the
 /// start is compacted, it returns `Err(compact_revision)`. If the history is damaged, it returns an
 /// empty batch whose `next` is the start. The watcher is then cancelled, because it must not skip a
 /// revision.
 pub fn catch_up(
     hub: &Mutex<Hub>,
-    read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>,
+    read: impl FnOnce(&Plan) -> Result<CatchUpBatch, Revision>,
 ) -> bool {
     let lock = || hub.lock().expect("nobody panicked while holding the hub");
     let mut locked = lock();
@@ -357,7 +367,7 @@ pub fn catch_up(
     let kept = locked.kept_for(&mut plan);
     drop(locked);
     let (from, younger, is_new) = (plan.from, plan.younger, kept.is_none());
-    let history = kept.map_or_else(|| read(from).map(Arc::new), Ok);
+    let history = kept.map_or_else(|| read(&plan).map(Arc::new), Ok);
     if history.as_ref().is_ok_and(|batch| batch.next == from) {
         lock().give_up(&plan);
         return true;

@@ -380,7 +380,7 @@ pub(super) fn account(bytes: usize) -> (Budget, Account) {
 fn round(hub: &mut Hub, read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>) -> bool {
     let empty = Hub::new(Revision(0), HubOptions::default(), Arc::new(Silent));
     let shared = Mutex::new(std::mem::replace(hub, empty));
-    let has_worked = catch_up(&shared, read);
+    let has_worked = catch_up(&shared, |plan| read(plan.from));
     *hub = shared.into_inner().unwrap();
     has_worked
 }

@@ -157,7 +157,7 @@ fn a_watcher_misses_no_event() {
                 block_on(behind.notified());
                 let Some(hub) = hub.upgrade() else { return };
                 thread::yield_now();
-                while catch_up(&hub, |from| {
+                while catch_up(&hub, |&mainstay_watch::Plan { from, .. }| {
                     let end = i64::try_from(last.load(Ordering::SeqCst)).expect("it is small");
                     let events = (from.0..=end).map(|at| (Revision(at), vec![put(at)]));
                     Ok(CatchUpBatch::new(events.collect(), Revision(end + 1)))

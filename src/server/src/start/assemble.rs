@@ -27,7 +27,7 @@ use mainstay_store::datadir::{self, Booted};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
 use mainstay_types::Revision;
-use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
+use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, Plan, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::StartError;
@@ -265,7 +265,7 @@ fn start_catching_up(
                 let Some(hub) = hub.upgrade() else { return };
                 let (reader, (done, more)) = (reader.clone(), oneshot::channel());
                 worker.run(move || {
-                    let more = catch_up(&hub, |from| read_history(&reader, from));
+                    let more = catch_up(&hub, |plan| read_history(&reader, plan));
                     // An error means that the member has stopped.
                     let _ = done.send(more);
                 });
@@ -291,13 +291,17 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
     drop(runtime.spawn(Executor::Serve, "watch guards", task));
 }
 
-/// Reads one batch of events for unsynced watchers, starting at `from`. If those events are
-/// compacted, the error is the compact revision.
-fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revision> {
-    let store = reader.store();
+/// Reads one batch of events for the watchers of `plan`. If those events are compacted,
+/// the error is the compact revision.
+fn read_history(reader: &Reader, plan: &Plan) -> Result<CatchUpBatch, Revision> {
+    let (store, from) = (reader.store(), plan.from);
     let (budget, mut batch) =
         (mainstay_store::mvcc::Budget::default(), BatchBuilder::new(store.storage().swap()));
-    match store.retained_history(from, budget, &mut |event| batch.push(event)) {
+    let next = match store.skip_unwanted(from, |key| plan.may_want(key)) {
+        Some(next) => Ok(next),
+        None => store.retained_history(from, budget, &mut |event| batch.push(event)),
+    };
+    match next {
         Ok(next) => {
             let compact = store.compact_revision().unwrap_or_default();
             Ok(batch.finish(next).compacted_at(compact))

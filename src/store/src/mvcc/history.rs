@@ -21,7 +21,8 @@ use mainstay_storage::{Data, Table};
 use mainstay_types::Revision;
 
 use super::codec::{self, Body};
-use super::read_view::{Copier, Corruption, ReadView, decode_row};
+use super::hash::head_weight;
+use super::read_view::{Copier, Corruption, ReadView, decode_head, decode_row};
 use super::store::Store;
 
 /// The size limit of one batch. A revision that begins within the limit is included completely.
@@ -82,6 +83,34 @@ impl Store {
     ) -> Result<Revision, Rejection> {
         let guard = self.guard_history(from);
         self.read_history(from, budget, guard.is_some(), each).map(|(next, _)| next)
+    }
+
+    /// Skips revisions that change no wanted key, without decompressing their values. It begins at
+    /// `from`, ends after a few thousand rows, and returns the first revision that is not skipped.
+    ///
+    /// Returns `None` if it skips nothing, which includes a compacted or damaged history.
+    pub fn skip_unwanted(
+        &self,
+        from: Revision,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Option<Revision> {
+        let (entered, start) = (self.enter(), from.max(Revision(1)));
+        if Some(from) < entered.compact {
+            return None;
+        }
+        let solid = entered.compact.unwrap_or_default().max(Revision(1));
+        let (first, mut last, mut seen) = (codec::row_key(RowId::new(start, 0)), None, 0);
+        for entry in entered.view.try_scan_heads(Bound::Included(&first), Bound::Unbounded) {
+            let (key, stored) = entry.ok()?;
+            let id = codec::parse_row_key(&key)?;
+            let head = decode_head(id, &stored).ok()?;
+            check_place(id, last.replace(id), start, solid).ok()?;
+            if (seen >= EVENTS_MAX && id.sub == 0) || is_wanted(Body::parse(head.row.body)?.key) {
+                return (id.main > start).then_some(id.main);
+            }
+            seen += head_weight(&head);
+        }
+        (last?.main == entered.revision).then(|| entered.revision.next())
     }
 
     /// Calls `each` for every event of one batch. `is_guarded` says that a guard keeps the rows

@@ -6,7 +6,7 @@ use mainstay_command::{
     OpOutcome, Operand, Outcome, Put, Range, RangeChunk, RangeEnd, RangeOutcome, Rejection,
     SortOrder, SortTarget, Txn, TxnOp,
 };
-use mainstay_types::{LeaseId, Revision};
+use mainstay_types::{FormatLevel, LeaseId, Revision};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -272,10 +272,22 @@ impl World {
     fn history(&self, from: i64, budget: Budget) {
         let store = self.member.store();
         let expected = match (self.model.history(from), store.history(Revision(from), budget)) {
-            (Err(rejection), got) => return assert_eq!(got.map(|_| ()), Err(rejection)),
+            (Err(rejection), got) => {
+                assert_eq!(store.skip_unwanted(Revision(from), |_| false), None);
+                return assert_eq!(got.map(|_| ()), Err(rejection));
+            }
             (Ok(rows), Ok(_)) => rows,
             (Ok(_), Err(rejection)) => panic!("history from {from}: {rejection:?}"),
         };
+        if let Some(wanted) = expected.get(expected.len() / 2).filter(|_| expected.len() < 2000) {
+            let first = expected.iter().find(|it| it.kv.key == wanted.kv.key).map(|it| it.main);
+            let next = store.skip_unwanted(Revision(from), |key| key == wanted.kv.key);
+            assert_eq!(next.map(|it| it.0), first.filter(|first| *first > from));
+            assert_eq!(
+                store.skip_unwanted(Revision(from), |_| false),
+                Some(store.revision().next())
+            );
+        }
         let mut got = Vec::new();
         let mut next = Revision(from);
         while next.0 <= self.model.revision {
@@ -349,7 +361,11 @@ fn plain(event: &Event) -> (i64, u32, bool, KeyValue) {
 
 fn run(steps: Vec<Step>) {
     let mut world = World { member: Member::new(), model: Model::default() };
-    for step in steps {
+    for (number, step) in steps.into_iter().enumerate() {
+        // Rows are plain at first, then packed, and then converted to blocks with heads.
+        let level = if number < 20 { FormatLevel::OLDEST } else { FormatLevel::NEWEST };
+        world.member.store().storage().set_block_bytes(256);
+        world.member.store().storage().allow_heads(level);
         world.step(step);
     }
     world.check_all();
