@@ -139,7 +139,7 @@ impl Image {
             let left = usize::try_from(self.body_bytes - offset).unwrap_or(usize::MAX);
             let part = &mut buffer[..left.min(HASHED_BYTES)];
             self.read_into(offset, part)?;
-            hasher.update(&part);
+            hasher.update(part);
             offset += part.len() as u64;
         }
         let mut expected = [0; HASH_BYTES];
