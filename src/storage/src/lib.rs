@@ -684,18 +684,19 @@ impl OpenStore {
     fn commit<R>(
         &self,
         lmdb: &Lmdb,
-        mut txn: RawTxn<'_>,
+        txn: RawTxn<'_>,
         crash_point: &'static str,
         work: impl FnOnce(&mut WriteTxn<'_>) -> R,
     ) -> Result<(R, Committed), StorageError> {
-        if self.is_copied() {
-            txn.remember_changes(Spilled::new(self.swap()));
-        }
         let packed = Packed::clone(&self.read().packed);
         let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
         txn.format = self.format.get().copied();
         if self.allows_heads.load(Ordering::Relaxed) {
             txn.begin_heads();
+        }
+        // NB: Reserved rows must be written before this, because a copy has its own.
+        if self.is_copied() {
+            txn.raw.remember_changes(Spilled::new(self.swap()));
         }
         let result = work(&mut txn);
         let (mut txn, packed) = txn.finish();

@@ -514,7 +514,14 @@ fn heads_wait_for_their_level_and_their_conversion_survives_restarts() {
     assert_eq!(count_heads(&storage), 600);
     let sent = |level| storage.view().block_after(&[], &[0xff], level).expect("intact")?.1;
     assert!(sent(FormatLevel::OLDEST).is_none() && sent(FormatLevel::ROW_HEADS).is_some());
+}
+
+#[test]
+fn heads_may_begin_during_a_defragmentation() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = open(dir.path());
     storage.begin_copy(&dir.path().join("copy"), options()).expect("begun");
+    convert(&storage);
     while storage.copy_piece(1 << 20).expect("copied") == Copied::Piece {}
     storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched");
     let version = storage.view().get(Table::Meta, schema::META_FORMAT).map(|it| it.to_vec());
