@@ -45,7 +45,7 @@ same "a restore fits the same quota" "$expected OK" "$(hash) $(c put after all)"
 
 stop 1
 python3 \
-    -c 'import sys; data = open(sys.argv[1], "r+b"); old = data.read(); data.seek(0); data.write(old.replace(b"\x28\xb5\x2f\xfd", b"lost"))' \
+    -c 'import sys; data = open(sys.argv[1], "r+b"); old = data.read(); data.seek(0); data.write(old.replace(b"\x0a\x0a/objects/", b"\x0a\x0a/damaged/"))' \
     "$dir"/m1.etcd/member/snap/store/*/data.mdb
 like "a tool names damage, without a panic" '^Error: [^$]*(checksum|decoded)' \
     "$("$mainstayutl" hashkv "$dir/m1.etcd" 2>&1)"
