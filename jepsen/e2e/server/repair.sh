@@ -376,7 +376,14 @@ unwritable_store() {
         ended 3
         same "no repair follows $earlier failures" "" "$(find m3.etcd -name quarantine)"
     done
-    start 3
+    # Each start tries once. On a busy machine, the peers may respond too late for that.
+    for _ in 1 2 3; do
+        launch 3
+        soon "it tries a rebuild" 'rebuilt the store|store was not rebuilt' cat m3.log
+        grep -q 'store was not rebuilt.*no other member responds' m3.log || break
+        ended 3
+    done
+    await 3
     same "the second failure causes a rebuild" 1 "$(repairs 3 rebuild)"
     whole
 }
