@@ -179,16 +179,16 @@ impl Recovery<'_> {
         peer: &Report,
     ) -> Result<(PathBuf, Report), Obstacle> {
         self.answer_probes();
-        // The disk may have no room for a third store. So delete the copy of an interrupted
-        // attempt, unless it has taken over already.
-        let current = generations::current(&*self.runtime.disk(), &self.repairs.paths.stores);
+        let (disk, stores) = (self.runtime.disk(), &self.repairs.paths.stores);
         let store = StoreId(self.repairs.record().new_store);
-        if let Ok(dir) = current
+        if let Ok(Some(dir)) = generations::peek(&*disk, stores)
             && own.seat(member.id).is_some_and(|it| it.store == Some(store))
         {
             // `own` describes the copy, so it proves nothing about the old files that are left.
             return Ok((dir, Report { history: None, ..own.clone() }));
         }
+        // The disk may have no room for a third store, so delete the copy of an earlier attempt.
+        let _ = generations::current(&*disk, stores);
         let (id, cluster_id) = (member.id, member.cluster_id);
         let identity = rebuild::Identity { id, cluster_id, base: LogPosition::default() };
         let storage = self.copy_from(&[peer], &identity).await?;
