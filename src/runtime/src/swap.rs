@@ -96,8 +96,10 @@ impl Spool {
         // Some readers send the mapped bytes unseen, so check now what an eviction would bring.
         let mut stored = vec![0; self.tail.len().min(WRITE_BYTES)];
         #[cfg(target_os = "linux")]
-        let _ =
-            rustix::fs::fadvise(&*file, self.written as u64, None, rustix::fs::Advice::DontNeed);
+        {
+            let page = self.written - self.written % crate::machine_page_bytes();
+            let _ = rustix::fs::fadvise(&*file, page as u64, None, rustix::fs::Advice::DontNeed);
+        }
         for (at, part) in (self.written..).step_by(WRITE_BYTES).zip(self.tail.chunks(WRITE_BYTES)) {
             file.read_exact_at(&mut stored[..part.len()], at as u64)?;
             if !stored.starts_with(part) {
