@@ -141,6 +141,7 @@ fn main() -> ExitCode {
         sink.print(line);
     }
     let log = logging::install(sink);
+    mainstay_runtime::parallel::use_all_cpus();
     let settings = Settings {
         reuse_port: config.socket_reuse_port,
         peer_source: config.peer_source_address,

@@ -63,6 +63,7 @@ mod lookups;
 pub mod mem_disk;
 mod memory;
 pub mod observe;
+pub mod parallel;
 mod process;
 pub mod secp521r1;
 pub mod swap;
@@ -569,7 +570,7 @@ pub trait Disk: Send + Sync + 'static {
 }
 
 /// An open file. Reads and writes specify their offset.
-pub trait DiskFile: Send + 'static {
+pub trait DiskFile: Send + Sync + 'static {
     /// Reads up to `buf.len()` bytes. It reads fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
 

@@ -13,6 +13,7 @@ fn main() -> ExitCode {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
     let environment: BTreeMap<String, String> = std::env::vars_os().filter_map(text).collect();
+    mainstay_runtime::parallel::use_all_cpus();
     let ended = Tokio::start(Settings::default(), |runtime| async {
         let code = ctl::run(runtime, args, environment, Box::new(stop_signal)).await;
         // Exit directly, because a thread that reads from the terminal would block a normal exit.

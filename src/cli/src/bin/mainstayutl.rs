@@ -12,6 +12,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
+    mainstay_runtime::parallel::use_all_cpus();
     let ended = Tokio::start(Settings::default(), |runtime| async move {
         ExitCode::from(utl::run(&runtime, &args))
     });

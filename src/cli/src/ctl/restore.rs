@@ -208,7 +208,14 @@ impl Restore {
             facts
         };
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
-        check_hash(image, skips_hash)?;
+        if !skips_hash && !image.has_hash() {
+            return Err(failed("snapshot missing hash but --skip-hash-check=false"));
+        }
+        // The hash is computed beside the restore, but nothing is moved aside for a bad file.
+        let checks_hash = !skips_hash && !self.replaces;
+        if !skips_hash && self.replaces {
+            image.check_hash().map_err(failed)?;
+        }
         let _owner =
             if self.is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
         let old_lock = if self.replaces { lock_old(&*runtime.disk(), &paths)? } else { None };
@@ -223,7 +230,8 @@ impl Restore {
         }
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
         let (revision, alarms) =
-            make(runtime, &paths, &member, image, bump_revision, unfinished).map_err(failed)?;
+            make(runtime, &paths, &member, image, bump_revision, checks_hash, unfinished)
+                .map_err(failed)?;
         if bump_revision > 0 {
             let fields = serde_json::json!({
                 "latest-revision": i128::from(revision) - i128::from(bump_revision),
@@ -317,16 +325,6 @@ fn new_member(config: &Config, level: FormatLevel) -> Outcome<NewMember> {
     Ok(NewMember { id, cluster_id, entries, level })
 }
 
-fn check_hash(image: &Image, skip: bool) -> Outcome {
-    if skip {
-        return Ok(());
-    }
-    if !image.has_hash() {
-        return Err(failed("snapshot missing hash but --skip-hash-check=false"));
-    }
-    image.check_hash().map_err(failed)
-}
-
 /// Checks that the restore would overwrite no data. `data_dir` and `wal_dir` may already exist,
 /// because they can be mount points. With `replaces`, `data_dir` may also hold an old member's
 /// data.
@@ -413,6 +411,7 @@ fn make(
     member: &NewMember,
     image: &Image,
     bump_revision: u64,
+    checks_hash: bool,
     unfinished: &Unfinished,
 ) -> Result<(i64, usize), MakeError> {
     let mut summary = (0, 0);
@@ -421,7 +420,13 @@ fn make(
     let mut held = Some(unfinished.hold());
     let fill = |dir: &Path| -> Result<_, MakeError> {
         held = None;
-        let restored = restore(image, dir, bump_revision, member.level);
+        let (mut hashed, mut restored) = (Ok(()), None);
+        let mut jobs: [&mut (dyn FnMut() + Send); 2] =
+            [&mut || hashed = if checks_hash { image.check_hash() } else { Ok(()) }, &mut || {
+                restored = Some(restore(image, dir, bump_revision, member.level))
+            }];
+        mainstay_runtime::parallel::for_each(&mut jobs, |job| job());
+        let restored = hashed.map_err(Into::into).and(restored.expect("it has run"));
         held = Some(unfinished.hold());
         let Restored { storage, revision, alarms } = restored?;
         summary = (revision.0, alarms);
