@@ -16,6 +16,7 @@ use mainstay_storage::{Table, Write};
 use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, Chain, KeyState};
+use super::counts::Counts;
 use super::read_view::{Corruption, decode_row};
 
 /// Decodes a key of table `Rows`.
@@ -139,6 +140,7 @@ impl ImportedRow {
 #[derive(Debug, Default)]
 pub struct CountsBuilder {
     fence: Bytes,
+    last: Vec<u8>,
     keys: usize,
     live: u32,
 }
@@ -157,9 +159,10 @@ impl CountsBuilder {
         let full = self.keys == BUCKET_KEYS;
         let write = full.then(|| {
             let write = self.write();
-            *self = Self { fence: Bytes::copy_from_slice(key), keys: 0, live: 0 };
+            (self.fence, self.keys, self.live) = (Counts::fence_between(&self.last, key), 0, 0);
             write
         });
+        key.clone_into(&mut self.last);
         self.keys += 1;
         self.live += u32::from(!state.tombstone);
         Ok(write)

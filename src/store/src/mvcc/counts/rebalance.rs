@@ -20,6 +20,14 @@ const SPLITS_MAX: usize = 16;
 const KEYS_PER_SPLIT: usize = 16;
 
 impl Counts {
+    /// Returns a short start for the bucket of `key`, which follows the key `previous`. Each change
+    /// of a count writes the fence again.
+    pub(in crate::mvcc) fn fence_between(previous: &[u8], key: &[u8]) -> Bytes {
+        const BYTES_MIN: usize = 16;
+        let shared = previous.iter().zip(key).take_while(|(a, b)| a == b).count();
+        Bytes::copy_from_slice(&key[..BYTES_MIN.max(shared + 1).min(key.len())])
+    }
+
     /// Returns how many buckets may be split while applying a log entry that writes `keys` keys.
     pub(in crate::mvcc) fn splits(keys: usize) -> usize {
         (1 + keys / KEYS_PER_SPLIT).min(SPLITS_MAX)
@@ -72,14 +80,18 @@ impl Counts {
             keys.len().div_ceil(keys.len().div_ceil(self.sizes.bucket * 3 / 4))
         };
         let mut sum = Numbers { live: 0, dead: 0 };
-        for (piece, keys) in keys.chunks(size).enumerate() {
-            let live = keys.iter().filter(|(_, alive)| *alive).count();
+        for (piece, part) in keys.chunks(size).enumerate() {
+            let live = part.iter().filter(|(_, alive)| *alive).count();
             let now = Numbers {
                 live: u32::try_from(live).expect("a bucket is small"),
-                dead: u32::try_from(keys.len() - live).expect("a bucket is small"),
+                dead: u32::try_from(part.len() - live).expect("a bucket is small"),
             };
             sum = Numbers { live: sum.live + now.live, dead: sum.dead + now.dead };
-            let fence = if piece == 0 { fence.clone() } else { Bytes::copy_from_slice(&keys[0].0) };
+            let fence = if piece == 0 {
+                fence.clone()
+            } else {
+                Self::fence_between(&keys[piece * size - 1].0, &part[0].0)
+            };
             changes.push(Change { fence, now: Some(now) });
         }
         if keys.is_empty() {
