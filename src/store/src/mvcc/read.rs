@@ -27,6 +27,9 @@ fn keys_in_view() -> usize {
     buggify!("read_takes_one_key", 1, BATCH_KEYS)
 }
 
+/// The first batch runs on the connection's thread, so it leaves most of a large page to a worker.
+const FIRST_BATCH_BYTES: usize = BATCH_BYTES / 4;
+
 /// The number of batches in one chunk of a read. They take a few milliseconds. A chunk also ends
 /// after [`BATCH_BYTES`].
 const CHUNK_BATCHES: usize = 8;
@@ -257,7 +260,7 @@ impl Store {
         let now = entered.revision;
         if walks {
             let read_view = ReadView { count_check: count_check.as_ref(), ..entered.read_view(at) };
-            scan.step(request, &read_view, keys_in_view(), BATCH_BYTES)?;
+            scan.step(request, &read_view, keys_in_view(), FIRST_BATCH_BYTES)?;
             scan.read_ahead(request, &read_view)?;
         }
         // A walk that has covered the whole range has already counted it.
