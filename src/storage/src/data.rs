@@ -9,6 +9,8 @@ use super::schema::RowKey;
 
 /// The bytes of a key or value. They are valid as long as the view exists.
 #[derive(Clone)]
+// With a tag of one byte, each move would consist of unaligned copies, which stall the CPU.
+#[repr(usize)]
 pub enum Data<'v> {
     /// The bytes are in the overlay. A clone shares them.
     Shared(&'v Bytes),
