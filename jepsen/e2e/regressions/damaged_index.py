@@ -24,8 +24,9 @@ member.post("maintenance/defragment", {})
 member.stop()
 
 # Corrupt a key in the index, which is the only place where keys are adjacent in sorted order.
+# The last block has the keys of the leases as its neighbours, whose check must not fail with it.
 path = pathlib.Path(*glob.glob(f"{dir}/m/member/snap/store/*/data.mdb"))
-first, second = (key[10:].encode() for key in sorted(keys)[500:502])
+first, second = (key[10:].encode() for key in sorted(keys)[-2:])
 content, count = re.subn(b"(?s)%b(?=.{,80}%b)" % (first, second), b"x" * 30, path.read_bytes())
 check("the index has the key", count > 0)
 path.write_bytes(content)

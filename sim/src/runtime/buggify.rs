@@ -286,6 +286,8 @@ pub const SITES: &[&str] = &[
     "store_flushes_late",
     "store_forgets_to_trim",
     "store_merges_before",
+    "store_opens_a_run",
+    "store_packs_in_parts",
     "store_packs_small_blocks",
     "store_spills_pages",
     "store_spills_small_segments",

@@ -59,7 +59,8 @@ pub struct BulkLoader {
 const SEEN_BYTES_MAX: usize = 8 << 20;
 
 /// The data that one transaction of a load writes. It is large enough that each page is written
-/// only once or twice, and small enough to keep in memory.
+/// only once or twice, and small enough to keep in memory. It keeps two CPUs busy, so larger
+/// machines take a multiple.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 impl BulkLoader {
@@ -87,7 +88,8 @@ impl BulkLoader {
         // A load reads only pages that it has written, so a missing page usually means that the
         // page cache is too small. The kernel's read-ahead would then evict even more of the index.
         storage.shared.read().lmdb.advise(/* is_random */ true);
-        let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX.min(dirty_bytes_max));
+        let bytes = BATCH_BYTES_MAX * (mainstay_runtime::parallel::width() / 2).clamp(1, 4);
+        let (batch, batch_bytes_max) = (Memtable::default(), bytes.min(dirty_bytes_max));
         Self {
             storage,
             batch,

@@ -112,7 +112,7 @@ use outcome::Running;
 pub use outcome::TxnOutcome;
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
-pub use packed::{Detail, RowFormat, SentBlock, Space, WriteTxn};
+pub use packed::{Detail, HEAD, RowFormat, SentBlock, Space, WriteTxn, head_of};
 use packed::{Heads, Packed, Sizes};
 pub use schema::{RowKey, Table};
 pub use spilled::Spilled;
@@ -306,8 +306,10 @@ impl Storage {
     /// Recomputes the digest (sum of checksums) of `table` and compares it with the stored one. A
     /// table with more than `rows_max` rows is skipped. See `lmdb/digests.rs`.
     pub fn verify_digest(&self, table: Table, rows_max: u64) -> Result<(), Damage> {
+        // Verifying a row takes about as long as verifying this many bytes of key blocks.
+        let packed_rows = self.shared.read().packed.runs.bytes(&[table]).stored / 256;
         self.verify(|lmdb| {
-            if lmdb.rows(table)? <= rows_max {
+            if lmdb.rows(table)? + packed_rows <= rows_max {
                 lmdb.verify(&lmdb.new_reader()?, table)?;
             }
             Ok(true)
@@ -445,7 +447,7 @@ impl Storage {
     /// Estimates the memory that the changes in the overlay need until they are durable.
     pub fn unwritten(&self) -> Unwritten {
         let state = self.shared.read();
-        let key_bytes = state.packed.key_bytes.stored as usize;
+        let key_bytes = state.packed.key_bytes().stored as usize;
         state.overlay.unwritten(state.lmdb.index_bytes() + key_bytes)
     }
 

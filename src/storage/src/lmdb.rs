@@ -70,7 +70,7 @@ use super::checksum::{add_checksum, strip_checksum};
 use super::error::StorageError;
 use super::long_keys::{self, Place, ROW_KEY_MAX};
 use super::map_size::map_bytes;
-use super::neighbours::Tree;
+use super::neighbours::{KnownKeys, Tree};
 use super::overlay::{INDEXES, outlive_views};
 use super::pages::Trees;
 use super::schema::Table;
@@ -102,6 +102,7 @@ pub(super) struct Lmdb {
     /// The database for the nested rows (*layers*) of keys that are too long for LMDB.
     layers: Db,
     map: Map,
+    known: KnownKeys,
     pool: Mutex<Pool>,
     /// The number of open read transactions, including the idle ones in the pool.
     begun: Arc<AtomicUsize>,
@@ -311,6 +312,7 @@ impl Lmdb {
             tables,
             layers,
             map,
+            known: KnownKeys::default(),
             pool: Mutex::default(),
             begun: Arc::default(),
             index_bytes: AtomicUsize::new(0),
@@ -325,8 +327,14 @@ impl Lmdb {
 
     /// Returns the LMDB tree of `table`. `None` selects the database that holds the nested rows of
     /// all tables' long keys.
-    fn tree<'t>(&self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Tree<'t> {
-        Tree::new(table.map_or(self.layers, |table| self.db(table)), txn, table, self.map)
+    fn tree<'t>(&'t self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Tree<'t> {
+        Tree::new(
+            table.map_or(self.layers, |table| self.db(table)),
+            txn,
+            table,
+            self.map,
+            &self.known,
+        )
     }
 
     fn db(&self, table: Table) -> Db {
@@ -469,7 +477,7 @@ impl Lmdb {
 
     /// Scans a table between two bounds.
     pub(super) fn cursor<'t>(
-        &self,
+        &'t self,
         txn: &'t ReadTxn,
         table: Table,
         from: Bound<&[u8]>,

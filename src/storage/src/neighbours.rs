@@ -14,6 +14,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use heed::RoTxn;
 
@@ -23,6 +24,14 @@ use super::lmdb::{Db, Entry, LAYERS, Map, Order, corruption_in, has_checksum};
 use super::pages::Page;
 use super::schema::Table;
 
+/// Verifying a shorter row costs no more than remembering it.
+const REMEMBERED_BYTES_MIN: usize = 2048;
+
+/// Fingerprints of the keys and checksums of large rows that were found intact. Only the key of a
+/// neighbour matters, and the same few blocks are the neighbours of most searches.
+#[derive(Default)]
+pub(super) struct KnownKeys([AtomicU64; 32]);
+
 /// One LMDB database in one transaction, with the checks that detect damage around a key.
 pub(super) struct Tree<'t> {
     pub db: Db,
@@ -30,13 +39,20 @@ pub(super) struct Tree<'t> {
     /// `None` for the `long_keys` database, which holds the nested rows of all tables' long keys.
     table: Option<Table>,
     map: Map,
+    pub known: &'t KnownKeys,
     /// The number of the page that was verified last.
     verified: Cell<u64>,
 }
 
 impl<'t> Tree<'t> {
-    pub(super) fn new(db: Db, txn: &'t RoTxn<'t>, table: Option<Table>, map: Map) -> Self {
-        Self { db, txn, table, map, verified: Cell::new(0) }
+    pub(super) fn new(
+        db: Db,
+        txn: &'t RoTxn<'t>,
+        table: Option<Table>,
+        map: Map,
+        known: &'t KnownKeys,
+    ) -> Self {
+        Self { db, txn, table, map, known, verified: Cell::new(0) }
     }
 
     /// Verifies the row of `key` if it exists. Otherwise, it verifies the rows on both sides, which
@@ -111,7 +127,7 @@ impl<'t> Tree<'t> {
     ) -> Result<(), StorageError> {
         let Some((key, stored)) = row else { return Ok(()) };
         self.check_page(key)?;
-        self.check_row(key, stored)?;
+        self.check_key(key, stored)?;
         if is_in_order(key) { Ok(()) } else { Err(self.corruption("is out of order")) }
     }
 
@@ -129,6 +145,22 @@ impl<'t> Tree<'t> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Verifies the key of a physical row whose value is not needed.
+    pub(super) fn check_key(&self, key: &[u8], stored: &[u8]) -> Result<(), StorageError> {
+        if stored.len() < REMEMBERED_BYTES_MIN {
+            return self.check_row(key, stored);
+        }
+        // The checksum is at one of the two ends.
+        let ends = crc32c::crc32c_append(crc32c::crc32c(&stored[..4]), &stored[stored.len() - 4..]);
+        let print = u64::from(crc32c::crc32c(key)) << 32 | u64::from(ends);
+        let slot = &self.known.0[ends as usize % self.known.0.len()];
+        if slot.load(Relaxed) != print {
+            self.check_row(key, stored)?;
+            slot.store(print, Relaxed);
+        }
+        Ok(())
     }
 
     /// Verifies the checksum of a physical row.

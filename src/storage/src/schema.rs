@@ -134,6 +134,14 @@ pub(crate) const META_LOADED: &[u8] = b"\0loaded";
 /// In the tree of [`Table::Rows`]: the summary of the packed records.
 pub(super) const SUMMARY: &[u8] = &[0x83];
 
+/// In the tree of [`Table::Rows`], followed by the number of a table: its runs of key blocks.
+pub(super) const RUNS: u8 = 0x85;
+
+/// The last records in the tree of [`Table::Rows`] begin with this, and count towards the digest of
+/// [`Table::LeaseKeys`]. The first has just this key and no content. Reads verify their neighbours,
+/// so without it, damage in the index, which the rows can repair, would make leases unreadable too.
+pub(super) const LEASE_BLOCKS: &[u8] = &[RUNS, Table::LeaseKeys.number()];
+
 /// In LMDB's list of tables: the record with their digests.
 pub(super) const DIGESTS: &[u8] = b"digests";
 
@@ -143,7 +151,7 @@ pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 /// The format version with which a store begins. Release 0.3.0 knows no later one.
 pub const FORMAT_VERSION: u32 = 4;
 
-/// The format version of a store whose blocks may have heads.
+/// The format version of a store whose blocks may have heads, and whose indexes several runs.
 pub(crate) const HEADS_VERSION: u32 = 5;
 
 pub(crate) fn format_row(version: u32) -> Vec<u8> {

@@ -39,7 +39,7 @@ impl Storage {
     /// Returns the uncompressed size of the key and lease indexes, as of the last commit.
     pub fn index_bytes(&self) -> usize {
         let state = self.shared.read();
-        let packed = state.packed.buffer.memory() + state.packed.key_bytes.expanded as usize;
+        let packed = state.packed.buffer.memory() + state.packed.key_bytes().expanded as usize;
         state.lmdb.index_bytes() + packed
     }
 

@@ -125,9 +125,7 @@ impl<'s> View<'s> {
             && let Some(change) = packed.buffer.get(table, key)
         {
             return Ok(change.map(Data::Mapped));
-        } else if table == Table::Keys
-            && let Some(value) = physical.key(key)?
-        {
+        } else if let Some(value) = packed.runs.get(physical, table, key)? {
             return Ok(Some(Data::Mapped(value)));
         }
         Ok(self.lmdb.get(self.txn()?, table, key)?.map(Data::Mapped))
@@ -361,8 +359,8 @@ impl<'v> Scan<'v> {
             return self.add(Source::Rows(Box::new(rows)));
         }
         self.add(Source::Buffer(view.packed.buffer.range(table, from, to)))?;
-        if table == Table::Keys {
-            let keys = view.physical()?.scan_keys(from, to, order)?;
+        for run in view.packed.runs.of(table) {
+            let keys = view.physical()?.scan_keys(run, from, to, order)?;
             self.add(Source::Keys(Box::new(keys)))?;
         }
         self.stored = Some(view.lmdb.cursor(view.txn()?, table, from, to, order)?);

@@ -64,7 +64,7 @@ enum Rows<'t> {
 
 impl<'t> Cursor<'t> {
     pub(super) fn new(
-        lmdb: &Lmdb,
+        lmdb: &'t Lmdb,
         table: Table,
         txn: &'t RoTxn<'_>,
         from: Bound<&[u8]>,
@@ -188,7 +188,7 @@ impl<'t> Cursor<'t> {
             Some(place) => Bound::Included(&place.key[..]),
             None => Bound::Excluded(&behind[..]),
         };
-        let tree = Tree::new(self.layers_db, self.txn, None, self.map);
+        let tree = Tree::new(self.layers_db, self.txn, None, self.map, self.top.tree.known);
         let missing = ends.iter().all(Option::is_none).then_some(layer.rows);
         let level = Level::new(tree, (low, high), self.order, missing, [None, None])?;
         self.layers.push(Level { ends, ..level });
@@ -269,7 +269,7 @@ impl<'t> Level<'t> {
             }
             // Verify the first row beyond the bound, so that a damaged key cannot silently end the
             // scan early.
-            self.tree.check_row(key, stored)?;
+            self.tree.check_key(key, stored)?;
             self.rows = Rows::Nothing;
         }
         if self.missing.is_none_or(|missing| missing == 0) {

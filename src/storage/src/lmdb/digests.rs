@@ -20,21 +20,22 @@ use heed::{RoTxn, RwTxn};
 
 use super::{Cursor, Lmdb, Order, ReadTxn, corruption_in};
 use crate::error::StorageError;
-use crate::schema::{DIGESTS, SUMMARY, Table};
+use crate::schema::{DIGESTS, LEASE_BLOCKS, SUMMARY, Table};
 
 /// The digests of all tables in one transaction.
 #[derive(Default)]
 pub(super) struct Digests([u64; Table::COUNT]);
 
 impl Digests {
-    /// Tells whether a row counts towards its table's digest. `Rows` and `Keys` are left out,
+    /// Returns the table towards whose digest a row counts. `Rows` and `Keys` are left out,
     /// because they can be checked against each other. The exception is the packed format's summary
     /// record, which holds the bounds of the journal.
-    pub(crate) fn covers(table: Table, key: &[u8]) -> bool {
+    pub(crate) fn owner(table: Table, key: &[u8]) -> Option<Table> {
         match table {
-            Table::Rows => key == SUMMARY,
-            Table::Keys => false,
-            _ => true,
+            Table::Rows if key.starts_with(LEASE_BLOCKS) => Some(Table::LeaseKeys),
+            Table::Rows if key != SUMMARY => None,
+            Table::Keys => None,
+            _ => Some(table),
         }
     }
 
@@ -98,18 +99,22 @@ impl Lmdb {
 }
 
 fn compute(lmdb: &Lmdb, txn: &RoTxn<'_>, table: Table) -> Result<u64, StorageError> {
-    match table {
-        Table::Rows => Ok(share(SUMMARY, lmdb.db(table).get(txn, SUMMARY)?)),
-        Table::Keys => Ok(0),
-        _ => {
-            let (all, mut sum) = (Bound::Unbounded, 0_u64);
-            let mut rows = Cursor::new(lmdb, table, txn, all, all, Order::Ascending)?;
-            while let Some((key, value)) = rows.next()? {
-                sum = sum.wrapping_add(share(key, Some(value)));
-            }
-            Ok(sum)
+    let add = |mut sum: u64, table, from, to| {
+        let mut rows = Cursor::new(lmdb, table, txn, from, to, Order::Ascending)?;
+        while let Some((key, value)) = rows.next()? {
+            sum = sum.wrapping_add(share(key, Some(value)));
         }
-    }
+        Ok::<_, StorageError>(sum)
+    };
+    let packed = match table {
+        Table::Rows => return Ok(share(SUMMARY, lmdb.db(table).get(txn, SUMMARY)?)),
+        Table::Keys => return Ok(0),
+        Table::LeaseKeys if lmdb.db(Table::Rows).get(txn, LEASE_BLOCKS)?.is_some() => {
+            add(0, Table::Rows, Bound::Included(LEASE_BLOCKS), Bound::Unbounded)?
+        }
+        _ => 0,
+    };
+    add(packed, table, Bound::Unbounded, Bound::Unbounded)
 }
 
 /// Returns what a row adds to its table's digest: the square of its CRC, or 0 if it is absent. CRCs

@@ -139,10 +139,10 @@ impl<'e> RawTxn<'e> {
     /// because the digest needs the old value.
     fn remember(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         self.written_bytes += key.len() + value.map_or(0, <[u8]>::len);
-        if Digests::covers(table, key)
+        if let Some(owner) = Digests::owner(table, key)
             && let Some(old) = self.keep(self.lmdb.lookup(table, &self.txn, key))
         {
-            self.digests.replace(table, key, old, value);
+            self.digests.replace(owner, key, old, value);
         }
         if let Some(changes) = &mut self.changes {
             let (key, value) = (Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));

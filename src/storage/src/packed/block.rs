@@ -26,11 +26,14 @@ use std::io::{Cursor, Write};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use prost::encoding::encode_varint;
 use zstd::zstd_safe::{self, CCtx, DCtx};
 
 use super::super::data::Data;
 use super::super::error::StorageError;
-use super::heads::{Detail, NewHead, RowFormat, StoredHead, split_frame};
+use super::heads::{
+    Detail, NewHead, RowFormat, StoredHead, StoredValue, join, take_label, take_len,
+};
 use super::{BLOCKS, RowKey, physical, seal};
 
 const HEADER_BYTES: usize = 24;
@@ -40,10 +43,12 @@ const HEADER_BYTES: usize = 24;
 const RAW: u16 = u16::MAX;
 /// The `base` field of a row that is compressed without a dictionary.
 const ALONE: u16 = u16::MAX - 1;
+/// The `base` field of an uncompressed row with a label (`heads.rs`).
+const LABELLED: u16 = u16::MAX - 2;
 
 /// The flag in `base` for a spliced row, which omits key bytes that its base row has too. Its
 /// payload begins with three bytes: the offset of the missing part in the row, its offset in the
-/// base, and its length.
+/// base, and its length. A length above 255 is a 0 followed by a varint.
 const SPLICED: u16 = 1 << 14;
 
 /// The flag in `base` for a compressed row whose payload begins with its head. Such a row without
@@ -53,18 +58,12 @@ const HEADED: u16 = 1 << 13;
 /// The flag for a block with heads, in the second byte of `widths`.
 const HAS_HEADS: u8 = 1 << 7;
 
-/// Each zstd frame begins with these bytes (RFC 8878, §3.1.1). After a head, they are left out.
-const MAGIC: [u8; 4] = zstd_safe::MAGICNUMBER.to_le_bytes();
-
-/// The longest header of a zstd frame, without `MAGIC`.
-const FRAME_HEADER_BYTES_MAX: usize = 14;
-
 /// A row omits the key bytes that it shares with its base (is *spliced*) only if there are at least
 /// this many.
 const SPLICE_BYTES_MIN: usize = 8;
 
-/// A longer row keeps the key bytes that it shares with another row (is not *spliced*). Omitting
-/// them would save little, and readers could no longer borrow the row from LMDB's map.
+/// A row with more bytes besides its key is not *spliced*. That would save little, and readers
+/// could no longer borrow the row from LMDB's map.
 const SPLICED_ROW_BYTES_MAX: usize = 2048;
 
 /// The most rows that a lookup must decompress before the requested one, each as the dictionary for
@@ -125,20 +124,22 @@ pub(super) fn compress(data: &[u8], dictionary: &[u8], expects_small: bool, out:
     }
 }
 
-/// Reverses [`compress`], and returns `start` followed by the data. Returns `None` if the data is
+/// Reverses [`compress`], and returns the data between `start` and `end`. Returns `None` if it is
 /// damaged, or would be longer than `bytes_max`.
 pub(super) fn decompress(
-    start: &[u8],
+    (start, end): (&[u8], &[u8]),
     frame: &[u8],
     dictionary: &[u8],
     bytes_max: u64,
 ) -> Option<Vec<u8>> {
     let bytes = zstd_safe::get_frame_content_size(frame).ok()?.filter(|it| *it <= bytes_max)?;
-    let mut data = Cursor::new(Vec::with_capacity(start.len() + usize::try_from(bytes).ok()?));
+    let len = start.len() + usize::try_from(bytes).ok()? + end.len();
+    let mut data = Cursor::new(Vec::with_capacity(len));
     data.write_all(start).ok()?;
     DECOMPRESSOR
         .with_borrow_mut(|it| it.decompress_using_dict(&mut data, frame, dictionary))
         .ok()?;
+    data.get_mut().extend_from_slice(end);
     Some(data.into_inner())
 }
 
@@ -150,7 +151,9 @@ fn dictionary_of(row: &[u8]) -> &[u8] {
 
 #[inline]
 pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+    let words = a.as_chunks::<16>().0.iter().zip(b.as_chunks().0);
+    let equal = 16 * words.take_while(|(a, b)| a == b).count();
+    equal + a[equal..].iter().zip(&b[equal..]).take_while(|(a, b)| a == b).count()
 }
 
 /// Splits a row key into its revision and sub-revision.
@@ -218,6 +221,14 @@ struct Entry<'t> {
 
 fn is_compressed(base: u16) -> bool {
     base < SPLICED || base == ALONE
+}
+
+/// Splits the payload of a spliced row into the three numbers of `SPLICED`, and the stored bytes.
+#[inline]
+fn parse_splice(payload: &[u8]) -> Option<([usize; 3], &[u8])> {
+    let (&[at, from, len], mut rest) = payload.split_first_chunk()?;
+    let len = if len == 0 { take_len(&mut rest)? } else { len.into() };
+    Some(([at.into(), from.into(), len], rest))
 }
 
 #[cold]
@@ -338,14 +349,22 @@ impl<'t> Block<'t> {
     }
 
     #[inline(always)]
-    fn entry(&self, at: usize) -> Option<Entry<'t>> {
+    fn payload(&self, at: usize) -> Option<(&'t [u8], u16)> {
         let start = if at == 0 { 0 } else { self.end_and_base(at - 1).0 };
         let (end, base) = self.end_and_base(at);
-        let payload = self.payloads.get(start..end)?;
+        Some((self.payloads.get(start..end)?, base))
+    }
+
+    #[inline(always)]
+    fn entry(&self, at: usize) -> Option<Entry<'t>> {
+        let (payload, base) = self.payload(at)?;
         let mut entry = Entry { head: None, payload, base, bytes: payload.len() };
         if (HEADED..SPLICED).contains(&base) {
-            entry.head = Some(StoredHead::take(&mut entry.payload, start)?);
+            entry.head = Some(StoredHead::take(&mut entry.payload, self.payloads.len())?);
             entry.base = if usize::from(base - HEADED) == at { ALONE } else { base - HEADED };
+        } else if base == LABELLED {
+            take_label(&mut entry.payload)?;
+            entry.base = RAW;
         }
         Some(entry)
     }
@@ -353,17 +372,14 @@ impl<'t> Block<'t> {
     /// Returns the space that a row takes in the block, and its size without compression.
     pub(crate) fn sizes(&self, at: usize) -> Result<(usize, u64), StorageError> {
         let Entry { head, payload, base, bytes: stored } = self.entry(at).ok_or_else(damaged)?;
-        let content_size = |frame: &[u8]| zstd_safe::get_frame_content_size(frame).ok().flatten();
-        let bytes = match base {
-            RAW => Some(payload.len() as u64),
-            _ if !is_compressed(base) => {
-                payload.get(2).map(|len| payload.len() as u64 - 3 + u64::from(*len))
+        let sum = |a: usize, b: usize| Some(a.checked_add(b)? as u64);
+        let bytes = match head {
+            Some(head) => StoredValue::parse(payload).and_then(|it| sum(head.len(), it.len)),
+            None if base == RAW => Some(payload.len() as u64),
+            None if is_compressed(base) => {
+                zstd_safe::get_frame_content_size(payload).ok().flatten()
             }
-            _ if head.is_none() => content_size(payload),
-            _ => split_frame(payload).and_then(|(start, frame)| {
-                let header = &frame[..frame.len().min(FRAME_HEADER_BYTES_MAX)];
-                content_size(&[&MAGIC, header].concat())?.checked_add(start.len() as u64)
-            }),
+            None => parse_splice(payload).and_then(|([.., len], rest)| sum(len, rest.len())),
         };
         Ok((usize::from(self.widths[3]) + stored, bytes.ok_or_else(damaged)?))
     }
@@ -396,14 +412,22 @@ impl<'t> Block<'t> {
         memo: &mut impl Memo,
     ) -> Result<Data<'t>, StorageError> {
         if detail == Detail::Head && (HEADED..SPLICED).contains(&self.end_and_base(at).1) {
-            let mut head = Vec::new();
-            let found = self.entry(at).and_then(|entry| self.append_head(at, &entry, &mut head));
-            return found.map(|()| Data::Assembled(head)).ok_or_else(damaged);
+            let head = self.entry(at).and_then(|entry| {
+                let mut head = Vec::with_capacity(entry.head?.len() + 16);
+                StoredValue::parse(entry.payload)?.begin_head(&mut head);
+                self.append_head(at, &entry, &mut head).map(|()| head)
+            });
+            return head.map(Data::Assembled).ok_or_else(damaged);
+        } else if detail == Detail::Head
+            && let Some((mut row, LABELLED)) = self.payload(at)
+        {
+            let head = take_label(&mut row).and_then(|(crc, value)| join(crc, row, value));
+            return head.map(Data::Assembled).ok_or_else(damaged);
         }
         self.row_within(at, memo, DEPTH_MAX)
     }
 
-    /// Appends the head of `entry`, which is row `at`. Returns `None` if the block is damaged.
+    /// Appends `entry`, which is row `at`, without its value. Returns `None` if it is damaged.
     #[inline]
     fn append_head(&self, mut at: usize, entry: &Entry<'t>, out: &mut Vec<u8>) -> Option<()> {
         let mut base = entry.base;
@@ -417,27 +441,25 @@ impl<'t> Block<'t> {
 
     /// Decompresses `entry`, which is row `at`, given the row that is its `base`.
     fn decompress(&self, at: usize, entry: &Entry<'t>, base: &[u8]) -> Option<Vec<u8>> {
-        if entry.head.is_none() {
-            return decompress(&[], entry.payload, dictionary_of(base), self.row_bytes);
-        }
-        let (start, frame) = split_frame(entry.payload)?;
-        // The extra room is for the shared part of a usual key.
-        let mut joined = Vec::with_capacity(entry.bytes + base.len() + 256);
-        [&MAGIC, frame, base].iter().for_each(|part| joined.extend_from_slice(part));
+        let Some(head) = entry.head else {
+            return decompress((&[], &[]), entry.payload, dictionary_of(base), self.row_bytes);
+        };
+        let value = StoredValue::parse(entry.payload)?;
+        let mut joined = Vec::with_capacity(base.len() + head.len() + entry.bytes + 16);
+        joined.extend_from_slice(base);
         self.append_head(at, entry, &mut joined)?;
-        let (frame, dictionary) = joined.split_at(MAGIC.len() + frame.len());
-        let start = dictionary[base.len()..].get(start)?;
-        decompress(start, frame, dictionary_of(dictionary), self.row_bytes)
+        value.append_frame(&mut joined);
+        let (dictionary, frame) = joined.split_at(base.len() + head.len());
+        let around = dictionary[base.len()..].split_at(head.len().checked_sub(value.tail)?);
+        decompress(around, frame, dictionary_of(dictionary), self.row_bytes)
     }
 
     /// Reassembles a spliced row by inserting the omitted key bytes from row `base`.
     #[inline]
     fn splice(&self, payload: &[u8], base: usize) -> Option<Vec<u8>> {
-        let (&[at, from, len], rest) =
-            payload.split_first_chunk().filter(|_| base < self.rows())?;
-        let (at, from, len) = (usize::from(at), usize::from(from), usize::from(len));
+        let ([at, from, len], rest) = parse_splice(payload).filter(|_| base < self.rows())?;
         let (before, after) = rest.split_at_checked(at)?;
-        Some([before, self.entry(base)?.payload.get(from..from + len)?, after].concat())
+        Some([before, self.entry(base)?.payload.get(from..)?.get(..len)?, after].concat())
     }
 
     /// Decodes row `at`, after recursively decoding at most `depth` base rows as dictionaries.
@@ -551,12 +573,13 @@ impl Builder {
         let (other, base) = nearest(&self.raw, key)?;
         let head = common_prefix(key, other);
         let tail = key.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
-        let len = head.max(tail).min(u8::MAX.into());
+        let len_max = if self.has_heads { usize::MAX } else { u8::MAX.into() };
+        let len = head.max(tail).min(len_max);
         // If the key shares much more with the previous row's key than with `other`, a new key
         // prefix has begun. Store this row unchanged, so that the next rows can refer to it.
         let previous = self.user_key(&self.rows.last()?.row);
         if len < SPLICE_BYTES_MIN
-            || common_prefix(key, previous).min(u8::MAX.into()) >= len + SPLICE_BYTES_MIN
+            || common_prefix(key, previous).min(len_max) >= len + SPLICE_BYTES_MIN
         {
             return None;
         }
@@ -565,7 +588,10 @@ impl Builder {
         let (at, from) =
             (offset_in(row, own)?, offset_in(&self.rows[usize::from(base)].row, other)?);
         self.frame.clear();
-        self.frame.extend_from_slice(&[at, from, len as u8]);
+        self.frame.extend_from_slice(&[at, from, u8::try_from(len).unwrap_or(0)]);
+        if len > u8::MAX.into() {
+            encode_varint(len as u64, &mut self.frame);
+        }
         self.frame.extend_from_slice(&row[..at.into()]);
         self.frame.extend_from_slice(&row[usize::from(at) + len..]);
         Some(SPLICED + base)
@@ -588,11 +614,13 @@ impl Builder {
             _ => at,
         });
         let added = self.rows.get(usize::from(base));
-        let format = self.format.filter(|_| self.has_heads);
-        let head = format.and_then(|it| NewHead::of(it, name, row)).unwrap_or_default();
-        let dictionary = [added.map_or(&[][..], |it| &it.row), &head.bytes].concat();
+        let head = match self.format.filter(|_| self.has_heads) {
+            Some(format) => NewHead::of(format, name, row)?,
+            None => NewHead::default(),
+        };
+        let dictionary = [added.map_or(&[][..], |it| &it.row), head.rest()].concat();
         let expects_small = added.is_some_and(|it| !it.is_distinct);
-        let rest = &row[head.start_of_row.len()..];
+        let rest = if self.has_heads { &row[head.value.clone()] } else { row };
         compress(rest, dictionary_of(&dictionary), expects_small, &mut self.frame);
         // Poor compression suggests a new kind of object. So compress the row without a dictionary,
         // unless the result is over 50 % larger. It then starts a new dictionary chain, which later
@@ -601,7 +629,7 @@ impl Builder {
             let delta = self.frame.clone();
             compress(
                 rest,
-                dictionary_of(&head.bytes),
+                dictionary_of(head.rest()),
                 /* expects_small */ false,
                 &mut self.frame,
             );
@@ -611,13 +639,11 @@ impl Builder {
                 base = ALONE;
             }
         }
-        if !head.bytes.is_empty() {
-            let mut stored = Vec::with_capacity(head.bytes.len());
-            head.encode(self.rows.get(usize::from(base)).map(|it| &it.head), &mut stored);
-            self.frame.splice(..MAGIC.len(), stored);
-        }
-        if self.frame.len() > row.len() - row.len() / 8 {
+        if self.frame.len() > rest.len() - rest.len() / 8 {
             return None;
+        } else if self.has_heads {
+            let base = self.rows.get(usize::from(base)).map(|it| &it.head);
+            self.frame = head.encode(base, &self.frame);
         }
         self.misses = 0;
         Some((base, head))
@@ -626,29 +652,35 @@ impl Builder {
     /// Appends a row in compressed, spliced or raw form, and closes the block if it is full.
     pub(crate) fn add(&mut self, key: &RowKey, row: Bytes) {
         let user_key = self.user_key(&row);
-        let is_tried = row.len() >= COMPRESSED_BYTES_MIN;
+        let has_value = row.len() >= user_key.len() + COMPRESSED_BYTES_MIN / 2;
+        let is_tried = row.len() >= COMPRESSED_BYTES_MIN && (has_value || !self.has_heads);
         let place = u16::try_from(self.rows.len()).expect("a block has few rows");
         let compressed = if is_tried { self.compress(key, &row, user_key) } else { None };
         let (mut base, head) = compressed.unwrap_or((RAW, NewHead::default()));
-        if base == RAW && row.len() <= SPLICED_ROW_BYTES_MAX {
+        if base == RAW && row.len() <= user_key.len() + SPLICED_ROW_BYTES_MAX {
             base = self.splice(&row, user_key).unwrap_or(RAW);
             if base == RAW {
                 self.raw.insert(row.slice_ref(user_key), place);
             }
+        } else if let Some(format) = self.format.filter(|_| base == RAW && self.has_heads)
+            && let Some(head) = NewHead::of(format, key, &row)
+        {
+            head.append_label(&mut self.payloads);
+            base = LABELLED;
         }
-        let payload = if base == RAW { &row[..] } else { &self.frame };
+        let payload = if matches!(base, RAW | LABELLED) { &row[..] } else { &self.frame };
         self.payloads.extend_from_slice(payload);
         // Estimate the block's size with another row like this one, so that the block is closed
         // before it spills into an extra page.
         let next_bytes = PAGE_HEADER_BYTES + HEADER_BYTES + self.payloads.len() + payload.len();
         self.row_bytes += row.len();
         self.sub_max = self.sub_max.max(numbers(key).1);
-        if is_tried && row.len() >= user_key.len() + COMPRESSED_BYTES_MIN / 2 {
+        if is_tried && has_value {
             self.bases.insert(row.slice_ref(user_key), place);
         }
         let depth = self.rows.get(usize::from(base)).map_or(0, |it| it.depth + 1);
         assert!(depth <= DEPTH_MAX, "row {place} needs {depth} others");
-        assert!(base >= ALONE || base % SPLICED < place, "row {place} has the base {base}");
+        assert!(base >= LABELLED || base % SPLICED < place, "row {place} has the base {base}");
         // Without a base, only a very large frame says anything about the next row.
         let distinct_bytes = HUFFMAN_BYTES_MIN * if depth > 0 { 1 } else { 16 };
         let is_distinct = payload.len() >= head.bytes.len() + distinct_bytes;

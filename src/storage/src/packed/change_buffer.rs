@@ -300,8 +300,8 @@ impl Journal {
             let key = piece_key(position);
             let stored = physical.tree.get(&key)?.ok_or_else(damaged)?;
             physical.tree.read_ahead(stored);
-            let piece =
-                decompress(&[], unseal(&key, stored)?, &[], u32::MAX.into()).ok_or_else(damaged)?;
+            let piece = decompress((&[], &[]), unseal(&key, stored)?, &[], u32::MAX.into())
+                .ok_or_else(damaged)?;
             let next = position + PIECE_OVERHEAD + piece.len() as u64;
             pieces.push((std::mem::replace(&mut position, next), piece));
         }

@@ -1,31 +1,44 @@
 //! The *head* of a row is all of it but its value. Old revisions, hashes and compactions need
-//! nothing else, so a block keeps the head of each large compressed row outside of its frame.
+//! nothing else, so a block compresses only the values.
 //!
 //! ```text
-//!   payload  offset of the user key │ shared │ length │ the stored bytes │ from │ to │ the frame
+//!   head     crc │ HEAD │ omitted │ the row without its value
+//!   payload  offset of the user key │ shared │ length │ stored bytes │ crc │ omitted │ form │ value
 //! ```
 //!
-//! The numbers are varints. From its user key on, a head has `shared` bytes in common with the head
-//! of the row's base, and these are not stored. The row begins with the bytes `from..to` of its
-//! head, and the frame has the rest. Values often repeat their keys, so the frame's dictionary is
-//! the base followed by the head.
+//! The numbers but `crc` are varints, and `omitted` is the length of the value. From its user key
+//! on, a head has `shared` bytes in common with the head of the row's base, which are not stored.
+//! `form` is twice the number of bytes that follow the value in the row, plus 1 if the value is a
+//! zstd frame *without its headers*. Values often repeat their keys, so the dictionary is the base
+//! followed by the rest of the row.
+//!
+//! A large row that does not compress stays whole, and a *label* precedes it: the head's `crc`, and
+//! the start and the end of the value as varints. So its head can be verified without its value.
 
 use std::ops::Range;
 
 use prost::encoding::{decode_varint, encode_varint};
+use zstd::zstd_safe::MAGICNUMBER;
 
 use super::RowKey;
 use super::block::common_prefix;
 
+/// The fifth byte of a head. No row may have it there.
+pub const HEAD: u8 = 4;
+
+/// The bits of a zstd frame's descriptor for a single segment without a checksum (RFC 8878,
+/// §3.1.1.1.1). The two bits above give the width of the size that follows.
+const SINGLE_SEGMENT: u8 = 0x20;
+
 /// What storage must know about the rows to pack them well.
 #[derive(Clone, Copy)]
 pub struct RowFormat {
-    /// Finds the user key within a row or a head. It only guides the compression, so a wrong result
-    /// does no harm.
+    /// Finds the user key within a row. It only guides the compression, so a wrong result does no
+    /// harm.
     pub user_key: fn(&[u8]) -> Option<&[u8]>,
-    /// Makes the head of a row, or returns `None` if the row is damaged. Like a row, a head begins
-    /// with a checksum, which its reader verifies.
-    pub head: fn(&RowKey, &[u8]) -> Option<Vec<u8>>,
+    /// Finds the part of a row that its head omits. It must return `None` if the row is damaged,
+    /// because the head gets a checksum of its own.
+    pub value: fn(&RowKey, &[u8]) -> Option<Range<usize>>,
 }
 
 /// How much of each row a read needs.
@@ -36,7 +49,8 @@ pub enum Detail {
     Head,
 }
 
-/// Whether the blocks of a store have heads, which release 0.3.0 cannot read.
+/// Whether the blocks of a store have heads. Unless it is `Off`, the store may use all formats that
+/// release 0.3.0 cannot read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Heads {
     #[default]
@@ -63,56 +77,139 @@ impl Heads {
     }
 }
 
+/// Returns the head of the row `key`, as a read with [`Detail::Head`] would.
+pub fn head_of(key: &RowKey, row: &[u8], value: Range<usize>) -> Vec<u8> {
+    let mut head = join(&[0; 4], row, value).expect("the value is in the row");
+    let crc = crc32c::crc32c_append(crc32c::crc32c(key), &head[4..]);
+    head[..4].copy_from_slice(&crc.to_le_bytes());
+    head
+}
+
+/// Returns a head with the checksum `crc`, or `None` if `value` is no part of `row`.
+pub(super) fn join(crc: &[u8], row: &[u8], value: Range<usize>) -> Option<Vec<u8>> {
+    let mut head = Vec::with_capacity(row.len() - row.get(value.clone())?.len() + 16);
+    head.extend_from_slice(crc);
+    head.push(HEAD);
+    encode_varint(value.len() as u64, &mut head);
+    head.extend_from_slice(&row[..value.start]);
+    head.extend_from_slice(&row[value.end..]);
+    Some(head)
+}
+
+/// Takes the label off a payload.
+pub(super) fn take_label<'t>(payload: &mut &'t [u8]) -> Option<(&'t [u8], Range<usize>)> {
+    Some((payload.split_off(..4)?, take_len(payload)?..take_len(payload)?))
+}
+
+/// Returns the header of a frame's last block, which is compressed to `len` bytes (RFC 8878,
+/// §3.1.1.2).
+fn block_header(len: usize) -> [u8; 3] {
+    let [a, b, c, ..] = (len << 3 | 0b101).to_le_bytes();
+    [a, b, c]
+}
+
+/// Returns a frame without its headers, if [`StoredValue::append_frame`] can restore them.
+fn strip_headers(frame: &[u8]) -> Option<&[u8]> {
+    let descriptor = frame.get(4).filter(|it| *it & 0x3f == SINGLE_SEGMENT)?;
+    let (header, block) = frame.get(5 + (1 << (descriptor >> 6))..)?.split_first_chunk()?;
+    (*header == block_header(block.len())).then_some(block)
+}
+
 /// A head that is being added to a block. It is empty if the row gets none.
 #[derive(Default)]
 pub(super) struct NewHead {
     pub bytes: Vec<u8>,
+    /// Where the row begins in `bytes`.
+    row_at: usize,
+    /// Where the user key and the value are in the row.
     key_at: usize,
-    /// The part of `bytes` with which the row begins.
-    pub start_of_row: Range<usize>,
+    pub value: Range<usize>,
 }
 
 impl NewHead {
-    /// Returns `None` unless the value is most of the row. Otherwise, a head would save little time
-    /// and cost much space.
     pub(super) fn of(format: RowFormat, key: &RowKey, row: &[u8]) -> Option<Self> {
-        let bytes = (format.head)(key, row).filter(|head| 2 * head.len() <= row.len())?;
-        let find_key =
-            |it: &[u8]| (format.user_key)(it)?.as_ptr().addr().checked_sub(it.as_ptr().addr());
-        let key_at = find_key(&bytes).filter(|at| *at <= bytes.len())?;
-        let from = key_at.checked_sub(find_key(row)?)?;
-        Some(Self { key_at, start_of_row: from..from + common_prefix(row, &bytes[from..]), bytes })
+        let value = (format.value)(key, row)?;
+        let key_at = (format.user_key)(row)?.as_ptr().addr().wrapping_sub(row.as_ptr().addr());
+        let (bytes, key_at) = (head_of(key, row, value.clone()), key_at.min(value.start));
+        Some(Self { row_at: bytes.len() + value.len() - row.len(), bytes, key_at, value })
     }
 
-    /// Appends the part of the payload that precedes the frame.
-    pub(super) fn encode(&self, base: Option<&Self>, out: &mut Vec<u8>) {
-        let (before, rest) = self.bytes.split_at(self.key_at);
-        let shared = base.map_or(0, |base| common_prefix(rest, &base.bytes[base.key_at..]));
-        for number in [self.key_at, shared, self.bytes.len() - shared] {
-            encode_varint(number as u64, out);
+    /// Returns the row without its value.
+    pub(super) fn rest(&self) -> &[u8] {
+        &self.bytes[self.row_at..]
+    }
+
+    pub(super) fn append_label(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.bytes[..4]);
+        encode_varint(self.value.start as u64, out);
+        encode_varint(self.value.end as u64, out);
+    }
+
+    /// Returns the payload, given the compressed value.
+    pub(super) fn encode(&self, base: Option<&Self>, frame: &[u8]) -> Vec<u8> {
+        let (before, after) = self.rest().split_at(self.key_at);
+        let shared = base.map_or(0, |base| common_prefix(after, &base.rest()[base.key_at..]));
+        let mut out = Vec::with_capacity(self.bytes.len() + frame.len() + 8);
+        for number in [self.key_at, shared, self.rest().len() - shared] {
+            encode_varint(number as u64, &mut out);
         }
-        out.extend_from_slice(before);
-        out.extend_from_slice(&rest[shared..]);
-        encode_varint(self.start_of_row.start as u64, out);
-        encode_varint(self.start_of_row.end as u64, out);
+        for part in [before, &after[shared..], &self.bytes[..4], &self.bytes[5..self.row_at]] {
+            out.extend_from_slice(part);
+        }
+        let (tail, bare) = (self.rest().len() - self.value.start, strip_headers(frame));
+        encode_varint(2 * tail as u64 + u64::from(bare.is_some()), &mut out);
+        out.extend_from_slice(bare.unwrap_or(frame));
+        out
     }
 }
 
 /// Takes a varint, which nearly always has one byte.
 #[inline(always)]
-fn take_len(bytes: &mut &[u8]) -> Option<usize> {
+pub(super) fn take_len(bytes: &mut &[u8]) -> Option<usize> {
     match bytes.first()? {
         ..0x80 => bytes.split_off_first().map(|len| usize::from(*len)),
         _ => usize::try_from(decode_varint(bytes).ok()?).ok(),
     }
 }
 
-/// Splits what follows the head in a payload into [`NewHead::start_of_row`] and the frame.
-pub(super) fn split_frame(mut rest: &[u8]) -> Option<(Range<usize>, &[u8])> {
-    Some((take_len(&mut rest)?..take_len(&mut rest)?, rest))
+/// What follows the [`StoredHead`] in a payload.
+pub(super) struct StoredValue<'t> {
+    crc: &'t [u8],
+    /// The length without compression.
+    pub len: usize,
+    /// How many bytes of the row follow the value.
+    pub tail: usize,
+    lacks_headers: bool,
+    frame: &'t [u8],
 }
 
-/// The head in a payload: `before`, then `shared` bytes from the base, and then `after`.
+impl<'t> StoredValue<'t> {
+    #[inline]
+    pub(super) fn parse(mut rest: &'t [u8]) -> Option<Self> {
+        let (crc, len, form) = (rest.split_off(..4)?, take_len(&mut rest)?, take_len(&mut rest)?);
+        Some(Self { crc, len, tail: form / 2, lacks_headers: form % 2 == 1, frame: rest })
+    }
+
+    /// Appends what precedes the row in its head.
+    #[inline]
+    pub(super) fn begin_head(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self.crc);
+        out.push(HEAD);
+        encode_varint(self.len as u64, out);
+    }
+
+    pub(super) fn append_frame(&self, out: &mut Vec<u8>) {
+        if self.lacks_headers {
+            out.extend(MAGICNUMBER.to_le_bytes());
+            out.push(0xc0 | SINGLE_SEGMENT);
+            out.extend((self.len as u64).to_le_bytes());
+            out.extend(block_header(self.frame.len()));
+        }
+        out.extend_from_slice(self.frame);
+    }
+}
+
+/// A row without its value: `before`, then `shared` bytes from the base, and then `after`.
 #[derive(Clone, Copy)]
 pub(super) struct StoredHead<'t> {
     before: &'t [u8],
@@ -129,7 +226,11 @@ impl<'t> StoredHead<'t> {
         (shared <= shared_max).then_some(Self { before, shared, after })
     }
 
-    /// Appends the whole head to `out`. `next_base` yields the head of the row's base, then that of
+    pub(super) fn len(self) -> usize {
+        self.before.len() + self.shared + self.after.len()
+    }
+
+    /// Appends all its bytes to `out`. `next_base` yields the head of the row's base, then that of
     /// the base's base, and so on. Returns `None` if they do not fit.
     #[inline]
     pub(super) fn assemble(
@@ -137,7 +238,6 @@ impl<'t> StoredHead<'t> {
         out: &mut Vec<u8>,
         mut next_base: impl FnMut() -> Option<Self>,
     ) -> Option<()> {
-        out.reserve(self.before.len() + self.shared + self.after.len());
         out.extend_from_slice(self.before);
         let start = out.len();
         out.resize(start + self.shared, 0);

@@ -1,33 +1,42 @@
-//! A *key block* holds consecutive entries of [`Table::Keys`] in one page. Neighbouring keys mostly
-//! begin alike, so each entry stores only the rest of its key. The first entry stores its whole
-//! key.
+//! A *key block* holds consecutive entries of an index, usually in one page. Neighbouring keys
+//! mostly begin alike, so each entry stores only the rest of its key. The first entry stores its
+//! whole key.
 //!
 //! ```text
 //!   key block  crc │ entries
 //!   entry      shared u8 │ length of the suffix u8 │ suffix │ length of the value (varint) │ value
 //! ```
 //!
-//! A key begins with `shared` bytes of the previous key. The suffix follows them.
+//! A key begins with `shared` bytes of the previous key. The suffix follows them. If one of the two
+//! numbers exceeds 255, both bytes are 0, and two varints follow.
 //!
-//! Invariants:
-//! - A key block is stored under its last key, and key blocks do not overlap.
-//! - The tree of [`Table::Keys`] keeps the keys that are too long for a key block.
+//! Each key block belongs to a [`Run`]. It is stored under its *name*, which is at least its last
+//! key and less than the first key of the run's next block. The name is the last key itself if
+//! that is short, because release 0.3.0 relies on this.
 
 use std::cmp::Ordering;
-use std::ops::{Bound, Range, RangeBounds};
+use std::ops::{Bound, Range};
 
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::encode_varint;
 
 use super::super::error::StorageError;
 use super::super::lmdb::{Cursor, Order, RawTxn};
-use super::super::schema::Table;
+use super::super::long_keys::ROW_KEY_MAX;
+use super::super::schema::{RUNS, Table};
 use super::block::{PAGE_HEADER_BYTES, common_prefix};
 use super::change_buffer::Change;
+use super::heads::take_len;
 use super::rows::bound_key;
 use super::{KEY_BLOCKS, PhysicalRows, physical, seal, unseal};
 
-/// The longest key in a key block.
-pub(super) const KEY_BYTES_MAX: usize = u8::MAX as usize;
+/// The longest key that release 0.3.0 can read from a key block.
+pub(super) const SHORT_KEY_BYTES: usize = u8::MAX as usize;
+
+/// The whole keys of a block take at most this many pages, unless it has only one.
+const DECODED_PAGES_MAX: usize = 32;
+
+/// A key block grows by further pages until it has this many entries.
+const ENTRIES_MIN: usize = 4;
 
 /// A write rebuilds about this many adjacent key blocks at a time, to bound its memory. Keys that
 /// are appended after the last block are not limited.
@@ -36,7 +45,31 @@ const STREAK_BLOCKS_MAX: usize = 64;
 /// The approximate overhead of an entry in an LMDB tree, besides its key and value.
 const TREE_ENTRY_BYTES: usize = 40;
 
-const END: Bound<&[u8]> = Bound::Excluded(&[KEY_BLOCKS + 1]);
+/// Identifies a sorted sequence of key blocks. See `runs.rs`.
+#[derive(Clone, Copy)]
+pub(crate) struct Run {
+    pub(super) table: Table,
+    pub(super) number: u32,
+}
+
+impl Run {
+    /// Returns the LMDB key of the block that is called `name`.
+    #[inline]
+    fn physical(self, name: &[u8]) -> Vec<u8> {
+        match (self.table, self.number) {
+            (Table::Keys, 0) => physical(KEY_BLOCKS, name),
+            _ => [&[RUNS, self.table.number()][..], &self.number.to_be_bytes(), name].concat(),
+        }
+    }
+
+    /// Returns the least LMDB key after those of this run.
+    fn end(self) -> Vec<u8> {
+        match (self.table, self.number) {
+            (Table::Keys, 0) => vec![KEY_BLOCKS + 1],
+            _ => Self { number: self.number + 1, ..self }.physical(&[]),
+        }
+    }
+}
 
 #[cold]
 fn damaged() -> StorageError {
@@ -44,14 +77,14 @@ fn damaged() -> StorageError {
 }
 
 /// Takes the next entry: the length of the shared prefix, the rest of the key, and the value.
-#[inline]
+#[inline(always)]
 fn take_entry<'t>(entries: &mut &'t [u8]) -> Option<(usize, &'t [u8], &'t [u8])> {
-    let (&[shared, len], rest) = entries.split_first_chunk()?;
-    let (suffix, mut rest) = rest.split_at_checked(len.into())?;
-    let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-    let value;
-    (value, *entries) = rest.split_at_checked(len)?;
-    Some((shared.into(), suffix, value))
+    let (shared, len) = match entries.split_off(..2)? {
+        [0, 0] => (take_len(entries)?, take_len(entries)?),
+        short => (short[0].into(), short[1].into()),
+    };
+    let (suffix, len) = (entries.split_off(..len)?, take_len(entries)?);
+    Some((shared, suffix, entries.split_off(..len)?))
 }
 
 /// The entries of one verified key block.
@@ -64,11 +97,33 @@ struct Decoded<'t> {
 }
 
 impl<'t> Decoded<'t> {
-    /// Verifies and decodes the key block stored under `name`, reusing the buffers.
-    fn read(&mut self, name: &[u8], stored: &'t [u8]) -> Result<(), StorageError> {
-        let (mut rest, mut last) = (unseal(name, stored)?, 0..0);
-        self.keys.clear();
+    /// Verifies the key block stored under `name`, and decodes its entries between two bounds.
+    /// Returns whether it has later entries.
+    fn read(
+        &mut self,
+        (name, stored): (&[u8], &'t [u8]),
+        [from, to]: [Bound<&[u8]>; 2],
+    ) -> Result<bool, StorageError> {
+        let all = unseal(name, stored)?;
+        let prefix_bytes = if name[0] == KEY_BLOCKS { 1 } else { 2 + size_of::<u32>() };
+        let place = |key| search(all, key).map(|it| it.0).ok_or_else(damaged);
+        let start = match from {
+            Bound::Included(key) => place(key)?.start,
+            Bound::Excluded(key) => place(key)?.end,
+            Bound::Unbounded => 0,
+        };
+        let end = match to {
+            _ if bound_key(to).is_some_and(|to| *to > name[prefix_bytes..]) => all.len(),
+            Bound::Included(key) => place(key)?.end,
+            Bound::Excluded(key) => place(key)?.start,
+            Bound::Unbounded => all.len(),
+        };
+        // The bound lies between two entries, so it has the bytes that they share.
+        bound_key(from).unwrap_or_default().clone_into(&mut self.keys);
+        let (mut rest, mut last) = (&all[start.min(end)..end], 0..self.keys.len());
         self.entries.clear();
+        self.entries.reserve(rest.len() / 16);
+        self.keys.reserve(2 * rest.len());
         while !rest.is_empty() {
             let entry = take_entry(&mut rest).filter(|entry| entry.0 <= last.len());
             let (shared, suffix, value) = entry.ok_or_else(damaged)?;
@@ -77,103 +132,101 @@ impl<'t> Decoded<'t> {
             last = last.end..self.keys.len();
             self.entries.push((last.clone(), value));
         }
-        Ok(())
+        Ok(end < all.len())
     }
 
     fn entry(&self, at: usize) -> (&[u8], &'t [u8]) {
         let (key, value) = &self.entries[at];
         (&self.keys[key.clone()], value)
     }
-
-    /// Returns the number of leading entries whose keys satisfy a condition.
-    fn count_while(&self, holds: impl Fn(&[u8]) -> bool) -> usize {
-        self.entries.partition_point(|(key, _)| holds(&self.keys[key.clone()]))
-    }
 }
 
-enum Search<'t> {
-    Found(&'t [u8]),
-    /// The key is absent, and sorts before the first entry.
-    Before,
-    /// The key is absent, and sorts between two entries.
-    Between,
-}
-
-/// Searches prefix-compressed entries without reconstructing their keys. Returns `None` if the
-/// entries are damaged or end before the key.
+/// Searches prefix-compressed entries without reconstructing their keys. Returns the bytes that the
+/// key's entry occupies and its value, or the empty range where it would be. Returns `None` if the
+/// entries are damaged.
 #[inline]
-fn search<'t>(mut entries: &'t [u8], key: &[u8]) -> Option<Search<'t>> {
+fn search<'t>(all: &'t [u8], key: &[u8]) -> Option<(Range<usize>, Option<&'t [u8]>)> {
     // Invariant: the previous entry is less than `key`, and shares `matched` bytes with it.
-    let (mut matched, mut absent) = (0, Search::Before);
-    loop {
-        let (shared, suffix, value) = take_entry(&mut entries)?;
+    let (mut matched, mut at, mut rest) = (0, 0, all);
+    while !rest.is_empty() {
+        let (shared, suffix, value) = take_entry(&mut rest)?;
+        let end = all.len() - rest.len();
         match shared.cmp(&matched) {
             // This entry differs from `key` just as the previous one does, so it is less too.
             Ordering::Greater => {}
             // This entry exceeds the previous one within the matched bytes, so it is past `key`.
-            Ordering::Less => return Some(absent),
+            Ordering::Less => break,
             Ordering::Equal => {
                 let common = common_prefix(suffix, &key[matched..]);
                 matched += common;
                 match suffix.get(common).cmp(&key.get(matched)) {
                     Ordering::Less => {}
-                    Ordering::Equal => return Some(Search::Found(value)),
-                    Ordering::Greater => return Some(absent),
+                    Ordering::Equal => return Some((at..end, Some(value))),
+                    Ordering::Greater => break,
                 }
             }
         }
-        absent = Search::Between;
+        at = end;
     }
+    Some((at..at, None))
 }
 
 impl<'t> PhysicalRows<'t> {
-    /// Looks up a key in the key blocks. On a miss, it verifies that damage does not hide the key.
-    /// On a hit, the caller verifies the value's checksum.
-    pub(crate) fn key(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
-        if key.len() > KEY_BYTES_MAX {
-            return Ok(None);
-        }
-        let start = physical(KEY_BLOCKS, key);
-        if let Some((name, stored)) = self.tree.seek(&start)? {
-            match stored.get(4..).and_then(|entries| search(entries, key)) {
-                Some(Search::Found(value)) => return Ok(Some(value)),
-                Some(Search::Before) => {}
-                Some(Search::Between) => return unseal(name, stored).map(|_| None),
-                None => return Err(damaged()),
+    /// Looks up a key in one run. On a miss, it verifies that damage does not hide the key. The
+    /// caller verifies the checksum of a value of [`Table::Keys`].
+    pub(super) fn key(self, run: Run, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
+        let whole = run.physical(key);
+        let (prefix, start) =
+            (&whole[..whole.len() - key.len()], &whole[..whole.len().min(ROW_KEY_MAX)]);
+        let block = match self.tree.seek(start)? {
+            Some((name, _)) if name.len() == ROW_KEY_MAX => self.key_blocks(run, key)?.next()?,
+            found => found.filter(|(name, _)| name.starts_with(prefix) && *name >= start),
+        };
+        if let Some((name, stored)) = block {
+            match stored.get(4..).and_then(|it| search(it, key)).ok_or_else(damaged)? {
+                // The value's own checksum does not prove to which run it belongs.
+                (_, Some(value)) if prefix == [KEY_BLOCKS] => return Ok(Some(value)),
+                (place, value) if place.end > 0 => return unseal(name, stored).map(|_| value),
+                _ => _ = unseal(name, stored)?,
             }
         }
-        self.tree.check_place(&start).map(|()| None)
+        self.tree.check_place(start).map(|()| None)
     }
 
-    /// Scans the key blocks from the one that ends at or after `from`.
-    fn key_blocks(
+    /// Scans the blocks of a run whose names are at least `from`.
+    fn key_blocks(self, run: Run, from: &[u8]) -> Result<Cursor<'t>, StorageError> {
+        self.key_blocks_to(run, from, None, Order::Ascending)
+    }
+
+    /// Like `key_blocks`, up to the block with the LMDB key `last`.
+    fn key_blocks_to(
         self,
+        run: Run,
         from: &[u8],
-        to: Bound<&[u8]>,
+        last: Option<&[u8]>,
         order: Order,
     ) -> Result<Cursor<'t>, StorageError> {
-        // No key in a key block exceeds `KEY_BYTES_MAX`, so truncating `from` to one byte more
-        // changes no comparison.
-        let from = physical(KEY_BLOCKS, &from[..from.len().min(KEY_BYTES_MAX + 1)]);
+        let (from, end) = (run.physical(from), run.end());
+        let to = last.map_or(Bound::Excluded(&end[..]), Bound::Included);
         Ok(self.tree.cursor(Bound::Included(&from), to, order)?.without_read_ahead())
     }
 
-    /// Scans the entries of the key blocks between two bounds.
+    /// Scans the entries of a run between two bounds.
     pub(crate) fn scan_keys(
         self,
+        run: Run,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<KeyScan<'t>, StorageError> {
-        // Key blocks are stored under their last key, so a descending scan must start at the first
-        // one that ends at or after `to`.
+        // A descending scan starts at the first block whose name is at least `to`.
         let last = match (order, bound_key(to)) {
-            (Order::Descending, Some(to)) => self.key_blocks(to, END, Order::Ascending)?.next()?,
+            (Order::Descending, Some(to)) => self.key_blocks(run, to)?.next()?,
             _ => None,
         };
-        let last = last.map_or(END, |(name, _)| Bound::Included(name));
+        let (first, last) = (bound_key(from).unwrap_or_default(), last.map(|(name, _)| name));
         Ok(KeyScan {
-            blocks: Some(self.key_blocks(bound_key(from).unwrap_or_default(), last, order)?),
+            blocks: Some(self.key_blocks_to(run, first, last, order)?),
             open: Decoded::default(),
             left: 0..0,
             bounds: (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec)),
@@ -196,14 +249,11 @@ impl<'t> KeyScan<'t> {
     pub(crate) fn next(&mut self) -> Result<Option<(Vec<u8>, &'t [u8])>, StorageError> {
         while self.left.is_empty() {
             let block = self.blocks.as_mut().map(Cursor::next).transpose()?;
-            let Some((name, stored)) = block.flatten() else { return Ok(None) };
-            self.open.read(name, stored)?;
-            let [from, to] =
-                [&self.bounds.0, &self.bounds.1].map(|it| it.as_ref().map(Vec::as_slice));
-            let contains = RangeBounds::<[u8]>::contains;
-            self.left = self.open.count_while(|key| !contains(&(from, Bound::Unbounded), key))
-                ..self.open.count_while(|key| contains(&(Bound::Unbounded, to), key));
-            if self.order == Order::Ascending && self.left.end < self.open.entries.len() {
+            let Some(block) = block.flatten() else { return Ok(None) };
+            let bounds = [&self.bounds.0, &self.bounds.1].map(|it| it.as_ref().map(Vec::as_slice));
+            let has_later = self.open.read(block, bounds)?;
+            self.left = 0..self.open.entries.len();
+            if self.order == Order::Ascending && has_later {
                 self.blocks = None;
             }
         }
@@ -230,8 +280,14 @@ impl KeyBytes {
 /// Rebuilds a sequence of adjacent key blocks with changes applied.
 #[derive(Default)]
 struct Streak {
-    /// The most bytes of entries in a key block, unless it has only one.
+    /// What the LMDB keys of the run begin with.
+    prefix: Vec<u8>,
+    page_bytes: usize,
+    /// The most bytes of `entries`.
     bytes_max: usize,
+    /// The number of `entries`, and the length of their whole keys.
+    count: usize,
+    decoded_bytes: usize,
     /// The LMDB keys of the replaced key blocks.
     old: Vec<Vec<u8>>,
     /// The LMDB keys and values of the complete key blocks.
@@ -247,14 +303,29 @@ impl Streak {
     /// Appends an entry. If it does not fit, it starts a new key block.
     fn add(&mut self, key: &[u8], value: &[u8]) {
         let (before, shared) = (self.entries.len(), common_prefix(&self.last, key));
-        assert!(key.len() <= KEY_BYTES_MAX, "a key of {} bytes in a key block", key.len());
-        self.entries.extend_from_slice(&[shared as u8, (key.len() - shared) as u8]);
+        let numbers = [shared, key.len() - shared];
+        if let [Ok(shared), Ok(len)] = numbers.map(u8::try_from) {
+            self.entries.extend_from_slice(&[shared, len]);
+        } else {
+            self.entries.extend_from_slice(&[0, 0]);
+            numbers.into_iter().for_each(|it| encode_varint(it as u64, &mut self.entries));
+        }
         self.entries.extend_from_slice(&key[shared..]);
         encode_varint(value.len() as u64, &mut self.entries);
         self.entries.extend_from_slice(value);
-        if before > 0 && self.entries.len() > self.bytes_max {
+        self.decoded_bytes += key.len();
+        if self.count < ENTRIES_MIN {
+            // A name that is too long for LMDB is stored with the block.
+            let name_bytes = if shared >= ROW_KEY_MAX { key.len() + TREE_ENTRY_BYTES } else { 0 };
+            let extra = PAGE_HEADER_BYTES + size_of::<u32>() + name_bytes;
+            self.bytes_max = (self.entries.len() + extra).next_multiple_of(self.page_bytes) - extra;
+        }
+        self.count += 1;
+        let is_full = self.entries.len() > self.bytes_max
+            || self.decoded_bytes > DECODED_PAGES_MAX * self.page_bytes;
+        if before > 0 && is_full {
             self.entries.truncate(before);
-            self.close();
+            self.close(&key[..key.len() - 1]);
             return self.add(key, value);
         }
         key.clone_into(&mut self.last);
@@ -268,15 +339,20 @@ impl Streak {
         }
     }
 
-    /// Finishes the key block that is being filled, unless it is empty.
-    fn close(&mut self) {
+    /// Finishes the key block that is being filled, unless it is empty. `separator` is less than
+    /// all later keys. If the last key is long and does not exceed it, its beginning is the name.
+    fn close(&mut self, separator: &[u8]) {
         if !self.entries.is_empty() {
-            let name = physical(KEY_BLOCKS, &self.last);
+            let separator =
+                separator.get(..=common_prefix(separator, &self.last)).unwrap_or(separator);
+            let is_better = self.last.len() > SHORT_KEY_BYTES && self.last[..] <= *separator;
+            let name = [&self.prefix[..], if is_better { separator } else { &self.last }].concat();
             let stored = seal(&name, &[&self.entries]);
             self.size.stored += stored.len() as u64;
             self.new.push((name, stored));
             self.entries.clear();
             self.last.clear();
+            (self.count, self.decoded_bytes) = (0, 0);
         }
     }
 
@@ -286,17 +362,18 @@ impl Streak {
     fn merge<'c, 'a>(
         &mut self,
         physical: PhysicalRows<'_>,
+        run: Run,
         mut changes: &'c [Change<'a>],
     ) -> Result<&'c [Change<'a>], StorageError> {
-        let mut blocks = physical.key_blocks(changes[0].1, END, Order::Ascending)?;
+        let mut blocks = physical.key_blocks(run, changes[0].1)?;
         let mut block = match blocks.next()? {
             // The changes sort after all existing keys, so extend the last key block.
-            None => physical.key_blocks(&[], END, Order::Descending)?.next()?,
+            None => physical.key_blocks_to(run, &[], None, Order::Descending)?.next()?,
             first => first,
         };
         let mut decoded = Decoded::default();
         while let Some((name, stored)) = block {
-            decoded.read(name, stored)?;
+            decoded.read((name, stored), [Bound::Unbounded; 2])?;
             self.old.push(name.to_vec());
             self.size.stored = self.size.stored.saturating_sub(stored.len() as u64);
             for (key, value) in (0..decoded.entries.len()).map(|at| decoded.entry(at)) {
@@ -310,12 +387,16 @@ impl Streak {
                 }
                 changes = rest;
             }
-            block = blocks.next()?;
+            let own = changes.iter().take_while(|it| *it.1 <= name[self.prefix.len()..]).count();
+            self.apply(&changes[..own]);
+            (changes, block) = (&changes[own..], blocks.next()?);
             if let Some((name, stored)) = block {
-                let is_changed = changes.first().is_some_and(|change| *change.1 <= name[1..]);
-                let fits =
-                    !self.entries.is_empty() && self.entries.len() + stored.len() <= self.bytes_max;
-                if !(fits || (is_changed && self.old.len() < STREAK_BLOCKS_MAX)) {
+                let is_changed =
+                    changes.first().is_some_and(|it| Some(it.1) <= name.get(self.prefix.len()..));
+                let fits = !self.entries.is_empty()
+                    && self.entries.len() + stored.len() <= self.bytes_max
+                    && 4 * self.decoded_bytes < DECODED_PAGES_MAX * self.page_bytes;
+                if !(fits || is_changed) || self.old.len() >= STREAK_BLOCKS_MAX {
                     return Ok(changes);
                 }
             }
@@ -325,31 +406,37 @@ impl Streak {
     }
 }
 
-/// Writes sorted `changes` into key blocks of `page_bytes` each, and updates their total `size`. No
-/// key may be longer than `KEY_BYTES_MAX`.
+/// Writes sorted `changes` into a run, and updates its `size`.
 ///
 /// Adjacent changed key blocks are refilled together, so that all but the last fill a page. A small
 /// last block can share its page.
 pub(super) fn write_keys(
     txn: &mut RawTxn<'_>,
+    run: Run,
     mut changes: &[Change<'_>],
     page_bytes: usize,
     size: &mut KeyBytes,
 ) -> Result<(), StorageError> {
-    assert!(changes.iter().all(|it| it.0 == Table::Keys), "another table gets key blocks");
+    assert!(changes.iter().all(|it| it.0 == run.table), "a run gets the keys of another table");
     assert!(changes.is_sorted_by(|a, b| a.1 < b.1), "the changes of keys are out of order");
     while !changes.is_empty() {
-        let bytes_max = page_bytes - PAGE_HEADER_BYTES - size_of::<u32>();
-        let mut streak = Streak { bytes_max, size: *size, ..Streak::default() };
-        changes = streak.merge(txn.physical(), changes)?;
-        streak.close();
+        let prefix = run.physical(&[]);
+        let mut streak = Streak { prefix, page_bytes, size: *size, ..Streak::default() };
+        changes = streak.merge(txn.physical(), run, changes)?;
+        let old_name = streak.old.last().map(|it| it[streak.prefix.len()..].to_vec());
+        // Only at the end of the run can a key exceed the old name.
+        streak.close(&old_name.filter(|it| *it >= streak.last).unwrap_or_else(|| vec![u8::MAX]));
         *size = streak.size;
         for name in &streak.old {
             if streak.new.binary_search_by(|new| new.0.cmp(name)).is_err() {
                 txn.delete(Table::Rows, name);
             }
         }
-        streak.new.iter().for_each(|(name, stored)| txn.put(Table::Rows, name, stored));
+        for (name, stored) in &streak.new {
+            if !streak.old.contains(name) || txn.get(Table::Rows, name) != Some(stored) {
+                txn.put(Table::Rows, name, stored);
+            }
+        }
     }
     Ok(())
 }

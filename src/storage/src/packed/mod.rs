@@ -3,7 +3,8 @@
 //! Readers and writers see ordered tables. Below them:
 //! - Rows are packed into compressed blocks (`block.rs`). Their metadata stays readable
 //!   (`heads.rs`).
-//! - The entries of [`Table::Keys`] are packed into key blocks (`key_blocks.rs`).
+//! - The entries of [`Table::Keys`] and [`Table::LeaseKeys`] are packed into key blocks
+//!   (`key_blocks.rs`), which form sorted runs (`runs.rs`).
 //! - Changes of the indexes are buffered, and written to their trees in key order
 //!   (`change_buffer.rs`).
 //!
@@ -15,8 +16,9 @@
 //! | `0x80` ‖ the key of the last row | a block |
 //! | `0x81` ‖ the same key | a bitmap of the block's deleted rows |
 //! | `0x82` ‖ a position | a piece of the journal |
-//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the key blocks, and whether blocks have heads |
-//! | `0x84` ‖ the last user key | a key block |
+//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the first run, whether blocks have heads, and the other runs |
+//! | `0x84` ‖ a name | a key block in the first run of `Keys` |
+//! | `0x85` ‖ table ‖ run ‖ a name | any other key block |
 //!
 //! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of
 //! the tree need no special case.
@@ -36,25 +38,26 @@ mod change_buffer;
 mod heads;
 mod key_blocks;
 mod rows;
+mod runs;
 mod tree;
 
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_runtime::buggify;
-use mainstay_runtime::machine_page_bytes;
+use mainstay_runtime::{buggify, machine_page_bytes, parallel};
 
 use self::block::{Block, Builder};
 use self::change_buffer::{Change, Journal, Pace, weight};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
 pub(super) use self::heads::Heads;
-pub use self::heads::{Detail, RowFormat};
+pub use self::heads::{Detail, HEAD, RowFormat, head_of};
 pub(super) use self::key_blocks::KeyScan;
-use self::key_blocks::{KEY_BYTES_MAX, KeyBytes, write_keys};
+use self::key_blocks::{KeyBytes, SHORT_KEY_BYTES};
 pub(super) use self::rows::RowScan;
 pub use self::rows::SentBlock;
 use self::rows::{OpenBlock, RowCache, is_marked};
+use self::runs::{Runs, STACKED};
 pub(super) use self::tree::PhysicalRows;
 use super::checksum::has_own_checksum;
 use super::data::Data;
@@ -62,7 +65,7 @@ use super::error::StorageError;
 use super::lmdb::{Order, RawTxn};
 use super::outcome::TxnOutcome;
 use super::overlay::Memtable;
-use super::schema::{HEADS_VERSION, META_FORMAT, RowKey, SUMMARY, Table, format_row};
+use super::schema::{HEADS_VERSION, LEASE_BLOCKS, META_FORMAT, RowKey, SUMMARY, Table, format_row};
 use super::spilled::Spilled;
 
 // The first byte of an LMDB key tells the kind of its record. See the table in the module docs.
@@ -152,11 +155,16 @@ pub(super) struct Packed {
     journal: Journal,
     /// The uncompressed size that the live rows in blocks would have in a backup.
     pub row_bytes: u64,
-    pub key_bytes: KeyBytes,
+    pub runs: Runs,
     pub heads: Heads,
 }
 
 impl Packed {
+    /// Returns the size of all key blocks.
+    pub(crate) fn key_bytes(&self) -> KeyBytes {
+        self.runs.bytes(&STACKED)
+    }
+
     /// Returns the row at which the conversion goes on. Heads take space, so it pauses near the
     /// quota and on a nearly full disk.
     pub(crate) fn converts_from(&self, space: Space, used_bytes: u64) -> Option<RowKey> {
@@ -166,7 +174,8 @@ impl Packed {
 
     /// Computes how fast commits must sweep the change buffer into the indexes.
     fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
-        let (index_bytes, memory) = (index_bytes + self.key_bytes.stored as usize, cache_bytes / 2);
+        let (index_bytes, memory) =
+            (index_bytes + self.key_bytes().stored as usize, cache_bytes / 2);
         // One full sweep rewrites the whole index. Spreading it over changes of half the index's
         // size gives a write amplification of about two.
         let round_bytes = match index_bytes > DIRECT_BLOCKS * block_bytes || !self.buffer.is_empty()
@@ -203,9 +212,11 @@ impl Packed {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
-        let [row_bytes, first, next, stored, expanded, heads] = numbers[..] else {
+        let [row_bytes, first, next, stored, expanded, heads, ref runs @ ..] = numbers[..] else {
             return Err(damaged());
         };
+        let runs =
+            Runs::decode(KeyBytes { stored, expanded }, runs.as_chunks().0).ok_or_else(damaged)?;
         let (journal, buffer) = Journal::load(physical, first..next)?;
         Ok(Heads::from_number(heads).map(|heads| Self {
             heads,
@@ -213,16 +224,18 @@ impl Packed {
             cache: Arc::default(),
             journal,
             row_bytes,
-            key_bytes: KeyBytes { stored, expanded },
+            runs,
         }))
     }
 
     /// Encodes the summary record that `load` reads.
     fn summary(&self) -> Vec<u8> {
-        let (journal, keys, heads) = (&self.journal.positions, self.key_bytes, self.heads.number());
+        let (journal, heads) = (&self.journal.positions, self.heads.number());
+        let (keys, runs) = self.runs.encode();
         let numbers =
             [self.row_bytes, journal.start, journal.end, keys.stored, keys.expanded, heads];
-        seal(SUMMARY, &[numbers.map(u64::to_le_bytes).as_flattened()])
+        let numbers = numbers.iter().chain(runs.as_flattened());
+        seal(SUMMARY, &[&Vec::from_iter(numbers.flat_map(|it| it.to_le_bytes()))])
     }
 }
 
@@ -237,6 +250,13 @@ fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8
         (bytes, last) = (bytes + row.len(), key);
     }
     Ok((bytes, last))
+}
+
+/// Takes the first rows that have at least `bytes` together, or all.
+fn take_rows<'r>(rows: &mut &'r [(RowKey, Bytes)], bytes: usize) -> &'r [(RowKey, Bytes)] {
+    let before = rows.iter().scan(0, |sum, it| Some(std::mem::replace(sum, *sum + it.1.len())));
+    let count = before.take_while(|sum| *sum < bytes).count();
+    rows.split_off(..count).expect("they were counted")
 }
 
 /// The limits of a store's size. Near them, a store changes how it repacks its rows.
@@ -318,8 +338,7 @@ impl<'e> WriteTxn<'e> {
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         let pending = self.pending.get(table, key).map(Option::as_deref);
         let buffered = || self.packed.buffer.get(table, key);
-        let packed =
-            || (table == Table::Keys).then(|| self.raw.keep(self.raw.physical().key(key))?)?;
+        let packed = || self.raw.keep(self.packed.runs.get(self.raw.physical(), table, key))?;
         pending.or_else(buffered).unwrap_or_else(|| packed().or_else(|| self.raw.get(table, key)))
     }
 
@@ -350,7 +369,11 @@ impl<'e> WriteTxn<'e> {
 
     /// Removes a key. Does nothing if the key does not exist.
     pub fn delete(&mut self, table: Table, key: &[u8]) {
-        self.remove(table, key);
+        if BUFFERED.contains(&table) {
+            self.pending.put(table, Bytes::copy_from_slice(key), None);
+        } else {
+            self.remove(table, key);
+        }
     }
 
     /// Removes a key. Returns whether it existed.
@@ -359,7 +382,7 @@ impl<'e> WriteTxn<'e> {
             Table::Rows => self.attempt(|txn| txn.delete_rows(&[row_key(key)?])) > 0,
             _ if BUFFERED.contains(&table) => {
                 let exists = self.get(table, key).is_some();
-                self.pending.put(table, Bytes::copy_from_slice(key), None);
+                self.delete(table, key);
                 exists
             }
             _ => self.raw.delete(table, key),
@@ -446,17 +469,25 @@ impl<'e> WriteTxn<'e> {
 
     /// Writes ascending changes into the trees and the key blocks.
     fn write_indexes(&mut self, changes: &[Change<'_>]) {
+        let Sizes { block_bytes, cache_bytes, space, .. } = self.sizes;
+        let page_bytes = (block_bytes / KEY_BLOCKS_PER_BLOCK).max(128);
+        let has_runs = self.packed.heads != Heads::Off;
+        // That is two rounds of the largest change buffer.
+        let run_bytes = cache_bytes.min(2 * ROUND_BYTES_MAX).max(DIRECT_BLOCKS * block_bytes);
+        let run_bytes = (has_runs && !space.is_disk_tight).then_some(run_bytes as u64);
         for changes in changes.chunk_by(|a, b| a.0 == b.0) {
             let table = changes[0].0;
-            let is_short =
-                |change: &Change<'_>| table == Table::Keys && change.1.len() <= KEY_BYTES_MAX;
-            let (short, other): (Vec<_>, Vec<_>) = changes.iter().copied().partition(is_short);
+            let is_short = |it: &Change<'_>| table == Table::Keys && it.1.len() <= SHORT_KEY_BYTES;
+            let is_packed =
+                |it: &Change<'_>| is_short(it) || (has_runs && STACKED.contains(&table));
+            let (packed, other): (Vec<_>, Vec<_>) = changes.iter().copied().partition(is_packed);
             if !other.is_empty() {
                 self.raw.write_sorted(table, other.iter().map(|change| (change.1, change.2)));
             }
-            let page_bytes = (self.sizes.block_bytes / KEY_BLOCKS_PER_BLOCK).max(128);
-            let size = &mut self.packed.key_bytes;
-            let written = write_keys(&mut self.raw, &short, page_bytes, size);
+            for (_, key, _) in packed.iter().filter(|it| !is_short(it)) {
+                self.raw.delete(table, key);
+            }
+            let written = self.packed.runs.write(&mut self.raw, &packed, page_bytes, run_bytes);
             self.raw.keep(written);
         }
     }
@@ -523,6 +554,7 @@ impl<'e> WriteTxn<'e> {
             _ => return,
         };
         self.raw.put(Table::Meta, META_FORMAT, &format_row(HEADS_VERSION));
+        self.raw.put(Table::Rows, LEASE_BLOCKS, &seal(LEASE_BLOCKS, &[]));
     }
 
     /// Rewrites the next blocks that lack heads, a few megabytes at most. Returns `true` if there
@@ -561,27 +593,44 @@ impl<'e> WriteTxn<'e> {
         drop(plain);
         assert!(!is_left || new.is_empty(), "new rows are packed before plain ones");
         rows.iter().for_each(|(key, _)| _ = self.raw.delete(Table::Rows, key));
-        let mut builder = self.builder();
-        for (key, row) in rows.into_iter().chain(new) {
-            self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
-            builder.add(&key, row);
-            for (key, block) in builder.take_complete() {
-                self.raw.put(Table::Rows, &key, &block);
-            }
-        }
-        self.replace_blocks(&[], builder);
+        rows.extend(new);
+        self.packed.row_bytes +=
+            rows.iter().map(|it| BACKUP_ROW_BYTES + it.1.len() as u64).sum::<u64>();
+        self.replace_blocks(&[], &rows);
         Ok(())
     }
 
-    /// Deletes the `old` blocks with their deletion bitmaps, and writes the blocks of `new`.
-    fn replace_blocks(&mut self, old: &[RowKey], new: Builder) {
+    /// Deletes the `old` blocks with their deletion bitmaps, and packs `rows` into new ones. Many
+    /// rows are compressed in parallel parts.
+    fn replace_blocks(&mut self, old: &[RowKey], mut rows: &[(RowKey, Bytes)]) {
         for name in old {
             self.raw.delete(Table::Rows, &physical(BLOCKS, name));
             self.raw.delete(Table::Rows, &physical(DELETED, name));
         }
-        for (key, block) in new.finish() {
-            self.raw.put(Table::Rows, &key, &block);
+        let Sizes { block_bytes, cache_bytes, .. } = self.sizes;
+        let (bytes, most) =
+            (rows.iter().map(|it| it.1.len()).sum::<usize>(), STEP_BLOCKS * block_bytes);
+        let cpus = buggify!("store_packs_in_parts", 3, parallel::width());
+        let (needed, mut open) = (bytes.div_ceil(most), self.builder());
+        let width = needed.min(cache_bytes / 4 / most).clamp(1, cpus);
+        let part_bytes =
+            if width == 1 { block_bytes } else { bytes.div_ceil(needed.next_multiple_of(width)) };
+        while !rows.is_empty() {
+            // The first part continues the open block, and the last one leaves its block open.
+            let builders = [open].into_iter().chain((1..width).map(|_| self.builder()));
+            let mut parts =
+                Vec::from_iter(builders.map(|it| (it, take_rows(&mut rows, part_bytes))));
+            parallel::for_each(&mut parts, |(builder, rows)| {
+                rows.iter().for_each(|(key, row)| builder.add(key, row.clone()));
+            });
+            open = parts.pop().expect("there is a part").0;
+            for (key, block) in
+                parts.into_iter().flat_map(|it| it.0.finish()).chain(open.take_complete())
+            {
+                self.raw.put(Table::Rows, &key, &block);
+            }
         }
+        open.finish().iter().for_each(|(key, block)| self.raw.put(Table::Rows, key, block));
     }
 
     /// Reads the first block that ends at or after `from`. Returns the key under which the block is
@@ -610,9 +659,7 @@ impl<'e> WriteTxn<'e> {
             return Ok(());
         };
         rows.insert(rows.partition_point(|it| it.0 < *key), (*key, Bytes::copy_from_slice(row)));
-        let mut builder = self.builder();
-        rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
-        self.replace_blocks(&[name], builder);
+        self.replace_blocks(&[name], &rows);
         self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
         Ok(())
     }
@@ -687,15 +734,15 @@ impl<'e> WriteTxn<'e> {
                 if run.len() == 1 && run[0].1 != Worth::Rewriting {
                     continue;
                 }
-                let mut builder = txn.builder();
+                let mut live = Vec::new();
                 for (name, _) in run {
                     let (_, rows) =
                         txn.read_block(name)?.filter(|it| it.0 == *name).ok_or_else(|| {
                             StorageError::Corruption("table rows is out of order".into())
                         })?;
-                    rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
+                    live.extend(rows);
                 }
-                txn.replace_blocks(&Vec::from_iter(run.iter().map(|it| it.0)), builder);
+                txn.replace_blocks(&Vec::from_iter(run.iter().map(|it| it.0)), &live);
             }
             Ok(next)
         })
@@ -710,7 +757,7 @@ impl<'e> WriteTxn<'e> {
     ) -> Result<(Vec<(RowKey, Worth)>, Option<RowKey>), StorageError> {
         let (physical, block_bytes) = (self.raw.physical(), self.sizes.block_bytes);
         let mut blocks = physical.blocks(from, Bound::Unbounded, Order::Ascending)?;
-        let (mut found, mut work) = (Vec::new(), 0);
+        let (mut found, mut work, mut live) = (Vec::new(), 0, 0);
         let Sizes { used_bytes, space, .. } = self.sizes;
         let quota = space.quota_bytes.unwrap_or(u64::MAX);
         let is_thorough = is_thorough || space.is_near_quota(used_bytes);
@@ -722,17 +769,20 @@ impl<'e> WriteTxn<'e> {
         let step_blocks = if space.is_disk_tight { SMALL_STEP_BLOCKS } else { STEP_BLOCKS };
         while let Some((key, stored)) = blocks.next()? {
             let name = row_key(&key[1..])?;
-            if work >= step_blocks * block_bytes {
+            // A step holds its live rows in memory, without compression.
+            if work >= step_blocks * block_bytes
+                || live > self.sizes.cache_bytes as u64 / 2 + 16 * block_bytes as u64
+            {
                 return Ok((found, Some(name)));
             }
             let block = Block::parse(stored)?;
             let deleted = physical.deleted(&block)?;
             let mut is_urgent =
                 self.packed.converts_from(space, used_bytes).is_some() && block.lacks_heads();
-            let mut dead = 0;
+            let (mut dead, mut left) = (0, block.row_bytes);
             for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
                 let (stored, bytes) = block.sizes(at)?;
-                dead += stored;
+                (dead, left) = (dead + stored, left.saturating_sub(bytes));
                 // The range matches a large row that compression did not shrink.
                 is_urgent |= is_thorough || (large..=stored as u64).contains(&bytes);
             }
@@ -743,8 +793,9 @@ impl<'e> WriteTxn<'e> {
             };
             // Estimate the cost of a rewrite in bytes of I/O. Compressing four bytes takes about as
             // long as writing one.
-            let read = usize::try_from(block.row_bytes / 4).unwrap_or(0).max(block.bytes());
+            let read = usize::try_from(left / 4).unwrap_or(0).max(block.bytes());
             work += if worth == Worth::Nothing { block_bytes / 16 } else { read };
+            live = if worth == Worth::Nothing { 0 } else { live + left };
             found.push((name, worth));
         }
         Ok((found, None))

@@ -31,6 +31,7 @@ fn row(number: u64, kind: u8) -> Bytes {
         0 => Vec::new(),
         1 => vec![kind; 700],
         2 => noise(u64::from(kind % 3), 60).collect(),
+        _ if kind > 230 => noise(number, 600).collect(),
         _ => noise(number, 50).collect(),
     };
     // From these kinds on, rows have user keys that are long enough to be spliced.
@@ -46,12 +47,12 @@ fn user_key(row: &[u8]) -> Option<&[u8]> {
     row.get(9..9 + usize::from(*row.get(8)?))
 }
 
-/// Returns the part of a [`row`] that precedes its bulk.
-fn head(row: &[u8]) -> Option<&[u8]> {
-    row.get(..17 + user_key(row)?.len())
+/// Finds the bulk of a [`row`], except for its last byte.
+fn value(_: &RowKey, row: &[u8]) -> Option<std::ops::Range<usize>> {
+    Some(17 + user_key(row)?.len()..row.len() - 1).filter(|it| !it.is_empty())
 }
 
-const FORMAT: RowFormat = RowFormat { user_key, head: |_, row| head(row).map(Vec::from) };
+const FORMAT: RowFormat = RowFormat { user_key, value };
 
 fn index_key(number: u16) -> (Table, Bytes) {
     let table =
@@ -122,9 +123,10 @@ fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8
     );
     for (key, value) in expected {
         if table == Table::Rows {
-            let found = view.try_get_row(key[..].try_into().expect("12 bytes"), Detail::Head);
-            let found = found.expect("intact").expect("it exists");
-            assert!(found == value || Some(&found[..]) == head(&value), "{found:?} of {value:?}");
+            let key = key[..].try_into().expect("12 bytes");
+            let found = view.try_get_row(key, Detail::Head).expect("intact").expect("it exists");
+            let head = self::value(key, &value).map(|it| crate::head_of(key, &value, it));
+            assert!(found == value || Some(found.to_vec()) == head, "{found:?} of {value:?}");
         }
         assert_eq!(view.get(table, &key).map(|it| it.to_bytes()), Some(value));
     }
@@ -404,6 +406,38 @@ fn the_change_buffer_and_its_journal_stay_small() {
 }
 
 #[test]
+fn a_large_index_has_a_few_runs_and_deletions_empty_all_of_them() {
+    const BATCHES: u64 = 80;
+    for table in [Table::Keys, Table::LeaseKeys] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (mut storage, mut extra_runs) = (open(dir.path()), 0);
+        convert(&storage);
+        let keys = |batch| (0..100).map(move |at| Bytes::from_iter(noise(100 * batch + at, 10)));
+        for batch in 0..BATCHES {
+            if batch % 30 == 0 {
+                storage.close().wait();
+                storage = open(dir.path());
+                storage.fit_caches(0);
+                storage.set_block_bytes(2048);
+            }
+            let mut layer = crate::Memtable::default();
+            keys(batch).for_each(|key| layer.put(table, key, Some("value".into())));
+            storage.maintenance(|txn| txn.write_batch(&[&layer])).expect("written");
+            extra_runs += storage.shared.read().packed.runs.of(table).count() - 1;
+            assert!(storage.shared.read().packed.runs.of(table).count() <= 6, "batch {batch}");
+        }
+        assert!(extra_runs > BATCHES as usize, "one run gets all keys");
+        storage.verify_digest(table, u64::MAX).expect("intact");
+        let all = (0..BATCHES).flat_map(keys);
+        let mirror = Mirror::from_iter(all.clone().map(|key| ((table, key), "value".into())));
+        compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+        apply(&storage, all.map(|key| Write::delete(table, key)).collect());
+        flush(&storage);
+        assert_eq!(storage.shared.read().packed.key_bytes().stored, 0);
+    }
+}
+
+#[test]
 fn damage_of_a_block_is_not_written_anew() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let storage = open(dir.path());
@@ -528,12 +562,14 @@ fn heads_may_begin_during_a_defragmentation() {
     assert_eq!(version, Some(schema::format_row(5)), "release 0.3.0 would open the copy");
 }
 
-/// Returns a key of few letters. Some are prefixes of others, and some are about as long as a key
-/// block allows.
+/// Returns a key of few letters. Some are prefixes of others, and some are near the lengths
+/// at which the format changes.
 fn similar_key() -> impl Strategy<Value = Bytes> {
     let letters = prop::collection::vec(prop::sample::select(&[0, b'a', b'b', 0xff][..]), 1..5);
-    let stem = prop_oneof![8 => Just(0), 1 => Just(253), 1 => Just(509)];
-    (stem, letters).prop_map(|(stem, letters)| [vec![b'a'; stem], letters].concat().into())
+    let stem = prop_oneof![8 => Just(0), 1 => Just(253), 1 => Just(507), 1 => Just(509)];
+    (stem, letters, prop_oneof![8 => Just(0), 1 => Just(600)]).prop_map(|(stem, letters, tail)| {
+        [vec![b'a'; stem], letters, vec![b'b'; tail]].concat().into()
+    })
 }
 
 proptest! {
@@ -542,12 +578,17 @@ proptest! {
     #[test]
     fn key_blocks_tell_similar_keys_apart(
         batches in prop::collection::vec(prop::collection::vec((similar_key(),
-            prop::option::weighted(0.7, 0..200usize)), 0..80), 2..8),
+            prop::option::weighted(0.7, 0..200usize)), 0..80), 2..16),
+        upgrade_at in 0..4usize,
         probes in prop::collection::vec(similar_key(), 30),
     ) {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (storage, mut mirror) = (open(dir.path()), Mirror::new());
+        storage.fit_caches(0);
         for (number, batch) in batches.into_iter().enumerate() {
+            if number == upgrade_at {
+                convert(&storage);
+            }
             let writes = batch.into_iter().map(|(key, len)| {
                 let value = len.map(|len| Bytes::from(vec![number as u8; len * len / 200]));
                 match &value {

@@ -130,7 +130,8 @@ impl Interpreter for Script {
                     let all = (Bound::Unbounded, Bound::Unbounded, lmdb::Order::Ascending);
                     let long = txn.raw.scan(Table::Keys, all.0, all.1, all.2);
                     let mut keys = BTreeMap::from_iter(long.map(|(k, v)| (k.to_vec(), show(v))));
-                    let mut short = txn.raw.physical().scan_keys(all.0, all.1, all.2).unwrap();
+                    let run = crate::Packed::default().runs.of(Table::Keys).next().unwrap();
+                    let mut short = txn.raw.physical().scan_keys(run, all.0, all.1, all.2).unwrap();
                     while let Some((k, v)) = short.next().unwrap() {
                         keys.insert(k.to_vec(), show(v));
                     }

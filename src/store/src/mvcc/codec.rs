@@ -4,7 +4,7 @@
 //! Rows    main u64 BE ‖ sub u32 BE → crc ‖ flags ‖ depth ‖ [prev] ‖ anchors ‖ KeyValue (protobuf)
 //!         the head of such a row   → crc ‖ HEAD ‖ omitted bytes ‖ the row without its value
 //! Keys    user key                 → crc ‖ flags ‖ row ‖ create ‖ version ‖ lease ‖ depth ‖ anchors
-//! Counts  fence (a user key)       → crc ‖ live keys u32 BE
+//! Counts  fence (start of a key)   → crc ‖ live keys u32 BE
 //! ```
 //!
 //! - `crc` is a CRC-32C in little-endian order. It covers the key of the row in the table and
@@ -20,7 +20,7 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_command::{KeyValue, RowId};
-use mainstay_storage::{RowFormat, RowKey};
+use mainstay_storage::{HEAD, RowFormat, RowKey};
 use mainstay_types::{LeaseId, Revision};
 
 /// The fan-out of the skip list in `Chain`: every fourth node of a level is also on the next level.
@@ -36,9 +36,6 @@ pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 
 const TOMBSTONE: u8 = 1;
 const HAS_PREV: u8 = 2;
-
-/// A head has this in the place of a row's flags.
-const HEAD: u8 = 4;
 
 pub(super) fn row_key(id: RowId) -> [u8; 12] {
     let mut key = [0; 12];
@@ -213,12 +210,8 @@ pub(super) struct Head<'a> {
 
 impl<'a> Head<'a> {
     /// Decodes a head or a whole row. Returns `None` if it is damaged.
-    pub(super) fn decode(row_key: &[u8], stored: &'a [u8]) -> Option<Self> {
+    pub(super) fn decode(row_key: &[u8], mut stored: &'a [u8]) -> Option<Self> {
         strip_checksum(row_key, stored)?;
-        Self::decode_unchecked(stored)
-    }
-
-    fn decode_unchecked(mut stored: &'a [u8]) -> Option<Self> {
         let mut omitted = 0;
         if let [_, _, _, _, HEAD, rest @ ..] = stored {
             stored = rest;
@@ -227,27 +220,21 @@ impl<'a> Head<'a> {
         let row = Row::decode_unchecked(stored)?;
         Some(Self { header: &stored[..row.body_at], row, omitted })
     }
-
-    /// Makes the head of a row. The row is verified first, or damage would get a valid checksum.
-    fn encode(row_key: &RowKey, stored: &[u8]) -> Option<Vec<u8>> {
-        let value = Body::parse(Row::decode(row_key, stored)?.body)?.value;
-        let end = std::ptr::from_ref(value.last()?).addr() + 1 - stored.as_ptr().addr();
-        let omitted = 1 + prost::length_delimiter_len(value.len()) + value.len();
-        let mut buf = BytesMut::with_capacity(stored.len() - omitted + 16);
-        buf.extend_from_slice(&[0, 0, 0, 0, HEAD]);
-        put_u64(&mut buf, omitted as u64);
-        buf.extend_from_slice(&stored[..end - omitted]);
-        buf.extend_from_slice(&stored[end..]);
-        Some(add_checksum(row_key, &mut buf).to_vec())
-    }
 }
 
 /// Tells `storage` how to pack rows.
-pub const ROW_FORMAT: RowFormat = RowFormat { user_key, head: Head::encode };
+pub const ROW_FORMAT: RowFormat = RowFormat { user_key, value: value_field };
 
-/// Returns the user key of a stored row or head, without verifying it.
+/// Returns the user key of a stored row, without verifying it.
 fn user_key(stored: &[u8]) -> Option<&[u8]> {
-    Some(Body::parse(Head::decode_unchecked(stored)?.row.body)?.key)
+    Some(Body::parse(Row::decode_unchecked(stored)?.body)?.key)
+}
+
+/// Verifies a row, and finds its value with the tag and the length before it.
+fn value_field(row_key: &RowKey, stored: &[u8]) -> Option<std::ops::Range<usize>> {
+    let value = Body::parse(Row::decode(row_key, stored)?.body)?.value;
+    let at = std::ptr::from_ref(value.first()?).addr() - stored.as_ptr().addr();
+    Some(at - 1 - prost::length_delimiter_len(value.len())..at + value.len())
 }
 
 /// Encodes a row. `kv` is what etcd would store, which is only the key for a tombstone. Returns the

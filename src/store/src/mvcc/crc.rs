@@ -71,7 +71,8 @@ mod tests {
             let kv = KeyValue { key: "k".into(), value: value.into(), lease, ..Default::default() };
             let stored = encode_next_row(id, None, false, &kv, &mut BytesMut::new()).0;
             let (key, body) = (row_key(id), Row::decode_unchecked(&stored).unwrap().body);
-            let short = (ROW_FORMAT.head)(&key, &stored).unwrap();
+            let value = (ROW_FORMAT.value)(&key, &stored).unwrap();
+            let short = mainstay_storage::head_of(&key, &stored, value);
             let heads = [&short[..], &stored].map(|it| Head::decode(&key, it).unwrap());
             for head in &heads {
                 assert_eq!(append_body(5, id, head), crc32c::crc32c_append(5, body), "{len}");
@@ -79,7 +80,7 @@ mod tests {
             let expected = Body { value: &[], ..Body::parse(body).unwrap() };
             assert_eq!(Body::parse(heads[0].row.body), Some(expected));
             assert_eq!(Row::decode(&key, &short), None, "a head passes for a row");
-            assert_eq!((ROW_FORMAT.head)(&[0; 12], &stored), None, "damage gets a new checksum");
+            assert_eq!((ROW_FORMAT.value)(&[0; 12], &stored), None, "damage gets a new checksum");
         }
     }
 }
