@@ -20,6 +20,7 @@ var (
 	seeds     = flag.Uint64("seeds", 1, "the number of seeds")
 	only      = flag.String("only", "", "run only the requests whose names match this expression")
 	megabytes = flag.Int("megabytes", 80, "the size of the larger store's history")
+	serial    = flag.Bool("serial", false, "measure the work that cannot use more cores instead")
 	directory = flag.String("directory", "", "a directory on a disk")
 )
 
@@ -27,14 +28,14 @@ const (
 	// The larger store has so many times the keys of the smaller one.
 	sizeFactor = 4
 	ratioMax   = 1.5
-	// Costs below these are mostly noise, so they are rounded up before they are divided.
+	// Durations and bytes below these are mostly noise, so they are rounded up.
 	secondsMin, bytesMin = 0.01, 1 << 20
 )
 
 // A result compares one workload on the larger store. Above 1, etcd wins.
 type result struct {
-	name       string
-	cpu, bytes float64
+	name             string
+	cpu, bytes, took float64
 	// The ratio of CPU times, divided by that on the smaller store.
 	growth float64
 }
@@ -43,6 +44,10 @@ func main() {
 	flag.Parse()
 	if flag.NArg() != 2 {
 		log.Fatal("name two programs: Mainstay, and then etcd")
+	}
+	if *serial {
+		compareSerialWork()
+		return
 	}
 	var results []result
 	differences := 0
@@ -56,7 +61,8 @@ func main() {
 		differences += wrongBefore + wrong
 		for at, it := range after {
 			it.growth = it.cpu / before[at].cpu
-			fmt.Printf("  CPU %6.2f  written %5.2f  growth %5.2f  %s\n", it.cpu, it.bytes, it.growth, it.name)
+			fmt.Printf("  CPU %6.2f  written %5.2f  growth %5.2f  duration %5.2f  %s\n",
+				it.cpu, it.bytes, it.growth, it.took, it.name)
 			results = append(results, it)
 		}
 	}
@@ -89,7 +95,8 @@ func compare(plan store) (results []result, differences int) {
 		}
 		results = append(results, result{
 			name:  name,
-			cpu:   max(a.seconds, secondsMin) / max(b.seconds, secondsMin),
+			cpu:   a.seconds / b.seconds,
+			took:  max(a.took.Seconds(), secondsMin) / max(b.took.Seconds(), secondsMin),
 			bytes: max(a.bytes, bytesMin) / max(b.bytes, bytesMin),
 		})
 	}
@@ -97,9 +104,12 @@ func compare(plan store) (results []result, differences int) {
 }
 
 func run(program string, plan store) []cost {
-	s := start(program, plan)
+	s := start(program, plan, newDirectory())
 	defer s.stop()
 	costs := []cost{s.measure(request{"load", true, 1, func(int) { s.load() }})}
+	if regexp.MustCompile(*only).MatchString("restore") {
+		costs = append(costs, s.restore(program))
+	}
 	for _, it := range s.drawRequests() {
 		if regexp.MustCompile(*only).MatchString(it.name) {
 			costs = append(costs, s.measure(it))

@@ -2,9 +2,11 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"hash"
 	"hash/crc32"
+	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -35,6 +37,8 @@ type cost struct {
 	name           string
 	seconds, bytes float64
 	digest         uint32
+	// The time until the last response.
+	took time.Duration
 }
 
 func freeURL() string {
@@ -43,11 +47,14 @@ func freeURL() string {
 	return "http://" + listener.Addr().String()
 }
 
-func start(program string, plan store) *server {
-	url, data := freeURL(), must(os.MkdirTemp(*directory, "data"))
+func newDirectory() string { return must(os.MkdirTemp(*directory, "data")) }
+
+// start runs a server on the directory `data`, which its `stop` deletes.
+func start(program string, plan store, data string) *server {
+	url := freeURL()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Hour)
 	process := exec.Command(program, "--data-dir", data, "--listen-peer-urls", freeURL(),
-		"--listen-client-urls", url, "--advertise-client-urls", url)
+		"--listen-client-urls", url, "--advertise-client-urls", url, "--enable-pprof")
 	// etcd ignores this variable.
 	process.Env = append(os.Environ(), fmt.Sprint("ETCD_MEMORY_BUDGET_BYTES=", plan.budgetMB<<20))
 	process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
@@ -61,21 +68,47 @@ func start(program string, plan store) *server {
 		<-ctx.Done()
 		os.RemoveAll(data)
 	}
-	return &server{Context: ctx, Client: client, store: plan, pid: process.Process.Pid, url: url, stop: stop}
+	return &server{Context: ctx, Client: client, store: plan, pid: process.Process.Pid, url: url, stop: stop,
+		digest: crc32.NewIEEE()}
 }
 
 func (s *server) measure(it request) cost {
-	s.digest = crc32.NewIEEE()
+	s.digest.Reset()
 	seconds, before, bytes := s.cpuSeconds(), s.writtenBytes(), 0.0
+	begun := time.Now()
 	for round := range it.rounds {
 		it.send(round)
+	}
+	took, digest := time.Since(begun), s.digest.Sum32()
+	// A short read is mostly noise, so take the mean of several.
+	repeats := 1.0
+	for ; !it.writes && repeats < 30 && s.cpuSeconds()-seconds < secondsMin; repeats++ {
+		for round := range it.rounds {
+			it.send(round)
+		}
 	}
 	// The count of bytes includes sockets, so it says nothing about reads.
 	if it.writes {
 		s.settle()
 		bytes = s.writtenBytes() - before
 	}
-	return cost{it.name, s.cpuSeconds() - seconds, bytes, s.digest.Sum32()}
+	return cost{it.name, (s.cpuSeconds() - seconds) / repeats, bytes, digest, took}
+}
+
+// restore restores a backup with the tool beside `program`, and reads from the new member. etcd
+// builds its index at the start, so the CPU time includes that. The duration is only the tool's.
+func (s *server) restore(program string) cost {
+	data, file := newDirectory(), must(os.CreateTemp(*directory, "backup"))
+	defer os.Remove(file.Name())
+	must(io.Copy(file, must(s.SnapshotWithVersion(s)).Snapshot))
+	must(0, errors.Join(file.Sync(), file.Close()))
+	tool, begun := exec.Command(program+"utl", "snapshot", "restore", file.Name(), "--data-dir", data), time.Now()
+	must(tool.Output())
+	took, restored := time.Since(begun), start(program, s.store, data)
+	defer restored.stop()
+	seconds := restored.cpuSeconds() + (tool.ProcessState.UserTime() + tool.ProcessState.SystemTime()).Seconds()
+	read := restored.measure(request{rounds: 1, send: func(int) { restored.pages(busy, 50, clientv3.WithRev(0)) }})
+	return cost{"restore", seconds, 0, read.digest, took}
 }
 
 // settle waits until the server has been nearly idle for longer than it delays a commit.
