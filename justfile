@@ -116,6 +116,11 @@ audit-cost *arguments:
 workloads *arguments:
     scripts/long/workloads "$@"
 
+# Measures Mainstay and etcd behind an apiserver with 5,000 nodes and 150,000 pods.
+[group("measurements")]
+kubernetes-scale *arguments:
+    scripts/long/kubernetes-scale "$@"
+
 # Measure the pause of a migration from etcd, and of the way back
 [group("measurements")]
 migration-pause *arguments:

@@ -437,43 +437,47 @@ def until_started(count):
         time.sleep(0.1)
 
 
-nodes, pods = map(int, sys.argv[1:3])
 SIDECARS = [
     container(name, f"registry.example.com/infra/{name}:1.27.3", None, [], port)
     for name, port in (("proxy", 15090), ("logs", 2020))
 ]
 leases, addresses, started, work, workloads = {}, {}, [], queue.PriorityQueue(), []
-while pods:
-    replicas = min(pods, dice.choice([2, 3, 5, 10, 20, 30, 50, 80, 120, 200]))
-    workloads.append((replicas, workload(len(workloads), replicas)))
-    pods -= replicas
-mains = [objects[-1][1]["spec"]["template"]["spec"]["containers"][0] for _, objects in workloads]
-for namespace in NAMESPACES:
-    must("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
-for number in range(nodes):
-    register(number, [it["image"] for it in mains])
-threads = [
-    threading.Thread(target=it, daemon=True)
-    for it in (renew, watch_pods, kubelet, kubelet, kubelet)
-]
-for thread in threads:
-    thread.start()
-asked = 0
-for number, (replicas, objects) in enumerate(workloads):
-    # Let workloads overlap: start the next one once at most 250 pods are pending.
-    until_started(asked - 250)
-    for it in objects:
-        apply(*it)
-    asked += replicas
-    print(
-        time.strftime("%T"),
-        f"{number + 1} of {len(workloads)} workloads, {len(started)} pods",
-        flush=True,
-    )
-until_started(asked)
-for (replicas, objects), main in list(zip(workloads, mains))[::5]:
-    if objects[-1][1]["kind"] == "Deployment":
-        main["image"] += "1"
-        apply(*objects[-1])
+
+if __name__ == "__main__":
+    nodes, pods = map(int, sys.argv[1:3])
+    while pods:
+        replicas = min(pods, dice.choice([2, 3, 5, 10, 20, 30, 50, 80, 120, 200]))
+        workloads.append((replicas, workload(len(workloads), replicas)))
+        pods -= replicas
+    mains = [
+        objects[-1][1]["spec"]["template"]["spec"]["containers"][0] for _, objects in workloads
+    ]
+    for namespace in NAMESPACES:
+        must("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+    for number in range(nodes):
+        register(number, [it["image"] for it in mains])
+    threads = [
+        threading.Thread(target=it, daemon=True)
+        for it in (renew, watch_pods, kubelet, kubelet, kubelet)
+    ]
+    for thread in threads:
+        thread.start()
+    asked = 0
+    for number, (replicas, objects) in enumerate(workloads):
+        # Let workloads overlap: start the next one once at most 250 pods are pending.
+        until_started(asked - 250)
+        for it in objects:
+            apply(*it)
         asked += replicas
-until_started(asked)
+        print(
+            time.strftime("%T"),
+            f"{number + 1} of {len(workloads)} workloads, {len(started)} pods",
+            flush=True,
+        )
+    until_started(asked)
+    for (replicas, objects), main in list(zip(workloads, mains))[::5]:
+        if objects[-1][1]["kind"] == "Deployment":
+            main["image"] += "1"
+            apply(*objects[-1])
+            asked += replicas
+    until_started(asked)
