@@ -265,6 +265,9 @@ pub(super) struct Pace {
 }
 
 impl Pace {
+    /// Empties the buffer in one commit.
+    pub(super) const AT_ONCE: Self = Self { round_bytes: 0, swept_max: usize::MAX };
+
     /// Tells whether a commit with `bytes` of changes is large enough to bypass the buffer.
     pub(super) fn is_direct(self, bytes: usize) -> bool {
         bytes >= self.round_bytes / 2

@@ -423,7 +423,7 @@ impl<'e> WriteTxn<'e> {
         let mut pace = self.packed.pace(self.sizes);
         // Each segment alone would go to the change buffer, which would then hold all of them.
         if pace.is_direct(spilled.bytes(&BUFFERED)) {
-            pace = Pace { round_bytes: 0, swept_max: usize::MAX };
+            pace = Pace::AT_ONCE;
         }
         for table in Table::ALL {
             for segment in spilled.segments(table) {
@@ -492,14 +492,18 @@ impl<'e> WriteTxn<'e> {
         }
     }
 
-    /// Writes the pending index changes and the summary. Returns the raw transaction to commit, and
-    /// the packed state to publish afterwards.
-    pub(super) fn finish(mut self) -> (RawTxn<'e>, Packed) {
+    fn write_pending(&mut self) {
         let pending = std::mem::take(&mut self.pending);
         let changes = BUFFERED.into_iter().flat_map(|table| {
             pending.table(table).iter().map(move |(key, value)| (table, &key[..], value.as_deref()))
         });
         self.write_changes(&Vec::from_iter(changes));
+    }
+
+    /// Writes the pending index changes and the summary. Returns the raw transaction to commit, and
+    /// the packed state to publish afterwards.
+    pub(super) fn finish(mut self) -> (RawTxn<'e>, Packed) {
+        self.write_pending();
         let summary = self.packed.summary();
         if !self.is_verbatim && self.raw.get(Table::Rows, SUMMARY) != Some(&summary) {
             self.raw.put(Table::Rows, SUMMARY, &summary);
@@ -724,8 +728,10 @@ impl<'e> WriteTxn<'e> {
     ///
     /// A block is rewritten when a third of it is deleted, or when a large uncompressed row in it
     /// is deleted. With `is_thorough`, or above nine tenths of the quota, any deleted row is
-    /// enough. A block that should have heads is rewritten too.
+    /// enough, and the last step empties the change buffer, whose deletions have freed nothing yet.
+    /// A block that should have heads is rewritten too.
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
+        let is_thorough = is_thorough || self.sizes.space.is_near_quota(self.sizes.used_bytes);
         self.attempt(|txn| {
             let (found, next) = txn.survey(from, is_thorough)?;
             // Rewrite adjacent candidates together. Skip a single block unless it has space to
@@ -744,6 +750,10 @@ impl<'e> WriteTxn<'e> {
                 }
                 txn.replace_blocks(&Vec::from_iter(run.iter().map(|it| it.0)), &live);
             }
+            if is_thorough && next.is_none() && !txn.sizes.space.is_disk_tight {
+                txn.write_pending();
+                txn.advance_journal(&[], Pace::AT_ONCE);
+            }
             Ok(next)
         })
     }
@@ -760,7 +770,6 @@ impl<'e> WriteTxn<'e> {
         let (mut found, mut work, mut live) = (Vec::new(), 0, 0);
         let Sizes { used_bytes, space, .. } = self.sizes;
         let quota = space.quota_bytes.unwrap_or(u64::MAX);
-        let is_thorough = is_thorough || space.is_near_quota(used_bytes);
         let large = if used_bytes > quota / 3 * 2 {
             URGENTLY_FREED_ROW_BYTES_MIN
         } else {

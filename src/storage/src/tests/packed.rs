@@ -438,6 +438,23 @@ fn a_large_index_has_a_few_runs_and_deletions_empty_all_of_them() {
 }
 
 #[test]
+fn buffered_deletions_give_their_space_back_in_a_defragmentation_or_near_the_quota() {
+    for is_thorough in [true, false] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (storage, key) = (packed(dir.path()), |at| Bytes::from_iter(noise(at, 50)));
+        apply(&storage, (0..10_000).map(|at| Write::put(Table::Keys, key(at), "")).collect());
+        flush(&storage);
+        let used = storage.used_bytes();
+        apply(&storage, (0..2000).map(|at| Write::delete(Table::Keys, key(at))).collect());
+        flush(&storage);
+        storage
+            .fit_space(Space { quota_bytes: (!is_thorough).then_some(used), is_disk_tight: false });
+        repack(&storage, is_thorough);
+        assert!(storage.used_bytes() < used / 10 * 9, "{} of {used}", storage.used_bytes());
+    }
+}
+
+#[test]
 fn damage_of_a_block_is_not_written_anew() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let storage = open(dir.path());
