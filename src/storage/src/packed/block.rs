@@ -32,7 +32,7 @@ use zstd::zstd_safe::{self, CCtx, DCtx};
 use super::super::data::Data;
 use super::super::error::StorageError;
 use super::heads::{
-    Detail, NewHead, RowFormat, StoredHead, StoredValue, join, take_label, take_len,
+    Detail, NewHead, RowFormat, StoredHead, StoredValue, begin_head, join, take_label, take_len,
 };
 use super::{BLOCKS, RowKey, physical, seal};
 
@@ -360,7 +360,8 @@ impl<'t> Block<'t> {
         let (payload, base) = self.payload(at)?;
         let mut entry = Entry { head: None, payload, base, bytes: payload.len() };
         if (HEADED..SPLICED).contains(&base) {
-            entry.head = Some(StoredHead::take(&mut entry.payload, self.payloads.len())?);
+            let earlier_bytes = self.end_and_base(at).0 - payload.len();
+            entry.head = Some(StoredHead::take(&mut entry.payload, earlier_bytes)?);
             entry.base = if usize::from(base - HEADED) == at { ALONE } else { base - HEADED };
         } else if base == LABELLED {
             take_label(&mut entry.payload)?;
@@ -414,7 +415,8 @@ impl<'t> Block<'t> {
         if detail == Detail::Head && (HEADED..SPLICED).contains(&self.end_and_base(at).1) {
             let head = self.entry(at).and_then(|entry| {
                 let mut head = Vec::with_capacity(entry.head?.len() + 16);
-                StoredValue::parse(entry.payload)?.begin_head(&mut head);
+                let value = StoredValue::parse(entry.payload)?;
+                begin_head(value.crc, value.len, &mut head);
                 self.append_head(at, &entry, &mut head).map(|()| head)
             });
             return head.map(Data::Assembled).ok_or_else(damaged);

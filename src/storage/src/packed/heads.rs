@@ -88,12 +88,18 @@ pub fn head_of(key: &RowKey, row: &[u8], value: Range<usize>) -> Vec<u8> {
 /// Returns a head with the checksum `crc`, or `None` if `value` is no part of `row`.
 pub(super) fn join(crc: &[u8], row: &[u8], value: Range<usize>) -> Option<Vec<u8>> {
     let mut head = Vec::with_capacity(row.len() - row.get(value.clone())?.len() + 16);
-    head.extend_from_slice(crc);
-    head.push(HEAD);
-    encode_varint(value.len() as u64, &mut head);
+    begin_head(crc, value.len(), &mut head);
     head.extend_from_slice(&row[..value.start]);
     head.extend_from_slice(&row[value.end..]);
     Some(head)
+}
+
+/// Appends what precedes the row in its head.
+#[inline]
+pub(super) fn begin_head(crc: &[u8], omitted: usize, out: &mut Vec<u8>) {
+    out.extend_from_slice(crc);
+    out.push(HEAD);
+    encode_varint(omitted as u64, out);
 }
 
 /// Takes the label off a payload.
@@ -174,7 +180,7 @@ pub(super) fn take_len(bytes: &mut &[u8]) -> Option<usize> {
 
 /// What follows the [`StoredHead`] in a payload.
 pub(super) struct StoredValue<'t> {
-    crc: &'t [u8],
+    pub crc: &'t [u8],
     /// The length without compression.
     pub len: usize,
     /// How many bytes of the row follow the value.
@@ -188,14 +194,6 @@ impl<'t> StoredValue<'t> {
     pub(super) fn parse(mut rest: &'t [u8]) -> Option<Self> {
         let (crc, len, form) = (rest.split_off(..4)?, take_len(&mut rest)?, take_len(&mut rest)?);
         Some(Self { crc, len, tail: form / 2, lacks_headers: form % 2 == 1, frame: rest })
-    }
-
-    /// Appends what precedes the row in its head.
-    #[inline]
-    pub(super) fn begin_head(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.crc);
-        out.push(HEAD);
-        encode_varint(self.len as u64, out);
     }
 
     pub(super) fn append_frame(&self, out: &mut Vec<u8>) {

@@ -101,7 +101,9 @@ impl<'t> PhysicalRows<'t> {
     /// Verifies the blocks around `key` after a miss, to make sure that damage does not hide the
     /// row.
     pub(super) fn check_absence(self, key: &RowKey) -> Result<(), StorageError> {
-        self.tree.check_place(&physical(BLOCKS, key))
+        self.tree.check_place(&physical(BLOCKS, key))?;
+        // That vouches only for the names of the blocks.
+        self.block_from(key)?.map_or(Ok(()), |(name, stored)| unseal(name, stored).map(drop))
     }
 
     /// Looks up a row. It may find a deleted one that is still in its block. The caller verifies

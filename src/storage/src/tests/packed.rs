@@ -471,6 +471,24 @@ fn damage_of_a_block_is_not_written_anew() {
     assert!(matches!(repacked, Err(StorageError::Corruption(_))), "{repacked:?}");
 }
 
+#[test]
+fn damage_of_a_block_that_was_intact_before_hides_no_row() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = open(dir.path());
+    let rows = (1..9).map(|at| Write::put(Table::Rows, row_key(2 * at), row(at, 255)));
+    apply(&storage, rows.collect());
+    flush(&storage);
+    let find = || storage.view().try_get(Table::Rows, &row_key(3)).map(|it| it.is_some());
+    assert_eq!(find(), Ok(false));
+    let (path, row) = (dir.path().join("data.mdb"), row(1, 255));
+    let bytes = std::fs::read(&path).expect("a store");
+    let at = bytes.windows(row.len()).position(|it| it == row).expect("it is not compressed");
+    let file = std::fs::File::options().write(true).open(path).expect("a store");
+    // The block's entries precede its first row.
+    std::os::unix::fs::FileExt::write_all_at(&file, &[0xff; 4], at as u64 - 12).expect("written");
+    assert!(find().is_err());
+}
+
 /// Returns a directory with a copy of a compressed store.
 fn old_store(name: &str) -> tempfile::TempDir {
     let (dir, file) =
