@@ -51,12 +51,17 @@ pub(super) fn strip_checksum<'t>(
     key: &[u8],
     stored: &'t [u8],
 ) -> Result<&'t [u8], StorageError> {
-    match stored.split_last_chunk::<LEN>() {
-        Some((value, found)) if *found == checksum(table, key, value) => Ok(value),
-        _ => Err(StorageError::Corruption(format!(
+    verified(table, key, stored).ok_or_else(|| {
+        StorageError::Corruption(format!(
             "row \"{}\" of table {} does not fit its checksum",
             key.escape_ascii(),
             table.name()
-        ))),
-    }
+        ))
+    })
+}
+
+/// Returns the value without its checksum, if that is right.
+pub(super) fn verified<'t>(table: Table, key: &[u8], stored: &'t [u8]) -> Option<&'t [u8]> {
+    let (value, found) = stored.split_last_chunk::<LEN>()?;
+    (*found == checksum(table, key, value)).then_some(value)
 }

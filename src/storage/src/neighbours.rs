@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use heed::RoTxn;
 
-use super::checksum::{has_own_checksum, strip_checksum};
+use super::checksum::{has_own_checksum, verified};
 use super::error::StorageError;
 use super::lmdb::{Db, Entry, LAYERS, Map, Order, corruption_in, has_checksum};
 use super::pages::Page;
@@ -166,10 +166,10 @@ impl<'t> Tree<'t> {
     /// Verifies the checksum of a physical row.
     pub(super) fn check_row(&self, key: &[u8], stored: &[u8]) -> Result<(), StorageError> {
         let is_valid = match self.table {
-            Some(table) if has_checksum(table, key) => strip_checksum(table, key, stored).is_ok(),
+            Some(table) if has_checksum(table, key) => verified(table, key, stored).is_some(),
             Some(_) => self.map.opaque_rows || has_own_checksum(key, stored),
             // The checksum covers the table, which a nested row does not record, so try each.
-            None => Table::ALL.into_iter().any(|table| strip_checksum(table, key, stored).is_ok()),
+            None => Table::ALL.into_iter().any(|table| verified(table, key, stored).is_some()),
         };
         if is_valid {
             return Ok(());
