@@ -30,11 +30,30 @@ static SHIFTS: [[u32; 256]; 8] = {
     shifts
 };
 
-const fn multiply(mut a: u32, mut b: u32) -> u32 {
-    let mut product = 0;
-    while a != 0 {
-        product ^= b * (a >> 31);
-        (a, b) = (a << 1, (b >> 1) ^ (POLYNOMIAL * (b & 1)));
+/// `CARRIES[n]` is what the four lowest bits, `n`, contribute to a product with x^4.
+const CARRIES: [u32; 16] = multiples(POLYNOMIAL);
+
+/// Returns the products of `a` with all polynomials below x^4.
+const fn multiples(a: u32) -> [u32; 16] {
+    const fn times_x(a: u32) -> u32 {
+        (a >> 1) ^ (POLYNOMIAL * (a & 1))
+    }
+    let (b, c) = (times_x(a), times_x(times_x(a)));
+    let (d, mut all, mut n) = (times_x(c), [0; 16], 0);
+    while n < 16 {
+        all[n as usize] = (a * (n >> 3)) ^ (b * (n >> 2 & 1)) ^ (c * (n >> 1 & 1)) ^ (d * (n & 1));
+        n += 1;
+    }
+    all
+}
+
+/// Multiplies by Horner's rule, four bits at a time.
+const fn multiply(a: u32, b: u32) -> u32 {
+    let (multiples, mut product, mut bit) = (multiples(b), 0, 0);
+    while bit < 32 {
+        let digit = (a >> bit) as usize & 15;
+        product = (product >> 4) ^ CARRIES[product as usize & 15] ^ multiples[digit];
+        bit += 4;
     }
     product
 }

@@ -374,8 +374,8 @@ impl Rows {
         }
         // The first pass is complete. Rewind for the second, which computes the hash.
         self.gap_check = gap_check;
-        self.gone.sort_unstable();
-        self.superseded.sort_unstable();
+        self.gone.sort_unstable_by(|a, b| b.cmp(a));
+        self.superseded.sort_unstable_by(|a, b| b.cmp(a));
         self.learning = false;
         self.next = Some(RowId::new(Revision(0), 0));
         Ok(false)
@@ -397,10 +397,10 @@ impl Rows {
     fn feed(&mut self, id: RowId, head: &Head<'_>) -> Result<(), Corruption> {
         let (row, mut keep) = (&head.row, true);
         if self.compact.is_some_and(|compact| id.main <= compact) {
-            if row.tombstone || self.gone.binary_search(&id).is_ok() {
+            if row.tombstone || take_row(&mut self.gone, id) {
                 return Ok(());
             }
-            keep = self.superseded.binary_search(&id).is_err();
+            keep = !take_row(&mut self.superseded, id);
             self.alive += 1;
         } else {
             self.alive += change_of(id, row)?;
@@ -420,20 +420,28 @@ impl Rows {
         }
     }
 
-    /// Feeds a row in etcd's encoding into the two running hashes: always into `keeping_all`, and
-    /// into `keeping` only if `keep` is set.
+    /// Feeds a row in etcd's encoding into the two running hashes, but into `keeping` only
+    /// if `keep` is set.
     fn add(&mut self, id: RowId, tombstone: bool, add_body: impl Fn(u32) -> u32, keep: bool) {
         let key = etcd_row_key(id, tombstone);
         let key = if tombstone { &key[..] } else { &key[..17] };
         let add = |crc| add_body(crc32c::crc32c_append(crc, key));
-        // Both hashes are equal until the first row is left out, so one CRC computation serves
-        // both.
+        // `keeping_all` is the result only if no key exists, which is known for the present. Both
+        // hashes are equal until the first row is left out.
+        let is_needed = self.revision < self.present.revision || self.present.live == 0;
         let same = self.keeping == self.keeping_all;
-        self.keeping_all = add(self.keeping_all);
         if keep {
-            self.keeping = if same { self.keeping_all } else { add(self.keeping) };
+            self.keeping = add(self.keeping);
+        }
+        if is_needed {
+            self.keeping_all = if same && keep { self.keeping } else { add(self.keeping_all) };
         }
     }
+}
+
+/// Removes the rows up to `id` from the descending `rows`. Tells whether `id` was among them.
+fn take_row(rows: &mut Vec<RowId>, id: RowId) -> bool {
+    std::iter::from_fn(|| rows.pop_if(|it| *it <= id)).last() == Some(id)
 }
 
 /// Returns how a row changes the number of existing keys.
