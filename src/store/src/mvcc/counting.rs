@@ -3,7 +3,8 @@
 //! The buckets of `counts` give the current count. The changes since the requested revision lead
 //! from there to the count at that revision. `recent.rs` remembers the latest changes. If the
 //! revision is older than those, the count walks the keys of the buckets that have changed since.
-//! Opening a store counts as a change of all buckets.
+//! Opening a store counts as a change of all buckets. Each page of a list counts the whole rest,
+//! so it starts from the count of the page before, and subtracts the keys in between.
 //!
 //! A walk can take long, so a [`Count`] advances in steps.
 
@@ -40,23 +41,45 @@ impl Counting {
 }
 
 /// A count that is computed in steps.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Count {
     sum: u64,
     /// The part of the range that is not counted yet.
     rest: Option<(Bytes, RangeEnd)>,
+    /// If set, `sum` counts the keys that this earlier page has before the range.
+    earlier: Option<u64>,
+    /// The range, if its count is to be remembered.
+    page: Option<(Bytes, RangeEnd)>,
 }
+
+/// A range, and the number of keys that it had at a revision. That never changes.
+pub(super) struct PageCount {
+    at: Revision,
+    start: Bytes,
+    end: RangeEnd,
+    count: u64,
+}
+
+/// So many lists at a time profit from a [`PageCount`].
+const PAGE_COUNTS_MAX: usize = 8;
+const PAGE_KEY_BYTES_MAX: usize = 4096;
 
 impl Count {
     pub(super) fn done(sum: u64) -> Self {
-        Self { sum, rest: None }
+        Self { sum, ..Self::default() }
     }
 
     /// Starts to count the keys that `range` had at the revision `at`. If `since` reaches back that
     /// far, the result follows from the current count, `now`.
-    pub(super) fn at(range: &KeyRange, at: Revision, since: &Since, now: u64) -> Self {
+    pub(super) fn at(
+        store: &Store,
+        range: &KeyRange,
+        at: Revision,
+        since: &Since,
+        now: u64,
+    ) -> Self {
         if since.after > at {
-            return Self::walk(range);
+            return Self::page(store, range, at);
         }
         let before = now.checked_add_signed(-since.gained(range));
         Self::done(before.expect("a range never had fewer than no keys"))
@@ -65,7 +88,38 @@ impl Count {
     /// Starts to count a non-empty span from its buckets and keys.
     pub(super) fn walk(range: &KeyRange) -> Self {
         let KeyRange::Span { start, end } = range else { unreachable!("one key fits any limit") };
-        Self { sum: 0, rest: Some((start.clone(), end.clone())) }
+        Self { rest: Some((start.clone(), end.clone())), ..Self::default() }
+    }
+
+    /// Like `walk`, but continues from an earlier page of the same list if there was one.
+    fn page(store: &Store, range: &KeyRange, at: Revision) -> Self {
+        let (start, end) = Self::walk(range).rest.expect("nothing is counted yet");
+        let mut known = store.inner.page_counts();
+        let place = known.iter().rposition(|it| it.at == at && it.end == end && it.start < start);
+        let (rest, earlier) = match place.map(|place| known.remove(place)) {
+            Some(it) => ((it.start, RangeEnd::Before(start.clone())), Some(it.count)),
+            None => ((start.clone(), end.clone()), None),
+        };
+        // A slice would keep its whole request in memory.
+        let copy = |key: &[u8]| (key.len() <= PAGE_KEY_BYTES_MAX).then(|| key.to_vec().into());
+        let end = match end {
+            RangeEnd::Before(key) => copy(&key).map(RangeEnd::Before),
+            open => Some(open),
+        };
+        Self { sum: 0, rest: Some(rest), earlier, page: copy(&start).zip(end) }
+    }
+
+    fn finish(&mut self, store: &Store, at: Revision) -> Result<u64, Corruption> {
+        let count = self.earlier.map_or(Some(self.sum), |all| all.checked_sub(self.sum));
+        let count = count.ok_or(Corruption::Meta("number of keys"))?;
+        if let Some((start, end)) = self.page.take() {
+            let mut known = store.inner.page_counts();
+            if known.len() == PAGE_COUNTS_MAX {
+                known.remove(0);
+            }
+            known.push(PageCount { at, start, end, count });
+        }
+        Ok(count)
     }
 
     /// Does a part of the work in one view. Returns the count when it is complete. Within the
@@ -76,7 +130,7 @@ impl Count {
         (at, rows): (Revision, u32),
         on_compaction: OnCompaction,
     ) -> Result<Option<u64>, Stop> {
-        let Some((start, end)) = &self.rest else { return Ok(Some(self.sum)) };
+        let Some((start, end)) = &self.rest else { return Ok(Some(self.finish(store, at)?)) };
         let published = store.inner.published();
         on_compaction.check(at, published.compact)?;
         // The buckets know nothing about the middle of a revision.
@@ -94,7 +148,36 @@ impl Count {
             sum += ReadView { rows, count_check: Some(check), ..entered.read_view(at) }
                 .count(range)?;
         }
-        *self = Self { sum: self.sum + sum, rest: next.map(|it| (it, end.clone())) };
+        (self.sum, self.rest) = (self.sum + sum, next.map(|it| (it, end.clone())));
         Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_command::{DeleteRange, Op, Put};
+
+    use super::super::tests::Member;
+    use super::*;
+
+    #[test]
+    fn lists_that_take_turns_keep_their_own_counts() {
+        let (mut member, key) = (Member::new(), |n: u8| Bytes::from(vec![b'k', n]));
+        let range = |start, end| span(key(start), RangeEnd::Before(key(end)));
+        for n in 0..200 {
+            member.apply(Op::Put(Put { key: key(n), ..Put::default() }));
+        }
+        member.apply(Op::DeleteRange(DeleteRange { range: range(10, 190), prev_kv: false }));
+        // A restart forgets the recent changes.
+        member.flush();
+        member.restart();
+        for start in [0, 7, 7, 70, 3, 119] {
+            for (written, end) in [(200, 255), (150, 255), (200, 120)] {
+                let at = Revision(1 + i64::from(written));
+                let count = member.store().count(&range(start, end), at);
+                assert_eq!(count, Ok((end.min(written) - start).into()), "{start}..{end} at {at}");
+            }
+        }
+        assert_eq!(member.store().inner.page_counts().len(), PAGE_COUNTS_MAX);
     }
 }

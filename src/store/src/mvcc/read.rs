@@ -28,7 +28,7 @@ fn keys_in_view() -> usize {
 }
 
 /// The first batch runs on the connection's thread, so it leaves most of a large page to a worker.
-const FIRST_BATCH_BYTES: usize = BATCH_BYTES / 4;
+const FIRST_BATCH_BYTES: usize = BATCH_BYTES / 16;
 
 /// The number of batches in one chunk of a read. They take a few milliseconds. A chunk also ends
 /// after [`BATCH_BYTES`].
@@ -322,7 +322,7 @@ impl Begun {
             store.next_step(request, &mut self.scan, at, room, on_compaction)?;
         }
         if self.scan.done && self.total.is_none() {
-            self.total = Some((self.count(request, at), self.scan.has_more(request)));
+            self.total = Some((self.count(store, request, at), self.scan.has_more(request)));
         }
         let kvs = store.next_keys(request, &mut self.scan, at, on_compaction)?;
         if !kvs.is_empty() || !self.scan.done || self.scan.next_round() {
@@ -350,10 +350,10 @@ impl Begun {
     /// Starts to compute the response's `count` after the walk. A walk over the whole range has
     /// already counted the keys. Otherwise, this uses the bucket counts if possible, or else a
     /// second walk.
-    fn count(&self, request: &Range, at: Revision) -> Count {
+    fn count(&self, store: &Store, request: &Range, at: Revision) -> Count {
         match &self.counting {
             Some((counting, now)) if request.count_only || self.scan.full() => {
-                Count::at(&request.range, at, &counting.since, *now)
+                Count::at(store, &request.range, at, &counting.since, *now)
             }
             None if self.scan.full() => Count::walk(&request.range),
             _ => Count::done(self.scan.seen),

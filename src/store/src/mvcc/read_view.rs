@@ -204,34 +204,13 @@ impl<'v> ReadView<'v, '_> {
     /// Follows a key's history back from its newest `state` to the read view's revision. Returns
     /// `None` if the key did not exist then.
     pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Corruption> {
-        let end = self.end();
-        if state.id < end {
+        if state.id < self.end() {
             let KeyState { id, create, version, lease, .. } = *state;
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
         }
-        // The key was created later, and has no row from before that.
-        if state.create > self.at && state.chain.depth + 1 == state.version.cast_unsigned() {
-            return Ok(None);
-        }
-        let beyond = |id: &&RowId| **id >= end;
-        // Skip-list search: take the longest link that still lands on a row too new to be visible.
-        // The longest links come last in `anchors`, hence `rev`.
-        let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
-        let (next, data) = loop {
-            let data = self.stored_row(here, Detail::Head)?.ok_or(Corruption::MissingRow(here))?;
-            let row = decode_head(here, &data)?.row;
-            match (row.chain.anchors.iter().rev().find(beyond), row.prev) {
-                (Some(anchor), _) => here = *anchor,
-                (None, Some(prev)) if prev >= end => here = prev,
-                (None, Some(prev)) => match self.stored_row(prev, Detail::Head)? {
-                    Some(data) => break (prev, data),
-                    None => {
-                        let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
-                        return self.compacted_away(prev, held_value).map(|()| None);
-                    }
-                },
-                (None, None) => return Ok(None),
-            }
+        let Some((next, held_value)) = self.last_visible(state)? else { return Ok(None) };
+        let Some(data) = self.stored_row(next, Detail::Head)? else {
+            return self.compacted_away(next, held_value).map(|()| None);
         };
         let Head { row, omitted, .. } = decode_head(next, &data)?;
         if row.tombstone {
@@ -240,6 +219,28 @@ impl<'v> ReadView<'v, '_> {
         let body = Body::parse(row.body).ok_or(Corruption::Row(next))?;
         let (create, version, lease) = (body.create, body.version, body.lease);
         Ok(Some(Found { id: next, create, version, lease, row: (omitted == 0).then_some(data) }))
+    }
+
+    /// For a key whose newest row is too new, returns its last visible row and whether that holds
+    /// a value. The row itself is not read.
+    fn last_visible(&self, state: &KeyState) -> Result<Option<(RowId, bool)>, Corruption> {
+        // The key was created later, and has no row from before that.
+        if state.create > self.at && state.chain.depth + 1 == state.version.cast_unsigned() {
+            return Ok(None);
+        }
+        let beyond = |id: &&RowId| **id >= self.end();
+        // Skip-list search: take the longest link that still lands on a row too new to be visible.
+        // The longest links come last in `anchors`, hence `rev`.
+        let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
+        loop {
+            let data = self.stored_row(here, Detail::Head)?.ok_or(Corruption::MissingRow(here))?;
+            let row = decode_head(here, &data)?.row;
+            let Some(next) = row.chain.anchors.iter().rev().chain(&row.prev).find(beyond) else {
+                let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
+                return Ok(row.prev.map(|prev| (prev, held_value)));
+            };
+            here = *next;
+        }
     }
 
     /// Decides whether it is legitimate that the row `id`, which a read needs, is missing. That is
@@ -400,7 +401,10 @@ impl<'v> ReadView<'v, '_> {
             audit.see(key, !state.tombstone)?;
             // Updates do not matter, so a key that has existed throughout needs no row.
             let is_older = !state.tombstone && RowId::new(state.create, ALL_ROWS) <= self.end();
-            count += u64::from(is_older || self.resolve(&state)?.is_some());
+            count += u64::from(match is_older || state.id < self.end() {
+                true => !state.tombstone,
+                false => self.last_visible(&state)?.is_some_and(|(_, held_value)| held_value),
+            });
             Ok(Flow::Go)
         })?;
         audit.end()?;

@@ -20,6 +20,7 @@ use mainstay_types::{LogPosition, Revision};
 
 use super::codec;
 use super::compaction::PhysicalCompaction;
+use super::counting::PageCount;
 use super::counts::{self, Counts};
 use super::read_view::{self, Corruption, ReadView};
 use super::recent::{self, Recent};
@@ -77,6 +78,8 @@ pub(super) struct Inner {
     /// The number of `Reading` guards at each revision. Physical compaction keeps the rows that
     /// they need.
     readings: Mutex<BTreeMap<Revision, usize>>,
+    /// The latest counts that needed a walk, oldest first.
+    page_counts: Mutex<Vec<PageCount>>,
     /// The corruption that stopped entries from being applied. See [`Store::halt`].
     halted: OnceLock<Damage>,
 }
@@ -207,6 +210,7 @@ impl Store {
             keyless,
             holds: AtomicUsize::new(0),
             readings: Mutex::default(),
+            page_counts: Mutex::default(),
             halted: OnceLock::new(),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -397,6 +401,10 @@ impl Inner {
 
     pub(super) fn physical_compaction(&self) -> MutexGuard<'_, PhysicalCompaction> {
         self.physical_compaction.lock().expect("nobody panicked over the compaction state")
+    }
+
+    pub(super) fn page_counts(&self) -> MutexGuard<'_, Vec<PageCount>> {
+        self.page_counts.lock().expect("nobody panicked over the counts")
     }
 
     pub(super) fn readings(&self) -> MutexGuard<'_, BTreeMap<Revision, usize>> {
