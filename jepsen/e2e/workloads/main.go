@@ -26,8 +26,9 @@ var (
 
 const (
 	// The larger store has so many times the keys of the smaller one.
-	sizeFactor = 4
-	ratioMax   = 1.5
+	sizeFactor  = 4
+	readRepeats = 3
+	ratioMax    = 1.5
 	// Durations and bytes below these are mostly noise, so they are rounded up.
 	secondsMin, bytesMin = 0.01, 1 << 20
 )

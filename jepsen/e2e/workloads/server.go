@@ -80,9 +80,10 @@ func (s *server) measure(it request) cost {
 		it.send(round)
 	}
 	took, digest := time.Since(begun), s.digest.Sum32()
-	// A short read is mostly noise, so take the mean of several.
+	// A short read is mostly noise, so take the mean of several. Both servers get equally many, so
+	// that their caches are equally warm.
 	repeats := 1.0
-	for ; !it.writes && repeats < 30 && s.cpuSeconds()-seconds < secondsMin; repeats++ {
+	for ; !it.writes && repeats < readRepeats; repeats++ {
 		for round := range it.rounds {
 			it.send(round)
 		}
