@@ -175,9 +175,8 @@ impl LogLine {
         match format {
             LogFormat::Json => object.to_string(),
             LogFormat::Text => {
-                let (time, level) =
-                    (timestamp.get(11..19).unwrap_or(timestamp), self.level.as_str());
-                let mut line = format!("{time} {:5} {}", level.to_uppercase(), self.message);
+                let level = self.level.as_str();
+                let mut line = format!("{timestamp} {:5} {}", level.to_uppercase(), self.message);
                 for (name, value) in object.as_object().into_iter().flatten() {
                     // Print only plain ASCII words unquoted. Anything else is printed as JSON,
                     // which escapes the control characters that a client may have sent.
@@ -249,7 +248,7 @@ mod tests {
         assert_eq!(spaced(&serde_json::json!({"a": [1, 2], "b": {}})), r#"{"a": [1, 2], "b": {}}"#);
         assert_eq!(
             line.render(LogFormat::Text, "2026-01-31T03:04:05.000000Z"),
-            "03:04:05 WARN  careful  name=default"
+            "2026-01-31T03:04:05.000000Z WARN  careful  name=default"
         );
         line.fields.clear();
         assert_eq!(line.render(LogFormat::Console, "T"), "T\twarn\ta/b.rs:1\tcareful");

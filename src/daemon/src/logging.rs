@@ -120,17 +120,7 @@ impl Sink {
 
 /// Renders a log line in `format`, with the current time and a trailing newline.
 fn line(line: &LogLine, format: LogFormat) -> Line {
-    let mut text = line.render(format, &timestamp());
-    // Truncate info lines to the terminal's width. They have many fields, and would bury warnings
-    // if they wrapped.
-    if (format, line.level) == (LogFormat::Text, LogLevel::Info)
-        && let Ok(size) = rustix::termios::tcgetwinsize(io::stderr())
-        && let Some(columns) = usize::from(size.ws_col).checked_sub(1)
-        && let Some((end, _)) = text.char_indices().nth(columns)
-    {
-        text.replace_range(end.., "…");
-    }
-    text.push('\n');
+    let text = line.render(format, &timestamp()) + "\n";
     Line { level: line.level, caller: line.caller.clone(), text }
 }
 

@@ -104,19 +104,22 @@ fn main() -> ExitCode {
     if only_checks {
         args.remove(1);
     }
-    let parsed = match config::parse_for(&args, &env, std::io::stderr().is_terminal()) {
-        Ok(parsed) => parsed,
-        Err(exit) if exit.version => {
-            print!("{}", version());
-            return ExitCode::SUCCESS;
-        }
-        Err(exit) => {
-            let (stdout, stderr) = exit.render(&logging::timestamp());
-            print!("{stdout}");
-            eprint!("{stderr}");
-            return ExitCode::from(exit.code);
-        }
-    };
+    // Programs that start `etcd` parse its log, even through a terminal as with `docker run -t`.
+    let has_own_name = args.first().is_some_and(|it| it.rsplit('/').next() == Some("mainstay"));
+    let parsed =
+        match config::parse_for(&args, &env, has_own_name && std::io::stderr().is_terminal()) {
+            Ok(parsed) => parsed,
+            Err(exit) if exit.version => {
+                print!("{}", version());
+                return ExitCode::SUCCESS;
+            }
+            Err(exit) => {
+                let (stdout, stderr) = exit.render(&logging::timestamp());
+                print!("{stdout}");
+                eprint!("{stderr}");
+                return ExitCode::from(exit.code);
+            }
+        };
     if only_checks {
         return check_config(parsed);
     }
@@ -260,7 +263,7 @@ async fn run(
         Ok(None) => {}
         Ok(Some(name)) => return End::Signal(name),
         Err(error) => {
-            logging::fatal("failed to start from the archive", &error);
+            logging::fatal("failed to start from the backup", &error);
             return End::Exit(1);
         }
     }
