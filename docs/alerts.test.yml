@@ -82,6 +82,36 @@ tests:
           - {labels: '{alertname="MainstayCertificateExpires"}', value: 1}
           - {labels: '{alertname="MainstayAuditLinesLost"}', value: 1}
 
+  - interval: 1m
+    input_series:
+      - {series: 'etcd_server_is_learner{job="spread", instance="0"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="spread", instance="0", flag="failure-domain", value="a"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="spread", instance="1"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="spread", instance="1", flag="failure-domain", value="a"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="spread", instance="2"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="spread", instance="2", flag="failure-domain", value="b"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="spread", instance="3"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="spread", instance="3", flag="failure-domain", value="b"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="spread", instance="4"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="spread", instance="4", flag="failure-domain", value="c"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="alone", instance="0"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="alone", instance="0", flag="failure-domain", value="a"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="packed", instance="0"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="packed", instance="0", flag="failure-domain", value="a"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="packed", instance="1"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="packed", instance="1", flag="failure-domain", value="a"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="packed", instance="2"}', values: 0+0x90}
+      - {series: 'mainstay_flag_info{job="packed", instance="2", flag="failure-domain", value="b"}', values: 1+0x90}
+      - {series: 'mainstay_backup_due_timestamp_seconds{job="off"}', values: 0+0x90}
+      - {series: 'mainstay_backup_due_timestamp_seconds{job="punctual"}', values: 60+60x90}
+      - {series: 'mainstay_backup_due_timestamp_seconds{job="late"}', values: 60+0x90}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 1h
+        exp_samples:
+          - {labels: '{alertname="MainstayMajorityInOnePlace", job="packed"}', value: 1}
+          - {labels: '{alertname="MainstayBackupLate", job="late"}', value: 1}
+
   # All archives share one job, so a healthy one could hide the others.
   - interval: 1m
     input_series:

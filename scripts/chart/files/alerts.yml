@@ -99,6 +99,23 @@ groups:
         expr: mainstay_disk_wait_seconds > 10
         labels: {severity: critical}
         annotations: {summary: "The disk of {{ $labels.instance }} hangs.", runbook: "runbooks/lost-member.md"}
+      - alert: MainstayBackupLate
+        expr: time() - (mainstay_backup_due_timestamp_seconds > 0) > 1800
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup of {{ $labels.instance }} is {{ $value | humanizeDuration }} late."
+          runbook: "backup.md#automatic-backups"
+      - alert: MainstayMajorityInOnePlace
+        expr: |
+          count by (job, value) (
+            mainstay_flag_info{flag="failure-domain"} and on (job, instance) etcd_server_is_learner == 0
+          ) > 1 >= on (job) group_left count by (job) (etcd_server_is_learner == 0) / 2
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} loses its quorum if {{ $labels.value }} fails."
+          runbook: "runbooks/setup.md#a-majority-runs-in-one-place"
       - alert: MainstayAuditLinesLost
         expr: increase(mainstay_audit_lines_lost_total[10m]) > 0
         labels: {severity: warning}

@@ -142,7 +142,8 @@ impl Slot {
 
 /// Our own flags, for choices that etcd does not offer.
 pub(super) const OURS: &str = "at audit-ignore audit-log audit-reads audit-strict \
-    auto-defrag auto-disarm-nospace auto-repair enable-status-page \
+    auto-defrag auto-disarm-nospace auto-repair backup-count backup-dir backup-interval \
+    enable-status-page failure-domain from-snapshot \
     etcd-programs format-level-max founder from-archive join memory-budget-bytes read-replica \
     peer-cert-names-member scrub-interval serving-threads switch-port-offset";
 
@@ -319,6 +320,16 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("at", MEMBER, Text(|r| &mut r.at), Fills("at"),
         "The restore point for --from-archive: a revision, a time such as 2026-01-31T03:00:00Z, \
          or '10m ago'. Empty means the latest one."),
+    flag("from-snapshot", MEMBER, Text(|r| &mut r.from_snapshot), Fills("from_snapshot"),
+        "Like --from-archive, for a backup file. Waits until the file exists. Needs mainstayutl."),
+    flag("backup-dir", MEMBER, Text(|r| &mut r.backup_dir), Fills("backups"),
+        "Save and verify backups in this directory, which must be outside --data-dir."),
+    flag("backup-interval", MEMBER, Duration(|r| &mut r.backup_interval), Fills("backups"),
+        "The time between two backups in --backup-dir."),
+    flag("backup-count", MEMBER, Uint32(|r| &mut r.backup_count), Fills("backups"),
+        "How many of this member's backups stay in --backup-dir."),
+    flag("failure-domain", MEMBER, Text(|r| &mut r.failure_domain), Fills("failure_domain"),
+        "The machine or zone of this member. `doctor` and an alert report a majority in one."),
     flag("auto-defrag", MEMBER, Bool(|r| &mut r.auto_defrag), Fills("auto_defrag"),
         "Defragment the store when more than half of its file has been free for half an hour. \
          Requests do not wait for it."),
@@ -564,7 +575,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("log-level", LOGGING, Text(|r| &mut r.log_level), Fills("log_level"),
         "Lowest level that is logged: debug, info, warn, error, panic or fatal."),
     flag("log-format", LOGGING, Text(|r| &mut r.log_format), Fills("log_format"),
-        "json, console or text. On a terminal, the default is text."),
+        "json, console or text. On a terminal, the default is text, except under the name etcd."),
     flag("enable-log-rotation", LOGGING, Bool(|r| &mut r.enable_log_rotation),
         Fills("log_rotation"),
         "Rotate the log file in --log-outputs."),

@@ -69,7 +69,8 @@ pub use logline::{
 use raw::Raw;
 pub use secrets::without_secrets;
 pub use settings::{
-    AuthToken, AutoCompaction, ClusterState, Config, Discovery, TlsSettings, TlsVersion, Tracing,
+    AuthToken, AutoCompaction, Backups, ClusterState, Config, Discovery, TlsSettings, TlsVersion,
+    Tracing,
 };
 pub use url::{Url, texts};
 use validate::ValidationError;

@@ -293,6 +293,13 @@ fn assemble(
         },
         from_archive: raw.from_archive.clone(),
         at: raw.at.clone(),
+        from_snapshot: raw.from_snapshot.clone(),
+        backups: (!raw.backup_dir.is_empty()).then(|| crate::Backups {
+            dir: raw.backup_dir.as_str().into(),
+            interval: duration_or_none(raw.backup_interval).expect("it was validated"),
+            count: raw.backup_count as usize,
+        }),
+        failure_domain: raw.failure_domain.clone(),
         auto_defrag: raw.auto_defrag,
         auto_repair: raw.auto_repair,
         read_replica: raw.read_replica,

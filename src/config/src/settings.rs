@@ -115,6 +115,11 @@ pub struct Config {
     pub quota_backend_bytes: Option<u64>,
     /// Whether this member clears its own NOSPACE alarm when space is free again.
     pub auto_disarm_nospace: bool,
+    pub backups: Option<Backups>,
+    /// The machine or zone that this member fails with, or empty.
+    pub failure_domain: String,
+    /// The backup file that fills a new data directory, or empty.
+    pub from_snapshot: String,
     /// Whether the member defragments its store when most of the file stays free.
     pub auto_defrag: bool,
     /// Whether the member repairs damaged or lost data without an operator.
@@ -441,4 +446,13 @@ pub(super) fn duration_or_none(nanoseconds: Nanoseconds) -> Option<Duration> {
 /// Converts the path of a flag. An empty path becomes `None`.
 pub(super) fn path(text: &str) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
+}
+
+/// The backups that a member saves by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Backups {
+    pub dir: PathBuf,
+    pub interval: Duration,
+    /// How many stay. It is at least 1.
+    pub count: usize,
 }

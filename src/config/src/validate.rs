@@ -3,6 +3,8 @@
 //!
 //! etcd reports errors in several ways, and [`ValidationError`] has one variant for each way.
 
+use std::path::Path;
+
 use mainstay_types::SERVING_THREADS_MAX;
 
 use super::features::Feature;
@@ -153,11 +155,6 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
     check_bound_hosts(&raw.listen_peer_urls.urls)?;
     check_bound_hosts(&raw.listen_client_urls.urls)?;
     check_bound_hosts(&raw.listen_client_http_urls.urls)?;
-    if raw.listen_client_http_urls.urls.is_empty() {
-        let text =
-            "Running http and grpc server on single port. This is not recommended for production.";
-        log.push(LogLine::warn(text, Vec::new()));
-    }
     check_bound_hosts(&raw.listen_metrics_urls.urls)?;
     check_advertised(raw)?;
     check_bootstrap_flags(raw)?;
@@ -203,6 +200,19 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
     }
     if !raw.founder.is_empty() && !raw.join {
         return Err("--founder needs --join".to_owned().into());
+    }
+    if !raw.from_snapshot.is_empty() && !raw.from_archive.is_empty() {
+        return Err("--from-snapshot and --from-archive exclude each other".to_owned().into());
+    }
+    if raw.backup_count == 0 || raw.backup_interval < 1_000_000_000 {
+        let text = "--backup-count must be at least 1, and --backup-interval at least 1s";
+        return Err(text.to_owned().into());
+    }
+    let has_backups = |dir: &str| !dir.is_empty() && Path::new(&raw.backup_dir).starts_with(dir);
+    if has_backups(&raw.data_dir) || has_backups(&raw.wal_dir) {
+        let text =
+            "--backup-dir must be outside --data-dir and --wal-dir, which a restore needs empty";
+        return Err(text.to_owned().into());
     }
     if !raw.at.is_empty() && raw.from_archive.is_empty() {
         return Err("--at needs --from-archive".to_owned().into());

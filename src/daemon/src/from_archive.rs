@@ -1,6 +1,6 @@
-//! `--from-archive`: fills a new data directory from an archive before the member starts.
+//! `--from-archive` and `--from-snapshot` fill a new data directory before the member starts.
 //!
-//! `mainstayctl archive restore` does the work, so the server contains no client for object stores.
+//! The tools do the work, so the server contains no client for object stores.
 //! A file in the directory names the source. So the same command line restarts the restored copy
 //! (the *fork*), and never starts on the data of a real member.
 //!
@@ -8,13 +8,17 @@
 
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::time::Duration;
 
 use mainstay_config::{Config, texts};
-use mainstay_runtime::Runtime;
+use mainstay_member::maintenance::auto_backup::saved;
 use mainstay_runtime::files::Files;
+use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::datadir::{self, DataDirPaths};
 
-/// Restores the data directory from `--from-archive`, unless an earlier start has done that.
+const BUMP: i64 = 1_000_000_000;
+
+/// Restores the data directory, unless an earlier start has done that.
 /// Returns `None` if the member should start. If `signal` completes during the restore, returns the
 /// signal's name, and the process should end.
 ///
@@ -25,7 +29,11 @@ pub(crate) async fn prepare(
     config: &Config,
     signal: impl Future<Output = &'static str>,
 ) -> Result<Option<&'static str>, String> {
-    let (url, at, data_dir) = (&config.from_archive, &config.at, &config.data_dir);
+    let (tool, command, url) = match &config.from_snapshot {
+        file if file.is_empty() => ("mainstayctl", "archive restore --from", &config.from_archive),
+        file => ("mainstayutl", "snapshot restore", file),
+    };
+    let (at, data_dir, mut signal) = (&config.at, &config.data_dir, std::pin::pin!(signal));
     if url.is_empty() || config.join {
         return Ok(None);
     }
@@ -43,17 +51,28 @@ pub(crate) async fn prepare(
     let [(name, urls)] = config.initial_cluster.as_slice() else {
         return Err("a fork is a cluster of one member: leave out --initial-cluster".to_owned());
     };
+    let is_missing = || !config.from_snapshot.is_empty() && !runtime.disk().exists(url.as_ref());
+    if is_missing() {
+        tracing::warn!(
+            path = url,
+            "waiting for the backup; `mainstayutl snapshot copy` can bring it"
+        );
+    }
+    while is_missing() {
+        if let Ok(name) = timeout(runtime, Duration::from_secs(1), &mut signal).await {
+            return Ok(Some(name));
+        }
+    }
     let urls = texts(urls);
     let cluster: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
-    let beside = std::env::current_exe().ok().map(|server| server.with_file_name("mainstayctl"));
-    let mut restore = Command::new(
-        beside.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from("mainstayctl")),
-    );
+    let beside = std::env::current_exe().ok().map(|server| server.with_file_name(tool));
+    let mut restore =
+        Command::new(beside.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from(tool)));
     // Drop the `ETCDCTL_*` variables. They are meant for the live cluster, not for this restore.
     restore.env_clear().envs(
         std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("ETCDCTL_")),
     );
-    restore.args(["archive", "restore", "--from", url, "--name", &config.name]);
+    restore.args(command.split(' ')).args([url, "--name", &config.name]);
     restore.args([
         "--initial-cluster",
         &cluster.join(","),
@@ -70,12 +89,14 @@ pub(crate) async fn prepare(
     restore.args((!at.is_empty()).then(|| format!("--at={at}")));
     if config.is_founder {
         // This cluster replaces the archived one. Bump the revision and mark it compacted, so that
-        // old watches fail and clients rebuild their caches.
-        restore.args(["--bump-revision=1000000000", "--mark-compacted"]);
+        // old watches fail and clients rebuild their caches. Backups may reveal earlier bumps.
+        let backups = config.backups.iter().flat_map(|it| saved(&Files, &it.dir, &config.name));
+        let seen = backups.map(|it| it.revision).max().unwrap_or_default();
+        let bump = (seen / BUMP + 1).saturating_mul(BUMP);
+        restore.args([&format!("--bump-revision={bump}"), "--mark-compacted"]);
     }
-    let mut child = spawn(restore).map_err(|error| {
-        format!("mainstayctl must be beside the server or on the PATH: {error}")
-    })?;
+    let mut child = spawn(restore)
+        .map_err(|error| format!("{tool} must be beside the server or on the PATH: {error}"))?;
     let (pid, worker) = (child.id().cast_signed(), runtime.worker("restore"));
     let mut ended = std::pin::pin!(worker.ask(move || child.wait()));
     let (status, signal) = tokio::select! {
@@ -96,7 +117,7 @@ pub(crate) async fn prepare(
             .and_then(|()| sync(data_dir))
             .map_err(|error| format!("{}: {error}", note.display()))?;
     } else if signal.is_none() {
-        return Err("mainstayctl archive restore has failed; its output has the reason".to_owned());
+        return Err("the restore has failed; its output has the reason".to_owned());
     }
     Ok(signal)
 }

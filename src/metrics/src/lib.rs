@@ -185,6 +185,8 @@ pub struct Metrics {
     pub store_waits: Waits,
     /// The end of the last complete backup in seconds since the Unix epoch, or 0 if there was none.
     pub last_backup: Gauge,
+    /// When the next backup of `--backup-dir` is due, in seconds since 1970, or 0.
+    pub backup_due: Gauge,
     /// The number of leaders that this member had seen when the [window](stats::ELECTIONS_WINDOW)
     /// of recent elections began. It is subtracted from the current count to get the recent leader
     /// changes.
@@ -277,6 +279,7 @@ impl Metrics {
             log_waits: Waits::default(),
             store_waits: Waits::default(),
             last_backup: Gauge::default(),
+            backup_due: Gauge::default(),
             old_leaders: Gauge::default(),
             certificates: Family::default(),
             defragmentation: Histogram::new(DEFRAGMENTATION),

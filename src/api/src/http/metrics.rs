@@ -143,6 +143,8 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
             certificates.iter().map(|(flag, ends)| ([("flag", *flag)], ends[end].get())),
         );
     }
+    let help = "When the next backup in --backup-dir is or was due, or 0.";
+    page.gauge("mainstay_backup_due_timestamp_seconds", help, metrics.backup_due.get());
     let help = "The clock of this member, since the Unix epoch.";
     page.gauge("mainstay_time_seconds", help, format_args!("{:.3}", seconds(runtime.wall())));
 }

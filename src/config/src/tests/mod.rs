@@ -150,8 +150,6 @@ fn defaults_are_etcds() {
     assert_eq!(
         lines,
         [
-            "warn Running http and grpc server on single port. This is not recommended for \
-             production.",
             "warn it isn't recommended to use default name, please set a value for --name. Note \
              that etcd might run into issue when multiple members have the same default name \
              name=\"default\"",
@@ -226,6 +224,8 @@ const DISCOVERY: &str = "--discovery-token=t --discovery-endpoints=e";
 const VALUES: &[(&str, &str, &str)] = &[
     ("listen-client-urls", "http://127.0.0.1:1", "--advertise-client-urls=http://h:1"),
     ("listen-client-http-urls", "http://127.0.0.1:1", ""),
+    ("backup-interval", "7s", "--backup-dir=b"),
+    ("backup-count", "7", "--backup-dir=b"),
     ("founder", "default", "--join"),
     ("audit-reads", "/a", "--audit-log=a"),
     ("audit-ignore", "/a", "--audit-log=a"),

@@ -261,7 +261,7 @@ fn listening_without_advertising_is_told_twice() {
         "error=\"--advertise-client-urls is required when --listen-client-urls is set explicitly\"";
     assert_eq!(exit.code, 1);
     assert_eq!(
-        lines[1..],
+        lines,
         [
             "info Running:  args=[\"mainstay\",\"--listen-client-urls\",\"http://127.0.0.1:1\"]"
                 .to_owned(),

@@ -1,4 +1,4 @@
-//! One backup for a client.
+//! One backup, for a client or for the member's own directory.
 
 use mainstay_command::Rejection;
 use mainstay_runtime::Instant;
@@ -21,6 +21,7 @@ pub struct BackupStream {
     backup: Chunked<Backup>,
     revision: Revision,
     began: Instant,
+    has_client: bool,
 }
 
 impl Drop for BackupStream {
@@ -33,7 +34,7 @@ impl Drop for BackupStream {
 impl BackupStream {
     /// Starts a backup. If earlier backups have blocked a physical compaction for too long, first
     /// gives that compaction time to run.
-    pub(super) async fn open(local: LocalMember, of: Origin) -> Result<Self, ServeError> {
+    pub(crate) async fn open(local: LocalMember, of: Origin) -> Result<Self, ServeError> {
         if is_compaction_overdue(&local) {
             info!("a backup waits until compacted rows are deleted");
         }
@@ -47,9 +48,16 @@ impl BackupStream {
         let backup = local.resources().background().chunk(of, move || Backup::new(&reader)).await?;
         let backup = backup.map_err(|why| failed(&local, &why))?;
         let revision = backup.revision();
-        info!(revision = revision.0, "sending database snapshot to client");
+        let has_client = of != Origin::Internal;
+        if has_client {
+            info!(revision = revision.0, "sending database snapshot to client");
+        }
         let backup = Chunked::new(&local, of, backup);
-        Ok(Self { local, backup, revision, began })
+        Ok(Self { local, backup, revision, began, has_client })
+    }
+
+    pub(crate) fn revision(&self) -> Revision {
+        self.revision
     }
 
     /// Returns the next part of the backup file, and finally the file's hash.
@@ -59,7 +67,7 @@ impl BackupStream {
     pub async fn next(&mut self) -> Result<Piece, ServeError> {
         let piece = self.backup.next(Backup::step).await?;
         let piece = piece.map_err(|why| failed(&self.local, &why))?;
-        if let Piece::Hash(_) = piece {
+        if self.has_client && matches!(piece, Piece::Hash(_)) {
             self.local.metrics().last_backup.set_seconds(self.local.runtime().wall());
             info!(
                 revision = self.revision.0,

@@ -1,6 +1,7 @@
 //! The periodic tasks of a member.
 //!
 //! - [`auto_compaction`] and [`auto_defrag`] keep the store small.
+//! - [`auto_backup`] saves backups in a directory.
 //! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
 //! - [`corruption`] compares the keys of the members.
 //! - [`repair_triggers`] decides when the member stops for a repair, and promotes members that
@@ -10,6 +11,7 @@
 //! - [`scrub`] finds and repairs damage on the disk.
 //! - [`health_monitor`] logs why the member cannot do its work.
 
+pub mod auto_backup;
 pub mod auto_compaction;
 pub mod auto_defrag;
 pub mod corruption;

@@ -36,6 +36,12 @@ impl Notice {
 }
 
 impl Stats {
+    /// Warns if an automatic backup is later than a large one takes. The alert has the same limit.
+    pub fn late_backup(&self, name: &str) -> Option<Notice> {
+        let delay = units::time(self.backup_delay.filter(|it| *it > 1800.0)?);
+        Some(Notice::warning("BACKUP", format!("A backup of {name} has been due for {delay}")))
+    }
+
     /// Returns the problems that a member's metrics show. `name` is the member's name in messages.
     pub fn notices(&self, name: &str) -> Vec<Notice> {
         let mut all = Vec::from_iter(self.split(name));

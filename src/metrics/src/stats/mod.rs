@@ -61,6 +61,11 @@ pub struct Stats {
     pub has_conflict: bool,
     /// The number of quarantined folders that only an operator may delete.
     pub kept_folders: Option<f64>,
+    /// The number of repairs that this data directory has had.
+    pub repairs: Option<f64>,
+    pub seconds_since_backup: Option<f64>,
+    /// How late the next automatic backup is, in seconds. It is negative before it is due.
+    pub backup_delay: Option<f64>,
     pub store: Option<Store>,
     pub keys: Option<f64>,
     /// The number of this member's watchers.
@@ -83,6 +88,9 @@ impl Stats {
         let per_second = |count: Option<f64>| count.map(|count| count / elapsed.as_secs_f64());
         let rate = |name| per_second(change.value(name));
         let writes = |name, label| change.latency(name, Some((label, &["Put", "Txn"])));
+        let age = |name| {
+            Some(now.value("mainstay_time_seconds")? - now.value(name).filter(|it| *it > 0.0)?)
+        };
         let election_timeout = now.value("mainstay_election_timeout_seconds");
         Self {
             puts: rate("etcd_mvcc_put_total"),
@@ -114,6 +122,9 @@ impl Stats {
             seconds_since_repair: Repair::seconds_since_last(now, time),
             has_conflict: now.value("mainstay_history_conflict") == Some(1.0),
             kept_folders: now.value("mainstay_quarantine_kept"),
+            repairs: now.sum("mainstay_repairs_total", None),
+            seconds_since_backup: age("mainstay_backup_last_timestamp_seconds"),
+            backup_delay: age("mainstay_backup_due_timestamp_seconds"),
             store: Store::of(now),
             keys: now.value("etcd_debugging_mvcc_keys_total"),
             watchers: now.value("etcd_debugging_mvcc_watcher_total"),

@@ -337,5 +337,7 @@ fn reported_flags(config: &Config) -> Vec<(&'static str, String)> {
     });
     let urls = mainstay_config::texts(&config.initial_advertise_peer_urls).join(",");
     let replica = config.read_replica.then(|| ("read-replica", "true".to_owned()));
-    paths.chain([("initial-advertise-peer-urls", urls)]).chain(replica).collect()
+    let domain =
+        Some(("failure-domain", config.failure_domain.clone())).filter(|it| !it.1.is_empty());
+    paths.chain([("initial-advertise-peer-urls", urls)]).chain(replica).chain(domain).collect()
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use mainstay_config::{Config, Url};
 use mainstay_net::{Endpoint, Options, Protocols, Security};
+use mainstay_runtime::Address;
 use tracing::info;
 
 use super::certificates::Certificates;
@@ -67,8 +68,10 @@ fn by_address(urls: &[Url]) -> Vec<Vec<&Url>> {
 }
 
 impl ClientPort {
-    pub(super) fn log(&self) {
-        let (traffic, address) = (self.traffic.as_str(), self.url.address());
+    pub(super) fn log(&self, bound: &Address) {
+        let (traffic, bound) = (self.traffic.as_str(), bound.to_string());
+        // With port 0, only the log can tell which port the system has chosen.
+        let address = if self.url.port() == Some(0) { &bound } else { self.url.address() };
         if matches!(self.security, Security::Plain | Security::Either(_)) {
             info!(
                 traffic,

@@ -29,8 +29,8 @@ use mainstay_member::maintenance::auto_compaction::{self, Retention};
 use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
-    Periodic, auto_defrag, disk_monitor, erasure, first_level, health_monitor, identity,
-    repair_triggers,
+    Periodic, auto_backup, auto_defrag, disk_monitor, erasure, first_level, health_monitor,
+    identity, repair_triggers,
 };
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
@@ -527,7 +527,7 @@ async fn assemble_server(
         options.budget = Some(local.budget().clone());
         options.payers = Some(services::client_api(&config, &local).payers());
         info!("ready to serve client requests");
-        port.log();
+        port.log(&listener.local_addr());
         let http = http.iter().cloned();
         clients.push(if port.traffic == Traffic::Http {
             let services = http.map(|routes| http_service(&runtime, routes)).collect();
@@ -588,6 +588,10 @@ fn start_maintenance(
     }
     let scrubber = Scrubber::new(Periodic::new(local), &paths.records(), config.scrub_interval);
     drop(runtime.spawn(Executor::Serve, "scrub", scrubber.run()));
+    if let Some(backups) = config.backups.clone() {
+        let task = auto_backup::run(Periodic::new(local), backups, config.name.clone());
+        drop(runtime.spawn(Executor::Serve, "auto-backup", task));
+    }
     if config.auto_defrag {
         drop(runtime.spawn(Executor::Serve, "auto-defrag", auto_defrag::run(Periodic::new(local))));
     }

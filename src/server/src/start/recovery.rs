@@ -24,8 +24,9 @@ use mainstay_identity::{
 };
 use mainstay_member::common::{Repairs, Shares, StopReason};
 use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::auto_backup;
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_runtime::{Instant, Lock, Runtime};
+use mainstay_runtime::{Disk, Instant, Lock, Runtime};
 use mainstay_storage::generations;
 use mainstay_store::cluster::identity::token_hash;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
@@ -77,6 +78,9 @@ pub(super) struct Recovery<'a> {
     place: String,
     /// Whether the cluster has said that this member's data was in another place.
     is_misplaced: bool,
+    /// Whether this blank member has backups. Unless a peer has its cluster, it then reports that
+    /// its data is elsewhere, which keeps all members from creating a cluster.
+    has_backup: bool,
     /// The client and metrics ports, which answer health probes while the member waits.
     probe_ports: Vec<&'a mut Port>,
 }
@@ -141,6 +145,9 @@ impl<'a> Recovery<'a> {
             is_forced: config.force_new_cluster,
             ..Settings::default()
         };
+        let has_backup = settings.intent == Intent::Unanimous
+            && !datadir::exists(disk, paths)
+            && has_backup(config, disk);
         Ok(Self {
             config,
             runtime,
@@ -157,7 +164,8 @@ impl<'a> Recovery<'a> {
             began: runtime.now(),
             lock,
             place: place(config, runtime),
-            is_misplaced: false,
+            is_misplaced: has_backup,
+            has_backup,
             probe_ports,
         })
     }
@@ -257,6 +265,7 @@ impl<'a> Recovery<'a> {
             // A restore may have been killed just after it has moved the old data aside.
             let names = disk.list(&config.data_dir).unwrap_or_default();
             if record.finding.is_some()
+                || self.has_backup
                 || names.iter().any(|it| it.starts_with(datadir::OLD_MEMBER))
             {
                 holds = if self.is_misplaced { Holds::Absent } else { Holds::Lost };
@@ -290,6 +299,7 @@ impl<'a> Recovery<'a> {
     async fn remember(&mut self, decision: &Decision<'_>) {
         let peer = decision.facts.peer;
         if !matches!(peer, Peer::Successor | Peer::Elsewhere | Peer::Doubtful) {
+            self.is_misplaced |= self.has_backup;
             return;
         }
         self.is_misplaced = peer == Peer::Elsewhere;
@@ -475,7 +485,9 @@ impl<'a> Recovery<'a> {
     fn give_up(&self, found: Found, decision: &Decision<'_>, why: &str) -> StartError {
         let error = match found.loss {
             Some(error) => error,
-            None if self.repairs.finding().is_some() || decision.facts.holds == Holds::Lost => {
+            None if self.repairs.finding().is_some()
+                || matches!(decision.facts.holds, Holds::Lost | Holds::Absent) =>
+            {
                 self.lost(decision)
             }
             None => return StartError::Bootstrap(why.to_owned()),
@@ -564,6 +576,22 @@ impl<'a> Recovery<'a> {
     pub(super) fn answer_probes(&mut self) {
         self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
     }
+}
+
+/// Tells whether a backup proves that this blank member has had a cluster, and logs it if so.
+fn has_backup(config: &Config, disk: &dyn Disk) -> bool {
+    let saved = config.backups.as_ref().map(|it| auto_backup::saved(disk, &it.dir, &config.name));
+    let Some(newest) = saved.unwrap_or_default().pop() else { return false };
+    let how = config.file.as_ref().map_or("(see backup.md#restore)".to_owned(), |file| {
+        format!("with `mainstayutl snapshot restore FILE --config-file {file} --replace`")
+    });
+    let remedy = format!(
+        "If all members have lost their data, restore one file for all of them {how}, such as {}. \
+         To begin empty, move the backups away and restart",
+        newest.path.display()
+    );
+    warn!(remedy, "this member has backups but no data, so no new cluster can begin");
+    true
 }
 
 /// Returns the repair that a member needs if it cannot run.

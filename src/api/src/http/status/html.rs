@@ -22,6 +22,7 @@ const PREFIXES_SHOWN: usize = 8;
 pub(super) fn page(
     local: &LocalMember,
     stats: &Stats,
+    trend: &[Sample],
     verdict: Option<&Verdict>,
     busiest: Option<Vec<Busy>>,
 ) -> String {
@@ -44,6 +45,7 @@ pub(super) fn page(
         notices(local, stats, verdict),
         stats.repaired(&name).map(|it| element("p", "dim", &format!("{it}."))).unwrap_or_default(),
         members(local),
+        format!("<div class=\"cards\">{}</div>", graphs(trend)),
         format!("<div class=\"cards\">{}</div>", cards(stats)),
         format!("<div class=\"cards wide\">{}</div>", prefixes(busiest)),
         element("p", "dim", &footer),
@@ -68,6 +70,7 @@ fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> Str
         ));
     }
     all.extend(verdict.iter().flat_map(|it| it.notices(|id| name_of(local, id))));
+    all.extend(stats.late_backup(&name_of(local, local.id())));
     all.extend(stats.notices(&name_of(local, local.id())));
     for member in local.reader().members().members() {
         if member.id != local.id() && local.reader().members().rejoining().contains(&member.id) {
@@ -156,6 +159,18 @@ fn cards(it: &Stats) -> String {
             None => table(["Store", "no quota"], sizes),
         }
     });
+    let budget = it.budget.as_ref();
+    let memory = [
+        ("Resident", it.memory_bytes),
+        ("Budget", budget.map(|it| it.bytes)),
+        ("Budget in use", budget.map(|it| it.used_bytes)),
+    ];
+    let ago = |age: Option<f64>| age.map_or("none".to_owned(), |it| units::time(it) + " ago");
+    let care = [
+        ("Last backup", ago(it.seconds_since_backup)),
+        ("Repairs", units::number(it.repairs)),
+        ("Repair in the last day", ago(it.seconds_since_repair)),
+    ];
     let tables = [
         numbers(["Rates", "per second"], &rates),
         table(["Latency", "mean", "p99"], latencies),
@@ -164,8 +179,36 @@ fn cards(it: &Stats) -> String {
             ["Counts", "now"],
             &[("Keys", it.keys), ("Leases", it.leases), ("Watchers", it.watchers)],
         ),
+        table(["Memory", "now"], memory.map(|(name, it)| [name.to_owned(), units::bytes(it)])),
+        table(["Backups and repairs", ""], care.map(|(name, text)| [name.to_owned(), text])),
     ];
     tables.map(|table| card("numbers", &table)).concat()
+}
+
+/// One point of each graph.
+pub(super) type Sample = [f64; 3];
+
+/// The graphs show five minutes.
+pub(super) const SAMPLES_MAX: usize = 150;
+
+pub(super) fn sample(it: &Stats) -> Sample {
+    [it.puts, it.reads, it.memory_bytes].map(Option::unwrap_or_default)
+}
+
+fn graphs(trend: &[Sample]) -> String {
+    let kinds: [(_, fn(f64) -> String); 3] =
+        [("Puts/s", units::number), ("Reads/s", units::number), ("Memory", units::bytes)];
+    let graph = |(kind, (title, show)): (usize, (_, fn(f64) -> String))| {
+        let most = trend.iter().map(|it| it[kind]).fold(0.0, f64::max);
+        let points = (SAMPLES_MAX - trend.len()..).zip(trend);
+        let points =
+            points.map(|(x, it)| format!("{x},{:.0} ", 98.0 - 96.0 * it[kind] / most.max(1.0)));
+        let head = table([title, &format!("up to {} in five minutes", show(most))], []);
+        let line = format!("<polyline points=\"{}\"/>", String::from_iter(points));
+        let frame = format!("viewBox=\"0 0 {SAMPLES_MAX} 100\" preserveAspectRatio=\"none\"");
+        card("numbers", &format!("{head}<svg {frame}>{line}</svg>"))
+    };
+    kinds.into_iter().enumerate().map(graph).collect()
 }
 
 /// Renders the tables of the most written key prefixes. `None` means that keys must stay hidden.

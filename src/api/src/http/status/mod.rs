@@ -73,9 +73,12 @@ pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
         .route("/", get(|| async { Redirect::temporary("status") }))
 }
 
-/// The observations of the last [`WINDOW`], oldest first.
 #[derive(Default)]
-struct Observations(VecDeque<Observation>);
+struct Observations {
+    /// Those of the last [`WINDOW`], oldest first.
+    recent: VecDeque<Observation>,
+    trend: Vec<html::Sample>,
+}
 
 struct Observation {
     at: Instant,
@@ -97,18 +100,20 @@ impl Observations {
         let revision = store.revision();
         let shows_keys = !hides_keys && !local.reader().auth().is_enabled();
         let metrics = Scrape::parse(&super::metrics::text(local));
-        let writes = match self.0.back() {
+        let writes = match self.recent.back() {
             Some(last) if shows_keys => sample(&store, last.revision, revision),
             _ => Prefixes::default(),
         };
-        self.0.retain(|observation| at - observation.at < WINDOW + INTERVAL);
-        self.0.push_back(Observation { at, metrics, revision, writes });
-        let (first, last) = (&self.0[0], &self.0[self.0.len() - 1]);
+        self.recent.retain(|observation| at - observation.at < WINDOW + INTERVAL);
+        self.recent.push_back(Observation { at, metrics, revision, writes });
+        let (first, last) = (&self.recent[0], &self.recent[self.recent.len() - 1]);
         let elapsed = at - first.at;
-        let samples = self.0.iter().skip(1).map(|observation| &observation.writes);
+        let samples = self.recent.iter().skip(1).map(|observation| &observation.writes);
         let busiest = shows_keys.then(|| Prefixes::busiest(samples, elapsed.as_secs_f64()));
         let stats = Stats::between(&first.metrics, &last.metrics, elapsed, local.runtime().wall());
-        html::page(local, &stats, verdict, busiest).into()
+        self.trend.push(html::sample(&stats));
+        self.trend.drain(..self.trend.len().saturating_sub(html::SAMPLES_MAX));
+        html::page(local, &stats, &self.trend, verdict, busiest).into()
     }
 }
 

@@ -20,6 +20,7 @@ use mainstay_runtime::OpenMode;
 use super::Severity::{Error, Warning};
 use super::{Check, Facts, Gap, Severity, quoted, runbook};
 use crate::ctl::probe::{Probe, Seen, Silence};
+use crate::ctl::supervisor::Action;
 use crate::ctl::{Shell, archives};
 
 /// Files with these extensions are ignored in the search for the newest backup. Backup jobs leave
@@ -59,8 +60,24 @@ pub(super) struct Backups {
 /// Reports the problems that were found at `--backups`. Without that flag, falls back on the
 /// members' metrics.
 pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let mut is_verified = false;
+    for seen in &facts.now.members {
+        let (stats, name) = (facts.stats(seen), seen.name());
+        if let Some(notice) = stats.late_backup(&name) {
+            check
+                .add(Warning, runbook::BACKUP, format!("{}.", notice.text))
+                .why("A restore loses everything since the last good backup.")
+                .act(facts, seen, "Its log says why", Action::SearchLog("backup"));
+        } else if let Some(age) = stats.backup_delay.and(stats.seconds_since_backup) {
+            is_verified |= age <= facts.backup_age_max.as_secs_f64();
+            let text = format!("The last backup of {name} is {} old.", units::time(age));
+            check
+                .add(Severity::Note, runbook::BACKUP, text)
+                .why("A restore loses the later writes.");
+        }
+    }
     let Some(Backups { place, problems, gap }) = &facts.backups else {
-        return by_metrics(facts, check);
+        return if is_verified { Ok(()) } else { by_metrics(facts, check) };
     };
     for (severity, problem) in problems {
         report(facts, check, *severity, problem, place);

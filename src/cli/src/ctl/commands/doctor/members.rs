@@ -506,6 +506,7 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         }
     }
     facts.listed()?;
+    placement(facts, check);
     for seen in &probe.members {
         let (name, id) = (seen.name(), seen.id());
         if seen.endpoint.is_empty() {
@@ -566,6 +567,25 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             .step("Add a member. This prints how to start it", facts.command(&add));
     }
     Ok(())
+}
+
+/// Warns if the loss of one `--failure-domain` with several voters would end the quorum.
+fn placement(facts: &Facts, check: &mut Check) {
+    let voters = Vec::from_iter(facts.now.members.iter().filter(|it| !it.member.is_learner));
+    let mut domains = Vec::from_iter(voters.iter().filter_map(|it| it.flag("failure-domain")));
+    domains.sort_unstable();
+    for equal in
+        domains.chunk_by(|a, b| a == b).filter(|it| it.len() > 1.max((voters.len() - 1) / 2))
+    {
+        let (domain, count) = (units::printable(equal[0]), equal.len());
+        check
+            .add(
+                Warning,
+                runbook::PLACEMENT,
+                format!("{count} of {} voters run on {domain}.", voters.len()),
+            )
+            .why("If it fails, the cluster has no quorum.");
+    }
 }
 
 /// Checks for mixed versions, for an upgrade that is not finalized, and for etcd versions that are

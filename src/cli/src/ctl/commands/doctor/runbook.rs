@@ -37,6 +37,7 @@ runbooks! {
     MEMORY = "setup.md#clients-are-rejected-for-lack-of-memory",
     NETWORK = "unstable.md#members-cannot-reach-each-other",
     NOSPACE = "nospace.md",
+    PLACEMENT = "setup.md#a-majority-runs-in-one-place",
     REPAIR = "damaged-member.md#a-repair-runs-or-has-ended",
     REPAIR_WAITS = "damaged-member.md#a-repair-waits",
     SLOW_DISK = "unstable.md#a-disk-is-slow",

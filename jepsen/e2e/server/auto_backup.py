@@ -1,0 +1,107 @@
+#!/usr/bin/env python3
+"""--backup-dir, from the first backup to a restore after the loss of the data, and on a small disk."""
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+if "HAS_OWN_MOUNTS" not in os.environ:
+    os.execvp("unshare", ["unshare", "-rm", "env", "HAS_OWN_MOUNTS=1", sys.executable, *sys.argv])
+
+from harness import (
+    Member,
+    b64,
+    check,
+    ctl,
+    dir,
+    end,
+    free_port,
+    member_command,
+    server,
+    spawn,
+    until,
+)
+
+os.chdir(dir)
+flags = ["--data-dir=data", "--backup-dir=backups", "--backup-interval=1s", "--backup-count=2"]
+
+
+def files(revision="*"):
+    return sorted(Path("backups").glob(f"auto-a-r{revision}-*.db"))
+
+
+def put(key, value):
+    return member.put(key, value)["header"]["revision"]
+
+
+def copy(source, target, data=b""):
+    command = [server + "utl", "snapshot", "copy", source, target]
+    return subprocess.run(command, input=data, capture_output=True)
+
+
+member = Member(*flags)
+time.sleep(2)
+check("an empty store needs no backup", not files())
+check("a write gets saved", (revision := put("a", "1")) and until(lambda: files(revision)))
+Path("backups/mine.db").touch()
+revision = put("a", "2")
+check("two backups stay", until(lambda: len(files(revision)) == len(files()) == 2))
+check("other files stay too", Path("backups/mine.db").exists())
+report = subprocess.getoutput(f"{ctl} --endpoints {member.url} doctor --verbose")
+check("doctor shows the age", "The last backup of a is" in report)
+member.stop()
+
+shutil.rmtree("data")
+old = files()
+urls = {name: f"http://127.0.0.1:{free_port()}" for name in "ab"}
+
+
+def blank(name, *more):
+    own = [f"--{it}-peer-urls={urls[name]}" for it in ("listen", "initial-advertise")]
+    cluster = "--initial-cluster=a={a},b={b}".format(**urls), "--initial-cluster-state=unanimous"
+    with open("log", "a") as log:
+        return spawn([*member_command(), "--name", name, *own, *cluster, *more], stderr=log)
+
+
+pair = [blank("a", *flags), blank("b")]
+check("a blank member names the backup", until(lambda: str(old[-1]) in Path("log").read_text()))
+time.sleep(6)
+check("no cluster begins", "serving client" not in Path("log").read_text())
+for it in pair:
+    check("the member waits", it.poll() is None)
+    it.kill()
+    it.wait()
+member = Member(*flags)
+revision = [put("a", "3") for _ in range(5)][-1]
+until(lambda: files(revision)[1:])
+check("an empty cluster spares only the last one", until(lambda: files()[:-2] == old[-1:], 10))
+member.stop()
+
+data = copy(old[-1], "-").stdout
+for wrong in b"", data[:-32], data[:-100] + b"x" + data[-99:]:
+    check(
+        "a bad copy leaves no file",
+        copy("-", "b.db", wrong).returncode and not Path("b.db").exists(),
+    )
+copy("-", "b.db", data).check_returncode()
+restored = Member("--from-snapshot=b.db").post("kv/range", {"key": b64("a")})
+check("a member starts from the copy", restored["kvs"][0]["value"] == b64("2"))
+
+subprocess.run("mkdir small && mount -t tmpfs -o size=200m none small", shell=True, check=True)
+os.chdir("small")
+member = Member(*flags, "--backup-count=100")
+log = Path(f"{dir}/{member.port}.log").read_text
+for n in range(10):
+    revision = put(f"{n}", os.urandom(1 << 20))
+check("old backups make room", until(lambda: "for lack of space" in log()))
+# These values take next to no space in the store, but a backup of them fits nowhere.
+for n in range(150):
+    put(f"{n}", bytes(1 << 20))
+check("a backup that does not fit says so", until(lambda: "MB more" in log()))
+check("the last good one stays, and writes go on", files() and put("a", "4"))
+member.stop()
+subprocess.run(["umount", "--lazy", f"{dir}/small"])
+end()

@@ -1,0 +1,250 @@
+//! `--backup-dir`: saves backups regularly, verifies them, and deletes old ones.
+//!
+//! A file is called `auto-MEMBER-rREVISION-SECONDS-STORE.db`, with the time since 1970 and the
+//! store id. The names are the only state, and members may share a directory. Invariants:
+//! - A file gets such a name only after it was read back from the disk.
+//! - The newest backup of each store id stays, because a new data directory may have another
+//!   history. So does each backup of a later revision than the cluster's.
+//! - A backup leaves the store the room to double, or to be copied.
+
+use std::collections::BTreeSet;
+use std::io::{self, Error};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_config::Backups;
+use mainstay_etcdfile::Image;
+use mainstay_runtime::{Disk, DiskFile, OpenMode, Worker};
+use mainstay_store::machine::backup::Piece;
+use mainstay_types::Origin;
+use tracing::{info, warn};
+
+use super::Periodic;
+use crate::frontend::{BackupStream, LocalMember};
+
+/// The pause before the first backup, and between two looks at the directory.
+const PAUSE: Duration = Duration::from_secs(60);
+
+/// After a failure, the pause is so many times as long.
+const FAILURE_PAUSES: u32 = 10;
+
+/// The file is synced in steps of this size, so that the WAL's syncs never wait for much of it.
+const SYNC_BYTES: u64 = 4 << 20;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Saved {
+    time: Duration,
+    pub revision: i64,
+    store: u64,
+    pub path: PathBuf,
+}
+
+fn prefix(member: &str) -> String {
+    format!("auto-{}-", member.replace('/', "_"))
+}
+
+/// Returns a member's backups in `dir`, oldest first. A missing directory has none.
+pub fn saved(disk: &dyn Disk, dir: &Path, member: &str) -> Vec<Saved> {
+    let parse = |name: &String| {
+        let numbers = name.strip_prefix(&prefix(member))?.strip_prefix('r')?.strip_suffix(".db")?;
+        let (revision, rest) = numbers.split_once('-')?;
+        let (seconds, store) = rest.split_once('-')?;
+        let store = u64::from_str_radix(store, 16).ok()?;
+        let time = Duration::from_secs(seconds.parse().ok()?);
+        Some(Saved { revision: revision.parse().ok()?, time, store, path: dir.join(name) })
+    };
+    let mut all = Vec::from_iter(disk.list(dir).unwrap_or_default().iter().filter_map(parse));
+    all.sort();
+    all
+}
+
+/// Saves each backup when it is due, for as long as the member `name` runs.
+pub async fn run(mut member: Periodic, settings: Backups, name: String) {
+    let Some(store) = member.now().map(|it| it.repairs().report().store) else { return };
+    let store = store.map_or(0, |it| it.0);
+    let runtime = member.runtime().clone();
+    let part = settings.dir.join(prefix(&name) + "next.part");
+    let (interval, usual_pause) = (settings.interval, PAUSE.min(settings.interval));
+    let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
+    let saver = Saver { worker: runtime.worker("backup"), folder };
+    let (mut pause, mut first_due) = (Duration::ZERO, runtime.wall());
+    while let Some(local) = member.after(pause).await {
+        let round = async {
+            let (now, revision) = (runtime.wall(), local.reader().revision().0);
+            let old = saver.ask(move |it| Ok(it.replaceable(revision))).await?;
+            // A file from the future must not put off the backups.
+            let last =
+                old.iter().filter(|it| it.store == store && it.time <= now).map(|it| it.time).max();
+            if revision == 1 {
+                // Nothing was ever written.
+                first_due = now + usual_pause;
+            }
+            let due = last.map_or(first_due, |it| it + interval);
+            show(&local, last.unwrap_or_default(), due);
+            if old.len() > 1 {
+                // The store may have grown. If old backups cannot help, the disk monitor warns.
+                let spare = saver.spare_bytes(&local).await?;
+                let _ = saver.ask(move |it| it.make_room(spare, revision)).await;
+            }
+            if due <= now && !pause.is_zero() {
+                let path = saver.save(&local, now).await?;
+                show(&local, now, now + interval);
+                info!(path = %path.display(), "saved and verified a backup");
+            }
+            io::Result::Ok(())
+        };
+        let Some(outcome) = member.unless_stopped(round).await else { return };
+        drop(local);
+        pause = usual_pause;
+        if let Err(error) = outcome {
+            warn!(dir = %saver.folder.settings.dir.display(), %error, "a backup has failed");
+            // The next attempt overwrites the file anyway.
+            let _ = saver.ask(|it| it.disk.remove_file(&it.part)).await;
+            pause = (FAILURE_PAUSES * PAUSE).min(interval);
+        }
+    }
+}
+
+fn show(local: &LocalMember, last: Duration, due: Duration) {
+    let metrics = local.metrics();
+    metrics.last_backup.set_seconds(last.max(Duration::from_secs(metrics.last_backup.get())));
+    metrics.backup_due.set_seconds(due);
+}
+
+/// Uses the directory from a thread of its own, because it may be on a file server that hangs.
+struct Saver {
+    worker: Worker,
+    folder: Arc<Folder>,
+}
+
+impl Saver {
+    async fn ask<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let folder = self.folder.clone();
+        self.worker.ask(move || job(&folder)).await.ok_or(io::ErrorKind::Interrupted)?
+    }
+
+    /// Returns what must stay free, which is 0 unless the directory is on a disk of the member.
+    async fn spare_bytes(&self, local: &LocalMember) -> io::Result<u64> {
+        let (paths, store) =
+            (&local.repairs().paths, local.reader().store().storage().file_bytes());
+        let own = [paths.stores.clone(), paths.log.clone()];
+        let is_shared = self.ask(move |Folder { disk, settings, .. }| {
+            // Device numbers would differ between the subvolumes of one file system.
+            let size = disk.size_bytes(&settings.dir)?;
+            Ok(own.iter().any(|it| disk.size_bytes(it).unwrap_or(size) == size))
+        });
+        Ok(u64::from(is_shared.await?) * (store + 2 * local.disk_space().reserve_bytes()))
+    }
+
+    async fn save(&self, local: &LocalMember, time: Duration) -> io::Result<PathBuf> {
+        // A member that is cut off or wrong must not replace good backups.
+        local.read_barrier().await.map_err(Error::other)?;
+        if local.status().is_corrupt {
+            return Err(Error::other("this member has the alarm CORRUPT"));
+        }
+        let file: Arc<dyn DiskFile> = self.ask(Folder::begin).await?.into();
+        let spare = self.spare_bytes(local).await?;
+        let backup = BackupStream::open(local.clone(), Origin::Internal).await;
+        let mut backup = backup.map_err(Error::other)?;
+        let (revision, stall_check, mut at) = (backup.revision().0, backup.stall_check(), 0);
+        loop {
+            let (bytes, is_last) = match backup.next().await.map_err(Error::other)? {
+                Piece::Nothing => continue,
+                Piece::Bytes(bytes) => (bytes, false),
+                Piece::Hash(hash) => (hash.to_vec(), true),
+            };
+            let (file, end) = (file.clone(), at + bytes.len() as u64);
+            let needed = spare + backup.file_bytes().unwrap_or_default().max(end) - at;
+            let write = self.ask(move |folder| {
+                folder.make_room(needed, revision)?;
+                file.write_at(&bytes, at)?;
+                if is_last || at / SYNC_BYTES < end / SYNC_BYTES {
+                    file.sync_data()?;
+                    file.evict(0..end);
+                }
+                Ok(())
+            });
+            tokio::select! {
+                biased;
+                written = write => written?,
+                () = stall_check.must_end() => return Err(Error::other("the disk is too slow")),
+            }
+            at = end;
+            if is_last {
+                drop(backup);
+                return self.ask(move |it| it.finish(revision, time)).await;
+            }
+        }
+    }
+}
+
+struct Folder {
+    disk: Arc<dyn Disk>,
+    settings: Backups,
+    name: String,
+    store: u64,
+    /// The unfinished backup.
+    part: PathBuf,
+}
+
+impl Folder {
+    /// Returns the backups that one of `revision` can replace, oldest first.
+    fn replaceable(&self, revision: i64) -> Vec<Saved> {
+        let (all, mut stores) =
+            (saved(&*self.disk, &self.settings.dir, &self.name), BTreeSet::from([self.store]));
+        let newest_first =
+            all.into_iter().rev().filter(|it| !stores.insert(it.store) && it.revision <= revision);
+        let mut found = Vec::from_iter(newest_first);
+        // The clock may have jumped.
+        found.sort_by_key(|it| (it.store == self.store, it.revision, it.time));
+        found
+    }
+
+    fn begin(&self) -> io::Result<Box<dyn DiskFile>> {
+        self.disk.create_dir_all(&self.settings.dir)?;
+        self.disk.open(&self.part, OpenMode::Create)
+    }
+
+    /// Sees to it that `bytes` are free. It deletes old backups only if that is enough.
+    fn make_room(&self, bytes: u64, revision: i64) -> io::Result<()> {
+        let mut free = self.disk.free_bytes(&self.settings.dir)?;
+        if free >= bytes {
+            return Ok(());
+        }
+        let mut old = self.replaceable(revision);
+        old.pop();
+        for (last, it) in old.iter().enumerate() {
+            free += self.disk.open(&it.path, OpenMode::Read)?.len()?;
+            if free >= bytes {
+                warn!(count = last + 1, "deleting old backups early, for lack of space");
+                return old[..=last].iter().try_for_each(|it| self.disk.remove_file(&it.path));
+            }
+        }
+        Err(Error::other(format!("the disk needs {} MB more", (bytes - free).div_ceil(1_000_000))))
+    }
+
+    fn finish(&self, revision: i64, time: Duration) -> io::Result<PathBuf> {
+        let (disk, Backups { dir, count, .. }) = (&self.disk, &self.settings);
+        let image = Image::open(disk.open(&self.part, OpenMode::Read)?, "the file");
+        let image = image.map_err(Error::other)?;
+        image.check_hash().map_err(Error::other)?;
+        if !image.has_hash() {
+            return Err(Error::other("the file is incomplete"));
+        }
+        let path = dir.join(format!(
+            "{}r{revision}-{}-{:x}.db",
+            prefix(&self.name),
+            time.as_secs(),
+            self.store
+        ));
+        disk.rename(&self.part, &path)?;
+        disk.sync_dir(dir)?;
+        let others = self.replaceable(revision).into_iter().rev().filter(|it| it.path != path);
+        others.skip(count - 1).try_for_each(|it| disk.remove_file(&it.path))?;
+        Ok(path)
+    }
+}
