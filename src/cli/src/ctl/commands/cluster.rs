@@ -37,7 +37,8 @@ pub(super) fn member() -> Command {
                 .arg(arguments("memberID")),
         )
         .subcommand(
-            command("remove", "Removes a member from the cluster").arg(arguments("memberID")),
+            command("remove", "Removes a member from the cluster")
+                .arg(arguments("memberID or name")),
         )
         .subcommand(super::replace::definition())
         .subcommand(super::sync::definition())
@@ -147,8 +148,25 @@ fn member_id(matches: &ArgMatches) -> Outcome<u64> {
     })
 }
 
+/// Returns the id of the member whose name is the argument. A name such as `a1` is also an id.
+async fn named_member(shell: &Shell, matches: &ArgMatches) -> Outcome<Option<u64>> {
+    let args = matches.arguments();
+    let [name] = args.as_slice() else { return Ok(None) };
+    // A member that has never started has an empty name, like an unset variable.
+    if name.is_empty() || hex_id(name).is_ok_and(|id| id > u32::MAX.into()) {
+        return Ok(None);
+    }
+    let request = MemberListRequest { linearizable: true };
+    let members = shell.client()?.member_list(request, shell.limit()).await?.members;
+    let mut named = members.iter().filter(|it| it.name.as_bytes() == name).map(|it| it.id);
+    match (named.next(), named.next()) {
+        (id, None) => Ok(id),
+        _ => Err(Failure::bad_args("several members have this name: give the ID")),
+    }
+}
+
 pub(super) async fn run_remove(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let id = member_id(matches)?;
+    let id = named_member(shell, matches).await?.map_or_else(|| member_id(matches), Ok)?;
     let response = shell.client()?.member_remove(MemberRemoveRequest { id }, shell.limit()).await?;
     shell.print(&Changed(id, response))
 }

@@ -12,7 +12,7 @@ use crate::ctl::cli::{Args, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::size;
 use crate::ctl::unfinished::Unfinished;
-use crate::ctl::{Shell, print};
+use crate::ctl::{Shell, archives, print};
 
 /// The length of the SHA-256 checksum at the end of a backup.
 const HASH_BYTES: usize = 32;
@@ -46,14 +46,9 @@ pub(super) async fn run_save(
         return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
     };
     let path = PathBuf::from(std::ffi::OsString::from_vec(path.clone()));
-    let [_] = shell.globals.endpoints.as_slice() else {
-        let endpoints = shell.globals.endpoints.join(" ");
-        return Err(interrupted(format!(
-            "snapshot must be requested to one selected node, not multiple [{endpoints}]"
-        )));
-    };
+    let endpoint = choose_endpoint(shell).await?;
     let unfinished = Unfinished::new(&shell.runtime)?;
-    let saving = fetch(shell, &shell.globals.endpoints[0], &path, &unfinished);
+    let saving = fetch(shell, endpoint, &path, &unfinished);
     let saved = match limit {
         None => saving.await,
         Some(limit) => timeout(&shell.runtime, limit, saving)
@@ -69,6 +64,24 @@ pub(super) async fn run_save(
         text.push_str(&format!("Server version {version}\n"));
     }
     print(text.as_bytes())
+}
+
+/// Of several endpoints, returns the first that is up to date. A single one needs no quorum.
+async fn choose_endpoint(shell: &Shell) -> Outcome<&str> {
+    let (endpoints, mut reason) = (&shell.globals.endpoints, String::new());
+    if let [only] = endpoints.as_slice() {
+        return Ok(only);
+    }
+    for endpoint in endpoints {
+        let client = shell.client_of(vec![endpoint.clone()])?;
+        match archives::present(shell, &client, "health".into()).await {
+            Ok(_) => return Ok(endpoint),
+            Err(failure) => reason = failure.text,
+        }
+    }
+    Err(interrupted(format!(
+        "no endpoint can show that it is up to date ({reason}). Name only one to save what it has"
+    )))
 }
 
 /// Returns `PATH.part`, the temporary name of a backup while it is being downloaded.
