@@ -3,10 +3,21 @@
 image: localhost/mainstay/etcd:latest
 imagePullSecrets: []
 
-# 1, 3, 5 or 7. Change it only with `helm upgrade`, and never with `kubectl scale`.
+# All names begin with RELEASE, or in a dependency with RELEASE-CHART. They cannot change later.
+nameOverride: ""
+fullnameOverride: ""
+# Of a parent's global values, the chart uses imageRegistry, imagePullSecrets and storageClass.
+global: {}
+
+# 1, 3, 5 or 7.
 members: 3
-# Lets an upgrade restart members although others are down, and the quorum needs all that are left.
-allowDowntime: false
+# Set this once the cluster has data. It then never begins empty or from a backup.
+existing: false
+
+# No node gets a second member while another one has none, even if that one is cordoned or tainted.
+spread: true
+# The affinity of the members.
+affinity: {}
 
 # A member keeps within its memory limit.
 resources:
@@ -18,16 +29,33 @@ storage:
   size: 10Gi
   className: ""
 
+# Each member saves a backup every 12 hours, and keeps five. By default, they are on its own volume.
+backup:
+  enabled: true
+  # A claim of yours with ReadWriteMany, for all members.
+  claim: ""
+  # Or a second volume for each member. These two cannot change later.
+  size: ""
+  className: ""
+
+# The clients' Service. It also takes nodePort, and other fields of a Service's spec.
+service:
+  type: ClusterIP
+  port: 2379
+  labels: {}
+  annotations: {}
+
 # Further flags of the server, without their dashes.
 flags:
   auto-compaction-retention: 12h
 
 tls:
-  # The source cannot change later, because the old and the new members would not trust each other.
-  # - helm: the chart issues certificates for ten years.
+  # - chart: the admin pod issues the missing certificates, for ten years.
   # - cert-manager: cert-manager issues and renews them.
   # - secrets: you provide the secrets below, each with ca.crt, tls.crt and tls.key.
-  source: helm
+  source: chart
+  # Clients connect without TLS. The members still use it among themselves.
+  plainClients: false
   # The defaults are RELEASE-server, RELEASE-peer and RELEASE-client-root.
   secrets: {server: "", peer: "", root: ""}
   # Each user gets a certificate in the secret RELEASE-client-USER.
@@ -42,6 +70,10 @@ tls:
 auth:
   # Adds the user root, and enables authentication. The chart never disables it.
   enabled: false
+  # The access to each prefix, as in {shop: {/shop/: readwrite, /prices/: read}}.
+  roles: {}
+  # As in {shop: {roles: [shop], passwordSecret: NAME}}. That secret has the entry `password`.
+  users: {}
 
 archive:
   # The continuous backup, such as s3://BUCKET/PATH.
@@ -57,7 +89,9 @@ archive:
     requests: {cpu: 50m, memory: 128Mi, ephemeral-storage: 6Gi}
 
 restore:
-  # The first installation takes its data from this archive.
+  # A new release takes its data from this snapshot file, and waits until its first pod has it.
+  file: ""
+  # Or from this archive.
   url: ""
   # Like archive.secret.
   secret: ""
@@ -76,8 +110,18 @@ monitoring:
   # kube-prometheus-stack selects these objects by the label `release: NAME_OF_ITS_RELEASE`.
   labels: {}
 
-# These settings apply to all pods of the chart.
+admin:
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {memory: 512Mi}
+  # For its service account, if that is how it gets access to the archive.
+  accountAnnotations: {}
+
+# These settings apply to all pods of the chart, except that the admin pod has its own account.
+extraVolumes: []
+extraVolumeMounts: []
 pod:
+  labels: {}
   annotations: {}
   nodeSelector: {}
   tolerations: []

@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Lints the Helm chart and installs it on a real API server. With no nodes, neither pods nor hooks
-# can run: `scripts/long/kubeadm-check chart` tests the pods, and tools/setup.sh tests the hooks'
-# commands.
+# Lints the Helm chart and installs it on a real API server. Its controller runs as a local
+# process. There are no nodes, so `scripts/long/kubeadm-check chart` has to test the pods.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
+# The controller has a fixed port.
+isolate
 needs_kubernetes
 needs "the chart" helm promtool || {
     verdict
@@ -13,7 +14,9 @@ needs "the chart" helm promtool || {
 chart=$repository/scripts/chart
 all=(--set archive.url=s3://a/new,archive.secret=s,archive.expireSecret=e,auth.enabled=true
     --set restore.url=s3://a/old,restore.secret=s,networkPolicy.enabled=true)
-for source in helm cert-manager secrets; do
+for source in chart cert-manager secrets; do
+    render() { helm template a "$chart" "${all[@]}" --set tls.source=$source "$@"; }
+    same "two renderings with $source" "$(render)" "$(render --is-upgrade --no-hooks)"
     like "lint with $source" ' 0 chart.s. failed' \
         "$(helm lint --strict "$chart" "${all[@]}" \
             --set monitoring.enabled=true,tls.source=$source 2>&1)"
@@ -27,22 +30,53 @@ like "the release has all rules" \
 control_plane 1 apiserver
 until_true 60 kubectl label namespace default pod-security.kubernetes.io/warn=restricted ||
     die "no namespace"
-install() { helm install a "$chart" --no-hooks "${all[@]}" "$@" 2>&1; }
-change() { helm upgrade a "$chart" --no-hooks --reuse-values "$@" 2>&1; }
+# The chart is a dependency that the application has added later.
+mkdir -p shop/charts
+cp -r "$chart" shop/charts
+echo '{apiVersion: v2, name: shop, version: 1.0.0, dependencies: [{name: mainstay, version: "*",
+    alias: etcd, condition: etcd.enabled}]}' >shop/Chart.yaml
+helm install shop ./shop --set etcd.enabled=false >/dev/null
+same "a disabled dependency" "" "$(kubectl get statefulsets -o name)"
+helm upgrade shop ./shop --set etcd.enabled=true,global.imageRegistry=mirror.example >/dev/null
+like "an enabled one" 'shop-etcd .* mirror.example/mainstay' "$(kubectl get statefulsets -o wide)"
+like "all values, without a warning" '^NAME: b.*deployed' "$(helm install b "$chart" "${all[@]}" 2>&1)"
+
+# control: replaces the controller, as its Deployment would.
+control() {
+    [ -z "${pids[admin]:-}" ] || crash admin
+    mkdir -p account
+    printf %s "$(kubectl create token a-admin)" >account/token
+    printf default >account/namespace
+    kubectl config view --raw -o 'jsonpath={..certificate-authority-data}' | base64 -d >account/ca.crt
+    spawn admin env -i KUBERNETES_SERVICE_{HOST=127.0.0.1,PORT="$apiserver_port"} unshare -rm sh -ec '
+        mount -t tmpfs none /var/run; mkdir -p $0; cp account/* $0; exec "$@"' \
+        /var/run/secrets/kubernetes.io/serviceaccount "$mainstayctl" reconcile --statefulset=a \
+        "$(kubectl get deployment a-admin -o 'jsonpath={..containers[0].args[0]}')"
+    soon "the controller has done a round" 'no member is ready' cat admin.log
+}
+change() { helm upgrade --install a "$chart" --reuse-values "$@" 2>&1; }
 certificates() { kubectl get secret a-{ca,peer-ca,server,peer,client-root} -o 'jsonpath={..data}'; }
-like "the installation, without a warning" '^NAME: a.*STATUS: deployed' "$(install)"
-like "the first installation may bootstrap" 'ETCD_FOUNDER: a-0' "$(helm get hooks a)"
-helm get hooks a | kubectl create --dry-run=server --warnings-as-errors -f - >/dev/null
-same "the hooks are valid and restricted" 0 $?
+layout() { kubectl get statefulset/a configmap/a-members -o 'jsonpath={..spec.replicas} {..data}'; }
+
+# The chart of release 0.3.0 has left such a CA.
+openssl ecparam -name prime256v1 -genkey -noout -out old.key
+openssl req -x509 -key old.key -subj /CN=a-ca -out old.crt
+kubectl create secret tls a-ca --cert old.crt --key old.key >/dev/null
+change >/dev/null && control
+like "three blank pods may begin" '^3 .*a-2=.*JOIN":"false' "$(layout)"
 before=$(certificates)
 echo 'flags: {quota-backend-bytes: 8000000000}' >values.yaml
-like "an upgrade" 'STATUS: deployed' "$(change --set 'members=5,tls.clients={shop}' -f values.yaml)"
-same "it keeps the certificates" "${before:?}" "$(certificates)"
+like "an upgrade" 'STATUS: deployed' "$(change -f values.yaml \
+    --set 'members=5,existing=true,tls.clients={shop},tls.gatewayClients={proxy}')"
+soon "the old controller stands back" 'values have changed' cat admin.log
+control
+like "the list stays until there is a quorum" '^3 .*JOIN":"true' "$(layout)"
+same "the certificates stay" "${before:?}" "$(certificates)"
 like "a large number stays one" 'bytes=8000000000' "$(kubectl get statefulset a -o yaml)"
-same "no member has the key of root" 0 "$(kubectl get statefulset a -o yaml | grep -c client-root)"
+same "no member has the key of root" 0 \
+    "$(kubectl get statefulset a -o 'jsonpath={.spec}' | grep -c client-root)"
 
 # A local member gets the chart's files.
-change --set 'tls.gatewayClients={proxy}' >/dev/null
 for file in {server,client-shop,gateway-proxy}/{ca.crt,tls.crt,tls.key}; do
     kubectl get secret "a-${file%/*}" -o json |
         jq -j --arg name "${file#*/}" '.data[$name] | @base64d' >"${file/\//-}"
@@ -51,6 +85,7 @@ mount_list() { kubectl get configmap a-revoked -o 'jsonpath={.data.serials}' >se
 call() {
     curl -sS --cacert server-ca.crt --cert "$1-tls.crt" --key "$1-tls.key" "$url/v3/$2" -d "$3" 2>&1
 }
+same "the old CA is in use" "$(cat old.crt)" "$(cat server-ca.crt)"
 mount_list
 url=https://localhost:$(free_port)
 "$server" --data-dir local --{listen,advertise}-client-urls="$url" --client-crl-file serials \
@@ -65,34 +100,15 @@ like "a revoked one is not" '^curl: ' "$(call client-shop kv/range {})"
 like "a gateway's client logs in" token \
     "$(call gateway-proxy auth/authenticate '{"name":"root","password":"r"}')"
 kill $!
-same "an upgrade may not bootstrap" 0 "$(helm get hooks a | grep -c FOUNDER)"
 while read -r value reason; do like "$value is rejected" "Error.*$reason" "$(change --set "$value")"; done <<'END'
 members=0 must be one of
 members=2 must be one of
 replicas=5 not allowed
 flags.force-new-cluster=true lose the quorum
 flags.data-dir=/tmp lose the quorum
-tls.source=secrets cannot change
-storage.size=1Gi cannot change
-restore.url=s3://a/other has data
-restore.at=7 has data
-archive.url=s3://a/old/ must differ
+restore.at=7 would be empty
+auth.enabled=true,tls.plainClients=true root needs
 END
-
-status() { kubectl patch "$1" --subresource status --type merge -p "status: $2" >/dev/null; }
-{
-    kubectl create serviceaccount default
-    kubectl run a-4 --image none
-} >/dev/null 2>&1
-status statefulset/a '{replicas: 5, readyReplicas: 3}'
-like "a broken last pod can be corrected" 'STATUS: deployed' "$(change --set image=b)"
-status pod/a-4 '{conditions: [{type: Ready, status: "True"}]}'
-like "a restart that the quorum cannot afford" 'lose the quorum' "$(change --set image=c)"
-like "a change without a restart" 'STATUS: deployed' "$(change --set archive.keep=1d)"
-like "consent to the downtime" 'STATUS: deployed' "$(change --set image=c,allowDowntime=true)"
-kubectl create configmap a-bootstrap --from-literal ETCD_FOUNDER=a-0 >/dev/null
-like "an unfinished installation keeps its source" 'has data' "$(change --set restore.at=7)"
-kubectl delete configmap a-bootstrap >/dev/null
 
 kubectl create -f - >/dev/null <<'END'
 kind: PersistentVolumeClaim
@@ -101,7 +117,10 @@ metadata: {name: data-a-1}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 END
 helm uninstall a >/dev/null
-like "old volumes keep their number of members" 'members cannot change' "$(install --set members=1)"
-like "an installation on old volumes" 'STATUS: deployed' "$(install --set members=5)"
-same "it may not bootstrap" 0 "$(helm get hooks a | grep -c FOUNDER)"
+# There is no garbage collector.
+kubectl delete configmap a-members >/dev/null
+change --set members=1,restore.file=/tmp/a >/dev/null && control
+like "old volumes get pods, and rule out a restore" '^2 .*JOIN":"true"' "$(layout)"
+same "so there is no founder" 0 "$(layout | grep -c FOUNDER)"
+same "a new installation keeps the certificates" "$before" "$(certificates)"
 verdict

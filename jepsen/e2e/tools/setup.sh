@@ -42,6 +42,7 @@ like "strict clients accept the further name" ': OK$' "$(openssl verify -x509_st
 echo 'max-learners: 2' >>"$files/m1/mainstay.yaml"
 boot 1
 await 1
+same "the settings cause no warning" "" "$(grep '"warn"' m1.log)"
 like "a missing certificate" $'\nCannot connect: .*requires a client certificate.*--cert' \
     "$(ctl --cacert "$files/ca.crt" --command-timeout 3s get a)"
 . "$files/root.env"
@@ -58,6 +59,8 @@ on_terminal() { script -qec "timeout --foreground 5 $server $*" /dev/null </dev/
 like "a port in use, on a terminal" 'ERROR failed to listen on a port.*already in use' \
     "$(on_terminal)"
 like "JSON on request" '"msg":"failed to listen' "$(on_terminal --log-format=json)"
+ln -s "$server" etcd
+like "JSON under etcd's name" '"msg":"failed to listen' "$(server=./etcd on_terminal)"
 like "the greeting" "INFO .*Mainstay [0-9.]+ is ready.*default.*:3379.*$dir/default.etcd" \
     "$(on_terminal --{listen,advertise}-client-urls=http://localhost:3379 \
         --listen-peer-urls=http://localhost:3380)"
@@ -71,6 +74,9 @@ soon "a member waits until it is added" 'does not list this member' cat m2.log
 like "they join" 'has the listed members' "$(ctl member sync "$(list 1 2 3)" --wait --timeout 2m)"
 like "a removal needs consent" 'add --yes' "$(ctl member sync "$(list 1)")"
 ctl move-leader "$(ctl member list | awk -F', ' '$3 == "m3" { print $1 }')" >/dev/null
+like "a backup with several endpoints" 'Snapshot saved' \
+    "$(ETCDCTL_ENDPOINTS=127.0.0.9:2379,127.0.0.2:2379 ctl snapshot save any.db)"
+soon "a removal by name" 'removed from cluster' ctl member remove m2
 like "they leave" 'Removed.*has the listed members' "$(ctl member sync "$(list 1)" --yes)"
 ended 2
 ended 3
@@ -86,8 +92,6 @@ ctl auth disable >/dev/null
 ctl snapshot save backup.db >/dev/null
 like "a running member is not replaced" 'in use' "$(restore backup.db --replace)"
 stop 1
-like "an equal list needs no cluster" 'not changed' \
-    "$(ctl member sync "$(list 1)" --previous "$(list 1)")"
 like "old data is not overwritten" 'With --replace' "$(restore backup.db)"
 mkdir small
 mount -t tmpfs -o size=16k tmpfs small
@@ -109,11 +113,11 @@ sleep 3
 same "the lag begins after the interval" 0 "$(ctl archive status --from "$archive" --max-lag 1s |
     grep -c 'not grown')"
 stop 1
-rm -r "$files/m1.etcd/member"
+rm -rf "$files"/m1.{etcd/member,backups}
 boot 1
 ended 1
 like "no empty cluster begins beside old data" 'already been bootstrapped' "$(cat m1.log)"
-rm -r "$files/m1.etcd"
+rm -rf "$files"/m1.{etcd,backups}
 boot 1
 await 1
 like "an empty cluster does not hide a good archive" 'Restored revision.*does not confirm' \

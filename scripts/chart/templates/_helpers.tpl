@@ -6,20 +6,27 @@
 
 {{/* The prefix of all names. In a subchart, it must differ from that of the parent's objects. */}}
 {{- define "mainstay.name" -}}
-{{ .Release.Name }}{{ if not .Chart.IsRoot }}-{{ .Chart.Name }}{{ end }}
+{{- $suffix := .Values.nameOverride | default (ternary "" .Chart.Name .Chart.IsRoot) }}
+{{- .Values.fullnameOverride | default (list .Release.Name $suffix | compact | join "-") }}
+{{- end }}
+
+{{/* The metadata of an object, as JSON. Takes (list ROOT COMPONENT SUFFIX_OF_ITS_NAME). */}}
+{{- define "mainstay.metadata" -}}
+{{- $ := first . }}
+{{- $all := dict "name" (print (include "mainstay.name" $) (last .))
+  "labels" (include "mainstay.labels" (initial .) | fromJson) }}
+{{- /* After `helm template` without a namespace, kubectl or Kustomize may still choose one. */}}
+{{- with without (list $.Release.Namespace) "default" }}{{ $_ := set $all "namespace" (first .) }}{{ end }}
+{{- toJson $all }}
 {{- end }}
 
 {{- define "mainstay.domain" -}}
-{{ include "mainstay.name" . }}-peers.{{ .Release.Namespace }}.svc
+{{ include "mainstay.name" . }}-peers.$(NAMESPACE).svc
 {{- end }}
 
-{{/* All members, as in --initial-cluster. */}}
-{{- define "mainstay.members" -}}
-{{- range $n := until (int .Values.members) }}
-{{- $pod := printf "%s-%d" (include "mainstay.name" $) $n }}
-{{- if $n }},{{ end }}{{ $pod }}=https://{{ $pod }}.{{ include "mainstay.domain" $ }}:2380
-{{- end }}
-{{- end }}
+{{- define "mainstay.scheme" }}{{ ternary "http" "https" .Values.tls.plainClients }}{{ end }}
+
+{{- define "mainstay.checksum" }}{{ toJson .Values | print .Chart.Version | sha256sum }}{{ end }}
 
 {{/* A value as text. Helm reads the numbers of a file as floats, and would print 8e+09. */}}
 {{- define "mainstay.text" -}}
@@ -33,50 +40,91 @@
   | default (printf "%s-%s" (include "mainstay.name" (first .)) (last .)) }}
 {{- end }}
 
-{{/* Not empty if the release exists, or if `helm uninstall` has left a volume of it. */}}
-{{- define "mainstay.exists" -}}
-{{- if .Release.IsUpgrade }}yes{{ end }}
-{{- range until 7 }}
-{{- $claim := printf "data-%s-%d" (include "mainstay.name" $) . }}
-{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}yes{{ end }}
+{{/* The server's flags that name no certificate and no pod, as JSON. */}}
+{{- define "mainstay.flags" -}}
+{{- $all := list "--data-dir=/var/lib/etcd/data" "--listen-metrics-urls=http://0.0.0.0:2381" }}
+{{- if .Values.backup.enabled }}{{ $all = append $all "--backup-dir=/var/lib/etcd/backups" }}{{ end }}
+{{- range $flag, $value := .Values.flags }}
+{{- $all = append $all (printf "--%s=%s" $flag (include "mainstay.text" $value)) }}
 {{- end }}
-{{- end }}
-
-{{/* Not empty until the first installation has succeeded. See hooks.yaml. */}}
-{{- define "mainstay.isFirst" -}}
-{{- $permit := printf "%s-bootstrap" (include "mainstay.name" .) }}
-{{- if not (include "mainstay.exists" .) }}yes{{ end }}
-{{- if (lookup "v1" "ConfigMap" .Release.Namespace $permit).data }}yes{{ end }}
+{{- toJson $all }}
 {{- end }}
 
-{{/* The data of state.yaml before this upgrade, as JSON. */}}
-{{- define "mainstay.before" -}}
-{{- $state := printf "%s-state" (include "mainstay.name" .) }}
-{{- $data := (lookup "v1" "ConfigMap" .Release.Namespace $state).data }}
-{{- and (include "mainstay.exists" .) $data | default dict | toJson }}
+{{/*
+All certificates, as JSON: {SECRET_OF_CA: {SECRET: [SUBJECT, USAGE]}}. The peers have a CA of their
+own, so that no client can act as a member.
+*/}}
+{{- define "mainstay.certificates" -}}
+{{- $name := include "mainstay.name" . }}
+{{- $pods := printf "*.%s" (include "mainstay.domain" .) }}
+{{- $service := print $name ".$(NAMESPACE)" }}
+{{- $names := concat .Values.tls.names (list $pods (print $pods ".cluster.local") "localhost" $name
+  $service (print $service ".svc") (print $service ".svc.cluster.local")) }}
+{{- $server := include "mainstay.secret" (list . "server") }}
+{{- $peer := include "mainstay.secret" (list . "peer") }}
+{{- $leaves := dict $server (list $server (dict "Server" $names)) }}
+{{- range append .Values.tls.clients "root" }}
+{{- $_ := set $leaves (include "mainstay.secret" (list $ (print "client-" .))) (list . "Client") }}
+{{- end }}
+{{- range .Values.tls.gatewayClients }}
+{{- $_ := set $leaves (print $name "-gateway-" .) (list . "Gateway") }}
+{{- end }}
+{{- dict (print $name "-ca") $leaves
+  (print $name "-peer-ca") (dict $peer (list $peer (dict "Peer" $pods))) | toJson }}
+{{- end }}
+
+{{/* What `mainstayctl reconcile` has to bring about, as JSON. */}}
+{{- define "mainstay.plan" -}}
+{{- $plan := dict "members" .Values.members "existing" .Values.existing "archive" .Values.archive.url
+  "root" (include "mainstay.secret" (list . "client-root")) "restore" dict "authorities" dict }}
+{{- range $key, $flag := dict "url" "FROM_ARCHIVE" "at" "AT" "file" "FROM_SNAPSHOT" }}
+{{- with get $.Values.restore $key }}
+{{- $_ := set $plan.restore (print "ETCD_" $flag) (include "mainstay.text" .) }}
+{{- end }}
+{{- end }}
+{{- if eq .Values.tls.source "chart" }}
+{{- $_ := set $plan "authorities" (include "mainstay.certificates" . | fromJson) }}
+{{- end }}
+{{- if .Values.auth.enabled }}
+{{- $root := dict "roles" dict "users" (dict "root" (dict "roles" (list "root"))) }}
+{{- $_ := set $plan "auth" (merge $root (deepCopy .Values.auth)) }}
+{{- end }}
+{{- toJson $plan }}
 {{- end }}
 
 {{/* The start of a pod template, up to its first volumes. Takes (list ROOT COMPONENT). */}}
 {{- define "mainstay.pod" -}}
-{{- $ := first . -}}
+{{- $ := first . }}
+{{- $isAdmin := eq (last .) "admin" }}
+{{- $fields := omit $.Values.pod "annotations" "labels" }}
+{{- if $isAdmin }}
+{{- $_ := set $fields "serviceAccountName" (print (include "mainstay.name" $) "-admin") }}
+{{- end }}
+{{- if eq (last .) "member" }}{{ $_ := set $fields "affinity" $.Values.affinity }}{{ end }}
+{{- $pull := list }}
+{{- range concat $.Values.imagePullSecrets ($.Values.global.imagePullSecrets | default list) }}
+{{- $pull = append $pull (ternary (dict "name" .) . (kindIs "string" .)) }}
+{{- end }}
+{{- $_ := set $fields "imagePullSecrets" $pull -}}
 metadata:
-  labels: {{ include "mainstay.labels" . }}
-  annotations: {{ toJson $.Values.pod.annotations }}
+  labels: {{ merge (include "mainstay.labels" . | fromJson) $.Values.pod.labels | toJson }}
+  {{- $own := ternary (dict "kubectl.kubernetes.io/default-container" "admin") dict $isAdmin }}
+  annotations: {{ merge $own $.Values.pod.annotations | toJson }}
 spec:
-  automountServiceAccountToken: false
+  automountServiceAccountToken: {{ $isAdmin }}
   {{- /* A service named "etcd" would otherwise set variables that begin with ETCD_. */}}
   enableServiceLinks: false
-  imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
-  {{- range $field, $value := omit $.Values.pod "annotations" }}
+  {{- range $field, $value := $fields }}
   {{- if $value }}
   {{ $field }}: {{ toJson $value }}
   {{- end }}
   {{- end }}
   topologySpreadConstraints:
     - topologyKey: kubernetes.io/hostname
-      whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" (eq (last .) "member") }}
+      {{- /* A cordoned node still counts, so its member waits instead of joining another one. */}}
+      {{- $isStrict := and $.Values.spread (eq (last .) "member") }}
+      whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" $isStrict }}
       maxSkew: 1
-      nodeTaintsPolicy: Honor
       labelSelector: {matchLabels: {{ include "mainstay.labels" . }}}
     - topologyKey: topology.kubernetes.io/zone
       whenUnsatisfiable: ScheduleAnyway
@@ -84,19 +132,20 @@ spec:
       labelSelector: {matchLabels: {{ include "mainstay.labels" . }}}
   volumes:
     - {name: tmp, emptyDir: {}}
+    {{- range $.Values.extraVolumes }}
+    - {{ toJson . }}
+    {{- end }}
     - name: root
-      {{- if has (last .) (list "member" "archive-expire") }}
-      emptyDir: {}
+      {{- if ne (last .) "archiver" }}
+      emptyDir: {medium: Memory}
       {{- else }}
       secret:
         secretName: {{ include "mainstay.secret" (list $ "client-root") }}
         defaultMode: 288
-        {{- /* The first hook of an upgrade runs before the chart can replace a deleted secret. */}}
-        optional: {{ and (eq (last .) "hook") (eq $.Values.tls.source "helm") }}
       {{- end }}
     {{- $archive := ternary $.Values.restore $.Values.archive (eq (last .) "member") }}
     - name: archive
-      {{- if and $archive.url (not (has (last .) (list "hook" "admin"))) }}
+      {{- if $archive.url }}
       secret:
         secretName: {{ $archive.secret }}
         items: [{key: archive.key, path: archive.key}]
@@ -107,11 +156,14 @@ spec:
       {{- end }}
 {{- end }}
 
-{{/* What all containers share, up to their first mounts. Takes (list ROOT HOST_OF_ENDPOINT). */}}
+{{/* What all containers share, up to their first mounts. Takes (list ROOT COMPONENT). */}}
 {{- define "mainstay.container" -}}
 {{- $ := first . }}
-{{- $service := printf "%s.%s.svc" (include "mainstay.name" $) $.Release.Namespace -}}
-image: {{ quote $.Values.image }}
+{{- $image := $.Values.image }}
+{{- with $.Values.global.imageRegistry }}
+{{- $image = print . "/" (regexReplaceAll "^(localhost|[^/]*[.:][^/]*)/" $image "") }}
+{{- end -}}
+image: {{ quote $image }}
 imagePullPolicy: IfNotPresent
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -120,29 +172,26 @@ securityContext:
   capabilities: {drop: [ALL]}
 env:
   - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-  {{- /* The list is not in the pod itself, so scaling restarts no member. */}}
-  - name: MEMBERS
-    valueFrom: {configMapKeyRef: {name: {{ include "mainstay.name" $ }}-state, key: members}}
+  - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+  - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+  {{- if ne (last .) "member" }}
   - name: ETCDCTL_ENDPOINTS
-    value: https://{{ last . | default $service }}:2379
+    value: {{ include "mainstay.scheme" $ }}://{{ include "mainstay.name" $ }}.$(NAMESPACE).svc:{{ $.Values.service.port }}
+  {{- with and $.Values.tls.plainClients (dig "users" "root" "passwordSecret" "" $.Values.auth) }}
+  - {name: ETCDCTL_USER, value: root}
+  - {name: ETCDCTL_PASSWORD, valueFrom: {secretKeyRef: {name: {{ . }}, key: password}}}
+  {{- end }}
   - {name: ETCDCTL_CACERT, value: /etc/mainstay/root/ca.crt}
   - {name: ETCDCTL_CERT, value: /etc/mainstay/root/tls.crt}
   - {name: ETCDCTL_KEY, value: /etc/mainstay/root/tls.key}
+  {{- end }}
   - {name: MAINSTAY_SUPERVISOR, value: helm}
   - {name: MAINSTAY_ARCHIVE_KEY_FILE, value: /etc/mainstay/archive/archive.key}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}
-  - {name: root, mountPath: /etc/mainstay/root, readOnly: true}
+  - {name: root, mountPath: /etc/mainstay/root}
+  {{- range $.Values.extraVolumeMounts }}
+  - {{ toJson . }}
+  {{- end }}
   - {name: archive, mountPath: /etc/mainstay/archive, readOnly: true}
-{{- end }}
-
-{{/* The pod template of a job that runs mainstayctl. Takes (list ROOT ARGUMENT...). */}}
-{{- define "mainstay.hook" -}}
-{{ include "mainstay.pod" (list (first .) "hook") }}
-  restartPolicy: Never
-  containers:
-    - name: mainstayctl
-      command: {{ prepend (rest .) "mainstayctl" | toJson }}
-      resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 128Mi}}
-      {{- include "mainstay.container" (list (first .) "") | nindent 6 }}
 {{- end }}

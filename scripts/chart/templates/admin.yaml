@@ -1,16 +1,76 @@
-{{- /* The place for `kubectl exec`, so that no member needs the key of root. */}}
+{{- /* The controller (docs/design/chart.md). Its pod is also the place for `kubectl exec`. */}}
 {{- $name := include "mainstay.name" . }}
-{{- $labels := include "mainstay.labels" (list . "admin") }}
+{{- $metadata := include "mainstay.metadata" (list . "admin" "-admin") }}
+{{- $pods := list }}{{ $claims := list }}{{ $secrets := list }}
+{{- range until 7 }}
+{{- $pods = append $pods (printf "%s-%d" $name .) }}
+{{- $claims = append $claims (printf "data-%s-%d" $name .) }}
+{{- end }}
+{{- $plan := include "mainstay.plan" . | fromJson }}
+{{- range $ca, $leaves := $plan.authorities }}
+{{- $secrets = concat $secrets (list $ca) (keys $leaves | sortAlpha) }}
+{{- end }}
+{{- $readable := list $plan.root }}
+{{- range .Values.auth.users }}{{ $readable = append $readable .passwordSecret }}{{ end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- set (fromJson $metadata) "annotations" .Values.admin.accountAnnotations | toYaml | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ $metadata }}
+rules:
+  {{- $rules := list
+    (list "apps" "statefulsets" "get" (list $name))
+    (list "apps" "statefulsets/scale" "patch" (list $name))
+    (list "policy" "poddisruptionbudgets" "get" (list $name))
+    (list "" "pods" "get, delete" $pods)
+    (list "" "pods/eviction" "create" $pods)
+    (list "" "persistentvolumeclaims" "get" $claims)
+    (list "" "configmaps" "get, update" (list (print $name "-members")))
+    (list "" "secrets" "get" (compact $readable))
+    (list "" "secrets" "get, update" $secrets) }}
+  {{- range $rules }}
+  {{- if last . }}
+  - apiGroups: [{{ index . 0 | quote }}]
+    resources: [{{ index . 1 }}]
+    verbs: [{{ index . 2 }}]
+    resourceNames: {{ last . | toJson }}
+  {{- end }}
+  {{- end }}
+  # Kubernetes cannot limit this verb to names.
+  - {apiGroups: [""], resources: [configmaps{{ if $secrets }}, secrets{{ end }}], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-admin}
+subjects: [{kind: ServiceAccount, name: {{ $name }}-admin}]
+---
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: {{ $name }}-admin, labels: {{ $labels }}}
+metadata: {{ $metadata }}
 spec:
-  selector: {matchLabels: {{ $labels }}}
+  selector: {matchLabels: {{ include "mainstay.labels" (list . "admin") }}}
+  # The pod is ready when the cluster matches its values, and a restore may take long.
+  progressDeadlineSeconds: 3600
   template:
     {{- include "mainstay.pod" (list . "admin") | nindent 4 }}
+      # With a wrong image or flag, the controller never starts, and so it replaces no member.
+      initContainers:
+        - name: check-flags
+          command: [mainstay, check-config, --name=check]
+          args: {{ include "mainstay.flags" . }}
+          resources: {{ toJson .Values.admin.resources }}
+          {{- include "mainstay.container" (list . "member") | nindent 10 }}
       containers:
         - name: admin
-          # The image has no `sleep`. An idle balancer on localhost keeps the pod running.
-          command: [mainstay, gateway, start]
-          resources: {requests: {cpu: 1m, memory: 16Mi}, limits: {memory: 512Mi}}
-          {{- include "mainstay.container" (list . "") | nindent 10 }}
+          command: [mainstayctl, reconcile, --statefulset={{ $name }}]
+          args: [--checksum={{ include "mainstay.checksum" . }}]
+          {{- if .Values.archive.url }}
+          envFrom: [{secretRef: {name: {{ .Values.archive.secret }}}}]
+          {{- end }}
+          readinessProbe: {httpGet: {path: /readyz, port: 2381}, periodSeconds: 2, failureThreshold: 1}
+          resources: {{ toJson .Values.admin.resources }}
+          {{- include "mainstay.container" (list . "admin") | nindent 10 }}

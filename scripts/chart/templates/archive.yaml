@@ -1,11 +1,10 @@
 {{- if .Values.archive.url }}
-{{- $name := include "mainstay.name" . }}
 {{- $archive := .Values.archive }}
-{{- $container := include "mainstay.container" (list . "") }}
+{{- $container := include "mainstay.container" (list . "archiver") }}
 {{- $labels := include "mainstay.labels" (list . "archiver") }}
 apiVersion: apps/v1
 kind: Deployment
-metadata: {name: {{ $name }}-archiver, labels: {{ $labels }}}
+metadata: {{ include "mainstay.metadata" (list . "archiver" "-archiver") }}
 spec:
   # One archiver writes, and the other one takes over if its node fails.
   replicas: 2
@@ -23,36 +22,11 @@ spec:
           resources: {{ toJson $archive.resources }}
           {{- $container | nindent 10 }}
 
-{{- /* An archive begins only at a new URL, or if the last attempt has failed. */}}
-{{- $begins := ne $archive.url (get (include "mainstay.before" . | fromJson) "archive.url") }}
-{{- $job := printf "%s-archive-init-" $name }}
-{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items }}
-{{- $begins = or $begins (and (hasPrefix $job .metadata.name) (not .status.succeeded)) }}
-{{- end }}
-{{- if or $begins (include "mainstay.isFirst" .) }}
----
-apiVersion: batch/v1
-kind: Job
-metadata: {name: {{ $job }}{{ .Release.Revision }}, labels: {{ $labels }}}
-spec:
-  # The cluster may still be restoring.
-  backoffLimit: 300
-  template:
-    {{- include "mainstay.pod" (list . "archive-init") | nindent 4 }}
-      restartPolicy: OnFailure
-      containers:
-        - name: init
-          command: [mainstayctl, archive, init, "--to={{ $archive.url }}"]
-          envFrom: [{secretRef: {name: {{ $archive.secret }}}}]
-          resources: {{ toJson $archive.resources }}
-          {{- $container | nindent 10 }}
-{{- end }}
-
 {{- if $archive.expireSecret }}
 ---
 apiVersion: batch/v1
 kind: CronJob
-metadata: {name: {{ $name }}-archive-expire, labels: {{ $labels }}}
+metadata: {{ include "mainstay.metadata" (list . "archiver" "-archive-expire") }}
 spec:
   schedule: "17 3 * * *"
   concurrencyPolicy: Forbid

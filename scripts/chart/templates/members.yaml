@@ -3,10 +3,15 @@
 {{- $host := printf "$(POD).%s" (include "mainstay.domain" .) }}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata: {name: {{ $name }}, labels: {{ $labels }}}
+metadata:
+  {{- include "mainstay.metadata" (list . "member" "") | fromJson | toYaml | nindent 2 }}
+  annotations:
+    mainstay/plan: {{ include "mainstay.plan" . | quote }}
+    mainstay/checksum: {{ include "mainstay.checksum" . | quote }}
 spec:
   serviceName: {{ $name }}-peers
-  replicas: {{ .Values.members }}
+  # The controller sets `replicas` and replaces the pods, because only it knows the quorum.
+  updateStrategy: {type: OnDelete}
   # No member becomes ready before a majority runs.
   podManagementPolicy: Parallel
   selector: {matchLabels: {{ $labels }}}
@@ -17,36 +22,36 @@ spec:
           secret: {secretName: {{ include "mainstay.secret" (list $ .) }}, defaultMode: 288}
         {{- end }}
         - {name: revoked, configMap: {name: {{ $name }}-revoked}}
+        {{- with .Values.backup.claim }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ . }}}}
+        {{- end }}
       containers:
         - name: mainstay
           command:
             - mainstay
             - --name=$(POD)
-            - --data-dir=/var/lib/etcd/data
-            - --join
-            - --initial-cluster=$(MEMBERS)
+            - --failure-domain=$(NODE)
+            - --initial-cluster-state=unanimous
             - --max-learners=6
-            - --listen-client-urls=https://0.0.0.0:2379
+            - --listen-client-urls={{ include "mainstay.scheme" . }}://0.0.0.0:2379
             - --listen-peer-urls=https://0.0.0.0:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            - --advertise-client-urls=https://{{ $host }}:2379
+            - --advertise-client-urls={{ include "mainstay.scheme" . }}://{{ $host }}:2379
             - --initial-advertise-peer-urls=https://{{ $host }}:2380
             {{- range $prefix, $folder := dict "" "server" "peer-" "peer" }}
+            {{- if or $prefix (not $.Values.tls.plainClients) }}
             - --{{ $prefix }}client-cert-auth
             - --{{ $prefix }}trusted-ca-file=/etc/mainstay/{{ $folder }}/ca.crt
             - --{{ $prefix }}cert-file=/etc/mainstay/{{ $folder }}/tls.crt
             - --{{ $prefix }}key-file=/etc/mainstay/{{ $folder }}/tls.key
+            - --{{ default "client-" $prefix }}crl-file=/etc/mainstay/revoked/serials
             {{- end }}
-            - --client-crl-file=/etc/mainstay/revoked/serials
-            - --peer-crl-file=/etc/mainstay/revoked/serials
+            {{- end }}
             # DNS learns a pod's new address late, and only members have certificates of this CA.
             - --peer-skip-client-san-verification
-            {{- range $flag, $value := .Values.flags }}
-            - {{ printf "--%s=%s" $flag (include "mainstay.text" $value) | quote }}
-            {{- end }}
+          args: {{ include "mainstay.flags" . }}
           envFrom:
-            - configMapRef: {name: {{ $name }}-bootstrap, optional: true}
-            - configMapRef: {name: {{ $name }}-recovery, optional: true}
+            # The list of members is not in the pod itself, so scaling restarts none of them.
+            - configMapRef: {name: {{ $name }}-members}
             {{- with .Values.restore.secret }}
             - secretRef: {name: {{ . }}, optional: true}
             {{- end }}
@@ -59,7 +64,7 @@ spec:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 10
-            failureThreshold: {{ if .Values.restore.url }}43200{{ else }}300{{ end }}
+            failureThreshold: {{ if or .Values.restore.url .Values.restore.file }}43200{{ else }}300{{ end }}
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 10
@@ -69,23 +74,30 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 10
           resources: {{ toJson .Values.resources }}
-          {{- include "mainstay.container" (list . "localhost") | nindent 10 }}
+          {{- include "mainstay.container" (list . "member") | nindent 10 }}
             - {name: data, mountPath: /var/lib/etcd}
+            {{- if or .Values.backup.claim .Values.backup.size }}
+            - {name: backups, mountPath: /var/lib/etcd/backups}
+            {{- end }}
             - {name: server, mountPath: /etc/mainstay/server, readOnly: true}
             - {name: peer, mountPath: /etc/mainstay/peer, readOnly: true}
             - {name: revoked, mountPath: /etc/mainstay/revoked, readOnly: true}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    {{- range $volume, $it := dict "data" .Values.storage "backups" .Values.backup }}
+    {{- if $it.size }}
+    - metadata: {name: {{ $volume }}}
       spec:
         accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: {{ .Values.storage.size }}}}
-        {{- with .Values.storage.className }}
+        resources: {requests: {storage: {{ $it.size }}}}
+        {{- with $it.className | default $.Values.global.storageClass }}
         storageClassName: {{ . }}
         {{- end }}
+    {{- end }}
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: {{ $name }}-peers, labels: {{ $labels }}}
+metadata: {{ include "mainstay.metadata" (list . "member" "-peers") }}
 spec:
   clusterIP: None
   # The members must find each other before any of them is ready.
@@ -95,19 +107,23 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: {{ $name }}, labels: {{ $labels }}}
+metadata:
+  {{- merge (include "mainstay.metadata" (list . "member" "") | fromJson)
+    (pick .Values.service "labels" "annotations") | toYaml | nindent 2 }}
 spec:
+  {{- omit .Values.service "labels" "annotations" "port" "nodePort" | toYaml | nindent 2 }}
   selector: {{ $labels }}
-  ports: [{name: client, port: 2379}]
+  ports:
+    - {{ merge (dict "name" "client" "targetPort" 2379) (pick .Values.service "port" "nodePort") | toJson }}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: {{ $name }}-revoked, labels: {{ $labels }}}
+metadata: {{ include "mainstay.metadata" (list . "member" "-revoked") }}
 data: {serials: {{ prepend (default list .Values.tls.revoked) "revoked:" | join " " | quote }}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: {{ $name }}, labels: {{ $labels }}}
+metadata: {{ include "mainstay.metadata" (list . "member" "") }}
 spec:
   maxUnavailable: 1
   selector: {matchLabels: {{ $labels }}}
@@ -115,7 +131,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {name: {{ $name }}, labels: {{ $labels }}}
+metadata: {{ include "mainstay.metadata" (list . "member" "") }}
 spec:
   podSelector: {matchLabels: {{ $labels }}}
   ingress:

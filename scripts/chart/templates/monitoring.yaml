@@ -8,7 +8,7 @@
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata: {name: {{ $name }}-{{ $component }}, labels: {{ toJson $labels }}}
+metadata: {name: {{ $name }}-{{ $component }}, namespace: {{ quote $.Release.Namespace }}, labels: {{ toJson $labels }}}
 spec:
   selector: {matchLabels: {{ include "mainstay.labels" (list $ $component) }}}
   podMetricsEndpoints:
@@ -30,13 +30,14 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata: {name: {{ $name }}, labels: {{ toJson $labels }}}
+metadata: {name: {{ $name }}, namespace: {{ quote $.Release.Namespace }}, labels: {{ toJson $labels }}}
 spec: {{- toYaml $rules | nindent 2 }}
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-dashboard
+  namespace: {{ quote .Release.Namespace }}
   labels: {{ merge (dict "grafana_dashboard" "1") $labels | toJson }}
 data:
   mainstay.json: {{ .Files.Get "files/dashboard.json" | quote }}

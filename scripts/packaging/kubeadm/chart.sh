@@ -1,17 +1,43 @@
-# The step `chart` of scripts/long/kubeadm-check. The release is called mainstay, and is in
-# $namespace.
+# The steps `chart` and `rendered` of scripts/long/kubeadm-check. The release is called mainstay,
+# and is in $namespace.
 
 . "$repository/jepsen/harness/s3.sh"
 chart=$repository/scripts/chart namespace=store
 
 kn() { k -n $namespace "$@"; }
 hn() { on 1 helm -n $namespace "$@"; }
-change() { hn upgrade mainstay "$chart" --reuse-values "$@"; }
+# submit FLAG…: adds to the values, and hands them to Helm or kubectl. It does not wait.
+submit() {
+    values+=("$@")
+    if [ "$tool" = helm ]; then
+        hn upgrade --install mainstay "$chart" "${values[@]}"
+    else
+        hn template mainstay "$chart" "${values[@]}" | k apply -f -
+    fi
+}
+# roll_back: undoes the last `submit --set VALUE`.
+roll_back() {
+    values=("${values[@]:0:${#values[@]}-2}")
+    if [ "$tool" = helm ]; then hn rollback mainstay; else submit; fi
+}
+settle() {
+    kn rollout status deployment/mainstay-admin --timeout 300s || {
+        kn get pods
+        admin_log
+        false
+    }
+}
+admin_log() { kn logs -l app.kubernetes.io/component=admin --all-containers --ignore-errors 2>&1; }
+# change FLAG…: makes a change, kills the controller in the middle of it, and repeats it.
+change() {
+    submit "$@" || return
+    sleep $((4 + RANDOM % 8))
+    on 1 pkill -KILL -f '^mainstayctl reconcile'
+    submit && settle
+}
 in_pod() { kn exec deployment/mainstay-admin -- mainstayctl "$@"; }
 pod_ids() { kn get pods "$@" -o 'jsonpath={.items[*].metadata.uid}'; }
-certificates() {
-    kn get secrets -l app.kubernetes.io/name=mainstay -o 'jsonpath={..data}' | md5sum
-}
+certificates() { kn get secrets mainstay-{ca,peer-ca,server,peer} -o 'jsonpath={..data}' | md5sum; }
 lose() {
     local n
     kn delete $(for n; do echo {pvc/data-,pod/}mainstay-$n; done) --wait=false
@@ -52,7 +78,7 @@ survives() {
     say "$1: $(writes | grep -c ^ack) writes and $(writes | grep -c ^failed) failures so far"
 }
 new_namespace() {
-    namespace=$1
+    namespace=$1 values=(--set "image=$image")
     must "a namespace" k create namespace "$1"
     must "the strictest policy" k label namespace "$1" pod-security.kubernetes.io/enforce=restricted
     must "the archive's secret" kn create secret generic archive --from-file=archive.key \
@@ -61,7 +87,7 @@ new_namespace() {
 }
 offer_volumes() {
     local name
-    for name in volume{1..30}; do
+    for name in volume{1..60}; do
         mkdir "$dir/node1/var/lib/$name"
         jq -n --arg name $name \
             '{kind: "PersistentVolume", apiVersion: "v1", metadata: {$name}, spec: {
@@ -75,63 +101,67 @@ prepare_workloads() {
     ! on 1 systemctl is-active dns >/dev/null || return 0
     on 1 systemd-run --unit=dns env KUBECONFIG=/etc/kubernetes/admin.conf PYTHONPATH="$PYTHONPATH" \
         python3 -B "$here/dns.py"
+    # There is no kube-proxy, so a balancer serves the API at the address of its Service.
+    on 1 ip address add 10.96.0.1/32 dev lo
+    on 1 systemd-run --unit=api mainstay gateway start --listen-addr=10.96.0.1:443 \
+        --endpoints=10.78.0.1:6443
     must "the volumes" offer_volumes
 }
 
-# The first pod's process is frozen, so only the two new pods could form a cluster. Without its
-# hooks, Helm creates them at once.
+signal() { on 1 pkill "-$1" -f "^mainstay --name=mainstay-$2"; }
+# Without a quorum, no further pod may start.
 grow_without_first_pod() {
-    on 1 pkill -STOP -f '^mainstay --name=mainstay-0' && change --set members=3 --no-hooks || return
+    signal STOP 0 && submit --set members=3 || return
     sleep 25
-    like "a blank pod waits" 'no quorum' "$(kn logs mainstay-2)"
-    same "no blank pod serves" "" "$(for n in 1 2; do kn logs mainstay-$n; done |
-        grep 'ready to serve')"
-    on 1 pkill -KILL -f '^mainstay --name=mainstay-0'
-    change
+    ! kn get pod mainstay-2 && signal KILL 0 && settle
 }
-grow_while_first_pod_is_down() {
-    on 1 pkill -STOP -f '^mainstay --name=mainstay-0' || return
-    (
-        sleep 20
-        on 1 pkill -KILL -f '^mainstay --name=mainstay-0'
-    ) &
-    change --set members=3 --wait
+roll_back_with_member_down() {
+    local pods
+    submit --set flags.log-level=info && settle || return
+    pods=$(pod_ids mainstay-{1,2})
+    # The quota keeps the pod from coming back.
+    kn create quota stuck --hard persistentvolumeclaims=2 && lose 0 && roll_back || return
+    until_true 90 eval 'admin_log | grep "not healthy voters"' && sleep 15 || return
+    [ "$pods" = "$(pod_ids mainstay-{1,2})" ] && kn delete quota stuck && settle &&
+        [ "$pods" != "$(pod_ids mainstay-{1,2})" ]
+}
+misspell_a_flag() {
+    submit --set flags.qouta=1 && until_true 90 eval 'kn get pods | grep -E "Init:(Err|Crash)"' &&
+        roll_back && settle
 }
 # follow_helm_page TITLE: runs the commands of a section of docs/helm.md.
 follow_helm_page() {
-    on 1 env -C "$repository" bash -exc "$(awk -v title="## $1" '/^#/ { inside = $0 == title }
-        /```$/ { code = 0 } inside && code; /```sh$/ { code = 1 }' "$repository/docs/helm.md" | grep . || echo false)"
+    on 1 env -C "$dir" bash -exc "$(awk -v title="## $1" '/^#/ { inside = $0 == title }
+        /```$/ { code = 0 } inside && code; /```sh$/ { code = 1 }' "$repository/docs/helm.md" |
+        sed "s/recover /&--yes /" | grep . || echo false)"
 }
 
 revoke_a_client() {
     local file serial pods
     local call=(on 1 "$etcdctl" --endpoints mainstay.store.svc:2379 --cacert "$dir/ca.crt"
         --cert "$dir/shop.crt" --key "$dir/shop.key" get a)
-    must "a client" change --set 'tls.clients={shop}' --wait
+    must "a client" change --set 'tls.clients={shop},auth.users.shop.roles={shop}' \
+        --set auth.roles.shop./shop/=read
     for file in crt key; do
         kn get secret mainstay-client-shop -o "jsonpath={.data.tls\\.$file}" |
             base64 -d >"$dir/shop.$file"
     done
     like "its certificate is accepted" 'permission denied' "$("${call[@]}" 2>&1)"
+    must "it has its prefix" "${call[@]:0:${#call[@]}-1}" /shop/a
     serial=$(openssl x509 -in "$dir/shop.crt" -noout -serial) pods=$(pod_ids mainstay-{0,1,2})
-    must "a revocation" change --set-string "tls.revoked={${serial#*=}}" --wait
+    must "a revocation" change --set-string "tls.revoked={${serial#*=}}"
     must "the certificate is rejected" until_true 180 eval '[[ $("${call[@]}" 2>&1) != *denied* ]]'
     like "a member says why" 'serial .* revoked' "$(for n in 0 1 2; do kn logs mainstay-$n; done)"
     same "a revocation restarts no member" "$pods" "$(pod_ids mainstay-{0,1,2})"
 }
 
-step_chart() {
-    local file before pods lost_at install=(install mainstay "$chart" --set "image=$image" --wait)
-    NO_SKIP=1 needs "the chart" helm minio mc || return
-    prepare_workloads
-    s3_through="nsenter --net --target $(first_process 1)"
-    start_s3 http://10.78.0.1:9000
-    s3_user writer PutObject
-    must "a key" on 1 mainstayctl archive keygen archive.key
+# everyday FLAG…: installs the chart, and makes the changes that must work with each tool.
+everyday() {
+    local file before pods
     new_namespace store
-    must "the installation" hn "${install[@]}" --set auth.enabled=true,networkPolicy.enabled=true
-    like "authentication is on" 'Status: true' "$(in_pod auth status)"
-    like "nobody may bootstrap any more" NotFound "$(kn get configmap mainstay-bootstrap 2>&1)"
+    must "the installation" change "$@"
+    same "the settings cause no warning" "" "$(kn logs mainstay-0 | grep '"warn".*"config/')"
+    on 1 rm -f /var/log/writer.log
     for file in ca.crt tls.crt tls.key; do
         kn get secret mainstay-client-root -o "jsonpath={.data.${file/./\\.}}" |
             base64 -d >"$dir/$file"
@@ -139,64 +169,90 @@ step_chart() {
     on 1 systemd-run --unit=writer bash -c "$(declare -f write_for_ever)"'; write_for_ever "$@"' - \
         "$etcdctl" --endpoints mainstay.store.svc:2379 --cacert "$dir/ca.crt" \
         --cert "$dir/tls.crt" --key "$dir/tls.key"
-    revoke_a_client
-    before=$(certificates)
-
-    survives "the archive" 3 change --wait \
-        --set archive.url=s3://backups/old,archive.secret=archive,archive.expireSecret=archive
+    before=$(certificates) pods=$(pod_ids mainstay-{0,1,2})
+    survives "no change" 3 change
+    survives "a misspelt flag" 3 misspell_a_flag
+    survives "3 → 5" 5 change --set members=5
+    survives "5 → 3" 3 change --set members=3
+    same "none of that restarts a member" "$pods" "$(pod_ids mainstay-{0,1,2})"
+    survives "3 → 1" 1 change --set members=1
+    survives "1 → 3 on the old volumes" 3 change --set members=3
     survives "the first pod loses its volume" 3 eval 'lose 0 && sleep 10'
     like "doctor advises kubectl" 'was repaired.*kubectl logs' "$(in_pod doctor -w json 2>&1)"
-    survives "all pods restart at once" 3 kn delete pod mainstay-{0,1,2}
-    pods=$(pod_ids mainstay-{0,1,2})
-    survives "3 → 5" 5 change --set members=5 --wait
-    survives "5 → 3" 3 change --set members=3
-    survives "3 → 5 on the old volumes" 5 change --set members=5
-    survives "a rollback to 3" 3 hn rollback mainstay
-    same "scaling restarts no member" "$pods" "$(pod_ids mainstay-{0,1,2})"
-    survives "3 → 1" 1 change --set members=1
-    survives "1 → 3 while the first pod is down" 3 grow_while_first_pod_is_down
+    like "doctor sees the one node" '3 of 3 voters run on node1' "$(in_pod doctor 2>&1)"
+    survives "all pods restart at once" 3 eval 'kn delete pods --all && settle'
+    survives "a rollback with a member down" 3 roll_back_with_member_down
+    same "the certificates have stayed" "$before" "$(certificates)"
+}
+# restore_a_file: loses all volumes, and follows the manual.
+restore_a_file() {
+    on 1 systemctl stop writer
+    must "a backup" follow_helm_page "Save a file"
+    must "all pods lose their volumes" lose 0 1 2
+    must "three blank pods wait" until_true 120 eval 'admin_log | grep "Blank pods wait" &&
+        [ "$(kn get pods mainstay-{0,1,2} | grep -c "0/1 *Running")" = 3 ]'
+    sleep 10
+    same "they form no cluster" 3 "$(kn get pods mainstay-{0,1,2} | grep -c 0/1)"
+    must "a new beginning" follow_helm_page "Begin again"
+    must "the restore's values" submit --set restore.file=/tmp/backup.db,archive.url= "$@"
+    must "the file" follow_helm_page "Restore a file"
+    must "the restore" change
+    must "three restored voters" until_true 60 has_voters 3
+    same "the restore has all writes" "" "$(missing_writes)"
+    like "the revision has moved on" '"revision":[1-9]0000' "$(in_pod get any -w json)"
+    say "a file is restored"
+}
+prepare_chart() {
+    NO_SKIP=1 needs "the chart" helm minio mc || return
+    prepare_workloads
+    [ -z "${s3_pid:-}" ] || return 0
+    s3_through="nsenter --net --target $(first_process 1)"
+    start_s3 http://10.78.0.1:9000
+    s3_user writer PutObject
+    must "a key" on 1 mainstayctl archive keygen archive.key
+}
+
+step_rendered() {
+    local tool=kubectl
+    prepare_chart && everyday || return
     survives "3 → 1 again" 1 change --set members=1
     must "the old volumes go" kn delete pvc data-mainstay-{1,2}
-    survives "1 → 3 with two blank pods first" 3 grow_without_first_pod
-    must "a new tag" on 1 ctr -n k8s.io images tag "$image" "$image.new"
-    survives "a new image" 3 change --set "image=$image.new" --wait
-    like "all members have it" "^($image.new ?){3}$" \
-        "$(kn get pods mainstay-{0,1,2} -o 'jsonpath={.items[*].spec.containers[0].image}')"
-    same "the certificates have stayed" "$before" "$(certificates)"
+    survives "1 → 3 while the first pod hangs" 3 grow_without_first_pod
+    # A recovered cluster may lose the last writes, so the client pauses.
+    on 1 pkill -STOP -f '^bash -c write_for_ever'
+    must "two pods lose their volumes" eval 'sleep 2 && lose 1 2 && sleep 20'
+    must "the runbook" follow_helm_page "If the quorum is lost"
+    survives "a recovered cluster" 3 on 1 pkill -CONT -f '^bash -c write_for_ever'
+    must "a password" kn create secret generic root --from-literal password=secret
+    restore_a_file --set tls.plainClients=true,auth.enabled=true,auth.users.root.passwordSecret=root
+    must "a client without TLS" on 1 "$etcdctl" --endpoints mainstay.store.svc:2379 \
+        --user root:secret user get root
+    must "the deletion" k delete namespace store
+}
+step_chart() {
+    local tool=helm
+    prepare_chart && everyday --set auth.enabled=true,networkPolicy.enabled=true \
+        --set archive.url=s3://backups/old,archive.secret=archive,archive.expireSecret=archive ||
+        return
+    revoke_a_client
     must "the expiry starts" kn create job expire --from=cronjob/mainstay-archive-expire
     must "the expiry succeeds" kn wait --for condition=complete job/expire --timeout 120s
-
-    # A forced cluster may lose the last writes, so the client pauses.
-    on 1 pkill -STOP -f '^bash -c write_for_ever'
-    sleep 2
-    must "two pods lose their volumes" lose 1 2
-    must "the runbook" follow_helm_page "If the quorum is lost"
-    survives "a forced cluster" 3 on 1 pkill -CONT -f '^bash -c write_for_ever'
     must "helm uninstall" hn uninstall mainstay --wait
-    survives "an installation on the old volumes" 3 hn "${install[@]}" \
-        --set archive.url=s3://backups/later,archive.secret=archive
+    survives "a smaller installation on the old volumes" 1 change --set members=1
+    survives "1 → 3, and Helm waits" 3 submit --set members=3 --wait
+    unset 'values[-1]'
+    on 1 systemctl stop writer
+    soon "the archive is level" ' 0 revisions' in_pod archive status --from s3://backups/old
+    restore_a_file
 
-    sleep 15
-    lost_at=$EPOCHSECONDS
-    on 1 pkill -STOP -f '^mainstayctl archive run'
-    must "all pods lose their volumes" lose 0 1 2
     new_namespace restored
-    must "the restore" hn "${install[@]}" \
-        --set restore.url=s3://backups/later,restore.secret=archive \
+    must "the old values elsewhere" submit --set archive.url=s3://backups/old,archive.secret=archive
+    soon "the archive prevents an empty start" 'has the data of a cluster' admin_log
+    must "a clean start" k delete namespace restored
+    new_namespace restored
+    must "the restore" change --set restore.url=s3://backups/old,restore.secret=archive \
         --set archive.url=s3://backups/new,archive.secret=archive
     must "three restored voters" has_voters 3
-    same "the restore lacks at most two seconds" "" "$(missing_writes $((lost_at - 1)))"
-    like "the revision has moved on" '"revision":1000' "$(in_pod get any -w json)"
-    soon "the new archive is level" ' 0 revisions' kn exec deployment/mainstay-archiver -- \
-        mainstayctl archive status --from s3://backups/new
-    same "three blank pods form no cluster" "3 running, 0 ready" \
-        "$(k -n store get pods mainstay-{0,1,2} |
-            awk '/Running/ { running++ } /1\/1/ { ready++ } END { print running " running, " ready + 0 " ready" }')"
-    must "an earlier restore point" hn install early "$chart" --set "image=$image,members=1" \
-        --set restore.url=s3://backups/old,restore.secret=archive,restore.at=200
-    like "it has that revision" '"revision":1000000200' \
-        "$(kn exec deployment/early-admin -- mainstayctl get a -w json)"
-    on 1 systemctl stop writer
-    kill "$s3_pid"
-    must "the deletion" k delete namespace store restored --wait=false
+    same "the archive has all writes" "" "$(missing_writes)"
+    must "the deletion" k delete namespace store restored
 }

@@ -37,6 +37,8 @@ pub enum Rejection {
     Learner,
     /// Authentication is off, so nobody needs to log in.
     AuthenticationOff,
+    /// The user does not exist, or has another password.
+    WrongPassword,
     /// A user with this name exists already.
     UserExists,
     /// A role with this name exists already.
@@ -61,6 +63,7 @@ impl Rejection {
             "too many operations in txn request" => Self::TooManyOperations,
             "too many requests" => Self::TooManyRequests,
             "no leader" => Self::NoLeader,
+            "authentication failed, invalid user ID or password" => Self::WrongPassword,
             "rpc not supported for learner" => Self::Learner,
             "authentication is not enabled" => Self::AuthenticationOff,
             "user name already exists" => Self::UserExists,

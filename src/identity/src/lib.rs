@@ -26,6 +26,7 @@ mod classify;
 mod decide;
 mod grant;
 mod history;
+pub mod pods;
 mod recover;
 mod report;
 pub mod switch;

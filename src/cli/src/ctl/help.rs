@@ -7,7 +7,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Keys", "get put del txn watch lease lock elect"),
     ("History", "history diff undelete du"),
     ("Health", "doctor recover top endpoint alarm check"),
-    ("Cluster", "setup member move-leader upgrade downgrade compaction defrag"),
+    ("Cluster", "setup member move-leader upgrade downgrade compaction defrag reconcile"),
     ("Backup", "snapshot archive make-mirror"),
     ("Access", "auth user role"),
     ("Migration", "switch"),

@@ -95,6 +95,7 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
         Some(("hashkv", sub_matches)) => hashkv::run(disk, sub_matches),
         Some(("snapshot", group)) => match group.subcommand() {
             Some(("status", sub_matches)) => snapshot::run_status(disk, sub_matches),
+            Some(("copy", sub_matches)) => snapshot::run_copy(runtime, sub_matches),
             Some(("export", sub_matches)) => snapshot::run_export(runtime, sub_matches),
             Some(("restore", sub_matches)) => snapshot::run_restore(runtime, sub_matches),
             _ => Ok(help_of(&definition, ["snapshot"])),

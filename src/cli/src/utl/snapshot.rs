@@ -1,6 +1,7 @@
-//! `snapshot status`, `snapshot export` and `snapshot restore`.
+//! `snapshot status`, `snapshot copy`, `snapshot export` and `snapshot restore`.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
@@ -29,6 +30,11 @@ pub(super) fn definition() -> Command {
         .about("Looks at backups, and makes data directories of them")
         .infer_subcommands(true)
         .subcommand(Command::new("status").about("Prints the statistics of a backup").arg(file()))
+        .subcommand(
+            Command::new("copy")
+                .about("Copies a backup and verifies it; - is standard input or output")
+                .arg(file().num_args(2).required(true).value_names(["FROM", "TO"])),
+        )
         .subcommand(
             Command::new("export")
                 .about("Saves a stopped member's data as a backup, which etcd can restore too")
@@ -81,6 +87,37 @@ pub(super) fn run_status(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u
     // healthy.
     image.check_hash().map_err(failed)?;
     shown(&Status(status(&image).map_err(failed)?), matches)
+}
+
+/// Gets a backup into or out of a container, whose image has neither `cat` nor `tar`.
+pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
+    let (from, to, disk) = (paths[0].as_path(), paths[1].as_path(), &*runtime.disk());
+    let verify = |path: &Path| match open(disk, path)? {
+        image if image.has_hash() => image.check_hash().map_err(failed),
+        _ => Err(failed("the backup is incomplete, or is not from `snapshot save`")),
+    };
+    let mut source: Box<dyn io::Read> = if from == Path::new("-") {
+        Box::new(io::stdin())
+    } else if let Ok(names) = disk.list(from) {
+        return Err(failed(format!("name one file of this directory:\n{}", names.join("\n"))));
+    } else {
+        verify(from)?;
+        Box::new(std::fs::File::open(from).map_err(failed)?)
+    };
+    if to == Path::new("-") {
+        return io::copy(&mut source, &mut io::stdout()).map(|_| Vec::new()).map_err(failed);
+    }
+    let (to, unfinished) = (std::path::absolute(to).map_err(failed)?, Unfinished::new(runtime)?);
+    let dir = to.parent().unwrap_or(&to);
+    let mut part = tempfile::NamedTempFile::new_in(dir).map_err(failed)?;
+    let name = part.path().to_owned();
+    unfinished.hold().add(move || std::fs::remove_file(&name));
+    io::copy(&mut source, &mut part).and_then(|_| part.as_file().sync_all()).map_err(failed)?;
+    verify(part.path())?;
+    part.persist(&to).map_err(failed)?;
+    unfinished.keep();
+    disk.sync_dir(dir).map(|()| Vec::new()).map_err(failed)
 }
 
 struct Status(FileStatus);

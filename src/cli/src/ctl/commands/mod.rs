@@ -13,6 +13,7 @@ mod history;
 mod kv;
 mod lease;
 mod mirror;
+mod reconcile;
 mod recover;
 mod replace;
 mod setup;
@@ -66,6 +67,7 @@ pub(crate) fn all() -> Vec<Command> {
         cluster::move_leader(),
         basic::options(),
         kv::put(),
+        reconcile::definition(),
         recover::definition(),
         auth::role(),
         setup::definition(),
@@ -138,6 +140,7 @@ pub(crate) async fn dispatch(
         ("member", "promote") => cluster::run_promote(&shell, sub_matches).await?,
         ("member", "replace") => replace::run(&shell, sub_matches).await?,
         ("member", "sync") => sync::run(&shell, sub_matches).await?,
+        ("reconcile", _) => reconcile::run(&shell, sub_matches).await?,
         ("archive", _) => return archive::dispatch(&shell, child, sub_matches).await,
         ("history", _) => history::run_history(&shell, sub_matches).await?,
         ("du", _) => history::run_du(&shell, sub_matches).await?,

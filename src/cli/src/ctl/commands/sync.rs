@@ -2,7 +2,7 @@
 //!
 //! The command adds learners, which the leader promotes once they run with `--join`. It removes a
 //! member only while a majority of the list are healthy voters. Each step follows from the present
-//! membership, so the command can be interrupted and repeated. The Helm chart runs it in its hooks.
+//! membership, so the command can be interrupted and repeated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,24 +16,23 @@ use mainstay_proto::etcdserverpb::{
 
 use super::lossy;
 use super::replace::alive;
-use crate::ctl::cli::{Args, arguments, command, duration, switch, text};
+use crate::ctl::cli::{Args, arguments, command, duration, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, print, prompt};
 
 /// The name and the peer URLs of a member.
-type Wanted = (String, Vec<String>);
+pub(super) type Wanted = (String, Vec<String>);
 
 pub(super) fn definition() -> Command {
     command("sync", "Adds and removes members until the cluster has the listed voters")
         .arg(arguments("NAME=PEER_URL,..."))
         .arg(switch("wait", "also wait until all listed members are healthy voters"))
         .arg(switch("yes", "do not ask before a member is removed"))
-        .arg(text("previous", "do nothing, and need no quorum, if the list equals this one"))
         .arg(duration("timeout", "how long to keep trying").default_value("4m"))
 }
 
 #[derive(Debug, PartialEq)]
-enum Step<'a> {
+pub(super) enum Step<'a> {
     Add(&'a Wanted),
     /// Remove `member`. If it is the leader, first transfer the leadership to `successor`.
     Remove {
@@ -48,7 +47,7 @@ enum Step<'a> {
 /// Chooses the next step from the current `members` towards the `wanted` ones. `alive` has the ids
 /// of those that respond and know a leader. With `waits_for_all`, the result is `Done` only once
 /// all wanted members are healthy voters.
-fn next_step<'a>(
+pub(super) fn next_step<'a>(
     members: &'a [Member],
     alive: &BTreeSet<u64>,
     wanted: &'a [Wanted],
@@ -91,8 +90,6 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let wanted = parse(&lossy(&matches.arguments().join(&b',')))?;
     if wanted.is_empty() {
         return Err(Failure::bad_args("member sync needs all members, as in --initial-cluster"));
-    } else if wanted == parse(matches.string("previous"))? {
-        return print(b"The list has not changed.\n");
     }
     let limit = *matches.get_one::<Duration>("timeout").expect("it has a default");
     let (began, mut reported) = (shell.runtime.now(), String::new());
@@ -102,9 +99,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
             Ok((members, alive)) => {
                 match next_step(&members, &alive, &wanted, matches.flag("wait")) {
                     Step::Done => return print(b"The cluster has the listed members.\n"),
-                    Step::WaitFor(names) => {
-                        Err(failed(format!("these are not healthy voters: {}", names.join(", "))))
-                    }
+                    Step::WaitFor(names) => Err(unhealthy(&names)),
                     Step::Add((name, _)) if members.iter().any(|it| it.name == *name) => {
                         return Err(failed(format!(
                             "{name} has other peer URLs: see `member list`"
@@ -131,6 +126,10 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     }
 }
 
+pub(super) fn unhealthy(names: &[&str]) -> Failure {
+    failed(format!("these are not healthy voters: {}", names.join(", ")))
+}
+
 fn parse(list: &str) -> Outcome<Vec<Wanted>> {
     let members = parse_initial_cluster(list)
         .map_err(|why| Failure::bad_args(format!("expected NAME=PEER_URL: {why}")))?;
@@ -138,7 +137,7 @@ fn parse(list: &str) -> Outcome<Vec<Wanted>> {
 }
 
 /// Returns the members except for running read replicas, and the ids of those that are alive.
-async fn survey(shell: &Shell) -> Outcome<(Vec<Member>, BTreeSet<u64>)> {
+pub(super) async fn survey(shell: &Shell) -> Outcome<(Vec<Member>, BTreeSet<u64>)> {
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await;
     let members = listed
@@ -148,7 +147,7 @@ async fn survey(shell: &Shell) -> Outcome<(Vec<Member>, BTreeSet<u64>)> {
     Ok((members.into_iter().filter(|it| !replicas.contains(&it.id)).collect(), alive))
 }
 
-async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {
+pub(super) async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {
     let request = MemberAddRequest { peer_urls: urls.clone(), is_learner: true };
     shell.client()?.member_add(request, shell.limit()).await?;
     print(
@@ -158,7 +157,7 @@ async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {
 }
 
 /// Removes `member`. If it is the leader, first transfers the leadership to `successor`.
-async fn remove(shell: &Shell, member: &Member, successor: u64) -> Outcome {
+pub(super) async fn remove(shell: &Shell, member: &Member, successor: u64) -> Outcome {
     let (client, limit) = (shell.client()?, shell.limit());
     if client.status(StatusRequest {}, limit).await?.leader == member.id {
         let leader = shell.client_of(member.client_urls.clone())?;

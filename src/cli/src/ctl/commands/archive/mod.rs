@@ -7,8 +7,9 @@ mod status;
 
 use clap::{Arg, ArgMatches, Command};
 
+pub(super) use self::run::init;
 use crate::ctl::Shell;
-use crate::ctl::cli::{group, text};
+use crate::ctl::cli::{Args, group, text};
 use crate::ctl::failure::Outcome;
 
 pub(super) fn definition() -> Command {
@@ -24,7 +25,7 @@ pub(super) async fn dispatch(shell: &Shell, name: &str, matches: &ArgMatches) ->
     match name {
         "acknowledge" => care::acknowledge(shell, matches).await?,
         "expire" => care::expire(shell, matches).await?,
-        "init" => run::init(shell, matches).await?,
+        "init" => init(shell, matches.string("to")).await?,
         "keygen" => care::keygen(matches)?,
         "restore" => restore::restore(shell, matches).await?,
         "run" => run::run(shell, matches).await?,

@@ -32,7 +32,8 @@ pub(super) struct Authority<'a> {
 }
 
 /// What a certificate is for, and the hosts for which it is valid.
-pub(super) enum Usage {
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub(crate) enum Usage {
     Server(BTreeSet<String>),
     Peer(String),
     Client,
@@ -56,10 +57,7 @@ impl<'a> Authority<'a> {
         if !is_new && !key_path.exists() {
             return Err(failed(format!("{} is missing: put it back", key_path.display())));
         }
-        let mut params =
-            params(runtime, &format!("{} {name}", cluster.token), Vec::new(), days + 3650)?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let params = ca_params(runtime, &format!("{} {name}", cluster.token), days)?;
         Ok(Self {
             runtime,
             path: key_path.with_extension("crt"),
@@ -115,23 +113,41 @@ impl<'a> Authority<'a> {
         } else if path.exists() && key_path.exists() && !renews {
             return Ok(());
         }
-        let is_nameless = matches!(usage, Usage::Gateway);
-        let (hosts, purposes) = match usage {
-            Usage::Server(hosts) => (Vec::from_iter(hosts), vec![ServerAuth]),
-            Usage::Peer(host) => (vec![host], vec![ServerAuth, ClientAuth]),
-            Usage::Client | Usage::Gateway => (Vec::new(), vec![ClientAuth]),
-        };
-        let mut params = params(self.runtime, subject, hosts, self.days)?;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        if is_nameless {
-            params.distinguished_name.remove(DnType::CommonName);
-            params.distinguished_name.push(DnType::OrganizationName, subject);
-        }
-        params.extended_key_usages = purposes;
-        params.use_authority_key_identifier_extension = true;
+        let params = leaf_params(self.runtime, subject, usage, self.days)?;
         let issuer = Issuer::from_params(&self.params, &self.key);
         write(&path, params.signed_by(&key(&key_path)?, &issuer).map_err(failed)?.pem())
     }
+}
+
+/// Returns the parameters of a CA that outlives certificates of `days` by ten years.
+pub(crate) fn ca_params(runtime: &Runtime, subject: &str, days: u32) -> Outcome<CertificateParams> {
+    let mut params = params(runtime, subject, Vec::new(), days + 3650)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
+pub(crate) fn leaf_params(
+    runtime: &Runtime,
+    subject: &str,
+    usage: Usage,
+    days: u32,
+) -> Outcome<CertificateParams> {
+    let is_nameless = matches!(usage, Usage::Gateway);
+    let (hosts, purposes) = match usage {
+        Usage::Server(hosts) => (Vec::from_iter(hosts), vec![ServerAuth]),
+        Usage::Peer(host) => (vec![host], vec![ServerAuth, ClientAuth]),
+        Usage::Client | Usage::Gateway => (Vec::new(), vec![ClientAuth]),
+    };
+    let mut params = params(runtime, subject, hosts, days)?;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    if is_nameless {
+        params.distinguished_name.remove(DnType::CommonName);
+        params.distinguished_name.push(DnType::OrganizationName, subject);
+    }
+    params.extended_key_usages = purposes;
+    params.use_authority_key_identifier_extension = true;
+    Ok(params)
 }
 
 /// Returns the parameters for a certificate with the common name `subject`, valid for `hosts` and
@@ -170,7 +186,7 @@ fn key(path: &Path) -> Outcome<KeyPair> {
 }
 
 /// Reads a file, if it exists.
-pub(super) fn read(path: &Path) -> Outcome<Option<String>> {
+pub(crate) fn read(path: &Path) -> Outcome<Option<String>> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some).map_err(|error| failed(format!("{}: {error}", path.display()))),
@@ -178,7 +194,7 @@ pub(super) fn read(path: &Path) -> Outcome<Option<String>> {
 }
 
 /// Replaces a file atomically and durably. A `.key` file is made readable only by its owner.
-pub(super) fn write(path: &Path, content: impl AsRef<[u8]>) -> Outcome {
+pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Outcome {
     let dir = path.parent().expect("the path is absolute");
     let mode = if path.extension().is_some_and(|it| it == "key") { 0o600 } else { 0o644 };
     let replace = || {

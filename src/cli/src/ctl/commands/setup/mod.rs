@@ -10,7 +10,7 @@
 //! A later run only replaces revoked keys, and keeps the operator's changes in `mainstay.yaml`.
 //! It writes `setup.json` last, so an interrupted run can be repeated.
 
-mod authority;
+pub(super) mod authority;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -322,7 +322,8 @@ impl Cluster {
         let lines = [
             "# With this file, the server ignores all other flags and variables.".to_owned(),
             format!("name: {}", json!(name)),
-            format!("data-dir: {}", quoted(data_dir)),
+            format!("data-dir: {}", quoted(data_dir.clone())),
+            format!("backup-dir: {}", quoted(data_dir.with_extension("backups"))),
             format!("listen-client-urls: {}", listen.url(0)),
             format!("listen-peer-urls: {}", listen.url(1)),
             format!("listen-metrics-urls: {}", metrics.url(2).replacen("https", "http", 1)),
@@ -397,7 +398,7 @@ impl Cluster {
 
         for name in old.members.keys().filter(|it| !self.members.contains_key(*it)) {
             lines.push(format!(
-                "This cuts {name} off. If it is still a member: mainstayctl member remove ID"
+                "This cuts {name} off. If it is still a member: mainstayctl member remove {name}"
             ));
         }
         if let count @ 1.. = self.revoked.len() - old.revoked.len() {

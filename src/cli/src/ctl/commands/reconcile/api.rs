@@ -1,0 +1,91 @@
+//! Calls the Kubernetes API from a pod, within that pod's namespace.
+
+use std::time::Duration;
+
+use base64::prelude::*;
+use reqwest::{Certificate, Client, Method, StatusCode};
+use serde_json::Value;
+
+use crate::ctl::failure::{Outcome, failed};
+
+pub(super) struct Api {
+    client: Client,
+    server: String,
+    pub namespace: String,
+}
+
+fn account_file(name: &str) -> Outcome<String> {
+    let path = format!("/var/run/secrets/kubernetes.io/serviceaccount/{name}");
+    std::fs::read_to_string(&path)
+        .map_err(|error| failed(format!("this needs a pod's service account: {path}: {error}")))
+}
+
+impl Api {
+    pub(super) fn of_pod() -> Outcome<Self> {
+        // This fails only if a provider is installed already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let roots = Certificate::from_pem_bundle(account_file("ca.crt")?.as_bytes());
+        let client = Client::builder().tls_certs_only(roots.map_err(failed)?).no_proxy();
+        let [host, port] = ["HOST", "PORT"]
+            .map(|it| std::env::var(format!("KUBERNETES_SERVICE_{it}")).unwrap_or_default());
+        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        Ok(Self {
+            client: client.timeout(Duration::from_secs(15)).build().map_err(failed)?,
+            server: format!("https://{host}:{port}"),
+            namespace: account_file("namespace")?,
+        })
+    }
+
+    /// Returns the object at a `path` such as `secrets/a`, or null if there is none.
+    pub(super) async fn get(&self, path: &str) -> Outcome<Value> {
+        self.call(Method::GET, path, &Value::Null).await
+    }
+
+    /// Creates `new`, or replaces `old` with it. Fails if the object is no longer `old`.
+    pub(super) async fn save(&self, kind: &str, old: &Value, mut new: Value) -> Outcome<Value> {
+        if old.is_null() {
+            return self.call(Method::POST, kind, &new).await;
+        }
+        new["metadata"]["resourceVersion"] = old["metadata"]["resourceVersion"].clone();
+        self.call(Method::PUT, &format!("{kind}/{}", text(&old["metadata"]["name"])), &new).await
+    }
+
+    pub(super) async fn call(&self, method: Method, path: &str, body: &Value) -> Outcome<Value> {
+        let group = match path.split('/').next() {
+            Some("statefulsets") => "apis/apps",
+            Some("poddisruptionbudgets") => "apis/policy",
+            _ => "api",
+        };
+        let url = format!("{}/{group}/v1/namespaces/{}/{path}", self.server, self.namespace);
+        // The kubelet replaces the token regularly.
+        let mut request =
+            self.client.request(method.clone(), url).bearer_auth(account_file("token")?);
+        if !body.is_null() {
+            let form = if method == Method::PATCH { "merge-patch+json" } else { "json" };
+            request = request.header("content-type", format!("application/{form}"));
+            request = request.body(body.to_string());
+        }
+        let response = request.send().await.map_err(|error| failed(format!("{error:?}")))?;
+        let (status, bytes) = (response.status(), response.bytes().await.map_err(failed)?);
+        let object: Value = serde_json::from_slice(&bytes).map_err(failed)?;
+        match status {
+            StatusCode::NOT_FOUND if matches!(method, Method::GET | Method::DELETE) => {
+                Ok(Value::Null)
+            }
+            _ if status.is_success() => Ok(object),
+            _ => Err(failed(format!("{method} {path}: {}", text(&object["message"])))),
+        }
+    }
+}
+
+/// Returns a string field, or "" if it is missing.
+pub(super) fn text(field: &Value) -> &str {
+    field.as_str().unwrap_or_default()
+}
+
+/// Returns one entry of the secret that is called `name`.
+pub(super) fn entry(secret: &Value, name: &str, key: &str) -> Outcome<String> {
+    let bytes = BASE64_STANDARD.decode(text(&secret["data"][key])).unwrap_or_default();
+    let entry = String::from_utf8(bytes).ok().filter(|it| !it.is_empty());
+    entry.ok_or_else(|| failed(format!("the secret {name} is missing, or has no {key}")))
+}

@@ -1,0 +1,79 @@
+//! Creates the secrets with certificates that are missing. A CA is never replaced.
+
+use std::collections::BTreeMap;
+
+use mainstay_runtime::Runtime;
+use rcgen::{Issuer, KeyPair};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use serde_json::{Value, json};
+
+use super::super::setup::authority::{Usage, ca_params, leaf_params};
+use super::api::{Api, entry};
+use crate::ctl::failure::{Outcome, failed};
+
+const DAYS: u32 = 3650;
+
+/// The annotation that says for what we have issued a certificate. A secret without it stays.
+const ISSUED_FOR: &str = "mainstay/issued-for";
+
+/// The subject and the usage of each certificate of one CA, by the name of its secret.
+pub(super) type Leaves = BTreeMap<String, (String, Usage)>;
+
+pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leaves) -> Outcome {
+    let (mut due, mut is_in_use) = (Vec::new(), false);
+    for (name, leaf) in leaves {
+        let (old, inputs) = (api.get(&format!("secrets/{name}")).await?, json!(leaf).to_string());
+        is_in_use |= !old.is_null();
+        let issued_for = old["metadata"]["annotations"][ISSUED_FOR].as_str();
+        if old.is_null() || issued_for.is_some_and(|it| it != inputs) {
+            due.push((name, leaf, inputs, old));
+        }
+    }
+    if due.is_empty() {
+        return Ok(());
+    }
+    let mut stored = api.get(&format!("secrets/{ca}")).await?;
+    if stored.is_null() && is_in_use {
+        let names = Vec::from_iter(leaves.keys().map(String::as_str)).join(" ");
+        return Err(failed(format!(
+            "the secret {ca} is lost. Put it back, or get a new CA with `kubectl delete secret \
+             {names}`"
+        )));
+    } else if stored.is_null() {
+        let key = KeyPair::generate().map_err(failed)?;
+        let own = ca_params(runtime, ca, DAYS)?.self_signed(&key).map_err(failed)?;
+        stored = api.save("secrets", &stored, secret(ca, &own.pem(), &key)).await?;
+    }
+    let (ca_file, key) = (entry(&stored, ca, "tls.crt")?, entry(&stored, ca, "tls.key")?);
+    let issuer = Issuer::from_ca_cert_pem(&ca_file, parse_key(&key)?).map_err(failed)?;
+    for (name, (subject, usage), inputs, old) in due {
+        let key = KeyPair::generate().map_err(failed)?;
+        let signed = leaf_params(runtime, subject, usage.clone(), DAYS)?.signed_by(&key, &issuer);
+        let mut new = secret(name, &signed.map_err(failed)?.pem(), &key);
+        new["stringData"]["ca.crt"] = json!(ca_file);
+        new["metadata"]["annotations"] = json!({ ISSUED_FOR: inputs });
+        api.save("secrets", &old, new).await?;
+        println!("Issued a certificate in the secret {name}.");
+    }
+    Ok(())
+}
+
+/// NB: With the label `app.kubernetes.io/instance`, Argo CD would prune the secret.
+fn secret(name: &str, certificate: &str, key: &KeyPair) -> Value {
+    json!({
+        "metadata": {"name": name},
+        "type": "kubernetes.io/tls",
+        "stringData": {"tls.crt": certificate, "tls.key": key.serialize_pem()},
+    })
+}
+
+/// The chart of release 0.3.0 has written P-256 keys in the SEC 1 form, which ring cannot read.
+fn parse_key(pem: &str) -> Outcome<KeyPair> {
+    /// What precedes such a key of 121 bytes in PKCS #8 (RFC 5915, §2).
+    const ENVELOPE: &[u8] = b"\x30\x81\x93\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
+                              \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x79";
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(failed)?;
+    let envelope = if matches!(key, PrivateKeyDer::Sec1(_)) { ENVELOPE } else { &[] };
+    KeyPair::try_from([envelope, key.secret_der()].concat()).map_err(failed)
+}
