@@ -43,3 +43,29 @@ jobs:
           sha256sum mainstay* >SHA256SUMS
           gh release create "v$version" --draft --target "$GITHUB_SHA" \
             --notes "See CHANGELOG.md." mainstay* SHA256SUMS
+  publish:
+    needs: draft
+    runs-on: ubuntu-24.04
+    permissions: {contents: read, packages: write, id-token: write, attestations: write}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with: {path: packages, merge-multiple: true}
+      # buildah and Helm read Docker's credentials too.
+      - uses: docker/login-action@v3
+        with: {registry: ghcr.io, username: "${{ github.actor }}", password: "${{ github.token }}"}
+      - id: push
+        shell: bash
+        run: scripts/packaging/publish packages "ghcr.io/${GITHUB_REPOSITORY,,}" >>"$GITHUB_OUTPUT"
+      - uses: actions/attest-build-provenance@v2
+        with: {subject-path: packages/mainstay*}
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-name: ${{ steps.push.outputs.image }}
+          subject-digest: ${{ steps.push.outputs.image_digest }}
+          push-to-registry: true
+      - uses: actions/attest-build-provenance@v2
+        with:
+          subject-name: ${{ steps.push.outputs.chart }}
+          subject-digest: ${{ steps.push.outputs.chart_digest }}
+          push-to-registry: true
