@@ -89,6 +89,7 @@ def wipe(*members):
     stop(*members)
     for member in members:
         shutil.rmtree(f"{dir}/m{member}.etcd")
+        shutil.rmtree(f"{dir}/m{member}.backups", ignore_errors=True)
 
 
 def put(member, value):

@@ -142,7 +142,7 @@ check_setup() {
         cp -rT m1 /etc/mainstay; chown -R mainstay: /etc/mainstay
         mv /var/lib/mainstay/default saved; systemctl start mainstay
         mainstayctl put over tls; mainstayctl snapshot save tls.db
-        systemctl stop mainstay; rm -r /var/lib/mainstay/default
+        systemctl stop mainstay; rm -r /var/lib/mainstay/default*
         mainstayutl snapshot restore tls.db --config-file /etc/mainstay/mainstay.yaml --replace
         systemctl start mainstay; mainstayctl get over | grep -x tls; systemctl stop mainstay
         rm -r /etc/mainstay /var/lib/mainstay/default; mv saved /var/lib/mainstay/default'
