@@ -45,7 +45,7 @@ fn prefix(member: &str) -> String {
 }
 
 /// Returns a member's backups in `dir`, oldest first. A missing directory has none.
-pub fn saved(disk: &dyn Disk, dir: &Path, member: &str) -> Vec<Saved> {
+pub fn saved(disk: &dyn Disk, dir: &Path, member: &str) -> io::Result<Vec<Saved>> {
     let parse = |name: &String| {
         let numbers = name.strip_prefix(&prefix(member))?.strip_prefix('r')?.strip_suffix(".db")?;
         let (revision, rest) = numbers.split_once('-')?;
@@ -54,9 +54,13 @@ pub fn saved(disk: &dyn Disk, dir: &Path, member: &str) -> Vec<Saved> {
         let time = Duration::from_secs(seconds.parse().ok()?);
         Some(Saved { revision: revision.parse().ok()?, time, store, path: dir.join(name) })
     };
-    let mut all = Vec::from_iter(disk.list(dir).unwrap_or_default().iter().filter_map(parse));
+    let names = match disk.list(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        names => names?,
+    };
+    let mut all = Vec::from_iter(names.iter().filter_map(parse));
     all.sort();
-    all
+    Ok(all)
 }
 
 /// Saves each backup when it is due, for as long as the member `name` runs.
@@ -69,10 +73,13 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
     let saver = Saver { worker: runtime.worker("backup"), folder };
     let (mut pause, mut first_due) = (Duration::ZERO, runtime.wall());
+    // The first look at the directory may hang.
+    member.now().inspect(|it| show(it, Duration::ZERO, first_due));
     while let Some(local) = member.after(pause).await {
         let round = async {
             let (now, revision) = (runtime.wall(), local.reader().revision().0);
-            let old = saver.ask(move |it| Ok(it.replaceable(revision))).await?;
+            // An unreadable directory fails the backup, which must then show as late.
+            let old = saver.ask(move |it| it.replaceable(revision)).await.unwrap_or_default();
             // A file from the future must not put off the backups.
             let last =
                 old.iter().filter(|it| it.store == store && it.time <= now).map(|it| it.time).max();
@@ -193,15 +200,15 @@ struct Folder {
 
 impl Folder {
     /// Returns the backups that one of `revision` can replace, oldest first.
-    fn replaceable(&self, revision: i64) -> Vec<Saved> {
+    fn replaceable(&self, revision: i64) -> io::Result<Vec<Saved>> {
         let (all, mut stores) =
-            (saved(&*self.disk, &self.settings.dir, &self.name), BTreeSet::from([self.store]));
+            (saved(&*self.disk, &self.settings.dir, &self.name)?, BTreeSet::from([self.store]));
         let newest_first =
             all.into_iter().rev().filter(|it| !stores.insert(it.store) && it.revision <= revision);
         let mut found = Vec::from_iter(newest_first);
         // The clock may have jumped.
         found.sort_by_key(|it| (it.store == self.store, it.revision, it.time));
-        found
+        Ok(found)
     }
 
     fn begin(&self) -> io::Result<Box<dyn DiskFile>> {
@@ -215,7 +222,7 @@ impl Folder {
         if free >= bytes {
             return Ok(());
         }
-        let mut old = self.replaceable(revision);
+        let mut old = self.replaceable(revision)?;
         old.pop();
         for (last, it) in old.iter().enumerate() {
             free += self.disk.open(&it.path, OpenMode::Read)?.len()?;
@@ -243,7 +250,7 @@ impl Folder {
         ));
         disk.rename(&self.part, &path)?;
         disk.sync_dir(dir)?;
-        let others = self.replaceable(revision).into_iter().rev().filter(|it| it.path != path);
+        let others = self.replaceable(revision)?.into_iter().rev().filter(|it| it.path != path);
         others.skip(count - 1).try_for_each(|it| disk.remove_file(&it.path))?;
         Ok(path)
     }

@@ -14,6 +14,7 @@
 //!   on all members, needs no operator.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use mainstay_member::common::{Repairs, Shares, StopReason};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::auto_backup;
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_runtime::{Disk, Instant, Lock, Runtime};
+use mainstay_runtime::{Instant, Lock, Runtime, timeout};
 use mainstay_storage::generations;
 use mainstay_store::cluster::identity::token_hash;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
@@ -78,9 +79,9 @@ pub(super) struct Recovery<'a> {
     place: String,
     /// Whether the cluster has said that this member's data was in another place.
     is_misplaced: bool,
-    /// Whether this blank member has backups. Unless a peer has its cluster, it then reports that
-    /// its data is elsewhere, which keeps all members from creating a cluster.
-    has_backup: bool,
+    /// Set only for a blank member. Unless a peer has its cluster, it then reports that its data is
+    /// elsewhere, which keeps all members from creating a cluster.
+    may_have_backup: bool,
     /// The client and metrics ports, which answer health probes while the member waits.
     probe_ports: Vec<&'a mut Port>,
 }
@@ -98,7 +99,7 @@ pub(super) enum Obstacle {
 impl From<std::io::Error> for Obstacle {
     fn from(error: std::io::Error) -> Self {
         match error.kind() {
-            std::io::ErrorKind::StorageFull => Self::Temporary(error.to_string()),
+            ErrorKind::StorageFull => Self::Temporary(error.to_string()),
             _ => Self::Permanent(error.to_string()),
         }
     }
@@ -145,9 +146,6 @@ impl<'a> Recovery<'a> {
             is_forced: config.force_new_cluster,
             ..Settings::default()
         };
-        let has_backup = settings.intent == Intent::Unanimous
-            && !datadir::exists(disk, paths)
-            && has_backup(config, disk);
         Ok(Self {
             config,
             runtime,
@@ -164,8 +162,8 @@ impl<'a> Recovery<'a> {
             began: runtime.now(),
             lock,
             place: place(config, runtime),
-            is_misplaced: has_backup,
-            has_backup,
+            is_misplaced: false,
+            may_have_backup: false,
             probe_ports,
         })
     }
@@ -174,6 +172,10 @@ impl<'a> Recovery<'a> {
     /// settings with which the running member checks its identity.
     pub(super) async fn run(mut self) -> Result<(Booted, Settings), StartError> {
         self.import().await?;
+        self.may_have_backup = self.settings.intent == Intent::Unanimous
+            && !datadir::exists(&*self.runtime.disk(), &self.repairs.paths)
+            && may_have_backup(self.config, self.runtime).await;
+        self.is_misplaced = self.may_have_backup;
         self.review_record().await;
         let Record { finding, unfinished, .. } = self.repairs.record();
         if unfinished.is_some() {
@@ -265,7 +267,7 @@ impl<'a> Recovery<'a> {
             // A restore may have been killed just after it has moved the old data aside.
             let names = disk.list(&config.data_dir).unwrap_or_default();
             if record.finding.is_some()
-                || self.has_backup
+                || self.may_have_backup
                 || names.iter().any(|it| it.starts_with(datadir::OLD_MEMBER))
             {
                 holds = if self.is_misplaced { Holds::Absent } else { Holds::Lost };
@@ -299,7 +301,7 @@ impl<'a> Recovery<'a> {
     async fn remember(&mut self, decision: &Decision<'_>) {
         let peer = decision.facts.peer;
         if !matches!(peer, Peer::Successor | Peer::Elsewhere | Peer::Doubtful) {
-            self.is_misplaced |= self.has_backup;
+            self.is_misplaced |= self.may_have_backup;
             return;
         }
         self.is_misplaced = peer == Peer::Elsewhere;
@@ -578,10 +580,23 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Tells whether a backup proves that this blank member has had a cluster, and logs it if so.
-fn has_backup(config: &Config, disk: &dyn Disk) -> bool {
-    let saved = config.backups.as_ref().map(|it| auto_backup::saved(disk, &it.dir, &config.name));
-    let Some(newest) = saved.unwrap_or_default().pop() else { return false };
+/// Returns `true`, and logs why, unless `--backup-dir` is known to have no backup of this member.
+async fn may_have_backup(config: &Config, runtime: &Runtime) -> bool {
+    let Some(backups) = &config.backups else { return false };
+    let (disk, dir, name) = (runtime.disk(), backups.dir.clone(), config.name.clone());
+    // A file server that hangs must not keep the member from rejoining.
+    let worker = runtime.worker("backup");
+    let listing = worker.ask(move || auto_backup::saved(&*disk, &dir, &name));
+    let saved = timeout(runtime, Duration::from_secs(30), listing).await.ok().flatten();
+    let newest = match saved.unwrap_or(Err(ErrorKind::TimedOut.into())).map(|mut it| it.pop()) {
+        Ok(Some(newest)) => newest,
+        Ok(None) => return false,
+        Err(error) => {
+            let remedy = format!("Make {} readable, and restart", backups.dir.display());
+            warn!(%error, remedy, "this member may have backups, so no new cluster can begin");
+            return true;
+        }
+    };
     let how = config.file.as_ref().map_or("(see backup.md#restore)".to_owned(), |file| {
         format!("with `mainstayutl snapshot restore FILE --config-file {file} --replace`")
     });
