@@ -66,14 +66,17 @@ def blank(name, *more):
         return spawn([*member_command(), "--name", name, *own, *cluster, *more], stderr=log)
 
 
-pair = [blank("a", *flags), blank("b")]
-check("a blank member names the backup", until(lambda: str(old[-1]) in Path("log").read_text()))
-time.sleep(6)
-check("no cluster begins", "serving client" not in Path("log").read_text())
-for it in pair:
-    check("the member waits", it.poll() is None)
-    it.kill()
-    it.wait()
+os.symlink("loop", "loop")
+for folder, reason in ("backups", str(old[-1])), ("loop", "symbolic links"):
+    Path("log").write_text("")
+    pair = [blank("a", *flags, f"--backup-dir={folder}"), blank("b")]
+    check(f"{folder}: the member says why", until(lambda it=reason: it in Path("log").read_text()))
+    time.sleep(6)
+    check(f"{folder}: no cluster begins", "serving client" not in Path("log").read_text())
+    for it in pair:
+        check("the member waits", it.poll() is None)
+        it.kill()
+        it.wait()
 member = Member(*flags)
 revision = [put("a", "3") for _ in range(5)][-1]
 until(lambda: files(revision)[1:])
@@ -87,7 +90,15 @@ for wrong in b"", data[:-32], data[:-100] + b"x" + data[-99:]:
         copy("-", "b.db", wrong).returncode and not Path("b.db").exists(),
     )
 copy("-", "b.db", data).check_returncode()
-restored = Member("--from-snapshot=b.db").post("kv/range", {"key": b64("a")})
+typo = subprocess.run(["timeout", "20", server, "--from-snapshot=c.db"], capture_output=True)
+check("a mistyped file is an error", typo.returncode == 1 and b"c.db" in typo.stderr)
+# This copy of the server gets killed as soon as its restore is complete.
+Path("mainstayutl").write_text(f'#!/bin/sh\n{server}utl "$@" && kill -9 $PPID\n')
+os.chmod("mainstayutl", 0o755)
+fork = "--from-snapshot=b.db", "--data-dir=fork"
+killed = subprocess.run([shutil.copy(server, dir), *fork], capture_output=True)
+check("the first start is killed", killed.returncode == -9)
+restored = Member(*fork).post("kv/range", {"key": b64("a")})
 check("a member starts from the copy", restored["kvs"][0]["value"] == b64("2"))
 
 subprocess.run("mkdir small && mount -t tmpfs -o size=200m none small", shell=True, check=True)

@@ -321,7 +321,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "The restore point for --from-archive: a revision, a time such as 2026-01-31T03:00:00Z, \
          or '10m ago'. Empty means the latest one."),
     flag("from-snapshot", MEMBER, Text(|r| &mut r.from_snapshot), Fills("from_snapshot"),
-        "Like --from-archive, for a backup file. Waits until the file exists. Needs mainstayutl."),
+        "Like --from-archive, for a backup file. A --founder waits for it. Needs mainstayutl."),
     flag("backup-dir", MEMBER, Text(|r| &mut r.backup_dir), Fills("backups"),
         "Save and verify backups in this directory, which must be outside --data-dir."),
     flag("backup-interval", MEMBER, Duration(|r| &mut r.backup_interval), Fills("backups"),

@@ -1,7 +1,7 @@
 //! `--from-archive` and `--from-snapshot` fill a new data directory before the member starts.
 //!
 //! The tools do the work, so the server contains no client for object stores.
-//! A file in the directory names the source. So the same command line restarts the restored copy
+//! A file in the directory names the source, so the same command line restarts the restored copy
 //! (the *fork*), and never starts on the data of a real member.
 //!
 //! The child gets SIGTERM when the server ends, for any reason. It then removes its files.
@@ -34,11 +34,15 @@ pub(crate) async fn prepare(
         file => ("mainstayutl", "snapshot restore", file),
     };
     let (at, data_dir, mut signal) = (&config.at, &config.data_dir, std::pin::pin!(signal));
+    let (note, source) = (data_dir.join(datadir::FORK_NOTE), format!("{url}\n{at}\n"));
+    let exists = datadir::exists(&Files, &DataDirPaths::new(data_dir, config.wal_dir.as_deref()));
+    if !exists {
+        // A restore that was killed may have left it. Usually there is none.
+        let _ = std::fs::remove_file(&note);
+    }
     if url.is_empty() || config.join {
         return Ok(None);
-    }
-    let (note, source) = (data_dir.join("forked-from"), format!("{url}\n{at}\n"));
-    if datadir::exists(&Files, &DataDirPaths::new(data_dir, config.wal_dir.as_deref())) {
+    } else if exists {
         if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
             tracing::info!(url, at, "continuing the fork that an earlier start has made");
             return Ok(None);
@@ -51,7 +55,9 @@ pub(crate) async fn prepare(
     let [(name, urls)] = config.initial_cluster.as_slice() else {
         return Err("a fork is a cluster of one member: leave out --initial-cluster".to_owned());
     };
-    let is_missing = || !config.from_snapshot.is_empty() && !runtime.disk().exists(url.as_ref());
+    // A file can be copied into a pod only while its container runs.
+    let awaits_file = config.is_founder && !config.from_snapshot.is_empty();
+    let is_missing = || awaits_file && !runtime.disk().exists(url.as_ref());
     if is_missing() {
         tracing::warn!(
             path = url,
@@ -72,7 +78,7 @@ pub(crate) async fn prepare(
     restore.env_clear().envs(
         std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("ETCDCTL_")),
     );
-    restore.args(command.split(' ')).args([url, "--name", &config.name]);
+    restore.args(command.split(' ')).args([url, "--name", &config.name, &format!("--fork-note={source}")]);
     restore.args([
         "--initial-cluster",
         &cluster.join(","),
@@ -90,8 +96,9 @@ pub(crate) async fn prepare(
     if config.is_founder {
         // This cluster replaces the archived one. Bump the revision and mark it compacted, so that
         // old watches fail and clients rebuild their caches. Backups may reveal earlier bumps.
-        let backups = config.backups.iter().flat_map(|it| saved(&Files, &it.dir, &config.name));
-        let seen = backups.map(|it| it.revision).max().unwrap_or_default();
+        let backups = config.backups.as_ref().map(|it| saved(&Files, &it.dir, &config.name));
+        let backups = backups.transpose().map_err(|it| format!("--backup-dir: {it}"))?;
+        let seen = backups.iter().flatten().map(|it| it.revision).max().unwrap_or_default();
         let bump = (seen / BUMP + 1).saturating_mul(BUMP);
         restore.args([&format!("--bump-revision={bump}"), "--mark-compacted"]);
     }
@@ -108,15 +115,7 @@ pub(crate) async fn prepare(
             (ended.await, Some(name))
         }
     };
-    // NB: Record a successful restore even if a signal arrived. Otherwise, the next start would
-    // reject the restored directory.
-    if status.and_then(Result::ok).is_some_and(|status| status.success()) {
-        let sync = |path| std::fs::File::open(path)?.sync_all();
-        std::fs::write(&note, source)
-            .and_then(|()| sync(&note))
-            .and_then(|()| sync(data_dir))
-            .map_err(|error| format!("{}: {error}", note.display()))?;
-    } else if signal.is_none() {
+    if signal.is_none() && !status.and_then(Result::ok).is_some_and(|status| status.success()) {
         return Err("the restore has failed; its output has the reason".to_owned());
     }
     Ok(signal)

@@ -4,6 +4,7 @@
 mod bump;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 
 use clap::parser::ValueSource;
@@ -11,7 +12,7 @@ use clap::{ArgMatches, Command};
 use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
 use mainstay_etcdfile::rows::MetaBucket;
 use mainstay_etcdfile::{Image, status};
-use mainstay_runtime::{Disk, Lock, Runtime, timestamp};
+use mainstay_runtime::{Disk, Lock, OpenMode, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::owner::KeepOwner;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, exchange};
@@ -56,6 +57,7 @@ pub(crate) fn with_flags(command: Command) -> Command {
         .arg(integer("bump-revision", "how far to move the revision on").default_value("0"))
         .arg(switch("mark-compacted", "compact everything up to there, so that watchers read anew"))
         .arg(level_flag())
+        .arg(text("fork-note", "for the server, to recognise the result").hide(true))
 }
 
 /// Returns the flag that limits the format level of a new store.
@@ -104,6 +106,7 @@ pub(crate) struct Restore {
     replaces: bool,
     /// Whether the settings come from the configuration file of a server.
     is_configured: bool,
+    fork_note: String,
 }
 
 impl Restore {
@@ -146,6 +149,7 @@ impl Restore {
             seen: None,
             replaces,
             is_configured,
+            fork_note: matches.string("fork-note").to_owned(),
         })
     }
 
@@ -220,7 +224,7 @@ impl Restore {
             if self.is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
         let old_lock = if self.replaces { lock_old(&*runtime.disk(), &paths)? } else { None };
         let bump_revision = self.choose_bump(runtime, image)?;
-        let Self { mut config, level, digest, .. } = self;
+        let Self { mut config, level, digest, fork_note, .. } = self;
         if let Some(digest) = digest {
             config.initial_cluster_token += &format!("-{digest}-{bump_revision}");
         }
@@ -229,6 +233,7 @@ impl Restore {
             move_aside(runtime, &paths, &mut unfinished.hold())?;
         }
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
+        note_fork(runtime, &data_dir, &fork_note, &mut unfinished.hold()).map_err(failed)?;
         let (revision, alarms) =
             make(runtime, &paths, &member, image, bump_revision, checks_hash, unfinished)
                 .map_err(failed)?;
@@ -342,7 +347,7 @@ fn check_room(
     // The names that `data_dir` may contain. They include the folder that leads to `wal_dir`,
     // because the WAL's volume may be mounted inside `data_dir`.
     let expected = |name: &str| {
-        name == "member"
+        ["member", datadir::FORK_NOTE].contains(&name)
             || name.starts_with(OLD_MEMBER)
             || wal_dir.is_some_and(|wal| wal.starts_with(data_dir.join(name)))
     };
@@ -402,6 +407,20 @@ fn occupy(
         datadir::remove_unrestored(&*disk, &paths)
     });
     Ok(())
+}
+
+/// Writes `note`, or removes an old one if it is empty. This must precede the data, because the
+/// server rejects a fork without its note.
+fn note_fork(runtime: &Runtime, dir: &Path, note: &str, removals: &mut Removals) -> io::Result<()> {
+    let (disk, path) = (runtime.disk(), dir.join(datadir::FORK_NOTE));
+    if note.is_empty() {
+        return if disk.exists(&path) { disk.remove_file(&path) } else { Ok(()) };
+    }
+    let file = disk.open(&path, OpenMode::Create)?;
+    removals.add(move || std::fs::remove_file(&path));
+    file.write_at(note.as_bytes(), 0)?;
+    file.sync_data()?;
+    disk.sync_dir(dir)
 }
 
 /// Makes the data directory. Returns the revision of the store, and how many alarms are on.

@@ -77,6 +77,9 @@ fn begin(
 /// The name prefix under which a restore keeps the `member` folder that it replaces.
 pub const OLD_MEMBER: &str = "member.old.";
 
+/// The file beside `member` that names the source of `--from-archive` or `--from-snapshot`.
+pub const FORK_NOTE: &str = "forked-from";
+
 /// Names that file systems put into the root of a volume. Members do not use them.
 pub(super) const VOLUME_NAMES: [&str; 6] =
     ["lost+found", ".snap", ".snapshot", ".snapshots", ".trashcan", ".zfs"];

@@ -103,7 +103,7 @@ use tracing::{info, warn};
 
 pub(crate) use self::creation::sync_above;
 pub use self::creation::{
-    OLD_MEMBER, check_fresh, create, create_around_store, is_restorable, is_unused,
+    FORK_NOTE, OLD_MEMBER, check_fresh, create, create_around_store, is_restorable, is_unused,
     remove_unrestored, restore,
 };
 pub use self::error::BootError;
