@@ -6,7 +6,6 @@ use mainstay_client::Client;
 use mainstay_proto::authpb::Permission;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;
-use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 
 use super::super::prefix_range;
@@ -75,7 +74,7 @@ impl Accounts {
             set_permissions(shell, &client, name, role).await?;
         }
         let mut outcome = Ok(());
-        for (name, user) in &self.users {
+        for (name, user) in self.users.iter().filter(|(name, _)| *name != root) {
             let applied = apply_user(name, user).await;
             outcome = outcome.and(applied.map_err(|it| it.with_context(&format!("{name}: "), "")));
         }
@@ -94,8 +93,8 @@ impl User {
     ) -> Outcome {
         let (password, newest) = if self.password_secret.is_empty() {
             // A user with the option `no_password` could never get one later.
-            let random = generate(&SystemRandom::new()).map_err(failed)?.expose();
-            (u128::from_le_bytes(random).to_string(), String::new())
+            let random = || shell.runtime.random_u64();
+            (format!("{:x}-{:x}", random(), random()), String::new())
         } else {
             let secret = api.get(&format!("secrets/{}", self.password_secret)).await?;
             let newest = text(&secret["metadata"]["resourceVersion"]).to_owned();

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::ctl::failure::{Outcome, failed};
 
 pub(super) struct Api {
-    client: Client,
+    pub client: Client,
     server: String,
     pub namespace: String,
 }

@@ -65,7 +65,7 @@ struct Plan {
 }
 
 /// What has been done. It is stored in the ConfigMap `NAME-members`, whose data are the variables
-/// of the members' containers. So both change together, and both go away with the StatefulSet.
+/// of the members' containers, so both change together, and both go away with the StatefulSet.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Record {
     size: usize,
@@ -185,7 +185,8 @@ impl<'a> Round<'a> {
             Ok(survey) => survey,
             Err(failure) => {
                 // The pods' old settings may be the reason.
-                let restarts = self.restart_next(/* is_stable */ true).await;
+                let look_ready = self.set["status"]["readyReplicas"] == self.record.size;
+                let restarts = self.restart_next(look_ready && self.all_serve().await).await;
                 return all([certificates, Err(failure.with_context("", &hint)), restarts]);
             }
         };
@@ -205,10 +206,23 @@ impl<'a> Round<'a> {
         all([certificates, membership, restarts, content])
     }
 
+    /// Asks the members themselves, because the pod of a failed node looks ready for a minute.
+    async fn all_serve(&self) -> bool {
+        for number in 0..self.record.size {
+            let url = format!("http://{}:{READINESS_PORT}/readyz", self.host(number));
+            if !self.api.client.get(url).send().await.is_ok_and(|it| it.status().is_success()) {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn host(&self, number: usize) -> String {
+        format!("{0}-{number}.{0}-peers.{1}.svc", self.name, self.api.namespace)
+    }
+
     fn seat(&self, number: usize) -> Wanted {
-        let (name, namespace) = (self.name, &self.api.namespace);
-        let url = format!("https://{name}-{number}.{name}-peers.{namespace}.svc:2380");
-        (format!("{name}-{number}"), vec![url])
+        (format!("{}-{number}", self.name), vec![format!("https://{}:2380", self.host(number))])
     }
 
     /// Returns the number of a member's pod, or `None` if it runs elsewhere.
