@@ -123,4 +123,24 @@ change --set members=1,restore.file=/tmp/a >/dev/null && control
 like "old volumes get pods, and rule out a restore" '^2 .*JOIN":"true"' "$(layout)"
 same "so there is no founder" 0 "$(layout | grep -c FOUNDER)"
 same "a new installation keeps the certificates" "$before" "$(certificates)"
+
+# The scheduler places the members on three nodes, of which the first is large and the last drained.
+crash admin
+start_part scheduler
+kubectl create serviceaccount default >/dev/null
+for n in 0 1 2; do
+    jq -n --argjson n $n '{apiVersion: "v1", kind: "Node",
+        metadata: {name: "n\($n)", labels: {"kubernetes.io/hostname": "n\($n)"}},
+        status: {allocatable: {cpu: [64, 1, 1][$n], memory: "8Gi", pods: 9}}}'
+done | kubectl create -f - >/dev/null
+kubectl taint nodes --all node.kubernetes.io/not-ready- >/dev/null
+kubectl taint node n2 node.kubernetes.io/unschedulable:NoSchedule >/dev/null
+kubectl get statefulset a -o json | jq 'range(3) as $n | .spec.template | .metadata.name = "a-\($n)" |
+    .spec.volumes += [{name: "data"}] | . + {apiVersion: "v1", kind: "Pod"}' |
+    kubectl create -f - >/dev/null
+places() { kubectl get pods -o json | jq -r '[.items[] | .spec.nodeName // .status.conditions[0].reason] |
+    sort | join(" ")'; }
+soon "a member waits for the drained node" '^Unschedulable n0 n1$' places
+kubectl taint node n2 node.kubernetes.io/unschedulable- >/dev/null
+soon "and returns to it" '^n0 n1 n2$' places
 verdict

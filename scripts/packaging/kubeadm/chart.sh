@@ -28,9 +28,16 @@ settle() {
     }
 }
 admin_log() { kn logs -l app.kubernetes.io/component=admin --all-containers --ignore-errors 2>&1; }
-# change FLAG…: makes a change, kills the controller in the middle of it, and repeats it.
+# change FLAG…: makes a change, interrupts the tool and then the controller, and repeats it.
 change() {
-    submit "$@" || return
+    values+=("$@")
+    if [ "$tool" = helm ]; then
+        # This leaves a failed release. After SIGKILL, Helm itself would refuse the next command.
+        hn upgrade --install mainstay "$chart" "${values[@]}" --wait --timeout 2s
+    else
+        hn template mainstay "$chart" "${values[@]}" |
+            awk -v objects=$((1 + RANDOM % 10)) '/^---/ { seen++ } seen <= objects' | k apply -f -
+    fi
     sleep $((4 + RANDOM % 8))
     on 1 pkill -KILL -f '^mainstayctl reconcile'
     submit && settle
@@ -215,6 +222,10 @@ prepare_chart() {
 step_rendered() {
     local tool=kubectl
     prepare_chart && everyday || return
+    must "a new tag" on 1 ctr -n k8s.io images tag "$image" "$image.chart"
+    survives "a new image" 3 change --set "image=$image.chart"
+    must "clients without TLS" change --set tls.plainClients=true
+    survives "with TLS again" 3 change --set tls.plainClients=false
     survives "3 → 1 again" 1 change --set members=1
     must "the old volumes go" kn delete pvc data-mainstay-{1,2}
     survives "1 → 3 while the first pod hangs" 3 grow_without_first_pod
@@ -251,6 +262,7 @@ step_chart() {
     must "a clean start" k delete namespace restored
     new_namespace restored
     must "the restore" change --set restore.url=s3://backups/old,restore.secret=archive \
+        --set "restore.at=$(writes | awk '/^ack/ { last = $3 } END { print last }')" \
         --set archive.url=s3://backups/new,archive.secret=archive
     must "three restored voters" has_voters 3
     same "the archive has all writes" "" "$(missing_writes)"
