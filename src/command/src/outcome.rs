@@ -326,6 +326,8 @@ pub enum Rejection {
     Fenced,
     /// A stored row of this member is damaged. The member is stopping, but its peers are not.
     Damaged,
+    /// After an I/O error, LMDB refuses to read. The data is intact, and the member is stopping.
+    Unreadable,
     PermissionDenied,
     /// Authentication is on, but the request has no user.
     UserEmpty,

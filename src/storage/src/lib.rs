@@ -521,6 +521,12 @@ impl Storage {
         self.shared.read().lmdb.open_reads()
     }
 
+    /// Returns `true` if a read transaction could not begin, as after a failed write of LMDB's meta
+    /// page. From then on, a failed read is no evidence of damage.
+    pub fn is_unreadable(&self) -> bool {
+        self.shared.is_unreadable.load(Ordering::Acquire)
+    }
+
     /// Returns the reason why the store refuses to write, or `None` if it accepts writes.
     pub fn poisoned(&self) -> Option<&str> {
         self.shared.poisoned.get().map(String::as_str)

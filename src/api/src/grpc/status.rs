@@ -146,6 +146,7 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
         Rejection::Corrupt => (DataLoss, "etcdserver: corrupt cluster"),
         Rejection::Fenced => (Unavailable, FENCED),
         Rejection::Damaged => (DataLoss, "etcdserver: corrupt cluster"),
+        Rejection::Unreadable => (Unavailable, "etcdserver: server stopped"),
         Rejection::PermissionDenied => (PermissionDenied, "etcdserver: permission denied"),
         Rejection::UserEmpty => (InvalidArgument, "etcdserver: user name is empty"),
         Rejection::AuthOldRevision => {

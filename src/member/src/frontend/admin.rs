@@ -60,7 +60,9 @@ impl<'a> Admin<'a> {
         self.handle.permit_local_admin(self.caller).await?;
         let local = self.local;
         let reader = local.reader().clone();
-        let damaged = |_| ServeError::Rejected(Rejection::Damaged, local.reader().revision());
+        let damaged = |_| {
+            ServeError::Rejected(local.reader().store().read_failure(), local.reader().revision())
+        };
         let began = local.runtime().now();
         let hash =
             local.resources().background().chunk(self.of, move || FullHash::begin(&reader)).await?;

@@ -1,6 +1,5 @@
 //! One backup, for a client or for the member's own directory.
 
-use mainstay_command::Rejection;
 use mainstay_runtime::Instant;
 use mainstay_store::machine::backup::{Backup, BackupError, Piece};
 use mainstay_types::{Origin, Revision};
@@ -128,5 +127,5 @@ fn failed(local: &LocalMember, why: &BackupError) -> ServeError {
         return ServeError::NoBackup(why.to_string());
     }
     error!(error = %why, "a backup found damage in the store");
-    ServeError::Rejected(Rejection::Damaged, local.reader().revision())
+    ServeError::Rejected(local.reader().store().read_failure(), local.reader().revision())
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mainstay_budget::{Charge, Claim, Shortage};
-use mainstay_command::{Event, KeyValue, Rejection};
+use mainstay_command::{Event, KeyValue};
 use mainstay_runtime::{Executor, Runtime, yield_now};
 use mainstay_store::auth::Known;
 use mainstay_types::Revision;
@@ -211,7 +211,10 @@ impl WatchStream {
             ended.insert(ended.partition_point(|(other, _)| *other < id), (id, shortage.into()));
         }
         if let Some(id) = unreadable {
-            let damaged = ServeError::Rejected(Rejection::Damaged, Revision(0));
+            let damaged = ServeError::Rejected(
+                self.handle.local.reader().store().read_failure(),
+                Revision(0),
+            );
             ended.insert(ended.partition_point(|(other, _)| *other < id), (id, damaged));
         }
         if !ended.is_empty() {

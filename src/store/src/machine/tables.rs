@@ -128,7 +128,7 @@ impl State {
         drop(view);
         let all = mainstay_command::Range::newest(mainstay_command::KeyRange::all());
         let kvs = match self.store.range(&all) {
-            Err(mainstay_command::Rejection::Damaged) => return,
+            Err(error) if error == self.store.read_failure() => return,
             read => read.expect("the newest revision can be read").kvs,
         };
         let mut wanted: Vec<Bytes> = kvs

@@ -388,6 +388,11 @@ impl Store {
         self.inner.enter()
     }
 
+    /// Returns what to tell a client whose request has met a failed read.
+    pub fn read_failure(&self) -> Rejection {
+        self.inner.read_failure()
+    }
+
     /// Records the damage and returns the rejection for it.
     pub(crate) fn damaged(&self, damage: Corruption) -> Rejection {
         self.inner.damaged(damage)
@@ -423,7 +428,11 @@ impl Inner {
 
     pub(super) fn damaged(&self, damage: Corruption) -> Rejection {
         self.storage.report_damage(damage.into());
-        Rejection::Damaged
+        self.read_failure()
+    }
+
+    fn read_failure(&self) -> Rejection {
+        if self.storage.is_unreadable() { Rejection::Unreadable } else { Rejection::Damaged }
     }
 }
 

@@ -36,6 +36,7 @@ table! { rejections, Rejection:
     NoSpace => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     Corrupt => DataLoss, "etcdserver: corrupt cluster";
     Damaged => DataLoss, "etcdserver: corrupt cluster";
+    Unreadable => Unavailable, "etcdserver: server stopped";
     Fenced => Unavailable, "mainstay: the cluster is fenced; it is switching back to etcd";
     PermissionDenied => PermissionDenied, "etcdserver: permission denied";
     UserEmpty => InvalidArgument, "etcdserver: user name is empty";

@@ -82,7 +82,7 @@ impl Handle {
                     reader.lease_key_from(id, from).map_err(|_| is_damaged.set(true)).ok()?
                 };
                 leases.into_iter().try_for_each(|id| check(&auth, &who, id, &key_from))?;
-                if is_damaged.get() { Err(Rejection::Damaged) } else { Ok(()) }
+                if is_damaged.get() { Err(reader.store().read_failure()) } else { Ok(()) }
             };
             let checked = if is_short { check() } else { self.chunk(caller, check).await? };
             checked.map_err(|rejection| self.rejected(rejection))?;
@@ -135,7 +135,7 @@ impl Handle {
         let read = move || {
             // Check the keys that are actually returned, because more may have been attached since
             // `permit_leases`.
-            let keys = reader.lease_keys(id).map_err(|_| Rejection::Damaged)?;
+            let keys = reader.lease_keys(id).map_err(|_| reader.store().read_failure())?;
             let key_from =
                 |_, from: &[u8]| keys.get(keys.partition_point(|key| key < from)).cloned();
             auth.permits_lease_read(&who, id, &key_from).map(|()| (keys, charge))

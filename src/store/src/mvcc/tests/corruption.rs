@@ -256,3 +256,14 @@ fn a_key_from_a_later_state_stops_the_member() {
     member.store().storage().maintenance(write).expect("the transaction commits");
     assert!(fail_to_apply(&member).contains("has row r4.0, but the next row is r3.0"));
 }
+
+/// A lack of reader slots stands in for a failed write of the meta page, which has the same effect.
+#[test]
+fn a_store_that_lmdb_refuses_to_read_is_not_called_corrupt() {
+    let member = harmed(Table::Rows, 1, |_| {});
+    let (store, storage) = (member.store(), member.store().storage());
+    let views = std::iter::repeat_with(|| storage.view()).take(100_000);
+    let _open = Vec::from_iter(views.take_while(|_| storage.poisoned().is_none()));
+    assert_eq!(store.range(&everything()), Err(Rejection::Unreadable));
+    assert_eq!(store.hash_kv(0), Err(Rejection::Unreadable));
+}
