@@ -120,6 +120,8 @@ until_true 15 e member add m3 --learner --peer-urls "${peers[3]}"
 start 3
 same "a learner serves local reads" "$(lines kept yes)" "$(e get kept --consistency=s)"
 like "a learner rejects other requests" 'rpc not supported for learner' "$(e put kept no 2>&1)"
+like "a watch on learners alone says so" 'not supported for learner' \
+    "$(timeout 40 "$mainstayctl" --endpoints "$client,${client/127.0.0.1/localhost}" watch a 2>&1)"
 like "a learner is not ready" '\[-\]non_learner failed: not supported for learner' \
     "$(curl -s "$client/readyz")"
 # has URL METRIC: waits for the metric to appear on /metrics.

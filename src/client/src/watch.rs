@@ -9,6 +9,7 @@ use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use mainstay_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use mainstay_runtime::Instant;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
@@ -42,8 +43,11 @@ fn is_final(status: &tonic::Status) -> bool {
 /// The pause before a broken watch is reopened.
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a new watch looks for a voter after a learner has rejected it.
+const VOTER_SEARCH: Duration = Duration::from_secs(10);
+
 /// A watch. Invariant: `spec.revision` is the first revision that the caller has not got yet. A new
-/// connection continues there. So no event is lost or repeated.
+/// connection continues there, so no event is lost or repeated.
 pub struct Watcher {
     client: Client,
     spec: WatchSpec,
@@ -53,6 +57,7 @@ pub struct Watcher {
     created: bool,
     /// Whether to reopen the watch when its connection breaks, instead of failing.
     resumes: bool,
+    first_rejection: Option<Instant>,
 }
 
 struct Stream {
@@ -64,7 +69,14 @@ impl Client {
     /// Starts a watch. Nothing is sent before the first `next`.
     #[must_use]
     pub fn watch(&self, spec: WatchSpec) -> Watcher {
-        Watcher { client: self.clone(), spec, stream: None, created: false, resumes: true }
+        Watcher {
+            client: self.clone(),
+            spec,
+            stream: None,
+            created: false,
+            resumes: true,
+            first_rejection: None,
+        }
     }
 }
 
@@ -121,7 +133,7 @@ impl Watcher {
                 }
                 // The stream ended without an error, because the server is stopping.
                 Ok(None) => {}
-                Err(status) if is_final(&status) && !self.client.needs_voter(&status) => {
+                Err(status) if is_final(&status) && !self.seeks_voter(&status) => {
                     // Switch endpoints, so that the caller's next watch goes to another member.
                     self.client.move_on();
                     return Err(Error::of(status));
@@ -137,6 +149,14 @@ impl Watcher {
             }
             self.client.runtime().sleep(RESUME_PAUSE).await;
         }
+    }
+
+    /// Returns `true` if `status` is a learner's rejection, and another endpoint may do better. A
+    /// watch that has worked before has had a voter, so it waits for that voter indefinitely.
+    fn seeks_voter(&mut self, status: &tonic::Status) -> bool {
+        let now = self.client.runtime().now();
+        self.client.needs_voter(status)
+            && (self.created || now < *self.first_rejection.get_or_insert(now) + VOTER_SEARCH)
     }
 
     /// Asks the server for a progress report.
