@@ -102,6 +102,8 @@ tests:
       - {series: 'mainstay_flag_info{job="packed", instance="1", flag="failure-domain", value="a"}', values: 1+0x90}
       - {series: 'etcd_server_is_learner{job="packed", instance="2"}', values: 0+0x90}
       - {series: 'mainstay_flag_info{job="packed", instance="2", flag="failure-domain", value="b"}', values: 1+0x90}
+      - {series: 'etcd_server_is_learner{job="replica"}', values: 1+0x90}
+      - {series: 'etcd_server_has_leader{job="replica"}', values: 0+0x90}
       - {series: 'mainstay_backup_due_timestamp_seconds{job="off"}', values: 0+0x90}
       - {series: 'mainstay_backup_due_timestamp_seconds{job="punctual"}', values: 60+60x90}
       - {series: 'mainstay_backup_due_timestamp_seconds{job="late"}', values: 60+0x90}
@@ -111,6 +113,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="MainstayMajorityInOnePlace", job="packed"}', value: 1}
           - {labels: '{alertname="MainstayBackupLate", job="late"}', value: 1}
+          - {labels: '{alertname="MainstayLearnerCutOff", job="replica"}', value: 1}
 
   # All archives share one job, so a healthy one could hide the others.
   - interval: 1m

@@ -25,10 +25,15 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "All members of {{ $labels.job }} have vanished.", runbook: "runbooks/lost-quorum.md"}
       - alert: MainstayNoLeader
-        expr: etcd_server_has_leader == 0
+        expr: etcd_server_has_leader == 0 unless etcd_server_is_learner == 1
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} has no leader.", runbook: "runbooks/lost-quorum.md"}
+      - alert: MainstayLearnerCutOff
+        expr: etcd_server_has_leader == 0 and etcd_server_is_learner == 1
+        for: 3m
+        labels: {severity: warning}
+        annotations: {summary: "The learner {{ $labels.instance }} reaches no leader.", runbook: "scaling.md"}
       - alert: MainstayFrequentElections
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 4
         labels: {severity: warning}
