@@ -78,7 +78,12 @@ pub(crate) async fn prepare(
     restore.env_clear().envs(
         std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("ETCDCTL_")),
     );
-    restore.args(command.split(' ')).args([url, "--name", &config.name, &format!("--fork-note={source}")]);
+    restore.args(command.split(' ')).args([
+        url,
+        "--name",
+        &config.name,
+        &format!("--fork-note={source}"),
+    ]);
     restore.args([
         "--initial-cluster",
         &cluster.join(","),

@@ -17,11 +17,11 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
 
 use file::LogFile;
 use journal::Journal;
 use mainstay_config::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation};
+use mainstay_runtime::tokio::wall;
 use output::{Line, Output};
 use sampler::Sampler;
 use serde_json::Value;
@@ -67,8 +67,7 @@ impl Sink {
                 LogOutput::File(path) => {
                     let file = LogFile::open(path, rotation.cloned());
                     let mut file = file.map_err(|error| format!("open {path}: {error}"))?;
-                    let write =
-                        move |line: &Line| file.write(line.text.as_bytes(), SystemTime::now());
+                    let write = move |line: &Line| file.write(line.text.as_bytes(), wall());
                     Output::start(write, report)
                 }
                 LogOutput::Journal => {
@@ -190,13 +189,9 @@ pub(crate) fn lost_lines() -> u64 {
     sink.map_or(0, |sink| sink.outputs.iter().chain([&sink.stderr]).map(Output::lost).sum())
 }
 
-fn since_epoch() -> Duration {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
-}
-
 /// Formats the current time like etcd, in UTC: `2006-01-02T15:04:05.000000Z`.
 pub(crate) fn timestamp() -> String {
-    mainstay_runtime::timestamp(since_epoch())
+    mainstay_runtime::timestamp(wall())
 }
 
 struct Lines {
@@ -247,7 +242,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Lines {
         let meta = event.metadata();
         let mut fields = Fields::default();
         event.record(&mut fields);
-        if !self.sampler.lets_pass(&fields.message, since_epoch()) {
+        if !self.sampler.lets_pass(&fields.message, wall()) {
             return;
         }
         let mut line = LogLine::new(level(*meta.level()), &fields.message, fields.rest);

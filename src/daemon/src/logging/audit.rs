@@ -1,7 +1,6 @@
 //! Opens the output of the audit log.
 
 use std::io::{self, Write as _};
-use std::time::SystemTime;
 
 use mainstay_config::AuditSettings;
 use mainstay_member::common::audit::Output;
@@ -15,7 +14,7 @@ pub(crate) fn open(settings: &AuditSettings) -> io::Result<Output> {
         path => {
             let mut file = LogFile::open_with(path, Some(settings.rotation.clone()), 0o600)?;
             let syncs = settings.is_strict;
-            return Ok(Box::new(move |lines| file.write_whole(lines, SystemTime::now(), syncs)));
+            return Ok(Box::new(move |lines| file.write_whole(lines, super::wall(), syncs)));
         }
     };
     Ok(Box::new(move |lines| stream.write_all(lines)))

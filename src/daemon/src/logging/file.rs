@@ -10,7 +10,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use mainstay_config::LogRotation;
 use mainstay_runtime::timestamp;
@@ -49,7 +49,7 @@ impl LogFile {
     pub(super) fn write_whole(
         &mut self,
         lines: &[u8],
-        now: SystemTime,
+        now: Duration,
         syncs: bool,
     ) -> io::Result<()> {
         let open = self.file.metadata()?;
@@ -68,7 +68,7 @@ impl LogFile {
 
     /// Writes a line, and first rotates the file if it would become too large. If the rotation
     /// fails, the line goes to the old file.
-    pub(super) fn write(&mut self, line: &[u8], now: SystemTime) -> io::Result<()> {
+    pub(super) fn write(&mut self, line: &[u8], now: Duration) -> io::Result<()> {
         let len = line.len() as u64;
         if let Some(rotation) = &self.rotation
             && self.bytes > 0
@@ -83,7 +83,7 @@ impl LogFile {
         Ok(())
     }
 
-    fn rotate(&mut self, rotation: &LogRotation, now: SystemTime) -> io::Result<()> {
+    fn rotate(&mut self, rotation: &LogRotation, now: Duration) -> io::Result<()> {
         match std::fs::rename(&self.path, old_name(&self.path, now)) {
             // There is nothing to rename if another program has moved the file, or if the last
             // rotation failed after its rename. Just open a new file.
@@ -110,19 +110,18 @@ fn parts(path: &Path) -> (String, String) {
 }
 
 /// Returns the name that the log file gets when it is rotated at `now`.
-fn old_name(path: &Path, now: SystemTime) -> PathBuf {
+fn old_name(path: &Path, now: Duration) -> PathBuf {
     let (head, tail) = parts(path);
     path.with_file_name(format!("{head}{}{tail}", time_text(now)))
 }
 
 /// Formats a timestamp for a file name, so that the names sort chronologically.
-fn time_text(time: SystemTime) -> String {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    timestamp(since)[..23].replace(':', "-")
+fn time_text(time: Duration) -> String {
+    timestamp(time)[..23].replace(':', "-")
 }
 
 /// Deletes the rotated files that exceed `rotation.files_max` or `rotation.days_max`.
-fn remove_old(path: &Path, rotation: &LogRotation, now: SystemTime) -> io::Result<()> {
+fn remove_old(path: &Path, rotation: &LogRotation, now: Duration) -> io::Result<()> {
     let (head, tail) = parts(path);
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut times = Vec::new();
@@ -136,7 +135,7 @@ fn remove_old(path: &Path, rotation: &LogRotation, now: SystemTime) -> io::Resul
     times.sort_unstable_by(|a, b| b.cmp(a));
     let oldest = rotation.days_max.map(|days| {
         let age = Duration::from_secs(u64::from(days) * 86_400);
-        time_text(now.checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH))
+        time_text(now.saturating_sub(age))
     });
     for (newer, time) in times.iter().enumerate() {
         let many = rotation.files_max.is_some_and(|most| newer >= most);
@@ -179,7 +178,7 @@ mod tests {
         let rotation = LogRotation { bytes_max: 10, files_max: Some(2), days_max: None };
         let path = path.to_str().expect("text");
         let mut file = LogFile::open(path, Some(rotation.clone())).expect("opened");
-        let at = |second| SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+        let at = Duration::from_secs;
         for second in 0..8 {
             file.write(b"12345\n", at(second)).expect("written");
         }

@@ -338,13 +338,18 @@ impl Resolver for Tokio {
     }
 }
 
+/// The clock behind [`System::wall`], for the process log, which outlives the runtime.
+pub fn wall() -> Duration {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
 impl System for Tokio {
     fn now(&self) -> Instant {
         Instant(self.shared.origin.elapsed())
     }
 
     fn wall(&self) -> Duration {
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+        wall()
     }
 
     fn sleep(&self, d: Duration) -> BoxFuture<'static, ()> {
