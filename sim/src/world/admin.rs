@@ -106,11 +106,17 @@ impl Admin {
     }
 
     pub async fn member_remove(&mut self, member: &str, id: u64) -> Outcome<()> {
+        into_outcome(self.try_member_remove(member, id).await).map(drop)
+    }
+
+    /// Returns the server's own status, or `None` if it does not respond in time.
+    pub async fn try_member_remove(
+        &mut self,
+        member: &str,
+        id: u64,
+    ) -> Option<Result<tonic::Response<pb::MemberRemoveResponse>, Status>> {
         let mut client = self.endpoint.cluster(member);
-        into_outcome(
-            within(self.timeout, client.member_remove(pb::MemberRemoveRequest { id })).await,
-        )
-        .map(drop)
+        within(self.timeout, client.member_remove(pb::MemberRemoveRequest { id })).await
     }
 
     pub async fn member_promote(&mut self, member: &str, id: u64) -> Outcome<()> {

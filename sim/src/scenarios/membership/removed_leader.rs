@@ -62,9 +62,10 @@ fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
             }
         };
         // The call may time out, because its response also waits for the follower.
-        if let (Err(error), ()) = tokio::join!(scene.admin.member_remove(&leader, id), crash) {
-            let is_timeout = error == "no response in time" || error.contains("request timed out");
-            must(is_timeout, format!("the removal has failed: {error}"))?;
+        let removal = scene.admin.try_member_remove(&leader, id);
+        if let (Some(Err(error)), ()) = tokio::join!(removal, crash) {
+            let is_undecided = error.code() == tonic::Code::Unavailable;
+            must(is_undecided, format!("the removal has failed: {error}"))?;
         }
         let end = scene.wait_for_exit(i, limit).await;
         must(end == Phase::Ended(End::Removed), format!("the leader was not removed: {end:?}"))?;
