@@ -314,6 +314,6 @@ pub fn may_follow_etcd(
     // A member that is on its way back has a better directory for etcd.
     let is_returning = facts.own.attempt.is_some() || facts.own.exported.is_some();
     let has_nothing = (has_had_no_leader && is_alone)
-        || (is_unused && (is_current || (is_alone && facts.applied == history.last)));
+        || (is_unused && facts.applied == history.last && (is_current || is_alone));
     !is_returning && (has_nothing || facts.present.iter().any(has_returned))
 }

@@ -6,6 +6,7 @@ use mainstay_types::NodeId;
 use super::applying::Task;
 use super::consensus::wal_writer::WalReport;
 use super::{Driver, Event};
+use crate::common::StopReason;
 
 impl Driver {
     pub(super) fn on(&mut self, event: Event) {
@@ -73,6 +74,9 @@ impl Driver {
                 self.messages_lost(peer);
                 self.consensus.connection_lost(peer);
             }
+            // The next start may give this WAL up, so no quorum must rely on its newest entries.
+            Event::Wal(WalReport::Durable(..))
+                if matches!(self.member.failure(), Some(StopReason::Repair(_))) => {}
             Event::Wal(WalReport::Durable(tickets, marked)) => {
                 self.consensus.written(tickets, marked);
             }

@@ -197,6 +197,25 @@ impl DriverLink {
         let _ = self.events.send(Event::Restart(reason.to_owned()));
     }
 
+    /// Runs `give_up`, which disowns the data, and restarts the member if that succeeds. Fails if the
+    /// WAL has grown beyond `last`, because a quorum may rely on an entry that the caller has not
+    /// seen. The WAL waits meanwhile, and the driver ignores its syncs after the restart's event.
+    pub async fn restart_without_data(
+        &self,
+        last: Index,
+        reason: &'static str,
+        give_up: impl FnOnce() -> Result<(), String> + Send + 'static,
+    ) -> Result<(), String> {
+        let events = self.events.clone();
+        let job = self.on_wal(move |wal| {
+            if wal.last() > last {
+                return Err("its log has just grown".to_owned());
+            }
+            give_up().map(|()| drop(events.send(Event::Restart(reason.to_owned()))))
+        });
+        job.await.map_err(|error| error.to_string())?
+    }
+
     /// Returns Raft's match index for the peer `of`, if it has one, and the commit index. This
     /// member must be the leader.
     pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {

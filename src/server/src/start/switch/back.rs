@@ -104,24 +104,23 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         }
         let round = board.survey(&seats).await;
         let (Some(local), Some((_, usable))) = (member.now(), tried.clone()) else { return };
-        let (disk, paths) = (local.runtime().disk(), &local.repairs().paths);
+        let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
         let is_current = local.status().leader.is_some() && local.read_barrier().await.is_ok();
         let applied = local.reader().applied().index;
         let history = report(&local).history.expect("a running member has one");
         let facts = round.facts(applied, /* is_late */ true);
         let digest = export::digest(local.reader());
-        let outcome = match may_follow_etcd(&facts, &history, digest, is_current) {
-            true => usable,
-            false => Err("it may have writes that they lack".to_owned()),
+        let follow = move || {
+            let staged = export::stage_empty(&*disk, &paths, ids, minor);
+            staged.and_then(|()| exchange::commit(&*disk, &paths)).map_err(|it| it.to_string())
         };
-        let follow = |()| {
-            let staged = export::stage_empty(&*disk, paths, ids, minor);
-            staged.and_then(|()| exchange::commit(&*disk, paths)).map_err(|it| it.to_string())
+        let why = "the other members run etcd; the old files stay in `before-switch`";
+        let outcome = match (may_follow_etcd(&facts, &history, digest, is_current), usable) {
+            (true, Ok(())) => local.driver().restart_without_data(history.last, why, follow).await,
+            (true, unusable) => unusable,
+            (false, _) => Err("it may have writes that they lack".to_owned()),
         };
-        let Err(reason) = outcome.and_then(follow) else {
-            let why = "the other members run etcd; the old files stay in `before-switch`";
-            return local.driver().restart(why);
-        };
+        let Err(reason) = outcome else { return };
         let remedy = replace_advice(ids.0.0);
         // For a moment, every switch looks like this.
         if local.runtime().now() > began + 2 * PATIENCE
