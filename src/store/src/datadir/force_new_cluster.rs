@@ -1,10 +1,10 @@
 //! Makes a member the only voter of its cluster, for `--force-new-cluster` and `mainstayctl
 //! recover`. An operator needs this if the majority of a cluster is lost for ever.
 //!
-//! The member keeps its whole log. Some entries at its end may not be committed, but the member
-//! cannot know this, and other entries at the end are committed. So it keeps all of them. Then it
-//! adds entries that remove or replace all other members. They count as committed, because there is
-//! nobody left to ask.
+//! We keep the whole log, because without a quorum we cannot tell which entries of its tail are
+//! committed. Dropping one could lose an acknowledged write, whereas keeping one at worst completes
+//! a write that got no response. We then append entries that remove or replace all other members,
+//! and mark them committed.
 //!
 //! The log is written before the store. After a crash in between, the next start applies the
 //! entries again.
@@ -34,8 +34,10 @@ const SKIPPED_TERMS: u64 = 1_000;
 /// # Errors
 /// If the disk returns an error, or if the log has an entry of a newer release.
 pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), BootError> {
-    let is_alone = booted.restored.conf_state.members() == BTreeSet::from([booted.id]);
-    if is_alone {
+    let (restored, applied) = (&booted.restored, booted.machine.applied().index);
+    let is_alone = restored.conf_state.members() == BTreeSet::from([booted.id]);
+    let mut unapplied = restored.entries.iter().filter(|it| it.index > applied);
+    if is_alone && !unapplied.any(|it| matches!(it.payload, Payload::ConfChange(_))) {
         return Ok(());
     }
     apply_log(booted)?;
