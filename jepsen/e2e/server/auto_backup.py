@@ -95,9 +95,10 @@ check("a mistyped file is an error", typo.returncode == 1 and b"c.db" in typo.st
 # This copy of the server gets killed as soon as its restore is complete.
 Path("mainstayutl").write_text(f'#!/bin/sh\n{server}utl "$@" && kill -9 $PPID\n')
 os.chmod("mainstayutl", 0o755)
-fork = "--from-snapshot=b.db", "--data-dir=fork"
+fork = "--from-snapshot=b.db", "--data-dir=fork", "--wal-dir=wal"
 killed = subprocess.run([shutil.copy(server, dir), *fork], capture_output=True)
 check("the first start is killed", killed.returncode == -9)
+check("the next lacks its log", subprocess.run([server, *fork[:2]], capture_output=True).returncode)
 restored = Member(*fork).post("kv/range", {"key": b64("a")})
 check("a member starts from the copy", restored["kvs"][0]["value"] == b64("2"))
 

@@ -1,6 +1,6 @@
 //! `--from-archive` and `--from-snapshot` fill a new data directory before the member starts.
 //!
-//! The tools do the work, so the server contains no client for object stores.
+//! `mainstayctl` or `mainstayutl` does the work, so the server needs no client for object stores.
 //! A file in the directory names the source, so the same command line restarts the restored copy
 //! (the *fork*), and never starts on the data of a real member.
 //!
@@ -35,14 +35,14 @@ pub(crate) async fn prepare(
     };
     let (at, data_dir, mut signal) = (&config.at, &config.data_dir, std::pin::pin!(signal));
     let (note, source) = (data_dir.join(datadir::FORK_NOTE), format!("{url}\n{at}\n"));
-    let exists = datadir::exists(&Files, &DataDirPaths::new(data_dir, config.wal_dir.as_deref()));
-    if !exists {
-        // A restore that was killed may have left it. Usually there is none.
-        let _ = std::fs::remove_file(&note);
+    let paths = DataDirPaths::new(data_dir, config.wal_dir.as_deref());
+    if note.exists() && datadir::is_restorable(&Files, &paths).unwrap_or(false) {
+        // A restore that was killed has left it.
+        std::fs::remove_file(&note).map_err(|error| format!("{}: {error}", note.display()))?;
     }
     if url.is_empty() || config.join {
         return Ok(None);
-    } else if exists {
+    } else if datadir::exists(&Files, &paths) {
         if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
             tracing::info!(url, at, "continuing the fork that an earlier start has made");
             return Ok(None);

@@ -413,8 +413,13 @@ fn occupy(
 /// server rejects a fork without its note.
 fn note_fork(runtime: &Runtime, dir: &Path, note: &str, removals: &mut Removals) -> io::Result<()> {
     let (disk, path) = (runtime.disk(), dir.join(datadir::FORK_NOTE));
+    if let Ok(old) = std::fs::read(&path) {
+        disk.remove_file(&path)?;
+        let path = path.clone();
+        removals.add(move || std::fs::write(&path, &old));
+    }
     if note.is_empty() {
-        return if disk.exists(&path) { disk.remove_file(&path) } else { Ok(()) };
+        return Ok(());
     }
     let file = disk.open(&path, OpenMode::Create)?;
     removals.add(move || std::fs::remove_file(&path));
