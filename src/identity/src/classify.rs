@@ -123,7 +123,9 @@ pub(crate) fn classify(own: &Report, settings: &Settings, peer: &Report) -> Clas
             SILENT
         }
         Holds::Unknown => (Peer::Starting, format!("the member at {url} is still starting")),
-        Holds::Absent => (Peer::Starting, format!("the member at {url} waits for its volume")),
+        Holds::Absent => {
+            (Peer::Starting, format!("the member at {url} waits for its volume or a restore"))
+        }
         Holds::Lost => (Peer::Wary, format!("the member at {url} remembers a cluster")),
         _ if peer.seats.iter().any(|it| settings.abandoned.contains(&it.id)) => SILENT,
         _ if own.holds.is_blank() => match as_blank(own, settings, peer) {

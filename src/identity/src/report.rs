@@ -17,7 +17,7 @@ pub enum Holds {
     Nothing,
     /// The directory is blank, and the member has learned that it had data before.
     Lost,
-    /// Like `Lost`, but the data was in another place, so it probably still exists.
+    /// Like `Lost`, but the data may still exist, in another place or in `--backup-dir`.
     Absent,
     /// The log and the store are usable.
     Everything,

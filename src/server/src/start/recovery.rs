@@ -77,7 +77,7 @@ pub(super) struct Recovery<'a> {
     pub(super) lock: Arc<Lock>,
     /// Where the directory lay when it was locked.
     place: String,
-    /// Whether the cluster has said that this member's data was in another place.
+    /// Whether our data may exist elsewhere, by the cluster's word or by `may_have_backup`.
     is_misplaced: bool,
     /// Set only for a blank member. Unless a peer has its cluster, it then reports that its data is
     /// elsewhere, which keeps all members from creating a cluster.
@@ -487,6 +487,10 @@ impl<'a> Recovery<'a> {
     fn give_up(&self, found: Found, decision: &Decision<'_>, why: &str) -> StartError {
         let error = match found.loss {
             Some(error) => error,
+            None if self.may_have_backup && self.repairs.finding().is_none() => {
+                let text = "there is no data, but --backup-dir may have some; see the last warning";
+                return StartError::Bootstrap(text.to_owned());
+            }
             None if self.repairs.finding().is_some()
                 || matches!(decision.facts.holds, Holds::Lost | Holds::Absent) =>
             {
