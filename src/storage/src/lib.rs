@@ -21,10 +21,11 @@
 //! |---|---|---|
 //! | overlay | memtables, the newest first; some are deferred | what is applied and not durable |
 //! | `packed` | the change buffer, with a copy in the journal | recent changes of the indexes |
-//! | `packed` | key blocks, and blocks | short keys of `Keys`, and all but the newest `Rows` |
+//! | `packed` | runs of key blocks, the newest first, and blocks | `Keys` and `LeaseKeys` (at level 3, only short keys of `Keys`), and all but the newest `Rows` |
 //! | `lmdb` | the table's tree, or its layers of long keys | everything else |
 //!
-//! Only the first two places hide older values. No key is in both of the last two.
+//! The first two places hide older values, and a newer run hides an older one.
+//! No key is in both of the last two.
 //!
 //! **Vocabulary.**
 //! - *Applied* is the position of the newest change set. *Durable* is the position of the last

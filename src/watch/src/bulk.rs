@@ -17,7 +17,7 @@ use mainstay_types::Revision;
 use super::event::{Encoded, append};
 use super::spec::WatchSpec;
 
-/// So many bytes in a temporary file are charged like one byte of memory. That limits the disk
+/// 32 MB of events in a temporary file are charged as 1 MB of memory, which limits the disk
 /// space that slow watchers can hold.
 const SWAPPED_PER_CHARGED: usize = 32;
 

@@ -249,8 +249,7 @@ impl Arrival {
         }
         let local = &self.target.local;
         if let Chunk::Header(header) = &chunk
-            && let Err(error) =
-                level::check("cluster", header.level, local.limits().supported_level)
+            && let Err(error) = level::check(header.level, local.limits().supported_level)
         {
             self.unreadable(&error);
             return Err(Status::failed_precondition(error.to_string()));

@@ -311,7 +311,7 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
     if config.initial_cluster_follows {
         // `--initial-cluster` has its default value, which the server's parser replaces with the
         // member's own name and URLs. etcdutl does not, so undo that.
-        let url = Url::parse("http://localhost:2380").expect("it is one");
+        let url = Url::parse("http://localhost:2380").expect("a valid URL");
         config.initial_cluster = vec![("default".to_owned(), vec![url])];
     }
     config.check_bootstrap(&BTreeMap::new()).map_err(failed)?;

@@ -121,11 +121,11 @@ fn is_compaction_overdue(local: &LocalMember) -> bool {
         .is_overdue(&local.reader().store(), local.runtime().now())
 }
 
-/// Converts a backup's failure into the error for the client, and logs it if the store is damaged.
+/// Converts a backup's failure into the error for the client, and logs it if the store has failed.
 fn failed(local: &LocalMember, why: &BackupError) -> ServeError {
     if let BackupError::LongName { .. } = why {
         return ServeError::NoBackup(why.to_string());
     }
-    error!(error = %why, "a backup found damage in the store");
+    error!(error = %why, "a backup could not read the store");
     ServeError::Rejected(local.reader().store().read_failure(), local.reader().revision())
 }

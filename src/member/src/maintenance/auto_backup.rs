@@ -26,7 +26,7 @@ use crate::frontend::{BackupStream, LocalMember};
 /// The pause before the first backup, and between two looks at the directory.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// After a failure, the pause is so many times as long.
+/// After a failure, we wait this many `PAUSE`s, or one interval if that is shorter.
 const FAILURE_PAUSES: u32 = 10;
 
 /// The file is synced in steps of this size, so that the WAL's syncs never wait for much of it.
@@ -73,7 +73,7 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
     let saver = Saver { worker: runtime.worker("backup"), folder };
     let (mut pause, mut first_due) = (Duration::ZERO, runtime.wall());
-    // The first look at the directory may hang.
+    // Set `backup_due` now, so that the backup shows as late even if the first listing hangs.
     member.now().inspect(|it| show(it, Duration::ZERO, first_due));
     while let Some(local) = member.after(pause).await {
         let round = async {

@@ -14,23 +14,23 @@ use super::Periodic;
 use crate::common::ServeError;
 use crate::frontend::{Levels, LocalMember, UpgradeStatus};
 
-/// The pause between two attempts: the first value, and the maximum.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Tries until the cluster has a level.
 pub async fn run(mut member: Periodic) {
-    let mut pause = PAUSE.0;
+    let mut pause = PAUSE_MIN;
     while let Some(local) = member.after(pause).await
         && due(&local).is_some()
     {
         // One proposal is enough, so at first only the leader tries. Followers join in at the
         // longest pause, because the leader's store may have come from a snapshot and lack the new
         // level.
-        if local.status().leader == Some(local.id()) || pause == PAUSE.1 {
+        if local.status().leader == Some(local.id()) || pause == PAUSE_MAX {
             // Ignore errors. The loop retries, and `upgrade status` shows the obstacle.
             let _ = attempt(&local, None).await;
         }
-        pause = (pause * 2).min(PAUSE.1);
+        pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Starts a member from a configuration and a runtime.
 //!
-//! The production binary and the simulator both call [`start`]. They use the same type of
+//! The production binary and the simulator both call [`start_with`]. They use the same type of
 //! configuration and the same LMDB, and they send the same bytes.
 //!
 //! The order is the same as in etcd:
@@ -10,8 +10,6 @@
 //! - Publish this member through the log.
 //! - Serve clients. By then, the member has applied everything that a quorum had committed before.
 //!   So a restarted member never serves old data.
-//!
-//! NB: This is the crate's top module: it uses all the others, including the services.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -251,7 +249,6 @@ impl Server {
         Box::pin(self.end())
     }
 
-    /// Implements `stop`.
     async fn end(mut self) {
         let MemberName { name, data_dir, peer_urls, client_urls } = self.name;
         info!(

@@ -305,7 +305,6 @@ fn initial_level(
         let text = format!("the cluster still has format level {level}. {UPGRADE_PATH}");
         return Err(StartError::Bootstrap(text));
     }
-    level::check("cluster", level, supported)
-        .map_err(|it| StartError::Bootstrap(it.to_string()))?;
+    level::check(level, supported).map_err(|it| StartError::Bootstrap(it.to_string()))?;
     Ok(level)
 }

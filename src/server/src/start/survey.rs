@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use mainstay_config::{PROGRAM, texts};
 use mainstay_identity::{Holds, Intent, Report, Seat};
-use mainstay_member::transport::grpc::{REDIAL, survey, target};
+use mainstay_member::transport::grpc::{REDIAL_MAX, REDIAL_MIN, survey, target};
 use mainstay_net::fetch;
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::Member;
@@ -172,12 +172,12 @@ impl Recovery<'_> {
     /// every running peer has had time to redial. A member with the default URL does not wait,
     /// because no other machine dials `localhost`.
     async fn listen(&mut self) {
-        let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL.1);
+        let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL_MAX);
         while self.own_urls() != [DEFAULT_URL]
             && self.runtime.now() < until
             && self.peer_urls().len() == known
         {
-            self.runtime.sleep(REDIAL.0).await;
+            self.runtime.sleep(REDIAL_MIN).await;
         }
     }
 }

@@ -15,29 +15,23 @@
 //! | level | first release | change |
 //! |---|---|---|
 //! | 3 | 0.3.0 | the oldest level that this release supports |
-//! | 4 | 0.4.0 | leaders name their histories (`machine/terms.rs`); rows for the places of members and for replaced ids; the files are in `member/wal` and `member/snap` (`datadir/layout.rs`); blocks of rows have heads (`storage/src/packed/heads.rs`) |
+//! | 4 | 0.4.0 | leaders name their histories (`machine/terms.rs`); rows for the places of members and for replaced ids; the files are in `member/wal` and `member/snap` (`datadir/layout.rs`); blocks of rows have heads (`storage/src/packed/heads.rs`); the indexes are sorted runs of key blocks (`storage/src/packed/runs.rs`) |
 
 use mainstay_types::FormatLevel;
 
 /// The error for a format level that is newer than this member supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the {of} has format level {level}, and this member supports only level {supported}. Start it \
-     with a release of Mainstay that supports level {level}, and without a lower \
+    "the cluster has format level {level}, and this member supports only level {supported}. Start \
+     it with a release of Mainstay that supports level {level}, and without a lower \
      --format-level-max. Its data is intact"
 )]
 pub struct UnsupportedLevel {
-    of: &'static str,
     level: FormatLevel,
     supported: FormatLevel,
 }
 
-/// Checks that `level` is at most `supported`. `of` says what has that level, such as "cluster",
-/// for the error message.
-pub fn check(
-    of: &'static str,
-    level: FormatLevel,
-    supported: FormatLevel,
-) -> Result<(), UnsupportedLevel> {
-    if level <= supported { Ok(()) } else { Err(UnsupportedLevel { of, level, supported }) }
+/// Checks that the cluster's `level` is at most `supported`.
+pub fn check(level: FormatLevel, supported: FormatLevel) -> Result<(), UnsupportedLevel> {
+    if level <= supported { Ok(()) } else { Err(UnsupportedLevel { level, supported }) }
 }

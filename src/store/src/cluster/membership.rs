@@ -203,11 +203,6 @@ impl Membership {
         self.stores.get(&id).copied()
     }
 
-    /// Returns the current or replaced member that a data directory belongs to.
-    pub fn owner_of(&self, store_id: u64) -> Option<NodeId> {
-        self.stores.iter().find(|(_, known)| **known == store_id).map(|(id, _)| *id)
-    }
-
     /// Tells whether this id was removed because its member rejoined under a new id. A removal by
     /// an operator does not count, because it also deletes the id from `stores`.
     pub fn is_replaced(&self, id: NodeId) -> bool {

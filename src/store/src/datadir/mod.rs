@@ -14,14 +14,8 @@
 //!
 //! # Start
 //!
-//! The data on the disk decides how it starts. The flags decide only if the disk holds no
-//! member.
-//!
-//! | log on disk | state flag | what happens |
-//! |---|---|---|
-//! | yes | any | restart: read the ids from the log, and the members and the configuration from the store |
-//! | no | new | bootstrap: every initial member writes the same first state, as if it had installed a snapshot |
-//! | no | existing | join: get the ids from the running members, and start with an empty log |
+//! `mainstay_identity::decide` chooses between a restart, a bootstrap, a join and a repair. This
+//! module reads and writes the files.
 //!
 //! On a fresh disk, the store id is written first, then the store, then the log. The log comes last
 //! because a member exists as soon as its log exists. After a crash before that, the disk still
@@ -33,12 +27,10 @@
 //!   starts again at the store's position.
 //! - A store that ends before the first entry of the log is rejected, because the entries in
 //!   between are lost.
-//! - A directory that had a log and has none now is rejected, and no new member is created there.
+//! - A directory that had a log and has none now never counts as fresh.
 //!   The usual cause is a forgotten `--wal-dir`.
-//! - A directory in which a backup was not restored completely is rejected too. Otherwise, the
+//! - A directory in which a backup was not restored completely is rejected. Otherwise, the
 //!   member would serve an empty store instead of the backup.
-//! - A bootstrapping member is rejected if a running member knows that it has started before. Its
-//!   disk was wiped and its votes are lost, so it must rejoin under a new id.
 //!
 //! # The owner of a directory
 //!

@@ -254,7 +254,7 @@ impl Machine {
     /// If the cluster is above that level already.
     pub fn support_only(&mut self, supported: FormatLevel) -> Result<(), MachineError> {
         self.supported_level = supported;
-        Ok(level::check("cluster", self.shared.read().membership.level(), supported)?)
+        Ok(level::check(self.shared.read().membership.level(), supported)?)
     }
 
     /// Tells the machine this member's id and boot number, so that it can recognise the proposals

@@ -197,8 +197,8 @@ pub(super) fn lease_key_from(
     Ok(first.transpose()?.and_then(|(row, _)| key_of(&row)))
 }
 
-/// Counts the keys of a lease, but stops at `most + 1`, which shows that the limit is exceeded.
-/// A long key counts once for each 512 bytes.
+/// Weighs the first `most + 1` keys of a lease, each as one per 512 bytes. A result above `most`
+/// means that the limit is exceeded.
 pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();

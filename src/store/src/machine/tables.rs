@@ -83,7 +83,7 @@ impl State {
             return Err(MachineError::UnfinishedImport);
         }
         drop(view);
-        level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
+        level::check(membership.level(), FormatLevel::NEWEST)?;
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
         Ok(Self { store, leases, membership, alarms, auth_bytes: auth.bytes(), auth, conf_state })
     }

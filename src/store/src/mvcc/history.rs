@@ -44,6 +44,7 @@ impl Default for Budget {
 const EVENTS_MAX: usize = 4096;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg(test)]
 pub struct HistoryBatch {
     /// The events of each revision. Revisions are complete and ascending.
     pub revisions: Vec<(Revision, Vec<Event>)>,
@@ -60,6 +61,7 @@ impl Store {
     /// # Errors
     /// [`Rejection::Compacted`] with the compact revision if `from` is below it.
     /// [`Rejection::Damaged`].
+    #[cfg(test)]
     pub fn history(&self, from: Revision, budget: Budget) -> Result<HistoryBatch, Rejection> {
         let mut revisions: Vec<(Revision, Vec<Event>)> = Vec::new();
         let (next, upto) =
@@ -70,11 +72,11 @@ impl Store {
         Ok(HistoryBatch { revisions, next, upto })
     }
 
-    /// Like [`Store::history`], but it also reads compacted revisions as long as all their rows
-    /// exist. It calls `each` for every event, and returns the start of the next batch.
+    /// Calls `each` for every event of one batch that starts at `from`, and returns the start of
+    /// the next batch. Compacted revisions are readable as long as all their rows exist.
     ///
     /// # Errors
-    /// As [`Store::history`].
+    /// [`Rejection::Compacted`] if those rows are gone, or [`Rejection::Damaged`].
     pub fn retained_history(
         &self,
         from: Revision,

@@ -53,7 +53,8 @@
 //!   counted. If a lookup of a single key finds nothing, `storage` verifies the rows next to it.
 //!
 //! **Left out.** Permissions. Leases, except that each key has the number of its lease. Watchers,
-//! which read [`Store::history`]. The validation of requests (empty keys, too many operations,
+//! which read [`Store::retained_history`].
+//! The validation of requests (empty keys, too many operations,
 //! duplicate keys in a transaction) is the task of `api`. Applying an invalid request is still
 //! safe.
 

@@ -78,7 +78,8 @@ impl Scan {
         }
     }
 
-    /// Skips the tombstones that lie ahead. The counts cannot tell them within a revision.
+    /// Moves the cursor past buckets that have no live key at `at`. Does nothing in the middle of
+    /// a transaction, because the counts reflect only whole revisions.
     pub(super) fn skip_empty(&mut self, counts: &Counts, at: Revision) {
         if let (Some(last), ALL_ROWS) = (&mut self.last, self.rows) {
             *last = counts.skip_empty(last, self.direction, at);

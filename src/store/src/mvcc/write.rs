@@ -458,7 +458,8 @@ impl Writer<'_> {
         self.spill.iter().for_each(|spill| view.include(spill.writes.clone()));
     }
 
-    /// Moves the cursor of an ascending walk over tombstones. `cost.rs` must not skip any more.
+    /// Moves the cursor of an ascending walk past buckets that hold only tombstones.
+    /// `CostWalk::step` must not skip more than this, or it would underestimate the command.
     fn skip_empty(&self, last: &[u8]) -> Bytes {
         if self.has_created {
             return Bytes::copy_from_slice(last);

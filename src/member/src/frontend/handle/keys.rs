@@ -232,8 +232,7 @@ impl Handle {
         let mut auth = self.local.reader().auth();
         let (mut credential, mut who) = identify(&auth)?;
         loop {
-            // Some commands must not enter the log without a user, because an older release would
-            // treat them as a member's own and apply them unchecked.
+            // Reject anonymous compactions and alarms before they cost a log entry.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
             let (of, sender) = (caller.origin, Sender::Client { credential });
             let driver = self.local.driver();

@@ -19,7 +19,8 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::{
-    BackLink, CALL_TIMEOUT, Inner, Link, REDIAL, Transport, dial, encode_batch, limited, lock,
+    BackLink, CALL_TIMEOUT, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial, encode_batch,
+    limited, lock,
 };
 use crate::common::hex;
 use crate::transport::queue::{self, Lane};
@@ -69,7 +70,7 @@ pub(super) struct Dialer {
 impl Dialer {
     /// Keeps a stream to the peer open. Redials with backoff, trying the URLs round-robin.
     pub(super) async fn run(mut self) {
-        let (mut pause, mut attempt) = (REDIAL.0, 0);
+        let (mut pause, mut attempt) = (REDIAL_MIN, 0);
         if self.lane == Lane::Control {
             self.peer_metrics.dialled.set(0);
         }
@@ -84,7 +85,7 @@ impl Dialer {
             }
             match &ended {
                 Ok(()) => {
-                    pause = REDIAL.0;
+                    pause = REDIAL_MIN;
                     if is_control {
                         self.peer_metrics.disconnected.inc();
                         self.control_lost.notify_waiters();
@@ -116,7 +117,7 @@ impl Dialer {
             }
             let wait = self.inner.runtime.sleep(pause);
             self.meanwhile(wait).await;
-            pause = buggify!("transport_dials_late", REDIAL.1, (pause * 2).min(REDIAL.1));
+            pause = buggify!("transport_dials_late", REDIAL_MAX, (pause * 2).min(REDIAL_MAX));
         }
     }
 

@@ -65,8 +65,9 @@ use super::queue::{self, Lane, Queues, WINDOW_BYTES_MAX};
 use super::{Hello, Inbox, PeerAddress, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol};
 use crate::common::{Lineage, Repairs, hex};
 
-/// The pause before a lost connection is dialled again: the first value, and the maximum.
-pub const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The pause before a lost connection is dialled again. It doubles up to `REDIAL_MAX`.
+pub const REDIAL_MIN: Duration = Duration::from_millis(50);
+pub const REDIAL_MAX: Duration = Duration::from_secs(1);
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -178,7 +179,7 @@ impl Inner {
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
         self.check_watermark(wire.to_durable_index).map_err(Status::failed_precondition)?;
         let supported = self.inbox.supported_level();
-        if let Err(error) = level::check("cluster", protocol::cluster_level(wire), supported) {
+        if let Err(error) = level::check(protocol::cluster_level(wire), supported) {
             self.inbox.unreadable(error.to_string());
         }
         protocol::check(wire, supported, self.inbox.cluster_level()).map_err(|error| {

@@ -265,7 +265,7 @@ impl Step<'_> {
                 if let Op::FormatLevelSet { level } = command.op
                     && self.rules.authorise(self.store, &command).is_ok()
                 {
-                    level::check("cluster", level, self.machine.supported_level)
+                    level::check(level, self.machine.supported_level)
                         .map_err(|error| error.to_string())?;
                 }
                 let joins = may_join_group(&command.op);
