@@ -204,8 +204,8 @@ impl World {
             args.extend(["--audit-log=stdout", "--audit-reads=a"].map(str::to_owned));
             args.push(format!("--audit-strict={}", self.plan.seed % 7 == 2));
         }
-        if self.plan.seed % 11 == 9 {
-            args.push(format!("--backup-dir={}/backups", slot.disk.data_dir().display()));
+        if self.plan.seed % 11 == 9 && self.plan.careless.is_none() {
+            args.push(format!("--backup-dir={}.backups", slot.disk.data_dir().display()));
             args.extend(["--backup-interval=7s", "--backup-count=2"].map(str::to_owned));
         }
         if let Some(files) = &self.tls {
