@@ -17,7 +17,7 @@ jobs:
           - scripts/long/oldest-rust
           - scripts/evidence mutants
           - scripts/evidence fuzzing tla
-          - scripts/evidence 'faults-*'
+          - scripts/evidence faults
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     container: {image: "buildpack-deps:bookworm", options: --privileged --init}

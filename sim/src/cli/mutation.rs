@@ -1,5 +1,6 @@
 //! `sim mutation`: prints which check kills each mutant, and fails if one survives.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,29 +59,22 @@ pub(crate) fn run(args: &Mutation) -> ExitCode {
     let wanted =
         |level: Level| args.level.is_empty() || args.level.iter().any(|name| name == level.name());
     let all = mutants.iter().flat_map(|mutant| mutant.levels.iter().map(|level| (*mutant, *level)));
-    let (done, left): (Vec<_>, Vec<_>) = all
-        .filter(|(_, level)| wanted(*level))
-        .partition(|(mutant, level)| table::has_kill(&earlier, mutant, *level));
-    let tally = Mutex::new(Tally { killed: done.len(), total: done.len() });
+    let mut left = Vec::from_iter(all.filter(|(_, level)| wanted(*level)));
+    let total = BTreeSet::from_iter(left.iter().map(|(mutant, _)| &mutant.id)).len();
+    left.retain(|(mutant, level)| !table::has_kill(&earlier, mutant, *level));
     println!("{}", table::HEAD);
 
     // A panic just counts as a kill, so don't print its message.
     std::panic::set_hook(Box::new(|_| {}));
-    run_trials(args, left, &tally);
+    let killed = total - count_survivors(args, left);
     let _ = std::panic::take_hook();
-    let Tally { killed, total } = tally.into_inner().expect("not poisoned");
-    println!("{killed} of {total} killed");
+    println!("{killed} of {total} mutants killed");
     if killed == total { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Counts table rows, that is, pairs of a mutant and a level.
-struct Tally {
-    killed: usize,
-    total: usize,
-}
-
+/// A mutant survives unless it is killed at each of its levels.
 /// Prints each row as soon as its trials finish, so that `--resume` can use a partial output.
-fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, tally: &Mutex<Tally>) {
+fn count_survivors(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>) -> usize {
     let effort = Effort { trials: args.trials.max(1), seeds: args.seeds, seconds: args.seconds };
     // Trials are limited by CPU time rather than wall time, so that a busy machine doesn't shorten
     // them. We measure the whole process, hence the factor `threads`.
@@ -100,6 +94,7 @@ fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, tally: &Mut
         Interrupt::new(flag)
     };
     let next = Mutex::new(tasks.into_iter());
+    let survivors = Mutex::new(BTreeSet::new());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -109,13 +104,13 @@ fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, tally: &Mut
                     let began = Instant::now();
                     let result = sim::mutation::test_mutant(mutant, level, effort, &begin);
                     let row = table::row(&result);
-                    let mut tally = tally.lock().expect("not poisoned");
-                    tally.killed += usize::from(row.killed);
-                    tally.total += 1;
+                    let mut survivors = survivors.lock().expect("not poisoned");
+                    survivors.extend((!row.killed).then_some(&mutant.id));
                     println!("{} {} s", row.text, began.elapsed().as_secs());
                     result.replays().iter().for_each(|replay| println!("  {replay}"));
                 }
             });
         }
     });
+    survivors.into_inner().expect("not poisoned").len()
 }
