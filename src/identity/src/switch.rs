@@ -291,7 +291,7 @@ pub fn way_back(facts: &Facts<'_>, is_released: bool) -> Step {
 }
 
 /// Decides whether a member of Mainstay may set its files aside and run an empty etcd, given that
-/// some member of its cluster runs etcd. `digest` is the one that its export would have. With
+/// `etcd_voters` of its peers run etcd. `digest` is the one that its export would have. With
 /// `is_current`, a leader has confirmed that `history` has all writes.
 ///
 /// It must not if the others were rolled back, because it then has the only copy of later writes.
@@ -300,6 +300,7 @@ pub fn may_follow_etcd(
     history: &History,
     digest: u64,
     is_current: bool,
+    etcd_voters: usize,
 ) -> bool {
     // A restored etcd has one entry for each member, and one that has served has more.
     let has_taken_over = matches!(facts.own.ballot.stage, Stage::Switched(it)
@@ -310,10 +311,11 @@ pub fn may_follow_etcd(
     let is_unused = history.writes == 0 && facts.own.ballot.stage == Stage::Untouched;
     // We do not wait for silent peers, because etcd on this disk would not either: it would restore
     // the quorum. As in etcd, that loses writes if the other member of that quorum lacks them.
-    let is_alone = facts.present.iter().all(|it| it.runs_etcd || it.member == facts.own.member);
+    let lacks_quorum = facts.present.iter().all(|it| it.runs_etcd || it.member == facts.own.member)
+        || etcd_voters > facts.voters.len() / 2;
     // A member that is on its way back has a better directory for etcd.
     let is_returning = facts.own.attempt.is_some() || facts.own.exported.is_some();
-    let has_nothing = (has_had_no_leader && is_alone)
-        || (is_unused && facts.applied == history.last && (is_current || is_alone));
+    let has_nothing = (has_had_no_leader && lacks_quorum)
+        || (is_unused && facts.applied == history.last && (is_current || lacks_quorum));
     !is_returning && (has_nothing || facts.present.iter().any(has_returned))
 }

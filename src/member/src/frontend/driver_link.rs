@@ -197,7 +197,7 @@ impl DriverLink {
         let _ = self.events.send(Event::Restart(reason.to_owned()));
     }
 
-    /// Runs `give_up`, which disowns the data, and restarts the member if that succeeds. Fails if the
+    /// Runs `give_up`, which disowns the data, and restarts the member on success. Fails if the
     /// WAL has grown beyond `last`, because a quorum may rely on an entry that the caller has not
     /// seen. The WAL waits meanwhile, and the driver ignores its syncs after the restart's event.
     pub async fn restart_without_data(

@@ -112,10 +112,15 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         let digest = export::digest(local.reader());
         let follow = move || {
             let staged = export::stage_empty(&*disk, &paths, ids, minor);
-            staged.and_then(|()| exchange::commit(&*disk, &paths)).map_err(|it| it.to_string())
+            match staged.and_then(|()| exchange::commit(&*disk, &paths)) {
+                Err(error) if !exchange::is_pending(&*disk, &paths) => Err(error.to_string()),
+                // Even if only the rename has succeeded, the next start sets the files aside.
+                _ => Ok(()),
+            }
         };
         let why = "the other members run etcd; the old files stay in `before-switch`";
-        let outcome = match (may_follow_etcd(&facts, &history, digest, is_current), usable) {
+        let may_follow = may_follow_etcd(&facts, &history, digest, is_current, minors.len());
+        let outcome = match (may_follow, usable) {
             (true, Ok(())) => local.driver().restart_without_data(history.last, why, follow).await,
             (true, unusable) => unusable,
             (false, _) => Err("it may have writes that they lack".to_owned()),

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Two emptied members serve, and then find that the third runs etcd. While they set their files
-aside to follow it, they must acknowledge no write. strace makes that moment last for seconds."""
+"""Two emptied members start first, and then find that the others run etcd."""
 
 import json
 import os
 import subprocess
+import time
 import urllib.request
 from pathlib import Path
 
@@ -12,12 +12,13 @@ from harness import b64, check, dir, end, free_port, server, spawn, until
 
 etcd = subprocess.check_output([Path(__file__).resolve().parents[3] / "scripts/etcd"], text=True)
 etcd = etcd.strip() + "/etcd"
-peers, clients = ({it: f"http://127.0.0.1:{free_port()}" for it in "abc"} for _ in range(2))
+mainstay = server, f"--etcd-programs={etcd}", "--serving-threads=8"
+peers, clients = {}, {}
 
 
 def start(name, *command):
     flags = [f"--name={name}", f"--data-dir={dir}/{name}"]
-    flags += ["--initial-cluster=a={a},b={b},c={c}".format(**peers)]
+    flags += ["--initial-cluster=" + ",".join(map("=".join, peers.items()))]
     flags += [f"--{it}-client-urls={clients[name]}" for it in ("listen", "advertise")]
     flags += [f"--{it}-peer-urls={peers[name]}" for it in ("listen", "initial-advertise")]
     return spawn([*command, *flags], stderr=subprocess.DEVNULL)
@@ -32,17 +33,35 @@ def runs_etcd(name):
     return not urllib.request.urlopen(peers[name] + "/members", timeout=2).headers["server"]
 
 
-old = [start(name, etcd) for name in "abc"]
-check("etcd serves", until(lambda: post("c", "range")))
-for process in old:
-    process.kill()
-    process.wait()
-subprocess.run(["rm", "-r", f"{dir}/a", f"{dir}/b"], check=True)
+def lose_two_of(names):
+    """Leaves a stopped etcd cluster whose first two members have no data."""
+    for urls in peers, clients:
+        urls.clear()
+        urls.update({it: f"http://127.0.0.1:{free_port()}" for it in names})
+    old = [start(name, etcd) for name in names]
+    check("etcd serves", until(lambda: all(post(it, "range") for it in names)))
+    for process in old:
+        process.kill()
+        process.wait()
+    subprocess.run(["rm", "-r", *names[:2]], cwd=dir, check=True)
+
+
+lose_two_of("vwxyz")
+for name in "vw":
+    start(name, *mainstay)
+until(lambda: all(list(Path(dir, it).glob("member/wal/0*")) for it in "vw"))
+time.sleep(3)
+for name in "xyz":
+    start(name, etcd)
+check("two of five do not wait for each other", until(lambda: all(map(runs_etcd, "vw")), 60))
+
+# Two of three have a quorum. While they set their files aside, they must acknowledge no write.
+# strace makes that moment last for seconds.
+lose_two_of("abc")
 staged = {name: f"{dir}/{name}/member/switch" for name in "ab"}
 for name, path in staged.items():
     slow = ["strace", "-Df", "-P", path, "-e", "inject=?mkdir,mkdirat:delay_exit=10s:when=1"]
-    own = [f"--etcd-programs={etcd}", "--serving-threads=8"]
-    start(name, *slow, server, *own)
+    start(name, *slow, *mainstay)
 check("the emptied members serve", until(lambda: post("a", "range")))
 start("c", etcd)
 check("both begin to follow etcd", until(lambda: all(map(os.path.exists, staged.values()))))
