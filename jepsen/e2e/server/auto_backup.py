@@ -42,8 +42,15 @@ def copy(source, target, data=b""):
     return subprocess.run(command, input=data, capture_output=True)
 
 
+os.mkdir("backups")
+parts = [Path(f"backups/auto-{name}-{1:016x}.part") for name in ("a", "a-b")]
+for part in parts:
+    part.touch()
 member = Member(*flags)
 time.sleep(2)
+check(
+    "only its own unfinished file goes", until(lambda: not parts[0].exists()) and parts[1].exists()
+)
 check("an empty store needs no backup", not files())
 check("a write gets saved", (revision := put("a", "1")) and until(lambda: files(revision)))
 Path("backups/mine.db").touch()

@@ -68,10 +68,14 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     let Some(store) = member.now().map(|it| it.repairs().report().store) else { return };
     let store = store.map_or(0, |it| it.0);
     let runtime = member.runtime().clone();
-    let part = settings.dir.join(prefix(&name) + "next.part");
+    // A member of another cluster may have the same name, and must not write into our file.
+    let part = settings.dir.join(format!("{}{:016x}.part", prefix(&name), runtime.random_u64()));
     let (interval, usual_pause) = (settings.interval, PAUSE.min(settings.interval));
     let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
     let saver = Saver { worker: runtime.worker("backup"), folder };
+    let folder = saver.folder.clone();
+    // If this fails, so does the first backup, which reports the reason.
+    saver.worker.run(move || drop(folder.remove_old_parts()));
     let (mut pause, mut first_due) = (Duration::ZERO, runtime.wall());
     // Set `backup_due` now, so that the backup shows as late even if the first listing hangs.
     member.now().inspect(|it| show(it, Duration::ZERO, first_due));
@@ -209,6 +213,18 @@ impl Folder {
         // The clock may have jumped.
         found.sort_by_key(|it| (it.store == self.store, it.revision, it.time));
         Ok(found)
+    }
+
+    /// Deletes the unfinished backups of earlier processes.
+    fn remove_old_parts(&self) -> io::Result<()> {
+        let (dir, prefix) = (&self.settings.dir, prefix(&self.name));
+        for name in self.disk.list(dir)? {
+            let number = name.strip_prefix(&prefix).and_then(|it| it.strip_suffix(".part"));
+            if number.is_some_and(|it| it.len() == 16) {
+                self.disk.remove_file(&dir.join(name))?;
+            }
+        }
+        Ok(())
     }
 
     fn begin(&self) -> io::Result<Box<dyn DiskFile>> {
