@@ -110,19 +110,30 @@ restore.at=7 would be empty
 auth.enabled=true,tls.plainClients=true root needs
 END
 
+reinstall() {
+    helm uninstall a
+    crash admin
+    # There is no garbage collector.
+    kubectl delete configmap a-members
+    change "$@"
+} >/dev/null
+reinstall --set restore.file=/tmp/a && control
+change --set restore.file= >/dev/null && control
+like "a forgotten restore starts no empty cluster" 'JOIN":"true' "$(layout)"
+
 kubectl create -f - >/dev/null <<'END'
 kind: PersistentVolumeClaim
 apiVersion: v1
 metadata: {name: data-a-1}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 END
-helm uninstall a >/dev/null
-# There is no garbage collector.
-kubectl delete configmap a-members >/dev/null
-change --set members=1,restore.file=/tmp/a >/dev/null && control
+reinstall --set members=1,restore.file=/tmp/a && control
 like "old volumes get pods, and rule out a restore" '^2 .*JOIN":"true"' "$(layout)"
 same "so there is no founder" 0 "$(layout | grep -c FOUNDER)"
 same "a new installation keeps the certificates" "$before" "$(certificates)"
+kubectl annotate pvc data-a-1 mainstay/founded=true >/dev/null
+reinstall && control
+like "the claim of a former cluster rules out a new one" 'JOIN":"true' "$(layout)"
 
 # The scheduler places the members on three nodes, of which the first is large and the last drained.
 crash admin

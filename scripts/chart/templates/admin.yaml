@@ -27,7 +27,7 @@ rules:
     (list "policy" "poddisruptionbudgets" "get" (list $name))
     (list "" "pods" "get, delete" $pods)
     (list "" "pods/eviction" "create" $pods)
-    (list "" "persistentvolumeclaims" "get" $claims)
+    (list "" "persistentvolumeclaims" "get, patch" $claims)
     (list "" "configmaps" "get, update" (list (print $name "-members")))
     (list "" "secrets" "get" (compact $readable))
     (list "" "secrets" "get, update" $secrets) }}

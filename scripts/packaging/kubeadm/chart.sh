@@ -198,7 +198,9 @@ restore_a_file() {
     must "all pods lose their volumes" lose 0 1 2
     must "three blank pods wait" until_true 120 eval 'admin_log | grep "Blank pods wait" &&
         [ "$(kn get pods mainstay-{0,1,2} | grep -c "0/1 *Running")" = 3 ]'
-    sleep 10
+    must "the controller loses its record" eval 'sleep 5 && kn delete configmap mainstay-members &&
+        kn delete pods --all'
+    sleep 30
     same "they form no cluster" 3 "$(kn get pods mainstay-{0,1,2} | grep -c 0/1)"
     must "a new beginning" follow_helm_page "Begin again"
     must "the restore's values" submit --set restore.file=/tmp/backup.db,archive.url= "$@"
@@ -246,6 +248,10 @@ step_chart() {
         --set archive.url=s3://backups/old,archive.secret=archive,archive.expireSecret=archive ||
         return
     revoke_a_client
+    must "a change that locks the controller out" \
+        submit --set tls.plainClients=true,auth.enabled=false,auth.users=null,auth.roles=null
+    must "it reaches all pods" until_true 240 eval 'kn get pod mainstay-0 -o yaml | grep client-urls=http:'
+    survives "its rollback" 3 eval 'roll_back && settle'
     must "the expiry starts" kn create job expire --from=cronjob/mainstay-archive-expire
     must "the expiry succeeds" kn wait --for condition=complete job/expire --timeout 120s
     must "helm uninstall" hn uninstall mainstay --wait

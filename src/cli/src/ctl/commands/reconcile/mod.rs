@@ -40,6 +40,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// While all is done and the StatefulSet does not change, rounds are this far apart.
 const IDLE_PAUSE: Duration = Duration::from_secs(30);
 
+/// The annotation of a claim whose release has had a cluster. Unlike the [`Record`], it survives a
+/// reinstallation, and unlike the data, the loss of the volume.
+const FOUNDED: &str = "mainstay/founded";
+
 const READINESS_PORT: u16 = 2381;
 
 pub(super) fn definition() -> Command {
@@ -148,7 +152,11 @@ impl<'a> Round<'a> {
     async fn read(shell: &'a Shell, api: &'a Api, set: &'a Value, checksum: &str) -> Outcome<Self> {
         let (name, notes) = (text(&set["metadata"]["name"]), &set["metadata"]["annotations"]);
         if set.is_null() || is_stopping(set) {
-            return Err(failed("there is no StatefulSet"));
+            return Err(failed("there is no StatefulSet. Only `fullnameOverride` may rename it"));
+        } else if notes["mainstay/plan"].is_null() {
+            let text = "the StatefulSet is from an older chart. Run `helm uninstall`, which keeps \
+                        the data, and install again";
+            return Err(failed(text));
         }
         let plan = text(&notes["mainstay/plan"]).replace("$(NAMESPACE)", &api.namespace);
         let plan = serde_json::from_str(&plan).map_err(failed)?;
@@ -181,18 +189,19 @@ impl<'a> Round<'a> {
             members.retain(|it| self.number_of(it).is_some());
         }
         let hint = self.provide_pods(survey.as_ref().ok().map(|it| &it.0[..])).await?;
+        let claims = self.mark_claims().await;
         let (members, alive) = match survey {
             Ok(survey) => survey,
             Err(failure) => {
-                // The pods' old settings may be the reason.
-                let look_ready = self.set["status"]["readyReplicas"] == self.record.size;
-                let restarts = self.restart_next(look_ready && self.all_serve().await).await;
-                return all([certificates, Err(failure.with_context("", &hint)), restarts]);
+                let restarts = self.restart_next(self.all_serve().await).await;
+                return all([certificates, claims, Err(failure.with_context("", &hint)), restarts]);
             }
         };
         let wanted = Vec::from_iter((0..self.plan.members).map(|it| self.seat(it)));
         let changed = Err(failed("the membership is changing"));
-        let membership = match sync::next_step(&members, &alive, &wanted, true) {
+        let step = sync::next_step(&members, &alive, &wanted, true);
+        let is_waiting = matches!(step, Step::WaitFor(_));
+        let membership = match step {
             Step::Done => Ok(()),
             Step::WaitFor(names) => Err(sync::unhealthy(&names)),
             Step::Add(seat) => sync::add(self.shell, seat).await.and(changed),
@@ -200,14 +209,34 @@ impl<'a> Round<'a> {
                 sync::remove(self.shell, member, successor).await.and(changed)
             }
         };
-        let restarts = self.restart_next(membership.is_ok()).await;
+        let is_stable = membership.is_ok() || (is_waiting && self.all_serve().await);
+        let restarts = self.restart_next(is_stable).await;
         let content = self.provide_content().await;
         self.save(self.stored["data"].clone()).await?;
-        all([certificates, membership, restarts, content])
+        all([certificates, claims, membership, restarts, content])
     }
 
-    /// Asks the members themselves, because the pod of a failed node looks ready for a minute.
+    fn claim(&self, number: usize) -> String {
+        format!("persistentvolumeclaims/data-{}-{number}", self.name)
+    }
+
+    async fn mark_claims(&self) -> Outcome {
+        for number in (0..self.record.size).filter(|_| self.record.is_founded) {
+            let claim = self.api.get(&self.claim(number)).await?;
+            if !claim.is_null() && claim["metadata"]["annotations"][FOUNDED].is_null() {
+                let patch = json!({"metadata": {"annotations": {FOUNDED: "true"}}});
+                self.api.call(Method::PATCH, &self.claim(number), &patch).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stands in for a survey, which can fail just because a pod still has old settings for its
+    /// clients. Also asks each member, because the pod of a failed node looks ready for a minute.
     async fn all_serve(&self) -> bool {
+        if self.set["status"]["readyReplicas"] != self.record.size {
+            return false;
+        }
         for number in 0..self.record.size {
             let url = format!("http://{}:{READINESS_PORT}/readyz", self.host(number));
             if !self.api.client.get(url).send().await.is_ok_and(|it| it.status().is_success()) {
@@ -256,13 +285,13 @@ impl<'a> Round<'a> {
 
     /// Sets the number of pods and their variables. Returns a sentence on why blank pods wait.
     async fn provide_pods(&mut self, members: Option<&[Member]>) -> Outcome<String> {
-        let (name, Record { size, is_founded, .. }) = (self.name, self.record.clone());
+        let (name, Record { size, mut is_founded, .. }) = (self.name, self.record.clone());
         let before = (size > 0).then_some(Layout { size, is_founded });
         let numbers = members.into_iter().flatten().filter_map(|it| self.number_of(it));
         let (members, mut volumes) = (numbers.max().map(|it| it + 1), 0);
         for number in (0..MEMBERS_MAX).filter(|_| before.is_none()) {
-            let claim =
-                self.api.get(&format!("persistentvolumeclaims/data-{name}-{number}")).await?;
+            let claim = self.api.get(&self.claim(number)).await?;
+            is_founded |= claim["metadata"]["annotations"][FOUNDED].is_string();
             volumes = if claim.is_null() { volumes } else { number + 1 };
         }
         let objection = match is_founded || members.is_some() {
@@ -271,7 +300,8 @@ impl<'a> Round<'a> {
         };
         let (restores, exists) = (!self.plan.restore.is_empty(), objection.is_some());
         let facts = Facts { wanted: self.plan.members, restores, exists, volumes, members };
-        let (Layout { size, is_founded }, start) = lay_out(before, facts);
+        let (layout, start) = lay_out(before, facts);
+        let (size, is_founded) = (layout.size, is_founded || layout.is_founded);
         (self.record.size, self.record.is_founded) = (size, is_founded);
         if start == Start::Restore {
             self.record.restore = self.plan.restore.clone();
@@ -298,7 +328,10 @@ impl<'a> Round<'a> {
             Start::Join => {
                 format!(". Blank pods wait, because {why}. If all are blank, see helm.md")
             }
-            _ => format!(". The cluster begins with {size} pods, which must all run"),
+            Start::Restore => ". The first pod has to restore the backup".to_owned(),
+            Start::Unanimous => {
+                format!(". The cluster begins once all {size} pods run, unless one has backups")
+            }
         })
     }
 
@@ -320,6 +353,8 @@ impl<'a> Round<'a> {
             !self.plan.restore.is_empty() && self.plan.restore == self.record.restore;
         if self.plan.existing {
             return Some("the value `existing` is set".to_owned());
+        } else if self.plan.restore.is_empty() && !self.record.restore.is_empty() {
+            return Some("the values under `restore` were removed too early".to_owned());
         } else if url.is_empty() || is_restoring {
             return None;
         }
