@@ -62,7 +62,9 @@ impl Client {
         let response = within(TIMEOUT, self.endpoint.kv(&name(i)).range(request)).await?.ok()?;
         let response = response.into_inner();
         let writes = response.kvs.iter().filter_map(|it| write_of(&it.key)).collect();
-        Some(Read { cluster_id: response.header?.cluster_id, writes })
+        let header = response.header?;
+        let recoveries = usize::try_from(header.revision / 1_000_000_000).ok()?;
+        Some(Read { cluster_id: header.cluster_id, writes, recoveries })
     }
 
     fn disturbances(&self, i: usize) -> u64 {
@@ -101,7 +103,7 @@ impl Client {
                 && disturbances == self.disturbances(i)
                 && !self.oracle.borrow().machines[i].is_scratch
             {
-                self.oracle.borrow_mut().check_members(i, &members);
+                self.oracle.borrow_mut().check_members(i, &read, &members);
             }
         }
     }

@@ -80,6 +80,9 @@ pub(super) struct Fork {
 pub(super) struct Read {
     pub(super) cluster_id: u64,
     pub(super) writes: Writes,
+    /// How many times a member has continued alone. Each time adds a billion to the revision, and
+    /// gives the others a new ID. It can happen in a cluster of three, while one is a learner.
+    pub(super) recoveries: usize,
 }
 
 impl Oracle {
@@ -291,7 +294,7 @@ impl Oracle {
     }
 
     /// Judges the list of members that member `i` has returned just after a read.
-    pub(super) fn check_members(&mut self, i: usize, members: &[pb::Member]) {
+    pub(super) fn check_members(&mut self, i: usize, read: &Read, members: &[pb::Member]) {
         for (member, directories) in self.directories.iter().enumerate() {
             let name = &self.world.slots[member].name;
             let url = self.world.peer_url(name);
@@ -303,7 +306,7 @@ impl Oracle {
             let count = ids.len();
             // If half the voters are lost, the longest log goes on, which costs each another ID.
             let per_repair = if self.size.is_multiple_of(2) { 2 } else { 1 };
-            if count > 1 + per_repair * REPAIRS_MAX * directories
+            if count > 1 + per_repair * REPAIRS_MAX * directories + read.recoveries
                 && self.fork.is_none()
                 && !self.has_recovered
             {
