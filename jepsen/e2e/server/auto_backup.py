@@ -105,7 +105,8 @@ os.chmod("mainstayutl", 0o755)
 fork = "--from-snapshot=b.db", "--data-dir=fork", "--wal-dir=wal"
 killed = subprocess.run([shutil.copy(server, dir), *fork], capture_output=True)
 check("the first start is killed", killed.returncode == -9)
-check("the next lacks its log", subprocess.run([server, *fork[:2]], capture_output=True).returncode)
+failed = subprocess.run([*member_command(), *fork[:2]], capture_output=True)
+check("the next lacks its log", failed.returncode)
 restored = Member(*fork).post("kv/range", {"key": b64("a")})
 check("a member starts from the copy", restored["kvs"][0]["value"] == b64("2"))
 
