@@ -148,8 +148,11 @@ pub(super) const OURS: &str = "at audit-ignore audit-log audit-reads audit-stric
     peer-cert-names-member scrub-interval serving-threads switch-port-offset";
 
 /// The values that etcd must not get. With the second one, etcd 3.5 refuses to start on v2 keys.
-pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 2] =
-    [("initial-cluster-state", "unanimous"), ("v2-deprecation", "write-only-drop-data")];
+pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 3] = [
+    ("initial-cluster-state", "unanimous"),
+    ("v2-deprecation", "write-only-drop-data"),
+    ("log-format", "text"),
+];
 
 /// Returns the valid arguments `args` in a form that etcd accepts for a member with data.
 pub fn for_etcd(args: &[String]) -> Vec<String> {

@@ -706,3 +706,9 @@ fn a_meaningless_negative_value_is_reported() {
     assert!(warns("--auto-compaction-retention=-1h") && warns("--experimental-max-learners=-1"));
     assert!(!warns("--quota-backend-bytes=-1"));
 }
+
+#[test]
+fn etcd_gets_only_the_log_formats_that_it_knows() {
+    let args = ["--log-format=text", "--log-format=console"].map(str::to_owned);
+    assert_eq!(crate::for_etcd(&args), ["--log-format=console"]);
+}
