@@ -90,6 +90,14 @@ until(lambda: files(revision)[1:])
 check("an empty cluster spares only the last one", until(lambda: files()[:-2] == old[-1:], 10))
 member.stop()
 
+os.mkdir("unlisted", 0o300)
+member = Member(*flags, "--backup-dir=unlisted", through=["setpriv", "--bounding-set=-all"])
+has_failed = until(lambda: "a backup has failed" in Path(f"{dir}/{member.port}.log").read_text())
+check(
+    "a directory that cannot be listed does not fill up", has_failed and not os.listdir("unlisted")
+)
+member.stop()
+
 data = copy(old[-1], "-").stdout
 for wrong in b"", data[:-32], data[:-100] + b"x" + data[-99:]:
     check(
@@ -99,13 +107,14 @@ for wrong in b"", data[:-32], data[:-100] + b"x" + data[-99:]:
 copy("-", "b.db", data).check_returncode()
 typo = subprocess.run(["timeout", "20", server, "--from-snapshot=c.db"], capture_output=True)
 check("a mistyped file is an error", typo.returncode == 1 and b"c.db" in typo.stderr)
-# This copy of the server gets killed as soon as its restore is complete.
+# This copy of the server gets killed as soon as its restore is complete. A fork needs no backups,
+# so their unreadable directory must not stop it.
 Path("mainstayutl").write_text(f'#!/bin/sh\n{server}utl "$@" && kill -9 $PPID\n')
 os.chmod("mainstayutl", 0o755)
-fork = "--from-snapshot=b.db", "--data-dir=fork", "--wal-dir=wal"
+fork = "--from-snapshot=b.db", "--data-dir=fork", "--wal-dir=wal", "--backup-dir=loop"
 killed = subprocess.run([shutil.copy(server, dir), *fork], capture_output=True)
 check("the first start is killed", killed.returncode == -9)
-failed = subprocess.run([*member_command(), *fork[:2]], capture_output=True)
+failed = subprocess.run([*member_command(), *fork[:2]], capture_output=True, timeout=60)
 check("the next lacks its log", failed.returncode)
 restored = Member(*fork).post("kv/range", {"key": b64("a")})
 check("a member starts from the copy", restored["kvs"][0]["value"] == b64("2"))

@@ -98,14 +98,14 @@ pub(crate) async fn prepare(
         .arg(config.wal_dir.clone().unwrap_or_default());
     restore.arg(format!("--format-level-max={}", config.format_level_max));
     restore.args((!at.is_empty()).then(|| format!("--at={at}")));
-    let backups = config.backups.as_ref().map(|it| saved(&Files, &it.dir, &config.name));
-    let backups = backups.transpose().map_err(|it| format!("--backup-dir: {it}"))?;
-    let newest = backups.iter().flatten().max_by_key(|it| it.revision);
-    if let Some(it) = newest.filter(|it| it.path.as_os_str() != url.as_str()) {
-        let path = it.path.display();
-        tracing::warn!(url, %path, "restoring as requested, but this backup may have later writes");
-    }
     if config.is_founder {
+        let backups = config.backups.as_ref().map(|it| saved(&Files, &it.dir, &config.name));
+        let backups = backups.transpose().map_err(|it| format!("--backup-dir: {it}"))?;
+        let newest = backups.iter().flatten().max_by_key(|it| it.revision);
+        if let Some(it) = newest.filter(|it| it.path.as_os_str() != url.as_str()) {
+            let path = it.path.display();
+            tracing::warn!(url, %path, "restoring as requested, but this backup may have later writes");
+        }
         // This cluster replaces the archived one. Bump the revision and mark it compacted, so that
         // old watches fail and clients rebuild their caches. Backups may reveal earlier bumps.
         let seen = newest.map_or(0, |it| it.revision);

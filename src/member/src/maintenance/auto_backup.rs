@@ -229,6 +229,8 @@ impl Folder {
 
     fn begin(&self) -> io::Result<Box<dyn DiskFile>> {
         self.disk.create_dir_all(&self.settings.dir)?;
+        // Without a listing, no backup would ever be deleted.
+        self.disk.list(&self.settings.dir)?;
         self.disk.open(&self.part, OpenMode::Create)
     }
 
