@@ -360,17 +360,17 @@ impl<'a> Site<'a> {
     }
 
     async fn save_backup(&mut self, member: usize) -> Result<()> {
-        // A member that has just been restarted first has to open its port.
-        if self.machines[member].is_stopped || retry(RETRIES, || status(member)).await.is_err() {
+        // The limit is generous, because a backup that fails on a busy machine, or on a member that
+        // is still starting, would turn all later restores into no-ops on only one of the servers.
+        let limit = Duration::from_secs(30);
+        if self.machines[member].is_stopped || retry(limit, || status(member)).await.is_err() {
             self.note(format!("  {} does not respond", name(member)));
             return Ok(());
         }
         let path = PathBuf::from(format!("/run/backup{}", self.backups.len()));
         let mut command = Command::new(tool(&self.job.server, "ctl"));
         command.args(["--endpoints", &endpoint(member).address, "snapshot", "save"]).arg(&path);
-        // The limit is generous, because a backup that fails on a busy machine would turn all later
-        // restores into no-ops on only one of the servers.
-        if self.run_tool(command, Duration::from_secs(30)).await?.is_ok() {
+        if self.run_tool(command, limit).await?.is_ok() {
             self.backups.push(path);
         }
         Ok(())
