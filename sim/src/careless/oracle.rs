@@ -183,14 +183,8 @@ impl Oracle {
     /// Notes if `i` may create a cluster in its directory.
     fn assess_blank(&mut self, i: usize) {
         let has_witness = self.witnesses(i).next().is_some();
-        let has_founder = self.neighbours(i).any(|it| self.machines[it].past().is_founder);
         let machine = &mut self.machines[i];
-        if !machine.past().is_blank {
-            return;
-        }
-        if !machine.says_new() {
-            // With `existing`, it takes the id that a founder lists as unused.
-            machine.used_dir().is_founder |= has_founder && !has_witness;
+        if !machine.past().is_blank || !machine.says_new() {
             return;
         }
         let is_stale = machine.has(Flag::StaleCluster);

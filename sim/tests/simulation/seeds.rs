@@ -138,6 +138,8 @@ fn only_the_loss_of_most_logs_needs_a_command() {
             Exit::Recover,
         ),
         ("3 wait wipe:1,2", Exit::Recover),
+        // m1 has `existing`, so it must not give a quorum to the empty cluster of m3.
+        ("3 replace:1 wait kill:1,3 wait kill:2 wipe:1,3 start:1,3 wait write", Exit::Recover),
         ("3 wait delete-log:1,2", Exit::Recover),
     ] {
         let mut plan = Plan::careless(2, steps.parse().unwrap());
