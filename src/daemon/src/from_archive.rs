@@ -104,7 +104,11 @@ pub(crate) async fn prepare(
         let newest = backups.iter().flatten().max_by_key(|it| it.revision);
         if let Some(it) = newest.filter(|it| it.path.as_os_str() != url.as_str()) {
             let path = it.path.display();
-            tracing::warn!(url, %path, "restoring as requested, but this backup may have later writes");
+            tracing::warn!(
+                url,
+                %path,
+                "restoring as requested, but this backup may have later writes"
+            );
         }
         // This cluster replaces the archived one. Bump the revision and mark it compacted, so that
         // old watches fail and clients rebuild their caches. Backups may reveal earlier bumps.
