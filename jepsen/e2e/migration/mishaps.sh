@@ -90,8 +90,8 @@ crash
 start 1 --etcd-programs "$etcd" --experimental-max-learners 2
 like "a flag that etcd rejects" 'nothing has changed.*max-learners' "$(go_back)"
 crash
-ETCD_LOG_FORMAT=text start 1 --etcd-programs "$etcd"
-like "a variable that etcd rejects" 'nothing has changed.*log format' "$(go_back)"
+ETCD_V2_DEPRECATION=not-yet start 1 --etcd-programs "$etcd"
+like "a variable that etcd rejects" 'nothing has changed.*not-yet' "$(go_back)"
 crash
 printf '%s\n' "name: m1" "data-dir: $data" "pre-vote: yes" "etcd-programs: [$etcd]" \
     {listen,advertise}"-client-urls: $client" "listen-peer-urls: $peer" >member.yaml
