@@ -159,6 +159,15 @@ fn a_rejoining_member_keeps_its_writes_if_its_leader_is_rolled_back() {
 }
 
 #[test]
+fn a_second_bootstrap_under_removed_ids_keeps_its_writes() {
+    // Only m1 can become a learner, so m3 stays removed and still has `new`.
+    let steps = "3 write wait wait demote:1,3 wait kill:1,3,2 wipe:1,3 other-state:1 start:1,3 \
+                 write wait kill:3 wipe:3 start:2 wait";
+    let result = run::run_plan(Plan::careless(2, steps.parse().unwrap()), &Options::default());
+    result.unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_seed_ends_with_the_same_events_each_time() {
     let options = Options::default();
     for (seed, mtls) in [(3, false), (40, false), (22, true)] {

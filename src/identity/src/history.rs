@@ -119,6 +119,12 @@ impl History {
         committed.any(|it| it.first.term < own.term && it.first.index >= own.index)
     }
 
+    /// Tells whether both logs have an entry with the same name, which proves a common past.
+    pub(crate) fn shares_name_with(&self, other: &Self) -> bool {
+        let mut named = self.spans.iter().filter(|it| it.name.is_some());
+        named.any(|own| other.spans.iter().any(|it| it.name == own.name))
+    }
+
     /// Tells whether this history provably has every write that `other` may have acknowledged.
     /// That takes a name: equal terms prove nothing, and neither do spans that are too recent.
     pub fn contains(&self, other: &Self) -> bool {

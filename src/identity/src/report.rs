@@ -231,7 +231,18 @@ impl Report {
             let bound = b.seat(a.member).and_then(|it| it.store);
             bound.zip(a.store).is_some_and(|(bound, store)| bound != store) && !b.knows(a)
         };
-        let is_apart = |a, b| is_unknown(a, b) || has_other_store(a, b);
+        // A cluster forgets the directory of a member that it removes, and a second bootstrap
+        // repeats the ids and the first terms. So a removed member has to prove the common past.
+        let is_unproven = |a: &Self, b: &Self| {
+            let histories = a.history.as_ref().zip(b.history.as_ref());
+            let mut ids = a.seats.iter().map(|it| it.id).chain([a.member]);
+            (a.has_served || a.seat(a.member).is_some_and(|it| it.store.is_some()))
+                && b.seat(a.member).is_none()
+                && ids.any(|id| b.removed.contains(&id))
+                && !a.has_met(b)
+                && histories.is_some_and(|(a, b)| !a.shares_name_with(b))
+        };
+        let is_apart = |a, b| is_unknown(a, b) || has_other_store(a, b) || is_unproven(a, b);
         if self.is_stranger_to(other)
             || self.has_other_origin(other)
             || is_apart(self, other)

@@ -100,6 +100,10 @@ impl Dialer {
                     }
                     match (status.code(), status.message()) {
                         (tonic::Code::FailedPrecondition, REMOVED) => {
+                            // A peer that this member has never met may have another history.
+                            if self.inner.inbox.store_of(self.id).is_none() {
+                                self.inner.inbox.disputed(&url);
+                            }
                             self.inner.inbox.removed(self.id)
                         }
                         (tonic::Code::FailedPrecondition, OTHER_STORE) => {
