@@ -133,12 +133,6 @@ pub(crate) fn classify(own: &Report, settings: &Settings, peer: &Report) -> Clas
             (Peer::Founding, _) if own.holds != Holds::Nothing && peer.writes() > 0 => {
                 successor(peer)
             }
-            // The peer may just have lost its disk. A member that must not create an empty cluster
-            // must not give one its first quorum either. etcd refuses that too.
-            (Peer::Vacancy, _) if settings.own_cluster().is_none() && has_never_worked(peer) => {
-                let text = format!("the member at {url} is empty, and has never had a quorum");
-                (Peer::Starting, text)
-            }
             class => class,
         },
         _ if peer.is_running && own.store.is_some() && peer.store == own.store => {
@@ -179,11 +173,6 @@ impl Settings {
     fn wants_promotion(&self) -> bool {
         matches!(self.intent, Intent::Join | Intent::Unanimous)
     }
-}
-
-/// Tells whether the peer's cluster is empty, and has never had a leader as far as the peer knows.
-fn has_never_worked(peer: &Report) -> bool {
-    peer.leader.is_none() && peer.writes() == 0 && !peer.seats.iter().any(|it| it.has_served)
 }
 
 fn bystander(peer: &Report) -> Class {

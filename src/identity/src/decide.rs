@@ -6,7 +6,9 @@ use mainstay_types::LogPosition;
 
 use crate::Comparison::Agree;
 use crate::classify::classify;
-use crate::{CASES, Case, Command, Facts, History, Holds, Order, Peer, Report, Settings, Step};
+use crate::{
+    CASES, Case, Command, Facts, History, Holds, Intent, Order, Peer, Report, Settings, Step,
+};
 
 /// How long another cluster must be silent before it counts as stopped. A shorter silence could be
 /// just a restart.
@@ -75,11 +77,17 @@ pub fn decide_with<'a>(
     let own = &Report { leader, ..own.clone() };
     // A member that has an id accepts proof from any peer. One that needs an id must not rely on an
     // outdated member list.
-    let counts = |it: &&Report| own.holds.keeps_promises() || speaks_for_its_cluster(it, peers);
+    let hosts = || peers.iter().filter(|it| it.leads() && it.seat_at(&own.peer_urls).is_some());
+    let is_gone = |it: &Report| it.leader.is_none() && hosts().any(|host| host.has_removed(it));
+    let counts = |it: &&Report| {
+        own.holds.keeps_promises()
+            || (speaks_for_its_cluster(it, peers) && !(own.holds.is_blank() && is_gone(it)))
+    };
     let classify = |it| (classify(own, settings, it), it);
     let mut classes = Vec::from_iter(peers.iter().filter(counts).map(classify));
     classes.retain(|((class, _), _)| *class != Peer::Silent);
-    classes.sort_by_key(|((class, _), it)| (*class, it.leads(), it.committed()));
+    // An empty history gives way to one with writes, so joining it would only cost another id.
+    classes.sort_by_key(|((class, _), it)| (*class, it.writes() > 0, it.leads(), it.committed()));
     classes.reverse();
     let silent = if settings.knows_peers { Peer::Silent } else { Peer::Alone };
     let (mut class, mut detail) =
@@ -97,15 +105,26 @@ pub fn decide_with<'a>(
         (class, detail) = (Peer::Ahead, "enough members respond for a quorum".to_owned());
     }
 
-    // A blank member must not complete the quorum of one history against another in its flags.
+    // A new member must not complete the quorum of a history that is in doubt.
     if matches!(class, Peer::Founding | Peer::Vacancy)
         && let Some(host) = peer.filter(|it| it.leader.is_none())
-        && let Some((_, other)) = of(&[Peer::Unlisted]).find(|(_, it)| {
-            settings.names(&it.url) && it.has_forked_from(host) && it.has_writes_beyond(host)
-        })
     {
-        let text = format!("the member at {} has writes that {} lacks", other.url, host.url);
-        (class, detail, peer) = (Peer::Starting, text, Some(*other));
+        let has_worked = host.writes() > 0 || host.seats.iter().any(|it| it.has_served);
+        let may_create = match settings.intent {
+            Intent::New => true,
+            Intent::Unanimous => is_everyone_blank(own, settings, peers),
+            Intent::Existing | Intent::Join => false,
+        };
+        if let Some((_, other)) = of(&[Peer::Unlisted]).find(|(_, it)| {
+            settings.names(&it.url) && it.has_forked_from(host) && it.has_writes_beyond(host)
+        }) {
+            let text = format!("the member at {} has writes that {} lacks", other.url, host.url);
+            (class, detail, peer) = (Peer::Starting, text, Some(*other));
+        } else if own.holds.is_blank() && !has_worked && !may_create {
+            // The host may just have lost its disk. Its first quorum would create an empty cluster.
+            let text = format!("the member at {} is empty, and has never had a quorum", host.url);
+            (class, detail) = (Peer::Starting, text);
+        }
     }
 
     let now = clock.now;
@@ -366,6 +385,52 @@ mod tests {
             let listed = listed.map(|it| vec![it.to_string()]).collect();
             let settings = Settings { listed, ..Settings::default() };
             assert_eq!(decide(&own, &settings, &peers, &mut Clock::default()).case.label, expected);
+        }
+    }
+
+    #[test]
+    fn only_a_member_that_may_create_a_cluster_gives_an_empty_one_its_first_quorum() {
+        for (intent, members, has_served, expected) in [
+            (Intent::New, 3, false, "new-cluster"),
+            (Intent::Unanimous, 3, false, "early"),
+            (Intent::Unanimous, 2, false, "new-cluster"),
+            (Intent::Unanimous, 3, true, "new-cluster"),
+            (Intent::Existing, 2, false, "early"),
+            (Intent::Existing, 2, true, "added"),
+            (Intent::Join, 2, false, "early"),
+            (Intent::Join, 2, true, "added"),
+        ] {
+            let mut host = Report { url: "2".into(), ..voter(2, Holds::Everything) };
+            (host.seats[0].store, host.seats[1].has_served) = (None, has_served);
+            log(&mut host).writes = 0;
+            let founding = Founding { cluster: host.cluster, own: NodeId(1), members: Vec::new() };
+            let listed = (1..=members).map(|it| vec![it.to_string()]).collect();
+            let settings =
+                Settings { intent, listed, founding: Some(founding), ..Settings::default() };
+            let (own, peers) = (voter(1, Holds::Nothing), [host]);
+            let found = decide(&own, &settings, &peers, &mut Clock::default()).case.label;
+            assert_eq!(found, expected, "{intent:?}, {members} members, {has_served}");
+        }
+    }
+
+    #[test]
+    fn a_removed_member_gives_up_its_writes_only_if_a_directory_or_a_name_links_it() {
+        for (store, name, expected) in
+            [(None, None, "two-histories"), (Some(2), None, "added"), (None, Some(7), "added")]
+        {
+            let mut own = voter(1, Holds::OldCopy);
+            let mut peer = Report { leader: Some(NodeId(2)), ..voter(2, Holds::Everything) };
+            peer.removed.push(own.member);
+            (peer.seats[0].id, peer.seats[0].store) = (NodeId(9), None);
+            log(&mut peer).spans[0].name = Some(HistoryName(7));
+            log(&mut own).spans[0].name = name.map(HistoryName);
+            own.seats[1].store = store.map(StoreId);
+            let (peers, clock) = ([peer, own.clone()], &mut Clock::default());
+            let settings = Settings { listed: vec![vec!["2".into()]], ..Settings::default() };
+            assert_eq!(decide(&own, &settings, &peers[..1], clock).case.label, expected);
+            // Its member list must not hide the vacancy from a blank member.
+            let blank = voter(1, Holds::Nothing);
+            assert_eq!(decide(&blank, &settings, &peers, clock).case.label, "added");
         }
     }
 

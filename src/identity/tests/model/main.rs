@@ -49,6 +49,8 @@ fn openings(bound: Bound) -> Vec<Node> {
         // Only a removed member has a readable store, so `recover` begins an empty cluster.
         &[(Remove, C), (DamageLog, C), (DamageStore, A | B)],
         &[(Wipe, B | C)],
+        // `c` has begun an empty cluster, which needs one more vote.
+        &[(Stop, A | B), (Wipe, C)],
         &[(Revert, B | C)],
         // Two histories, of which `a` has the one without a quorum.
         &[(Isolate, A), (Revert, B | C)],

@@ -135,6 +135,11 @@ impl World {
                 let is_described = cluster_id(flags.token, flags.listed) == files.cluster
                     || (flags.listed == ALL && [DEFAULT_TOKEN, peer.token].contains(&flags.token));
                 let creates = matches!(flags.intent, Intent::New | Intent::Unanimous);
+                let has_worked = files.log.last.index.0 > 1 || files.log.writes != 0;
+                ensure(
+                    creates || has_worked || machine.dir.files.is_some(),
+                    "4: a joining member helps to create an empty cluster",
+                )?;
                 ensure(
                     is_own || is_described || !creates || !is_repair,
                     "4: a member joins against its flags",
@@ -197,9 +202,10 @@ impl World {
             ensure(!objects && !is_unlisted, "3: a member bootstraps beside a cluster")?;
         }
         let is_unanimous = peers.len() + 1 >= flags.listed.count_ones() as usize;
+        let has_had_leader = |it: &Files| awaits(it) && it.log.last.index.0 > 1;
         let is_allowed = match flags.intent {
             Intent::New => true,
-            Intent::Unanimous => is_unanimous || is_awaited,
+            Intent::Unanimous => is_unanimous || peers.iter().filter_map(files).any(has_had_leader),
             Intent::Existing | Intent::Join => false,
         };
         ensure(is_allowed, "4: a member bootstraps against its flags")?;
