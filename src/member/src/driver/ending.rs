@@ -74,6 +74,12 @@ impl Driver {
             (StopReason::Removed, _) if reader.members().is_replaced(self.settings.id) => {
                 Finding::LostPromises
             }
+            // A removal in another history must not tell the operator to delete this one.
+            (StopReason::Removed, _)
+                if repairs.has_conflict() && !reader.members().is_removed(self.settings.id) =>
+            {
+                Finding::Forked
+            }
             _ => return reason,
         };
         self.member.close_barrier();
