@@ -235,6 +235,8 @@ pub struct MemberReport {
     pub order: ::core::option::Option<RecoveryOrder>,
     #[prost(string, tag = "24")]
     pub obstacle: ::prost::alloc::string::String,
+    #[prost(string, tag = "25")]
+    pub witness: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `MemberReport`.
 pub mod member_report {

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Members with different pasts that the generator of mistakes does not draw: a learner that an old
-copy does not list, a rollback to before a recovery, and restores by `etcdutl`."""
+copy does not list, a rollback to before a recovery, restores by `etcdutl`, and removed members."""
 
 import os
 import shutil
@@ -145,4 +145,52 @@ restore(etcdutl, 3, [3])
 start(3, [3])
 until("a sole member notices its old peers", lambda: "two histories" in log(3))
 until("it serves the backup beside them", lambda: serve("backup", 3) and serve("later", 1, 2))
+
+
+def change(*words):
+    until(" ".join(words[:2]), lambda: client(1, "member", *words))
+
+
+def begin(*members):
+    stop(*ALL)
+    sh("rm -rf m1 m2 m3")
+    for member in members:
+        start(member, members)
+    put("old", *members)
+
+
+# Only the blank m1 knows that m3 exists.
+begin(*PAIR)
+stop(2)
+sh("cp -a m2 removed")
+start(2, PAIR)
+change("add", "m3", f"--peer-urls={peers[3]}")
+start(3, ALL, "--initial-cluster-state=existing", "--auto-repair=false")
+put("new", *ALL)
+change("remove", "m2")
+put("new", 3)
+stop(*PAIR)
+sh("rm -r m1 m2; mv removed m2")
+start(2, PAIR)
+start(1, PAIR, "--initial-cluster-state=unanimous")
+plan = [ctl, "recover", f"--peer-urls={peers[1]},{peers[2]}", "--dry-run"]
+until("recover finds the newest member", lambda: "m3 goes on" in run(*plan).stdout)
+
+# The real log has a long first term, so that the second one looks like its beginning.
+begin(*ALL)
+put("real", *[1] * 30)
+change("remove", "m3")
+change("remove", "m2")
+put("real", 1)
+stop(*ALL)
+sh("rm -r m2 m3")
+start(2)
+start(3)
+put("second", 2, 3)
+start(1)
+until("a second bootstrap notices the first", lambda: "two histories" in log(2))
+time.sleep(5)
+check("nobody is told to delete it", "must be removed" not in log(2) + log(3))
+run(ctl, "recover", f"--peer-urls={peers[2]}", "--keep=m2", "--yes")
+until("recover can keep it", lambda: serve("second", *ALL))
 end()

@@ -57,8 +57,8 @@ pub struct Members {
 }
 
 impl Members {
-    /// Asks the members at `urls`, and all members that those list. It waits a while for members
-    /// that are starting.
+    /// Asks the members at `urls`, and all members that those list or wait for. It waits a while
+    /// for members that are starting.
     pub async fn survey(&self, urls: &[String]) -> Survey {
         let until = self.runtime.now() + START_TIME;
         loop {
@@ -100,7 +100,8 @@ impl Members {
             let has_responded = |id| survey.reports.iter().any(|it| it.member == id);
             let seats = survey.reports.iter().flat_map(|it| &it.seats);
             let listed = seats.filter(|it| !has_responded(it.id)).flat_map(|it| &it.peer_urls);
-            next = listed.filter(|url| !asked.contains(*url)).cloned().collect();
+            let witnesses = survey.reports.iter().map(|it| &it.witness).filter(|it| !it.is_empty());
+            next = listed.chain(witnesses).filter(|url| !asked.contains(*url)).cloned().collect();
         }
         survey
     }

@@ -137,6 +137,9 @@ pub struct Report {
     pub order: Option<Order>,
     /// Why the member waits, for operators.
     pub obstacle: String,
+    /// The URL of the peer whose cluster the member waits for, or empty. A blank member has no
+    /// member list, so `recover` might not find that peer otherwise.
+    pub witness: String,
 }
 
 impl Report {

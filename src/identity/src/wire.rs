@@ -123,6 +123,7 @@ impl From<Report> for wire::MemberReport {
             store_level: it.store_level.get(),
             order: it.order.map(Into::into),
             obstacle: it.obstacle,
+            witness: it.witness,
         }
     }
 }
@@ -169,6 +170,7 @@ impl Report {
             store_level: FormatLevel::new(it.store_level),
             order: it.order.map(Into::into),
             obstacle: it.obstacle,
+            witness: it.witness,
         }
     }
 

@@ -64,6 +64,7 @@ struct State {
     retired: Vec<String>,
     /// What the start has found in the directory.
     report: Report,
+    witness: String,
     /// When a peer with another history was last seen.
     conflict: Option<Instant>,
     /// The quarantined folders that only an operator may delete.
@@ -169,9 +170,14 @@ impl Repairs {
         self.state().report = report;
     }
 
+    /// Sets [`Report::witness`].
+    pub fn show_witness(&self, url: &str) {
+        url.clone_into(&mut self.state().witness);
+    }
+
     /// Returns the report of the member as it has started. A running member has a newer one.
     pub fn report(&self) -> Report {
-        let State { report, record, progress, .. } = &*self.state();
+        let State { report, record, progress, witness, .. } = &*self.state();
         let is_blank = report.holds.is_blank();
         Report {
             process: self.process,
@@ -179,6 +185,7 @@ impl Repairs {
             has_served: record.has_served && !is_blank,
             order: record.order,
             obstacle: progress.as_ref().and_then(|it| it.obstacle.clone()).unwrap_or_default(),
+            witness: witness.clone(),
             ..report.clone()
         }
     }

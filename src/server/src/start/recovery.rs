@@ -455,6 +455,11 @@ impl<'a> Recovery<'a> {
             return Ok(());
         }
         self.answer_probes();
+        let has_claim =
+            matches!(decision.facts.peer, Peer::Successor | Peer::Elsewhere | Peer::Rival);
+        if let Some(peer) = decision.peer.filter(|_| has_claim) {
+            self.repairs.show_witness(&peer.url);
+        }
         let mut advice = "The member goes on by itself when the obstacle is gone".to_owned();
         if matches!(step, Step::Wait(wait) if wait.ends_with_recover())
             || (step == Step::Rebuild && decision.sources.is_empty())
@@ -568,6 +573,7 @@ impl<'a> Recovery<'a> {
             self.repairs.lineage.note_commit(peer.member, *position);
         }
         self.repairs.show_conflict(decision.conflict.as_deref(), self.heard.clone());
+        self.repairs.show_witness("");
         self.repairs.show(self.repairs.record().unfinished);
         debug_assert_eq!(own.member, booted.id);
         (booted, Settings { is_forced: false, may_catch_up: false, ..self.settings })
