@@ -1,8 +1,8 @@
 //! Checks strict serializability by replaying the history in revision order.
 //!
 //! The reply to a write contains its revision, which is its position in the total order of writes.
-//! So unlike a general linearizability checker, we don't have to search for an order. We sort the
-//! writes by revision, run them through the model, and check that:
+//! A general linearizability checker has to search for that order, but we just sort the writes by
+//! revision, run them through the model, and check that:
 //! - No two writes claim the same revision (`revision-unique`). realtime.rs checks that the order
 //!   agrees with real time.
 //! - Every reply equals the model's (see compare.rs for the check names). In addition, `rejected`

@@ -44,7 +44,7 @@ pub enum Action {
     /// Replaces the content of the data directory with the member's snapshot, which stays
     /// available. Precondition: it has one.
     Revert,
-    /// Exchanges the volumes of the first two members, always at once. The end of the sequence
+    /// Exchanges the volumes of the first two members, in a single step. The end of the sequence
     /// returns each volume to its owner. Precondition: there are two, and both are mounted.
     Swap,
     /// Leaves about 100 kB free on the disk of the data directory. The process keeps running.
@@ -87,8 +87,8 @@ pub enum Action {
     /// the correct flags, and no bump of the revision). Precondition: there is a backup.
     Restore(Source),
     /// Starts a second cluster with the same names and token on spare machines, from a copy of the
-    /// configuration in which the addresses of these members were not changed. So only the other
-    /// names get new processes, and those keep dialling our members. It gets no writes.
+    /// configuration in which the addresses of these members were not changed. As a result, only
+    /// the other names get new processes, and those keep dialling our members. It gets no writes.
     /// Precondition: no second cluster runs, and at least one name is left.
     SecondCluster,
     /// Takes the machine for a scratch server without `member remove`: wipes the data directory,

@@ -15,7 +15,7 @@
 //!   subsequence can therefore be executed, which [`shrink`] relies on.
 //! - After the last step, the operator undoes what can be undone: partitions, full disks,
 //!   duplicates, the second cluster, mounts, swaps, flags and stopped processes. Only members whose
-//!   mount, volume or flags change are restarted for this, all at once.
+//!   mount, volume or flags change are restarted for this, all at the same time.
 
 mod action;
 mod draw;

@@ -298,7 +298,8 @@ impl Oracle {
             let ids = self.ids.entry(url).or_default();
             ids.insert(listed.id);
             let count = ids.len();
-            // If half the voters are lost, the longest log goes on, which costs each another ID.
+            // If half the voters are lost, an automatic recovery follows, which costs each of them
+            // another ID.
             let per_repair = if self.size.is_multiple_of(2) { 2 } else { 1 };
             if count > 1 + per_repair * REPAIRS_MAX * directories + read.recoveries
                 && self.fork.is_none()

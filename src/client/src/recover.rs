@@ -1,7 +1,8 @@
 //! Carries out a recovery: asks the members for their reports at their peer ports, and gives them
 //! the orders of a [`Plan`].
 //!
-//! Each order is durable. So an interrupted recovery leaves members that wait, and can be repeated.
+//! Members store each order durably, so they keep waiting if a recovery is interrupted, and the
+//! operator can repeat it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -125,7 +126,8 @@ impl Members {
         let stopped = join_all(first.followers.iter().map(|it| self.stopped(&it.url))).await;
         let stopped = stopped.into_iter().collect::<Result<Vec<_>, _>>()?;
         let keep = (!first.is_empty).then_some(first.chosen.url.as_str());
-        // NB: A store may have returned too, and must then go on in spite of `--empty`.
+        // NB: A store may have returned too, and its member must then be chosen in spite of
+        // `--empty`.
         let Plan { chosen, is_empty, .. } = plan(&stopped, keep, first.is_empty)?;
         let lead = match is_empty {
             true => Order::Lead { origin, revision: Revision(0) },

@@ -159,7 +159,7 @@ impl Settings {
         self.listed.iter().any(|urls| urls.contains(url))
     }
 
-    /// Tells whether the flags name the peer, or another member of its cluster.
+    /// Returns `true` if the flags name the peer, or another member of its cluster.
     fn names_cluster_of(&self, peer: &Report, own: &Report) -> bool {
         let others = peer.seats.iter().filter(|it| !it.is_at(&own.peer_urls));
         self.names(&peer.url) || others.flat_map(|it| &it.peer_urls).any(|url| self.names(url))
@@ -189,7 +189,7 @@ fn successor(peer: &Report) -> Class {
 }
 
 /// Classifies a peer for a member that `--force-new-cluster` is about to take out of its cluster.
-/// The flag may have been left on by mistake. A copy goes on, because it can do no harm: it has
+/// The flag may have been left on by mistake. A copy may start, because it can do no harm: it has
 /// other URLs, or its original runs as a `Twin`.
 fn as_forced(own: &Report, peer: &Report) -> Class {
     let is_listed = peer.cluster == own.cluster && peer.seat_at(&own.peer_urls).is_some();
@@ -248,7 +248,7 @@ fn as_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
         return SILENT;
     }
     // Two histories have met. A side without writes of its own gives way, because it loses nothing.
-    // Otherwise, a quorum goes on serving. A lone voter is a quorum, but not a convincing one.
+    // Otherwise, a quorum keeps serving. A lone voter is a quorum, but not a convincing one.
     let is_alone = own.seats.len() == 1;
     let is_outvoted = peer.leader.is_some() && (own.leader.is_none() || is_alone);
     match (has_own_writes, peer.has_writes_beyond(own)) {
@@ -265,7 +265,7 @@ fn as_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
     }
 }
 
-/// Tells whether the peer's cluster has a seat for this member that the settings let it take.
+/// Returns `true` if the peer's cluster has a seat for this member that the settings let it take.
 fn claims(peer: &Report, own: &Report, settings: &Settings) -> bool {
     if peer.cluster == own.cluster {
         return peer.seat_at(&own.peer_urls).is_some();
@@ -310,7 +310,7 @@ fn as_former_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
         Some(seat) if seat.has_run() => taken(own, peer, seat),
         Some(_) => (Peer::Vacancy, String::new()),
     };
-    // If nothing at all is readable, nobody could keep this history.
+    // If nothing at all is readable, `recover` could not keep this history either.
     let is_readable = own.history.is_some() || own.store.is_some();
     match class.0 {
         Peer::Silent | Peer::Foreign | Peer::Incompatible => class,

@@ -14,8 +14,9 @@ use crate::{
 /// just a restart.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// How long all voters must be present and stuck before the longest log goes on. An operator who
-/// reverts one machine after another gets this much time for the next one.
+/// How long all voters must be present and stuck before the member with the longest log recovers
+/// the cluster. An operator who reverts one machine after another gets this much time for the next
+/// one.
 const STUCK: Duration = Duration::from_secs(5);
 
 /// The times that one process remembers between its decisions.
@@ -42,7 +43,7 @@ pub struct Decision<'a> {
     /// entries must not get this member's vote.
     pub commits: Vec<(&'a Report, LogPosition)>,
     /// Describes a peer with another history, if there is one. Operators must hear of it even if
-    /// this member goes on.
+    /// this member keeps running.
     pub conflict: Option<String>,
 }
 
@@ -197,8 +198,8 @@ fn last_holders<'a>(own: &Report, peers: &'a [Report]) -> Vec<&'a Report> {
     if has_quorum && kin.first().is_some_and(|it| it.is_running) { Vec::new() } else { kin }
 }
 
-/// Tells whether no other peer of the same history has a more recent member list. A leader that the
-/// best informed peer follows is always recent enough.
+/// Returns `true` if no other peer of the same history has a more recent member list. A leader that
+/// the best informed peer follows is always recent enough.
 fn speaks_for_its_cluster(peer: &Report, peers: &[Report]) -> bool {
     if peer.seats.is_empty() {
         return true;
@@ -211,7 +212,7 @@ fn speaks_for_its_cluster(peer: &Report, peers: &[Report]) -> bool {
     std::ptr::eq(leader.unwrap_or(best), peer)
 }
 
-/// Tells whether every other listed member has said that it has no data.
+/// Returns `true` if every other listed member has reported that it has no data.
 fn is_everyone_blank(own: &Report, settings: &Settings, peers: &[Report]) -> bool {
     let is_empty = |it: &Report| match it.holds {
         Holds::Nothing | Holds::Lost => true,
@@ -259,8 +260,8 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     let lacks_entries = watermarks().any(|(_, reached)| *reached > history.last);
     // If `own` has not applied a new voter yet, that one and a lost one may have been a quorum.
     let knows_voters = history.last_change.0 == 0;
-    // Nobody votes for a candidate that lacks a committed write (`Decision::commits`). An empty log
-    // is no sign of a rollback, though: it may stand in for a volume that is not mounted.
+    // No member votes for a candidate that lacks a committed write (`Decision::commits`). An empty
+    // log is no sign of a rollback, though: it may stand in for a volume that is not mounted.
     let committed = history.position(history.committed);
     let is_old = |log: &History| log.last.0 > 0 && log.position(log.last) < committed;
     let can_elect =

@@ -63,7 +63,7 @@ pub fn grant(leader: &Report, it: &Application<'_>) -> Grant {
         _ if it.old_store.is_some_and(|store| !is_known(store)) => Grant::Never(
             "the cluster does not know this data directory, so it may be the only copy",
         ),
-        // Without the next two checks, two clones of a member could evict each other for ever.
+        // Without the next two checks, two clones of a member could evict each other forever.
         _ if it.address == Address::RunningMember => {
             Grant::Never("another process runs as this member at its peer URLs")
         }

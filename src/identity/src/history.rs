@@ -3,8 +3,9 @@
 //!
 //! Raft assumes that a term and an index identify an entry and everything before it. That fails
 //! once a voter forgets its vote, for example because its disk was reverted: two leaders can then
-//! get the same term. So each leader's first entry carries a random [`HistoryName`]. The name
-//! identifies the log before that entry, and the entries that this leader adds to it.
+//! get the same term. To tell them apart, each leader's first entry carries a random
+//! [`HistoryName`]. The name identifies the log before that entry, and the entries that this leader
+//! adds to it.
 
 use mainstay_types::{HistoryName, Index, LogPosition};
 
@@ -111,21 +112,21 @@ impl History {
         Comparison::Agree(before_split.unwrap_or(self.last.min(other.last)))
     }
 
-    /// Tells whether `other` has committed an older term at a later index, which cannot happen in
-    /// one history. This finds a fork even if the spans of the two do not overlap.
+    /// Returns `true` if `other` has committed an older term at a later index, which cannot happen
+    /// in one history. This finds a fork even if the spans of the two do not overlap.
     fn is_inverted(&self, other: &Self) -> bool {
         let own = self.position(self.committed);
         let mut committed = other.spans.iter().filter(|it| it.first.index <= other.committed);
         committed.any(|it| it.first.term < own.term && it.first.index >= own.index)
     }
 
-    /// Tells whether both logs have an entry with the same name, which proves a common past.
+    /// Returns `true` if both logs have an entry with the same name, which proves a common past.
     pub(crate) fn shares_name_with(&self, other: &Self) -> bool {
         let mut named = self.spans.iter().filter(|it| it.name.is_some());
         named.any(|own| other.spans.iter().any(|it| it.name == own.name))
     }
 
-    /// Tells whether this history provably has every write that `other` may have acknowledged.
+    /// Returns `true` if this history provably has every write that `other` may have acknowledged.
     /// That takes a name: equal terms prove nothing, and neither do spans that are too recent.
     pub fn contains(&self, other: &Self) -> bool {
         let end = other.committed.max(other.last_write);

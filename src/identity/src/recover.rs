@@ -1,4 +1,5 @@
-//! The logic of `mainstayctl recover`: which history goes on, and who must give up theirs.
+//! The logic of `mainstayctl recover`: which history is kept, and which members must give up
+//! theirs.
 
 use mainstay_types::{ClusterId, HistoryName, Revision};
 use serde::{Deserialize, Serialize};
@@ -52,10 +53,10 @@ impl Order {
 /// How to get from the members' reports to one working cluster.
 #[derive(Clone, Debug)]
 pub struct Plan<'a> {
-    /// The best member of the history that goes on.
+    /// The best member of the history that is kept.
     pub chosen: &'a Report,
-    /// Whether all members stop, and `chosen` then goes on alone. Otherwise, `chosen` is a leader
-    /// whose cluster keeps serving.
+    /// Whether all members stop, and `chosen` then restarts as the only voter. Otherwise, `chosen`
+    /// is a leader whose cluster keeps serving.
     pub restarts: bool,
     /// Whether no member has a readable store, so that `chosen` creates an empty cluster.
     pub is_empty: bool,
@@ -94,9 +95,9 @@ pub enum NoPlan {
     NoData,
 }
 
-/// Plans a recovery. `keep` is the name or the URL of a member whose history must go on. Without
-/// it, that is the history with a quorum, or else the best one. `allows_empty` permits a new,
-/// empty cluster if no member has a store.
+/// Plans a recovery. `keep` is the name or the URL of a member whose history must be kept. Without
+/// it, that is the history with a quorum, or else the best one. `allows_empty` permits a new, empty
+/// cluster if no member has a store.
 pub fn plan<'a>(
     reports: &'a [Report],
     keep: Option<&str>,
@@ -174,7 +175,7 @@ pub fn plan<'a>(
     Ok(Plan { chosen, restarts, is_empty: false, followers, losers })
 }
 
-/// Tells whether the member has a readable store, in which it is a member itself.
+/// Returns `true` if the member has a readable store, in which it is a member itself.
 fn can_lead(report: &Report) -> bool {
     (report.holds.is_whole() || report.holds == Holds::Fragments)
         && report.seat(report.member).is_some()

@@ -37,12 +37,13 @@ impl Holds {
         matches!(self, Self::Nothing | Self::Lost | Self::Absent)
     }
 
-    /// Tells whether the member still knows all that it has promised under its id.
+    /// Returns `true` if the member still has every vote and entry that it has acknowledged under
+    /// its id.
     pub fn keeps_promises(self) -> bool {
         matches!(self, Self::Everything | Self::Log | Self::Fork)
     }
 
-    /// Tells whether the directory is one complete, readable state of the member.
+    /// Returns `true` if the directory is one complete, readable state of the member.
     pub fn is_whole(self) -> bool {
         matches!(self, Self::Everything | Self::OldCopy | Self::Fork)
     }
@@ -65,7 +66,7 @@ pub struct Seat {
 }
 
 impl Seat {
-    /// Tells whether a directory has ever been used with this id.
+    /// Returns `true` if a directory has ever been used with this id.
     pub(crate) fn has_run(&self) -> bool {
         self.store.is_some() || self.has_served
     }
@@ -177,13 +178,13 @@ impl Report {
         seated.chain(self.replaced.iter().copied()).chain(own)
     }
 
-    /// Tells whether the directory of `other` is or was part of this member's cluster.
+    /// Returns `true` if the directory of `other` is or was part of this member's cluster.
     pub(crate) fn knows(&self, other: &Self) -> bool {
         self.bindings().any(|(_, store)| Some(store) == other.store)
     }
 
-    /// Tells whether this member's cluster has replaced the directory or the log of `other`. The
-    /// two can differ if they are on two volumes.
+    /// Returns `true` if this member's cluster has replaced the directory or the log of `other`.
+    /// The two can differ if they are on two volumes.
     pub(crate) fn has_replaced(&self, other: &Self) -> bool {
         let knows = self.knows(other);
         let is_other = |&(id, store): &(NodeId, StoreId)| {
@@ -192,13 +193,13 @@ impl Report {
         self.replaced.iter().any(is_other)
     }
 
-    /// Tells whether the id of `other` is a former id in this member's cluster.
+    /// Returns `true` if the id of `other` is a former id in this member's cluster.
     pub(crate) fn has_removed(&self, other: &Self) -> bool {
         self.removed.contains(&other.member) && !self.is_stranger_to(other)
     }
 
-    /// Tells whether the two were never one cluster. Equal flags give equal cluster and member ids,
-    /// but each directory has a random store id.
+    /// Returns `true` if `self` and `other` were never in one cluster. Equal flags give equal
+    /// cluster and member ids, but each directory has a random store id.
     pub(crate) fn is_stranger_to(&self, other: &Self) -> bool {
         let are_known = self.cluster.0 != 0 && other.cluster.0 != 0;
         let is_bound_twice = |(id, store)| {
@@ -208,12 +209,12 @@ impl Report {
             || (self.bindings().any(is_bound_twice) && !self.has_met(other))
     }
 
-    /// Tells whether the two both know some directory, which proves a common past.
+    /// Returns `true` if `self` and `other` know of the same directory, which proves a common past.
     fn has_met(&self, other: &Self) -> bool {
         self.bindings().any(|(_, own)| other.bindings().any(|(_, store)| store == own))
     }
 
-    /// Tells whether the two began with different data, and have not met since.
+    /// Returns `true` if `self` and `other` began with different data, and have not met since.
     pub(crate) fn has_other_origin(&self, other: &Self) -> bool {
         self.origin.zip(other.origin).is_some_and(|(a, b)| a != b) && !self.has_met(other)
     }
@@ -235,7 +236,8 @@ impl Report {
             bound.zip(a.store).is_some_and(|(bound, store)| bound != store) && !b.knows(a)
         };
         // A cluster forgets the directory of a member that it removes, and a second bootstrap
-        // repeats the ids and the first terms. So a removed member has to prove the common past.
+        // repeats the ids and the first terms. A removed member therefore has to prove the common
+        // past.
         let is_unproven = |a: &Self, b: &Self| {
             let histories = a.history.as_ref().zip(b.history.as_ref());
             let mut ids = a.seats.iter().map(|it| it.id).chain([a.member]);
@@ -259,12 +261,12 @@ impl Report {
         }
     }
 
-    /// Tells whether the two members cannot be in one cluster as they are.
+    /// Returns `true` if the two members cannot be in one cluster as they are.
     pub fn has_forked_from(&self, other: &Self) -> bool {
         matches!(self.compare(other), Comparison::Forked { .. })
     }
 
-    /// Tells whether this member may have acknowledged writes that `other` lacks.
+    /// Returns `true` if this member may have acknowledged writes that `other` lacks.
     pub fn has_writes_beyond(&self, other: &Self) -> bool {
         match self.compare(other) {
             _ if other.holds.is_blank() => self.writes() > 0,
@@ -273,15 +275,16 @@ impl Report {
         }
     }
 
-    /// Tells whether this member's history provably contains that of `other`, so that the files of
-    /// `other` may be deleted.
+    /// Returns `true` if this member's history provably contains that of `other`, so that the files
+    /// of `other` may be deleted.
     pub fn contains(&self, other: &Self) -> bool {
         let histories = self.history.as_ref().zip(other.history.as_ref());
         other.writes() == 0 || histories.is_some_and(|(own, other)| own.contains(other))
     }
 
-    /// Orders two members by whose history should go on. One that has all writes of the other wins.
-    /// Within one history, the longer log wins, as in an election. Among forks, more writes win.
+    /// Returns `true` if a recovery should keep this member's history rather than that of `other`.
+    /// A member that has all writes of the other wins. Within one history, the longer log wins, as
+    /// in an election. Among forks, more writes win.
     pub(crate) fn outranks(&self, other: &Self) -> bool {
         let is_fork = self.has_forked_from(other);
         let rank = |it: &Self, rival: &Self| {

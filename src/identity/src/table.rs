@@ -41,7 +41,7 @@ pub struct Facts {
 /// What the member does next. It asks again after each step except `Open` and `Refuse`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// Run with this directory, or go on running.
+    /// Run with this directory, or keep running.
     Open,
     /// Create a member of the cluster that the flags describe.
     Bootstrap,
@@ -316,7 +316,7 @@ impl Wait {
         }
     }
 
-    /// Tells whether `mainstayctl recover` can end the wait, if its cause does not go away.
+    /// Returns `true` if `mainstayctl recover` can end the wait, if its cause does not go away.
     pub fn ends_with_recover(self) -> bool {
         !matches!(self, Self::ToBeAdded | Self::Forced)
     }

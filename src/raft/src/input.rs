@@ -64,7 +64,7 @@ pub enum Input {
     /// instead of a snapshot. `None` means that it keeps none for peers.
     Retained(Option<Index>),
     /// From now on, this node begins each of its terms with this command instead of an empty entry.
-    /// If it leads already, it appends the command at once.
+    /// If it leads already, it appends the command immediately.
     Opening(Bytes),
     /// Another member has committed the log up to this position. This node supports no candidate
     /// that lacks it, including itself. Such a candidate could win only if voters have lost

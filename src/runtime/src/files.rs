@@ -126,7 +126,8 @@ impl Disk for Files {
 /// Finds the mount that holds `dir` in the text of `/proc/self/mountinfo`, and describes both.
 ///
 /// In a container, a missing volume is often replaced with a folder of the host at the same mount
-/// point. So the text also says whether a whole file system is mounted, or only a folder of one.
+/// point. To notice that, the text also says whether a whole file system is mounted, or only a
+/// folder of one.
 fn place_in(dir: &Path, mounts: &str) -> String {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(3);

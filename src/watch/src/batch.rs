@@ -15,7 +15,7 @@ use super::spec::WatchSpec;
 
 /// A revision with at least this many events is encoded as one `Bulk`.
 const MANY_EVENTS: usize = 2000;
-/// So is one whose deleted keys are larger than this.
+/// A revision whose deleted keys are larger than this is also encoded as one `Bulk`.
 const MANY_BYTES: usize = 1 << 20;
 
 /// Returns the event count from which a revision is too large to queue for watchers directly. They

@@ -1,6 +1,6 @@
 //! `mainstay.internal.Identity`: the member's report, and the orders of `mainstayctl recover`.
 //!
-//! Without a quorum, no password can be checked. So the service is on the peer port, where a caller
+//! The service is on the peer port because a password can't be checked without a quorum. A caller
 //! needs the same certificate as a member.
 
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl Identity for IdentityApi {
         if process != own.process || own.holds == Holds::Unknown {
             return Err(Status::aborted("the member has restarted since its report"));
         }
-        // Only a member that the same recovery has stopped may go on alone.
+        // Only a member that the same recovery has stopped may become the only voter.
         if let Order::Lead { origin, .. } = order
             && (self.local.is_some()
                 || !matches!(own.order, Some(Order::Follow { origin: it, .. }) if it == origin))

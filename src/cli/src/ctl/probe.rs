@@ -112,7 +112,7 @@ impl Seen {
         Repair::of(self.scrape()?)
     }
 
-    /// Tells whether the member serves no clients because of its repair.
+    /// Returns `true` if the member serves no clients because of its repair.
     pub(crate) fn is_away_for_repair(&self) -> bool {
         self.status.is_err() && self.repair().is_some()
     }

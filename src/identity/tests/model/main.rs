@@ -68,7 +68,7 @@ fn openings(bound: Bound) -> Vec<Node> {
     all
 }
 
-/// Returns a wrong step for the row `label` that somebody might think right.
+/// Returns a plausible but wrong step for the row `label`.
 fn wrong_step(label: &str) -> Step {
     match label {
         "intact" => Step::Wait(Wait::ForPeers),

@@ -37,7 +37,7 @@ impl Rules {
 }
 
 impl World {
-    /// Returns the world after one decision of `host`, or `None` if the member just goes on running
+    /// Returns the world after one decision of `host`, or `None` if the member just keeps running
     /// or waiting. With `is_late`, all its timers have expired.
     pub(crate) fn decide(
         &self,

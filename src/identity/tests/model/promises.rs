@@ -23,7 +23,7 @@ pub(crate) struct Debt {
 
 impl World {
     /// Whether a member may have voted without knowing its earlier promises. Raft can then lose an
-    /// entry that nobody knows to be committed, and a quorum without a witness can fork.
+    /// entry that no member knows to be committed, and a quorum without a witness can fork.
     fn may_have_forgotten(&self) -> bool {
         self.truth.reverted != 0 || self.truth.is_overruled || self.truth.has_begun_again
     }
@@ -84,7 +84,8 @@ impl World {
                 let files = self.directories().filter_map(|it| it.files.as_ref());
                 let left = files.fold(0, |all, it| all | self.protected(it));
                 let own = machine.dir.files.as_ref().map_or(0, Files::writes);
-                // Nobody can know of a member that has just gone on alone behind a duplicate.
+                // No peer can know of a member that has just become the only voter behind a
+                // duplicate.
                 let hides_leader =
                     self.truth.has_begun_again && each(ALL).any(|it| self.route(it) != it);
                 ensure(

@@ -1,5 +1,5 @@
-//! Raft, reduced to atomic steps. An election or an append reaches all connected members at once,
-//! so logs differ only through stops, partitions and the operator's mistakes.
+//! Raft, reduced to atomic steps. An election or an append reaches all connected members in one
+//! step, so logs differ only through stops, partitions and the operator's mistakes.
 
 use mainstay_identity::Comparison;
 use mainstay_types::{HistoryName, LogPosition};

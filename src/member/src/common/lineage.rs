@@ -15,7 +15,7 @@ use mainstay_raft::{Entry, Node, Payload};
 use mainstay_store::machine::terms;
 use mainstay_types::{Index, LogPosition, NodeId, StoreId};
 
-/// Anybody who reaches the peer port can send watermarks, so their number must be bounded.
+/// Any caller of the peer port can send watermarks, so their number must be bounded.
 const WATERMARKS_MAX: usize = 256;
 
 /// The driver writes this member's part, and the transport writes the peers' part.

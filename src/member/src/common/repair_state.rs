@@ -148,7 +148,7 @@ impl Repairs {
         }
     }
 
-    /// Tells whether this member may begin a repair by itself.
+    /// Decides whether this member may begin a repair by itself.
     pub fn permit(&self) -> Permit {
         match self.state().record.is_exhausted(self.runtime.wall().as_secs()) {
             _ if !self.is_automatic => Permit::Off,
@@ -247,7 +247,7 @@ impl Repairs {
         });
     }
 
-    /// Tells whether a peer with another history was seen recently.
+    /// Returns `true` if a peer with another history was seen recently.
     pub fn has_conflict(&self) -> bool {
         self.state().conflict.is_some_and(|seen| self.runtime.now() - seen < CONFLICT_TIME)
     }

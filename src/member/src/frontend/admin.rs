@@ -168,7 +168,8 @@ impl<'a> Admin<'a> {
     /// Runs `request` for the member that once had `id`.
     ///
     /// This member may not have applied the latest rejoin yet. The request then fails with "member
-    /// not found", which an operator takes for a finished removal. So we catch up and look again.
+    /// not found", which an operator takes for a finished removal. To avoid that, we catch up and
+    /// look the id up again.
     async fn with_current_id<T, F>(
         &self,
         id: NodeId,

@@ -1,8 +1,8 @@
 //! Limits how long backups defer the deletion of compacted rows.
 //!
 //! A compaction does not delete rows while a backup reads the store. A backup that is read too
-//! slowly is aborted (`api/src/grpc/send_timeout.rs`), but the next one may begin before that. So
-//! without another limit, overlapping backups could block the deletion for ever.
+//! slowly is aborted (`api/src/grpc/send_timeout.rs`), but the next one may begin before that.
+//! Without another limit, overlapping backups could block the deletion forever.
 //!
 //! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. New backups then wait, and a
 //! running one is aborted if its client reads nothing for [`PAUSE_MAX`]. Once the last backup has

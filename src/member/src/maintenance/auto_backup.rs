@@ -4,7 +4,7 @@
 //! store id. The names are the only state, and members may share a directory. Invariants:
 //! - A file gets such a name only after it was read back from the disk.
 //! - The newest backup of each store id stays, because a new data directory may have another
-//!   history. So does each backup of a later revision than the cluster's.
+//!   history. Each backup of a later revision than the cluster's stays too.
 //! - A backup leaves the store the room to double, or to be copied.
 
 use std::collections::BTreeSet;

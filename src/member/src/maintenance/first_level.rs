@@ -52,7 +52,7 @@ pub async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), Se
     Ok(())
 }
 
-/// Tells whether the cluster is new: it has no level, although most members' stores have that
+/// Returns `true` if the cluster is new: it has no level, although most members' stores have that
 /// level. One such store is not enough, because it may belong to an initial member that joined an
 /// older cluster late.
 fn is_new(status: &UpgradeStatus, level: FormatLevel) -> bool {

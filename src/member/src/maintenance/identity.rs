@@ -1,5 +1,5 @@
-//! Checks that a running member still belongs to its cluster. The crate `identity` decides, and if
-//! the member may not go on, it restarts. Its start then does the rest (`start/recovery.rs`).
+//! Checks that a running member still belongs to its cluster. The crate `identity` decides, and the
+//! member restarts if it must not keep running. Its start then does the rest (`start/recovery.rs`).
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -78,11 +78,13 @@ pub(super) async fn shares_history(local: &LocalMember, peer: NodeId) -> bool {
 }
 
 /// Asks the peers for their reports whenever one of them is starting or waiting, or has disagreed
-/// with this member in a handshake. Restarts the member if it may not go on, or has got an order.
+/// with this member in a handshake. Restarts the member if it must not keep running, or has
+/// received an order.
 pub async fn check(mut member: Periodic, settings: Settings) {
     let mut clock = Clock::default();
     // An old copy does not list the members that were added later, although they may have the
-    // longest log. So keep asking whoever has responded, and whomever those list.
+    // longest log. That is why we keep asking every peer that has responded, and the members that
+    // it lists.
     let mut heard = BTreeSet::new();
     while let Some(local) = member.after(INTERVAL).await {
         let (runtime, repairs) = (local.runtime().clone(), local.repairs().clone());

@@ -286,8 +286,8 @@ impl Node {
         true
     }
 
-    /// Tells whether this node knows that it must not win. It still campaigns, because its requests
-    /// tell the others what is committed.
+    /// Returns `true` if this node knows of committed entries that its log lacks, so it must not
+    /// win. It still campaigns, because its requests tell the others what is committed.
     fn lacks_committed_entries(&self) -> bool {
         self.log.last() < self.committed_elsewhere
     }

@@ -87,7 +87,7 @@ impl Recovery<'_> {
         };
         let urls = texts(&self.config.initial_advertise_peer_urls);
         datadir::check_owner(paths, &report.seats, report.member, (&self.config.name, &urls))?;
-        // Only a member with a seat can be chosen to go on, which needs a store that fits the log.
+        // `recover` can only choose a member with a seat, which needs a store that fits the log.
         if loss.is_some() && holds == Holds::Fork {
             self.heard.extend(report.seats.drain(..).flat_map(|it| it.peer_urls));
         } else if loss.is_some() && datadir::is_mixed(disk, paths) {

@@ -2,8 +2,8 @@
 //! `api/src/grpc/rejoin.rs` is the leader's side of the last one.
 //!
 //! All of them first record the store id of the new directory, and clear that record before the
-//! member runs. So a step that is interrupted, or fails on a full disk, is repeated with the same
-//! ids, and no member id is ever used with two directories.
+//! member runs. A step that is interrupted, or fails on a full disk, is therefore repeated with the
+//! same ids, and no member id is ever used with two directories.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -62,7 +62,8 @@ pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64)
         }
     }
     // Until the cluster knows this member's place, which takes a format level, a missing mount
-    // looks like a lost disk. So try both before serving. After an error, periodic tasks retry.
+    // looks like a lost disk. That is why we try both before serving. After an error, periodic
+    // tasks retry.
     let locate = async {
         let _ = first_level::attempt(local, None).await;
         identity::publish_place(local).await;

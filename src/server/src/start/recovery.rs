@@ -9,8 +9,8 @@
 //! Invariants:
 //! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted without
 //!   a proof that the cluster has it.
-//! - A start that is killed at any point leaves a directory from which the next one goes on.
-//! - While a member waits, it retries its own data. So a transient error, such as a volume outage
+//! - A start that is killed at any point leaves a directory from which the next one continues.
+//! - While a member waits, it retries its own data, so a transient error, such as a volume outage
 //!   on all members, needs no operator.
 
 use std::collections::BTreeSet;
@@ -364,7 +364,7 @@ impl<'a> Recovery<'a> {
             Step::Join => self.join(own, peer()).await,
             Step::Rebuild => self.rebuild(own, &decision.sources, &cause).await,
             Step::CatchUp => {
-                // No peer may conclude from our old history that it has to go on alone.
+                // No peer may conclude from our old history that it has to recover the cluster.
                 self.repairs.set_report(Report { holds: Holds::Unknown, ..own.clone() });
                 let began = self.runtime.now();
                 let done = self.catch_up(own, &decision.sources).await;

@@ -61,7 +61,7 @@ impl Recovery<'_> {
         let is_alone = own.member.0 == 0 && own.seats.len() == 1;
         let others = own.seats.iter().filter(|it| it.id != own.member && !is_alone);
         self.heard.extend(others.flat_map(|it| it.peer_urls.clone()));
-        // The first node of kubeadm keeps flags that name nobody else when its cluster grows.
+        // The first node of kubeadm keeps flags that name no other member when its cluster grows.
         if own.holds != Holds::Everything && self.peer_urls().is_empty() {
             self.listen().await;
         }

@@ -190,8 +190,8 @@ impl<'e> RawTxn<'e> {
     /// because no committed page refers to them.
     ///
     /// LMDB does that by itself only at 512 MB, and has no call for it. But it also spills to make
-    /// room for a large value, before it checks that the key may have one. So we ask for a huge
-    /// value under the name of a table, which it then rejects without failing the transaction.
+    /// room for a large value, before it checks that the key may have one. We therefore ask for a
+    /// huge value under the name of a table, which it then rejects without failing the transaction.
     fn spill_pages(&mut self) -> Result<(), StorageError> {
         self.dirty_bytes = 0;
         // LMDB has room for 2^17 pages, and reserves twice what a value needs.

@@ -13,7 +13,7 @@
 //! followed by the rest of the row.
 //!
 //! A large row that does not compress stays whole, and a *label* precedes it: the head's `crc`, and
-//! the start and the end of the value as varints. So its head can be verified without its value.
+//! the start and the end of the value as varints. This lets us verify its head without its value.
 
 use std::ops::Range;
 

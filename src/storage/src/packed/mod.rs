@@ -165,7 +165,7 @@ impl Packed {
         self.runs.bytes(&STACKED)
     }
 
-    /// Returns the row at which the conversion goes on. Heads take space, so it pauses near the
+    /// Returns the row at which the conversion continues. Heads take space, so it pauses near the
     /// quota and on a nearly full disk.
     pub(crate) fn converts_from(&self, space: Space, used_bytes: u64) -> Option<RowKey> {
         let Heads::Converting(from) = self.heads else { return None };

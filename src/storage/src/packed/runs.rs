@@ -5,9 +5,10 @@
 //! when that run outgrows the buffer, a new one is opened on top. Most stores never need a second.
 //!
 //! - A put goes to the newest run. A read takes the newest run that has the key.
-//! - A deletion removes the key from all runs. So there are no tombstones for scans to skip.
+//! - A deletion removes the key from all runs, so there are no tombstones for scans to skip.
 //! - A closed run with a quarter of the size of the one below *drains* into it, a part with each
-//!   write. So the number of runs, and the bytes written for a put, grow only logarithmically.
+//!   write. The number of runs, and the bytes written for a put, therefore grow only
+//!   logarithmically.
 //! - The table's own tree lies below all runs. At format level 3, it gets the long keys and the
 //!   keys of leases. Later, each of them leaves the tree with its next change.
 //!

@@ -1,5 +1,5 @@
-//! Makes a member the only voter of its cluster, for `--force-new-cluster` and `mainstayctl
-//! recover`. An operator needs this if the majority of a cluster is lost for ever.
+//! Makes a member the only voter of its cluster, for `--force-new-cluster` and
+//! `mainstayctl recover`. An operator needs this if the majority of a cluster is permanently lost.
 //!
 //! We keep the whole log, because without a quorum we cannot tell which entries of its tail are
 //! committed. Dropping one could lose an acknowledged write, whereas keeping one at worst completes
@@ -51,7 +51,7 @@ pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), 
 /// raises the revision to at least `revision`. `peer_urls` replace the member's stored ones if it
 /// `has_moved`. The caller must open the directory again before it runs the member.
 ///
-/// The end of the log may remove the member itself. It then goes on under another id, which this
+/// The end of the log may remove the member itself. It then continues under another id, which this
 /// returns together with a store id, and with which the caller must [`restart_log`].
 ///
 /// # Errors
@@ -62,7 +62,7 @@ pub fn lead(
     (peer_urls, has_moved): (Vec<String>, bool),
     random: impl Fn() -> u64,
 ) -> Result<Option<(NodeId, StoreId)>, BootError> {
-    // No directory has the random store id, so nobody can run as the learner before a rejoin.
+    // No directory has the random store id, so no process can run as the learner before a rejoin.
     let replace = |other: &Member| Change::Replace {
         old: other.id,
         new: NodeId(random().max(1)),
@@ -160,7 +160,7 @@ pub(super) fn flush(machine: &Machine) -> Result<(), BootError> {
 /// Gives a directory with a readable store and a damaged log a new log, so that it can [`lead`].
 /// The store first gets the entries up to the damage, and the old log stays in quarantine.
 ///
-/// NB: The member forgets its votes. So the caller must have recorded that it may only lead.
+/// NB: The member forgets its votes, so the caller must have recorded that it may only lead.
 pub fn restart_log(
     disk: &dyn Disk,
     paths: &DataDirPaths,

@@ -126,8 +126,8 @@ pub fn of_remains(
     (report, is_whole)
 }
 
-/// Derives the origin of a member from its data, if no leader has changed that data yet. So members
-/// that were restored from the same backup agree, and others almost certainly do not.
+/// Derives the origin of a member from its data, if no leader has changed that data yet. Members
+/// that were restored from the same backup get the same origin, and others almost certainly do not.
 pub fn origin(machine: &Machine) -> Option<HistoryName> {
     let reader = machine.reader();
     // The entries of a bootstrap or a restore have term 1, and an election gives a higher one.

@@ -1,5 +1,5 @@
-//! Records where the recent terms began, and how their leaders have named them. So a member knows
-//! its [`History`] even after it has trimmed its log.
+//! Records where the recent terms began, and how their leaders have named them, so that a member
+//! knows its [`History`] even after it has trimmed its log.
 //!
 //! Two rows of table `Cluster` hold big-endian `u64`s, oldest first:
 //! - Once a level is set, `terms` has the term and the index on both sides of each change of term.
@@ -128,7 +128,7 @@ pub fn with_log(stored: History, base: LogPosition, entries: &[Entry], commit: I
     History { committed: commit.max(applied), ..history }
 }
 
-/// Tells whether an entry may change a key, a lease, a user or a role. A command that cannot be
+/// Returns `true` if an entry may change a key, a lease, a user or a role. A command that cannot be
 /// decoded counts as a write.
 fn is_write(entry: &Entry) -> bool {
     let Payload::Command(bytes) = &entry.payload else { return false };

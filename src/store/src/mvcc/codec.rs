@@ -59,10 +59,10 @@ pub(super) fn parse_row_key(key: &[u8]) -> Option<RowId> {
 /// The position of a row among the rows of its key, with skip-list links to older rows.
 ///
 /// The rows of a key are a list from the newest to the oldest. `depth` counts them, beginning with
-/// 0 for the oldest. A row whose depth is a multiple of 4 is an anchor of level 1, a multiple of
-/// 16 is an anchor of level 2, and so on. An anchor contains the id of the previous anchor for
-/// each of its levels. A read at an old revision takes the longest shortcut that does not go too
-/// far. So it costs a few lookups per level, instead of one per update.
+/// 0 for the oldest. A row whose depth is a multiple of 4 is an anchor of level 1, a multiple of 16
+/// is an anchor of level 2, and so on. An anchor contains the id of the previous anchor for each of
+/// its levels. A read at an old revision takes the longest shortcut that does not go too far, so it
+/// costs a few lookups per level, instead of one per update.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct Chain {
     /// The number of older rows of the key.

@@ -60,7 +60,7 @@ pub(super) struct PageCount {
     count: u64,
 }
 
-/// So many lists at a time profit from a [`PageCount`].
+/// The maximum number of concurrent lists that have a [`PageCount`].
 const PAGE_COUNTS_MAX: usize = 8;
 const PAGE_KEY_BYTES_MAX: usize = 4096;
 

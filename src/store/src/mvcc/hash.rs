@@ -439,7 +439,7 @@ impl Rows {
     }
 }
 
-/// Removes the rows up to `id` from the descending `rows`. Tells whether `id` was among them.
+/// Removes the rows up to `id` from the descending `rows`. Returns `true` if `id` was among them.
 fn take_row(rows: &mut Vec<RowId>, id: RowId) -> bool {
     std::iter::from_fn(|| rows.pop_if(|it| *it <= id)).last() == Some(id)
 }

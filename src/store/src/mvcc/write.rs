@@ -127,7 +127,7 @@ impl Store {
     }
 
     /// Applies the entry at `position` as a jump to the higher `revision`, and compacts everything
-    /// before it. So each watcher that resumes learns that it must read everything again.
+    /// before it, so that each watcher that resumes learns that it must read everything again.
     ///
     /// NB: The store must be opened again before it computes a hash or compacts physically, to
     /// learn of the marker row that explains the gap.

@@ -1,12 +1,13 @@
 //! Chooses how far a restore moves the revision.
 //!
-//! A client that resumes a watch is told to reload only if its revision has been compacted. So the
-//! restored revision must be above every revision that a client has seen, including those of an
-//! earlier restore, which has added a billion already.
+//! A client that resumes a watch is told to reload only if its revision has been compacted. The
+//! restored revision must therefore be above every revision that a client has seen, including those
+//! of an earlier restore, which has added a billion already.
 //!
 //! The members of a cluster are restored one by one, and their old directories differ (one may be
-//! blank). If each raised the bump by itself, they would end with different revisions. So only a
-//! sole member does that. Any other fails, and names the `--bump-revision` to give to all.
+//! blank). If each raised the bump by itself, they would end with different revisions. That is why
+//! only a sole member raises it. In a larger cluster, the restore fails and names the
+//! `--bump-revision` to give to all.
 
 use std::path::{Path, PathBuf};
 

@@ -16,7 +16,7 @@ use crate::common::Repairs;
 use crate::transport::STORE_HEADER;
 use crate::transport::queue::WINDOW_BYTES_MAX;
 
-/// Asks all `urls` at once, and yields each with its result. A URL at which this very process
+/// Asks all `urls` concurrently, and yields each with its result. A URL at which this very process
 /// responds counts as silent. The peers ask `caller_urls` for a report in return.
 pub fn survey<'a>(
     runtime: &'a Runtime,

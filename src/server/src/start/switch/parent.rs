@@ -118,7 +118,7 @@ struct Parent<'a> {
     disk: Arc<dyn Disk>,
     paths: DataDirPaths,
     board: Arc<Board>,
-    /// Does the work on etcd's files that somebody waits for.
+    /// Does the urgent work on etcd's files, such as that of an open attempt to switch.
     worker: Worker,
     view: Arc<Mutex<View>>,
     /// `None` while etcd is stopped.

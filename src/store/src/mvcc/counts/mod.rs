@@ -11,8 +11,9 @@
 //! restart, the counts are exactly those of the applied position, and nothing has to be counted
 //! again.
 //!
-//! Each bucket also knows since which revision it has had the same keys. So reads can skip buckets
-//! that have only tombstones, and counts at older revisions can skip those without a change.
+//! Each bucket also knows since which revision it has had the same keys. That lets reads skip
+//! buckets that have only tombstones, and counts at older revisions can skip those without a
+//! change.
 //!
 //! The places of the fences differ between members, because they depend on when deleted keys were
 //! removed. They never affect a result. The counts themselves only change when entries are applied.

@@ -13,9 +13,9 @@
 //! - A command runs as printed. A value that the doctor cannot know is a shell variable, and the
 //!   command fails while it is unset.
 //! - A step that applies only in some cases begins with "If".
-//! - No command can lose an acknowledged write. So none restores a backup, and `recover` always has
-//!   `--dry-run`: from outside, a lost majority looks like one that works behind a broken network.
-//!   The runbook explains that decision.
+//! - Since no command may lose an acknowledged write, none restores a backup, and `recover` always
+//!   has `--dry-run`: from outside, a lost majority looks like one that works behind a broken
+//!   network. The runbook explains that decision.
 //! - No command restarts a working member while another voter is missing.
 
 mod backups;

@@ -168,7 +168,8 @@ impl<'a> Round<'a> {
         };
         let round = Self { shell, api, set, name, plan, stored, record };
         if set["spec"]["replicas"].as_u64() < Some(round.record.size as u64) {
-            // Somebody has scaled or replaced the StatefulSet, which may have cost the quorum.
+            // An operator or a tool has scaled or replaced the StatefulSet, which may have cost the
+            // quorum.
             Err(round.scale().await)
         } else if notes["mainstay/checksum"] != checksum {
             // Only a pod that was made from the values has shown that their image and flags work.
@@ -424,7 +425,8 @@ impl<'a> Round<'a> {
             });
             ids.push(pod["metadata"]["uid"].clone());
         }
-        // The survey may have taken long, and a new pod would get values that nobody has checked.
+        // The survey may have taken long, and a new pod would get values that this round has not
+        // checked.
         let newest = api.get(&format!("statefulsets/{name}")).await?;
         if status["observedGeneration"] != newest["metadata"]["generation"] {
             return Err(failed("the StatefulSet has just changed"));
