@@ -121,7 +121,7 @@ pub fn decide_with<'a>(
         }) {
             let text = format!("the member at {} has writes that {} lacks", other.url, host.url);
             (class, detail, peer) = (Peer::Starting, text, Some(*other));
-        } else if own.holds.is_blank() && !has_worked && !may_create {
+        } else if !has_worked && !may_create {
             // The host may just have lost its disk. Its first quorum would create an empty cluster.
             let text = format!("the member at {} is empty, and has never had a quorum", host.url);
             (class, detail) = (Peer::Starting, text);
@@ -412,6 +412,21 @@ mod tests {
             let found = decide(&own, &settings, &peers, &mut Clock::default()).case.label;
             assert_eq!(found, expected, "{intent:?}, {members} members, {has_served}");
         }
+    }
+
+    #[test]
+    fn a_member_with_unreadable_files_gives_an_empty_cluster_no_first_quorum_either() {
+        let mut host = Report { url: "2".into(), ..voter(2, Holds::Everything) };
+        (host.seats[0].store, host.seats[0].has_served) = (None, false);
+        (host.seats[1].has_served, log(&mut host).writes) = (false, 0);
+        let peer_urls = vec!["1".into()];
+        let own = Report { holds: Holds::Fragments, peer_urls, ..Report::default() };
+        let listed = vec![vec!["1".into()], vec!["2".into()]];
+        let founding =
+            Some(Founding { cluster: host.cluster, own: NodeId(1), members: Vec::new() });
+        let settings =
+            Settings { intent: Intent::Existing, listed, founding, ..Settings::default() };
+        assert_eq!(decide(&own, &settings, &[host], &mut Clock::default()).case.label, "no-quorum");
     }
 
     #[test]

@@ -138,7 +138,7 @@ impl World {
                 let creates = matches!(flags.intent, Intent::New | Intent::Unanimous);
                 let has_worked = files.log.last.index.0 > 1 || files.log.writes != 0;
                 ensure(
-                    creates || has_worked || machine.dir.files.is_some(),
+                    creates || has_worked,
                     "4: a joining member helps to create an empty cluster",
                 )?;
                 ensure(
