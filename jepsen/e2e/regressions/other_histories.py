@@ -4,6 +4,7 @@ copy does not list, a rollback to before a recovery, restores by `etcdutl`, and 
 
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import time
@@ -184,13 +185,18 @@ change("remove", "m2")
 put("real", 1)
 stop(*ALL)
 sh("rm -r m2 m3")
-start(2)
-start(3)
+for member in (2, 3):
+    start(member, ALL, "--strict-reconfig-check=false")
 put("second", 2, 3)
+# A member that never responds delays the comparison of the histories.
+silent = socket.create_server(("127.0.0.1", free_port()))
+learner = ["add", "m4", "--learner", f"--peer-urls=http://127.0.0.1:{silent.getsockname()[1]}"]
+until("a silent learner is added", lambda: client(2, "member", *learner))
 start(1)
 until("a second bootstrap notices the first", lambda: "two histories" in log(2))
 time.sleep(5)
 check("nobody is told to delete it", "must be removed" not in log(2) + log(3))
+silent.close()
 run(ctl, "recover", f"--peer-urls={peers[2]}", "--keep=m2", "--yes")
 until("recover can keep it", lambda: serve("second", *ALL))
 end()
