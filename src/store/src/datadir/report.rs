@@ -127,7 +127,8 @@ pub fn of_remains(
 }
 
 /// Derives the origin of a member from its data, if no leader has changed that data yet. Members
-/// that were restored from the same backup get the same origin, and others almost certainly do not.
+/// that were restored from the same backup get the same origin. We hash only counts and lease ids,
+/// so two backups that differ only in their keys or values get the same origin too.
 pub fn origin(machine: &Machine) -> Option<HistoryName> {
     let reader = machine.reader();
     // The entries of a bootstrap or a restore have term 1, and an election gives a higher one.
