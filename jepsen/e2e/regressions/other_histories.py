@@ -48,10 +48,10 @@ def sh(script):
     subprocess.run(["sh", "-ec", script], cwd=dir, check=True)
 
 
-def restore(tool, member, cluster=ALL):
+def restore(tool, member, cluster=ALL, file="backup"):
     stop(member)
     shutil.rmtree(f"{dir}/m{member}")
-    run(tool, "snapshot", "restore", f"{dir}/backup", *identity(member, cluster)).check_returncode()
+    run(tool, "snapshot", "restore", f"{dir}/{file}", *identity(member, cluster)).check_returncode()
 
 
 def client(member, *words):
@@ -159,6 +159,21 @@ def begin(*members):
         start(member, members)
     put("old", *members)
 
+
+# Two backups with the same numbers of writes and keys.
+for value in ("left", "right"):
+    stop(*ALL)
+    sh("rm -rf m1")
+    start(1, [1])
+    until("a new member serves", lambda: serve("", 1) and client(1, "member", "list"))
+    put(value, 1)
+    client(1, "snapshot", "save", f"{dir}/{value}")
+for tool in (f"{server}utl", etcdutl):
+    for it in ALL:
+        restore(tool, it, file="right" if it == 3 else "left")
+    for it in ALL:
+        start(it)
+    recovers("two backups that differ in a value", "left")
 
 # Only the blank m1 knows that m3 exists.
 begin(*PAIR)

@@ -10,7 +10,7 @@ use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, rebuild, replay, report};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
-use mainstay_types::HistoryName;
+use mainstay_types::{HistoryName, Term};
 use tracing::{info, warn};
 
 use super::StartError;
@@ -195,7 +195,12 @@ impl Recovery<'_> {
         // A cluster that `recover` has created is empty, but has an origin of its own.
         let recorded = self.repairs.record().origin;
         let is_news = |it: &u64| *it != recorded && (recorded == 0 || *it != EMPTY_ORIGIN.0);
-        if let Some(origin) = report::origin(&booted.machine).map(|it| it.0).filter(is_news) {
+        if booted.machine.applied().term == Term(1) {
+            // Hashing a large restored store can take longer than a supervisor waits.
+            self.answer_probes();
+        }
+        let origin = report::origin(booted.machine.reader()).await;
+        if let Some(origin) = origin.map(|it| it.0).filter(is_news) {
             // Ignore write errors, because a member must be able to start on a full disk.
             let _ = self.repairs.update(|record| record.origin = origin).await;
         }

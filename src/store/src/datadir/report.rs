@@ -6,9 +6,10 @@ use mainstay_command::{Command, Op};
 use mainstay_identity::{EMPTY_ORIGIN, History, Report, Seat, Span};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
-use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
+use mainstay_storage::{Storage, StorageError, StorageOptions, Table, generations};
 use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
 use mainstay_wal::{self as wal, Wal, WalOptions};
+use twox_hash::XxHash3_64;
 
 use super::{BootError, Booted, DataDirPaths, io};
 use crate::cluster::{Member, Membership};
@@ -127,26 +128,50 @@ pub fn of_remains(
 }
 
 /// Derives the origin of a member from its data, if no leader has changed that data yet. Members
-/// that were restored from the same backup get the same origin. We hash only counts and lease ids,
-/// so two backups that differ only in their keys or values get the same origin too.
-pub fn origin(machine: &Machine) -> Option<HistoryName> {
-    let reader = machine.reader();
+/// that were restored from the same backup get the same origin, and others almost certainly do not.
+///
+/// For a restored store, this reads all rows.
+pub async fn origin(reader: Reader) -> Option<HistoryName> {
     // The entries of a bootstrap or a restore have term 1, and an election gives a higher one.
-    if machine.applied().term != Term(1) {
+    if reader.applied().term != Term(1) {
         return None;
     }
-    let is_imported = machine.applied().index.0 > mainstay_identity::switch::INDEX_GAP;
+    let is_imported = reader.applied().index.0 > mainstay_identity::switch::INDEX_GAP;
     if reader.writes() == 0 && !is_imported {
         return Some(EMPTY_ORIGIN);
     }
-    let mut hasher = twox_hash::XxHash3_64::new();
+    let mut hasher = XxHash3_64::new();
     let leases = reader.leases().into_iter().map(|it| it.id.0.cast_unsigned());
     let numbers = [reader.writes(), reader.auth().revision(), reader.store().live_keys()];
     numbers.into_iter().chain(leases).for_each(|it| hasher.write(&it.to_be_bytes()));
     // `etcdutl` and `mainstayutl` make different states from one backup: the leases get other
     // marks, so they would expire on only some of the members.
     hasher.write_u8(is_imported.into());
+    // A restore resets the client URLs, and a switch from etcd keeps them. The members of a switch
+    // have compared their states already, and its pause must not grow with the data.
+    if reader.members().members().all(|it| it.client_urls.is_empty()) {
+        // A damaged store gets another origin than its peers, because nothing proves them equal.
+        let _ = hash_contents(&reader, &mut hasher).await;
+    }
     HistoryName::new(hasher.finish())
+}
+
+/// Hashes the users, the roles and all revisions of all keys.
+async fn hash_contents(reader: &Reader, hasher: &mut XxHash3_64) -> Option<()> {
+    let store = reader.store();
+    for table in [Table::Auth, Table::AuthUsers, Table::AuthRoles] {
+        for (key, value) in store.storage().view().read_table(table).ok()? {
+            [key, value].iter().for_each(|it| hasher.write(it));
+        }
+    }
+    let mut job = store.keyspace_hash_job(0).ok()?;
+    loop {
+        if let Some(keys) = job.advance().ok()? {
+            hasher.write(&keys.hash.to_be_bytes());
+            return Some(());
+        }
+        mainstay_runtime::yield_now().await;
+    }
 }
 
 /// Opens the current store without its log.
