@@ -175,6 +175,17 @@ for tool in (f"{server}utl", etcdutl):
         start(it)
     recovers("two backups that differ in a value", "left")
 
+# A member that is removed before its first start knows no peer's directory.
+for it in ALL:
+    restore(f"{server}utl", it)
+start(1)
+start(2)
+put("without m3", *PAIR)
+change("remove", "m3")
+start(3)
+until("a member that has never met its peers obeys them", lambda: processes[3].poll() is not None)
+check("and says why", "removed" in log(3))
+
 # Only the blank m1 knows that m3 exists.
 begin(*PAIR)
 stop(2)

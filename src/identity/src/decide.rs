@@ -430,6 +430,20 @@ mod tests {
     }
 
     #[test]
+    fn an_unknown_peer_proves_a_removal_only_if_it_has_the_same_history() {
+        for (name, expected) in [(7, true), (8, false)] {
+            let mut own = voter(1, Holds::Everything);
+            let mut peer = Report { is_running: true, ..voter(2, Holds::Everything) };
+            own.seats.iter_mut().for_each(|it| it.store = None);
+            assert!(!peer.confirms_removal_of(&own));
+            peer.removed.push(peer.seats.remove(0).id);
+            log(&mut peer).spans[0].name = Some(HistoryName(7));
+            log(&mut own).spans[0].name = Some(HistoryName(name));
+            assert_eq!(peer.confirms_removal_of(&own), expected);
+        }
+    }
+
+    #[test]
     fn a_removed_member_gives_up_its_writes_only_if_a_directory_or_a_name_links_it() {
         for (store, name, expected) in
             [(None, None, "two-histories"), (Some(2), None, "added"), (None, Some(7), "added")]

@@ -198,6 +198,16 @@ impl Report {
         self.removed.contains(&other.member) && !self.is_stranger_to(other)
     }
 
+    /// Returns `true` if `self` proves a removal that `other` could not take from a handshake,
+    /// because it does not know the directory of `self`.
+    pub fn confirms_removal_of(&self, other: &Self) -> bool {
+        self.is_running
+            && other.seat(self.member).map_or(other.seats.is_empty(), |it| it.store.is_none())
+            && self.has_removed(other)
+            && !self.has_replaced(other)
+            && !self.has_forked_from(other)
+    }
+
     /// Returns `true` if `self` and `other` were never in one cluster. Equal flags give equal
     /// cluster and member ids, but each directory has a random store id.
     pub(crate) fn is_stranger_to(&self, other: &Self) -> bool {

@@ -18,11 +18,6 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// For how many election timeouts a removed member waits for the last voter, which may be down.
 const LAST_VOTER_TIMEOUTS: u32 = 10;
 
-/// How long a member keeps running after a peer that it has never met has called it removed. That
-/// peer may have another history. The check that finds this out (`maintenance/identity.rs`) waits
-/// 5 s for a silent member, and the previous check may have only just begun.
-const FORK_CHECK_TIME: Duration = Duration::from_secs(11);
-
 impl Driver {
     /// Begins to stop. A leader first transfers leadership.
     pub(super) fn start_stop(&mut self, done: oneshot::Sender<()>, now: Instant) {
@@ -44,8 +39,7 @@ impl Driver {
 
     pub(super) fn told_removed(&mut self, peer: NodeId, now: Instant) {
         if self.last_voter().is_none_or(|voter| voter == peer) {
-            let is_unknown = self.member.members().store_of(peer).is_none();
-            self.member.removed(if is_unknown { now + FORK_CHECK_TIME } else { now });
+            self.member.removed(now);
         }
         self.pending_requests.told_removed(self.applier.reader());
     }

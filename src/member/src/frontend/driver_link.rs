@@ -191,6 +191,12 @@ impl DriverLink {
         let _ = self.events.send(Event::Found(finding, reason));
     }
 
+    /// Tells the driver that `peer` knows of this member's removal.
+    pub(crate) fn told_removed(&self, peer: NodeId) {
+        // An error means that the driver has stopped already.
+        let _ = self.events.send(Event::ToldRemoved(peer));
+    }
+
     /// Makes the member stop and start again, so that its start carries out an order.
     pub fn restart(&self, reason: &str) {
         // An error means that the driver has stopped already.

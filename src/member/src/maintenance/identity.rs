@@ -137,6 +137,9 @@ pub async fn check(mut member: Periodic, settings: Settings) {
             }
             _ => {}
         }
+        for peer in peers.iter().filter(|it| it.confirms_removal_of(&own)) {
+            local.driver().told_removed(peer.member);
+        }
     }
 }
 

@@ -99,14 +99,14 @@ impl Dialer {
                         self.warn(&url, status);
                     }
                     match (status.code(), status.message()) {
-                        (tonic::Code::FailedPrecondition, REMOVED) => {
-                            // A peer that this member has never met may have another history.
-                            if self.inner.inbox.store_of(self.id).is_none() {
-                                self.inner.inbox.disputed(&url);
-                            }
+                        (tonic::Code::FailedPrecondition, REMOVED)
+                            if self.inner.inbox.store_of(self.id).is_some() =>
+                        {
                             self.inner.inbox.removed(self.id)
                         }
-                        (tonic::Code::FailedPrecondition, OTHER_STORE) => {
+                        // A peer that this member has never met may have another history, so its
+                        // removal counts only after `maintenance/identity.rs` has compared the two.
+                        (tonic::Code::FailedPrecondition, REMOVED | OTHER_STORE) => {
                             self.inner.inbox.disputed(&url)
                         }
                         _ => {}
