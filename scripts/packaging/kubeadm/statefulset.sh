@@ -110,6 +110,7 @@ step_statefulset() {
         hosted_switch Mainstay
         testify 1
         for unit in controllers apiserver; do
+            on 1 systemctl is-active $unit >/dev/null || on 1 tail -n 20 /var/log/$unit.log
             same "$unit: no exit" active "$(on 1 systemctl is-active $unit)"
             on 1 systemctl stop $unit
         done
