@@ -1,16 +1,17 @@
 //! Finds out what the data directory holds.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use mainstay_config::texts;
 use mainstay_identity::{EMPTY_ORIGIN, Holds, Report};
-use mainstay_runtime::Lock;
+use mainstay_runtime::{Lock, timeout};
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, rebuild, replay, report};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
-use mainstay_types::{HistoryName, Term};
+use mainstay_types::HistoryName;
 use tracing::{info, warn};
 
 use super::StartError;
@@ -195,11 +196,16 @@ impl Recovery<'_> {
         // A cluster that `recover` has created is empty, but has an origin of its own.
         let recorded = self.repairs.record().origin;
         let is_news = |it: &u64| *it != recorded && (recorded == 0 || *it != EMPTY_ORIGIN.0);
-        if booted.machine.applied().term == Term(1) {
-            // Hashing a large restored store can take longer than a supervisor waits.
-            self.answer_probes();
-        }
-        let origin = report::origin(booted.machine.reader()).await;
+        // Hashing a large restored store can take longer than a supervisor waits. A quick start
+        // answers no probes, because their server closes the connections of early gRPC clients.
+        let mut hashing = pin!(report::origin(booted.machine.reader()));
+        let origin = match timeout(self.runtime, Duration::from_secs(1), &mut hashing).await {
+            Ok(origin) => origin,
+            Err(_) => {
+                self.answer_probes();
+                hashing.await
+            }
+        };
         if let Some(origin) = origin.map(|it| it.0).filter(is_news) {
             // Ignore write errors, because a member must be able to start on a full disk.
             let _ = self.repairs.update(|record| record.origin = origin).await;
