@@ -139,6 +139,27 @@ impl<'a> Machine<'a> {
         Ok(fs::create_dir(self.data())?)
     }
 
+    /// Returns to the correct flags. A member that was created with the wrong `--wal-dir` has its
+    /// only log there, so the log moves too. Otherwise, the correction would be a new mistake.
+    pub(super) fn fix_flags(&mut self) -> Result<()> {
+        let had_wrong_dir = self.settings.mistakes.contains(&Flag::WrongWalDir);
+        self.settings.mistakes.clear();
+        if std::mem::take(&mut self.settings.is_scratch) {
+            return self.wipe();
+        }
+        let (data, stray) = (self.data(), self.root.path("wrong-wal"));
+        let mut files = fs::read_dir(&stray).into_iter().flatten().flatten();
+        if had_wrong_dir
+            && files.any(|it| it.path().extension().is_some_and(|it| it == "wal"))
+            && folder(&data, Part::Store).is_some()
+            && folder(&data, Part::Log).is_none()
+        {
+            replace(&data.join("member/wal"), &stray)?;
+            fs::remove_dir_all(stray)?;
+        }
+        Ok(())
+    }
+
     /// Replaces the folder `path` of the data directory (all of it for "") with the snapshot's.
     pub(super) fn revert(&self, path: &str) -> Result<()> {
         replace(&self.data().join(path), &self.snapshot().join(path))

@@ -279,12 +279,7 @@ impl<'a> Site<'a> {
                 machine.revert(folder(&machine.snapshot(), part).context("no such folder")?)?;
             }
             Action::SetFlag(flag) => machine.settings.mistakes.push(flag),
-            Action::FixFlags => {
-                machine.settings.mistakes.clear();
-                if std::mem::take(&mut machine.settings.is_scratch) {
-                    machine.wipe()?;
-                }
-            }
+            Action::FixFlags => machine.fix_flags()?,
             Action::Restore(source) => {
                 let count = self.backups.len();
                 let index = if source == Source::Newest { count - 1 } else { position % count };
