@@ -44,6 +44,9 @@ pub enum Table {
 impl Table {
     pub const COUNT: usize = 13;
 
+    /// The tables of authentication: its settings, the users and the roles.
+    pub const AUTH: [Self; 3] = [Self::Auth, Self::AuthUsers, Self::AuthRoles];
+
     /// All tables, in the order of their numbers.
     pub const ALL: [Self; Self::COUNT] = [
         Self::Rows,

@@ -202,6 +202,7 @@ impl Recovery<'_> {
         let origin = match timeout(self.runtime, Duration::from_secs(1), &mut hashing).await {
             Ok(origin) => origin,
             Err(_) => {
+                info!("hashing the restored data, to compare it with that of the other members");
                 self.answer_probes();
                 hashing.await
             }

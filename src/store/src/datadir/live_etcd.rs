@@ -145,10 +145,9 @@ impl Preparation {
     pub fn rehearse(&self) -> Result<Auth, ImportError> {
         self.conversion.iter().try_for_each(Conversion::read_newest)?;
         let buckets = [rows::AUTH, rows::AUTH_USERS, rows::AUTH_ROLES];
-        let tables = [Table::Auth, Table::AuthUsers, Table::AuthRoles];
         let users = read(&*self.workspace.disk, &self.paths, |image| {
             let (mut walk, mut found) = (image.walk()?, Vec::new());
-            for (bucket, table) in buckets.into_iter().zip(tables) {
+            for (bucket, table) in buckets.into_iter().zip(Table::AUTH) {
                 for row in walk.bucket(bucket)? {
                     found.push(row.map(|(key, value, _)| (table, key, value))?);
                 }

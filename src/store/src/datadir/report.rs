@@ -149,9 +149,11 @@ pub async fn origin(reader: Reader) -> Option<HistoryName> {
     hasher.write_u8(is_imported.into());
     // A restore resets the client URLs, and a switch from etcd keeps them. The members of a switch
     // have compared their states already, and its pause must not grow with the data.
-    if reader.members().members().all(|it| it.client_urls.is_empty()) {
+    if reader.members().members().all(|it| it.client_urls.is_empty())
+        && hash_contents(&reader, &mut hasher).await.is_none()
+    {
         // A damaged store gets another origin than its peers, because nothing proves them equal.
-        let _ = hash_contents(&reader, &mut hasher).await;
+        tracing::warn!("cannot read all of the restored data; restore this member again");
     }
     HistoryName::new(hasher.finish())
 }
@@ -159,7 +161,7 @@ pub async fn origin(reader: Reader) -> Option<HistoryName> {
 /// Hashes the users, the roles and all revisions of all keys.
 async fn hash_contents(reader: &Reader, hasher: &mut XxHash3_64) -> Option<()> {
     let store = reader.store();
-    for table in [Table::Auth, Table::AuthUsers, Table::AuthRoles] {
+    for table in Table::AUTH {
         for (key, value) in store.storage().view().read_table(table).ok()? {
             [key, value].iter().for_each(|it| hasher.write(it));
         }

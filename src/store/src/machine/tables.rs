@@ -69,9 +69,8 @@ impl State {
             .map_err(damaged(Table::Alarms))?;
         let tables = [Table::Members, Table::MembersRemoved, Table::Cluster];
         let membership = Membership::load(rows(&view, tables)?)?;
-        let tables = [Table::Auth, Table::AuthUsers, Table::AuthRoles];
-        let auth =
-            Auth::load(rows(&view, tables)?).map_err(|(table, key)| RowError { table, key })?;
+        let auth = Auth::load(rows(&view, Table::AUTH)?)
+            .map_err(|(table, key)| RowError { table, key })?;
         let conf_state = match view.try_get(Table::Cluster, ROW_CONF_STATE)? {
             None => ConfState::default(),
             Some(row) => {
