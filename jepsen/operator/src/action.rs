@@ -45,7 +45,8 @@ pub enum Action {
     /// available. Precondition: it has one.
     Revert,
     /// Exchanges the volumes of the first two members, in a single step. The end of the sequence
-    /// returns each volume to its owner. Precondition: there are two, and both are mounted.
+    /// returns each volume to its owner, but need not if both were wiped or reverted since.
+    /// Precondition: there are two, and both are mounted.
     Swap,
     /// Leaves about 100 kB free on the disk of the data directory. The process keeps running.
     Fill,

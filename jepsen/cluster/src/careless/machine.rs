@@ -28,6 +28,8 @@ pub(super) struct Machine<'a> {
     pub settings: Settings,
     pub volume: Disk,
     pub is_mounted: bool,
+    /// Whether this machine has replaced all data on its volume since it got that volume.
+    pub has_refilled: bool,
     /// Whether the operator has stopped the server, so that [`Self::start`] does nothing.
     pub is_stopped: bool,
     root: Disk,
@@ -60,8 +62,17 @@ impl<'a> Machine<'a> {
             Ok(disk)
         };
         let (root, volume) = (disk("root")?, disk("volume")?);
-        let (is_mounted, is_stopped) = (true, false);
-        Ok(Self { supervisor: None, settings, volume, is_mounted, is_stopped, root, host, job })
+        Ok(Self {
+            supervisor: None,
+            settings,
+            volume,
+            is_mounted: true,
+            has_refilled: false,
+            is_stopped: false,
+            root,
+            host,
+            job,
+        })
     }
 
     pub(super) fn kill(&mut self) {
@@ -134,7 +145,8 @@ impl<'a> Machine<'a> {
         }
     }
 
-    pub(super) fn wipe(&self) -> Result<()> {
+    pub(super) fn wipe(&mut self) -> Result<()> {
+        self.has_refilled |= self.is_mounted;
         fs::remove_dir_all(self.data())?;
         Ok(fs::create_dir(self.data())?)
     }
@@ -161,7 +173,8 @@ impl<'a> Machine<'a> {
     }
 
     /// Replaces the folder `path` of the data directory (all of it for "") with the snapshot's.
-    pub(super) fn revert(&self, path: &str) -> Result<()> {
+    pub(super) fn revert(&mut self, path: &str) -> Result<()> {
+        self.has_refilled |= self.is_mounted && path.is_empty();
         replace(&self.data().join(path), &self.snapshot().join(path))
     }
 
@@ -190,7 +203,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Wipes the data directory, and restores `backup` into it with the correct flags.
-    pub(super) fn restore(&self, backup: &Path) -> Result<()> {
+    pub(super) fn restore(&mut self, backup: &Path) -> Result<()> {
         self.wipe()?;
         let correct = Settings { mistakes: Vec::new(), is_scratch: false, ..self.settings.clone() };
         let mut command = harness::command(&self.launcher(), &tool(&self.job.server, "utl"));

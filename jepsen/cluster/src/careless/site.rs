@@ -313,6 +313,7 @@ impl<'a> Site<'a> {
             pair.iter_mut().for_each(|machine| machine.kill());
             let [one, other] = &mut pair;
             std::mem::swap(&mut one.volume, &mut other.volume);
+            (one.has_refilled, other.has_refilled) = (false, false);
             pair.into_iter().try_for_each(Machine::start)?;
         }
         Ok(())
@@ -457,7 +458,10 @@ impl<'a> Site<'a> {
         for (member, volume) in self.own_volumes.iter().enumerate() {
             let holder = self.machines.iter().position(|machine| machine.data() == *volume);
             let holder = holder.expect("each volume is mounted somewhere");
-            if let Ok([owner, holder]) = self.machines.get_disjoint_mut([member, holder]) {
+            // If both volumes have their holders' data by now, an exchange would be a new mistake.
+            if let Ok([owner, holder]) = self.machines.get_disjoint_mut([member, holder])
+                && !(owner.has_refilled && holder.has_refilled)
+            {
                 std::mem::swap(&mut owner.volume, &mut holder.volume);
             }
         }
