@@ -22,7 +22,7 @@ use crate::{Demand, Pool, Shortage, Sizes, Usage};
 
 /// The bytes that are charged to each claim up front. A request that stays within them never waits
 /// for memory, and locks the ledger only to open and close its claim.
-pub(crate) const PREPAID: usize = 2 << 10;
+pub const PREPAID: usize = 2 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AccountId(usize);

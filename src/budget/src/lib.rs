@@ -44,6 +44,7 @@ use mainstay_runtime::{Instant, LogLimit, Memory, Runtime};
 
 pub use claim::{Account, Charge, Claim, Hold, RequestKind};
 use ledger::Ledger;
+pub use ledger::PREPAID;
 
 /// The smallest budget with which a member works, in bytes.
 const BYTES_MIN: usize = 32 << 20;

@@ -20,7 +20,7 @@ use std::task::{Context, Poll, ready};
 use axum::BoxError;
 use bytes::{Buf, Bytes};
 use http_body::Frame;
-use mainstay_budget::{Charge, Claim};
+use mainstay_budget::{Charge, Claim, PREPAID};
 use mainstay_runtime::{BoxFuture, yield_now};
 use tonic::Status;
 
@@ -109,9 +109,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         };
         let length = u32::from_be_bytes(*length) as usize;
         let cost = length.saturating_mul(self.intake.expansion);
-        if length > rest.len().min(SMALL_BYTES).min(self.intake.bytes_max)
-            || !self.charge.try_cover(cost)
-        {
+        let most = rest.len().min(SMALL_BYTES).min(self.intake.bytes_max);
+        if length > most || !self.try_cover(cost) {
             return None;
         }
         self.kept = self.kept.max(cost);
@@ -153,7 +152,19 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         // Our copy of the message and tonic's copy briefly coexist, hence a factor of at least 2.
         // Our copy is freed before decoding, so it does not add to `expansion`.
         let cost = length.saturating_mul(self.intake.expansion.max(2)).saturating_add(more);
-        self.charge.cover(cost).await.map_err(no_memory)
+        if self.try_cover(cost) { Ok(()) } else { self.charge.cover(cost).await.map_err(no_memory) }
+    }
+
+    /// Grows the charge to `cost` bytes, and returns `false` if that needs a wait.
+    ///
+    /// A message that would not wait as a new request does not wait on a busy stream either, where
+    /// the responses have used up the prepaid bytes. Otherwise, a request to create or cancel a
+    /// watch could stay in the budget's queue while the stream's events overtake it.
+    fn try_cover(&mut self, cost: usize) -> bool {
+        if cost <= PREPAID {
+            self.charge.set(cost.max(self.charge.bytes()));
+        }
+        self.charge.try_cover(cost)
     }
 
     /// Appends bytes from the body until `message` is `length` bytes long.
@@ -245,5 +256,41 @@ where
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use http_body::Body as _;
+    use http_body_util::StreamBody;
+    use mainstay_budget::{Budget, Pool};
+    use tonic::codegen::tokio_stream;
+
+    use super::*;
+
+    #[test]
+    fn only_long_messages_wait_for_the_memory_that_responses_hold() {
+        crate::tests::run(|rt| async move {
+            // Requests have room for 8 MiB, and a neighbour holds most of it.
+            let account = Budget::new(&rt, 10 << 20, 0).account(Pool::Clients, "client");
+            let _neighbour = account.claim().charge(7 << 20);
+            let is_read = |length: u32, frame_bytes| {
+                let claim = account.claim();
+                let _responses = claim.charge(100_000);
+                let message = [&[0][..], &length.to_be_bytes(), &vec![0; length as usize]].concat();
+                let frame = |part| Ok::<_, BoxError>(Frame::data(Bytes::copy_from_slice(part)));
+                let frames: Vec<_> = message.chunks(frame_bytes).map(frame).collect();
+                let intake = Intake { bytes_max: 1 << 20, expansion: 9, authenticate: None };
+                let body = StreamBody::new(tokio_stream::iter(frames));
+                let mut messages = MessageBuffer::new(body, intake, false, &claim);
+                let next =
+                    Pin::new(&mut messages).poll_frame(&mut Context::from_waker(Waker::noop()));
+                matches!(next, Poll::Ready(Some(Ok(_))))
+            };
+            assert!(is_read(100, usize::MAX) && is_read(100, 50));
+            assert!(!is_read(10_000, usize::MAX));
+        });
     }
 }

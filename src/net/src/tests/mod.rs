@@ -39,7 +39,7 @@ mod limits;
 /// The number of threads that serve connections.
 const THREADS: usize = 3;
 
-fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
+pub(crate) fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
     let settings = Settings { serving_threads: THREADS, ..Settings::default() };
     let limited = Tokio::start(settings, |rt| async move {
         timeout(&rt, Duration::from_secs(30), main(rt.clone())).await.expect("in time")
