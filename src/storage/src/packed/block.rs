@@ -412,15 +412,18 @@ impl<'t> Block<'t> {
         detail: Detail,
         memo: &mut impl Memo,
     ) -> Result<Data<'t>, StorageError> {
-        if detail == Detail::Head && (HEADED..SPLICED).contains(&self.end_and_base(at).1) {
+        if detail != Detail::Whole && (HEADED..SPLICED).contains(&self.end_and_base(at).1) {
             let head = self.entry(at).and_then(|entry| {
+                if detail == Detail::Front {
+                    return Some(Data::Mapped(entry.head?.before));
+                }
                 let mut head = Vec::with_capacity(entry.head?.len() + 16);
                 let value = StoredValue::parse(entry.payload)?;
                 begin_head(value.crc, value.len, &mut head);
-                self.append_head(at, &entry, &mut head).map(|()| head)
+                self.append_head(at, &entry, &mut head).map(|()| Data::Assembled(head))
             });
-            return head.map(Data::Assembled).ok_or_else(damaged);
-        } else if detail == Detail::Head
+            return head.ok_or_else(damaged);
+        } else if detail != Detail::Whole
             && let Some((mut row, LABELLED)) = self.payload(at)
         {
             let head = take_label(&mut row).and_then(|(crc, value)| join(crc, row, value));

@@ -47,6 +47,9 @@ pub enum Detail {
     Whole,
     /// The head is enough. A row without one is returned whole.
     Head,
+    /// The bytes before the user key are enough, which saves assembling the head. They have no
+    /// checksum of their own. The read may return a head or the whole row instead.
+    Front,
 }
 
 /// Whether the blocks of a store have heads. Unless it is `Off`, the store may use all formats that
@@ -210,7 +213,7 @@ impl<'t> StoredValue<'t> {
 /// A row without its value: `before`, then `shared` bytes from the base, and then `after`.
 #[derive(Clone, Copy)]
 pub(super) struct StoredHead<'t> {
-    before: &'t [u8],
+    pub before: &'t [u8],
     shared: usize,
     after: &'t [u8],
 }

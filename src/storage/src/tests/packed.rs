@@ -127,6 +127,8 @@ fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8
             let found = view.try_get_row(key, Detail::Head).expect("intact").expect("it exists");
             let head = self::value(key, &value).map(|it| crate::head_of(key, &value, it));
             assert!(found == value || Some(found.to_vec()) == head, "{found:?} of {value:?}");
+            let front = view.try_get_row(key, Detail::Front).expect("intact").expect("it exists");
+            assert!(front == found || value.starts_with(&front), "{front:?} of {value:?}");
         }
         assert_eq!(view.get(table, &key).map(|it| it.to_bytes()), Some(value));
     }

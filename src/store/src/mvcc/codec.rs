@@ -210,8 +210,13 @@ pub(super) struct Head<'a> {
 
 impl<'a> Head<'a> {
     /// Decodes a head or a whole row. Returns `None` if it is damaged.
-    pub(super) fn decode(row_key: &[u8], mut stored: &'a [u8]) -> Option<Self> {
+    pub(super) fn decode(row_key: &[u8], stored: &'a [u8]) -> Option<Self> {
         strip_checksum(row_key, stored)?;
+        Self::decode_unchecked(stored)
+    }
+
+    /// Like `decode`, but ignores the checksum, so `stored` may end anywhere in the body.
+    pub(super) fn decode_unchecked(mut stored: &'a [u8]) -> Option<Self> {
         let mut omitted = 0;
         if let [_, _, _, _, HEAD, rest @ ..] = stored {
             stored = rest;

@@ -33,6 +33,9 @@ pub enum Corruption {
     /// A row is missing, and compaction cannot have removed it.
     #[error("row {0} of the store is missing")]
     MissingRow(RowId),
+    /// A link on the way from a row to the older rows of its key is wrong.
+    #[error("a link between row {0} of the store and its older versions is damaged")]
+    Links(RowId),
     /// A revision has no rows.
     #[error("the store has no row for revision {0}")]
     MissingRevision(Revision),
@@ -197,18 +200,18 @@ impl<'v> ReadView<'v, '_> {
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<Found<'v>>, Corruption> {
         match self.state(key)? {
             None => Ok(None),
-            Some(state) => self.resolve(&state),
+            Some(state) => self.resolve(key, &state),
         }
     }
 
     /// Follows a key's history back from its newest `state` to the read view's revision. Returns
     /// `None` if the key did not exist then.
-    pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Corruption> {
+    fn resolve(&self, key: &[u8], state: &KeyState) -> Result<Option<Found<'v>>, Corruption> {
         if state.id < self.end() {
             let KeyState { id, create, version, lease, .. } = *state;
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
         }
-        let Some((next, held_value)) = self.last_visible(state)? else { return Ok(None) };
+        let Some((next, held_value)) = self.last_visible(key, state)? else { return Ok(None) };
         let Some(data) = self.stored_row(next, Detail::Head)? else {
             return self.compacted_away(next, held_value).map(|()| None);
         };
@@ -223,7 +226,11 @@ impl<'v> ReadView<'v, '_> {
 
     /// For a key whose newest row is too new, returns its last visible row and whether that holds
     /// a value. The row itself is not read.
-    fn last_visible(&self, state: &KeyState) -> Result<Option<(RowId, bool)>, Corruption> {
+    fn last_visible(
+        &self,
+        key: &[u8],
+        state: &KeyState,
+    ) -> Result<Option<(RowId, bool)>, Corruption> {
         // The key was created later, and has no row from before that.
         if state.create > self.at && state.chain.depth + 1 == state.version.cast_unsigned() {
             return Ok(None);
@@ -232,15 +239,26 @@ impl<'v> ReadView<'v, '_> {
         // Skip-list search: take the longest link that still lands on a row too new to be visible.
         // The longest links come last in `anchors`, hence `rev`.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
+        let read = |id, detail| self.stored_row(id, detail)?.ok_or(Corruption::MissingRow(id));
         loop {
-            let data = self.stored_row(here, Detail::Head)?.ok_or(Corruption::MissingRow(here))?;
-            let row = decode_head(here, &data)?.row;
-            let Some(next) = row.chain.anchors.iter().rev().chain(&row.prev).find(beyond) else {
-                let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
-                return Ok(row.prev.map(|prev| (prev, held_value)));
-            };
-            here = *next;
+            let front = read(here, Detail::Front)?;
+            let row = Head::decode_unchecked(&front).ok_or(Corruption::Row(here))?.row;
+            match row.chain.anchors.iter().rev().chain(&row.prev).find(beyond) {
+                Some(next) if *next < here => here = *next,
+                _ => break,
+            }
         }
+        // The search has verified nothing. But only one row of the key is too new while its
+        // predecessor is not, so it is enough to verify that we have arrived there.
+        let data = read(here, Detail::Head)?;
+        let row = decode_head(here, &data)?.row;
+        let is_oldest = row.prev.is_none_or(|prev| prev < self.end());
+        let has_arrived = is_oldest && Body::parse(row.body).is_some_and(|body| body.key == key);
+        if !has_arrived {
+            return Err(Corruption::Links(state.id));
+        }
+        let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
+        Ok(row.prev.map(|prev| (prev, held_value)))
     }
 
     /// Decides whether it is legitimate that the row `id`, which a read needs, is missing. That is
@@ -375,7 +393,7 @@ impl<'v> ReadView<'v, '_> {
         let (mut passed, mut stopped, mut paused_at) = (0, false, None);
         self.walk(from, to, direction, |key, state| {
             audit.see(key, !state.tombstone)?;
-            let flow = match self.resolve(&state)? {
+            let flow = match self.resolve(key, &state)? {
                 Some(found) => visit(key, found)?,
                 None => Flow::Go,
             };
@@ -403,7 +421,7 @@ impl<'v> ReadView<'v, '_> {
             let is_older = !state.tombstone && RowId::new(state.create, ALL_ROWS) <= self.end();
             count += u64::from(match is_older || state.id < self.end() {
                 true => !state.tombstone,
-                false => self.last_visible(&state)?.is_some_and(|(_, held_value)| held_value),
+                false => self.last_visible(key, &state)?.is_some_and(|(_, held_value)| held_value),
             });
             Ok(Flow::Go)
         })?;

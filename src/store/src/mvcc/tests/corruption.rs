@@ -85,6 +85,25 @@ fn a_missing_row_in_the_history_of_a_key_is_noticed() {
     assert_eq!(store.range(&past), Err(Rejection::Damaged));
 }
 
+#[test]
+fn a_damaged_link_leads_to_no_other_version_or_key() {
+    // `a` has the revisions 2, 4 and 6, and `b` has those that follow them.
+    for prev in 1..=8 {
+        let mut member = Member::new();
+        for (key, value) in ["a", "b"].iter().cycle().zip(["2", "3", "4", "5", "6", "7"]) {
+            member.apply(put(key, value));
+        }
+        member.flush();
+        let (store, id) = (member.store(), crate::mvcc::codec::row_key(RowId::new(Revision(6), 0)));
+        let mut row = store.storage().view().get(Table::Rows, &id).expect("it exists").to_vec();
+        assert_eq!(std::mem::replace(&mut row[6], prev), 4, "this is the link");
+        store.storage().maintenance(|txn| txn.put(Table::Rows, &id, &row)).expect("written");
+        let found = store.range(&Range { revision: 3, ..Range::newest(one("a")) });
+        let expected = if prev == 4 { Ok(bytes("2")) } else { Err(Rejection::Damaged) };
+        assert_eq!(found.map(|it| it.kvs[0].value.clone()), expected, "{prev}");
+    }
+}
+
 /// Compacts the store, deletes one row, and reads at the compact revision.
 #[test]
 fn a_row_that_compaction_keeps_is_missed() {
