@@ -162,7 +162,7 @@ impl<'a> Machine<'a> {
         let (data, stray) = (self.data(), self.root.path("wrong-wal"));
         let mut files = fs::read_dir(&stray).into_iter().flatten().flatten();
         if had_wrong_dir
-            && files.any(|it| it.path().extension().is_some_and(|it| it == "wal"))
+            && files.any(|it| is_segment(&it.path()))
             && folder(&data, Part::Store).is_some()
             && folder(&data, Part::Log).is_none()
         {
@@ -284,15 +284,18 @@ pub(super) fn folder(data: &Path, part: Part) -> Option<&'static str> {
     names.into_iter().find(|name| data.join(name).is_dir())
 }
 
+/// Tells whether a file belongs to the Raft log. Release 0.3.0 uses the second extension.
+fn is_segment(path: &Path) -> bool {
+    path.extension().is_some_and(|it| it == "wal" || it == "raft")
+}
+
 /// Returns the newest log segment, or the database file.
 pub(super) fn main_file(data: &Path, part: Part) -> Option<PathBuf> {
     let folder = data.join(folder(data, part)?);
     let entries = fs::read_dir(folder.join("store")).or_else(|_| fs::read_dir(&folder));
     let entries = entries.ok()?.flatten().map(|entry| entry.path());
     match part {
-        Part::Log => entries
-            .filter(|path| path.extension().is_some_and(|it| it == "wal" || it == "raft"))
-            .max(),
+        Part::Log => entries.filter(|path| is_segment(path)).max(),
         Part::Store => {
             let generations = entries.filter(|path| !path.ends_with("quarantine"));
             let newest = generations.map(|it| it.join("data.mdb")).filter(|it| it.is_file()).max();
