@@ -9,7 +9,7 @@
 //!   view was taken. So all rows above the revision exist. If the newest row at the revision is
 //!   missing, compaction removed it as a tombstone, so the key did not exist then.
 //! - A row with a wrong checksum is [`Corruption`], and so is a missing row that compaction cannot
-//!   have removed. Neither leads to a result.
+//!   have removed. No result rests on either. Unverified rows only guide the search for an old row.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
