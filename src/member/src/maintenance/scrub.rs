@@ -278,7 +278,9 @@ impl Scrubber {
                 Ok(false) => {}
                 Ok(true) => {
                     let repairs = self.member.now()?.repairs().clone();
-                    if self.storage()?.damage().is_none() {
+                    // Intact tables do not refute a write that has just failed.
+                    let storage = self.storage()?;
+                    if storage.damage().is_none() && storage.poisoned().is_none() {
                         repairs.clear_store_finding().await;
                     }
                     break;
