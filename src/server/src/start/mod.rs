@@ -329,7 +329,9 @@ pub fn start_with(
             if !was_etcds
                 || matches!(
                     error,
-                    StartError::Stopped(StopReason::Repair(_)) | StartError::EtcdExited
+                    StartError::Stopped(StopReason::Repair(_))
+                        | StartError::Removed(_)
+                        | StartError::EtcdExited
                 )
             {
                 return error;
