@@ -51,6 +51,19 @@ fn a_careless_operator_loses_writes_only_by_destroying_every_copy() {
 }
 
 #[test]
+fn a_member_that_cannot_go_on_names_a_remedy_that_works() {
+    for (seed, steps, exit) in [
+        // m2 leads a cluster of one that lists it at the URL of m1, and m1 is blank.
+        (580354800364, "2 blank-same:1 swap:1,2 reuse:1 swap:1,2", Exit::Recover),
+    ] {
+        let result =
+            run::run_plan(Plan::careless(seed, steps.parse().unwrap()), &Options::default());
+        let report = result.unwrap_or_else(|failure| panic!("{failure}"));
+        assert_eq!(report.ending.map(|it| it.exit), Some(exit), "{steps}");
+    }
+}
+
+#[test]
 fn a_few_scenarios_hold() {
     for name in ["leader-kill", "disk-loss", "torn-tail"] {
         let result = scenarios::run(name, &Options::default()).expect("the scenario exists");

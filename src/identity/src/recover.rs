@@ -4,7 +4,7 @@
 use mainstay_types::{ClusterId, HistoryName, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::{EMPTY_ORIGIN, Holds, Report};
+use crate::{EMPTY_ORIGIN, Holds, Report, Seat};
 
 /// How far a recovery raises the revision above any that it knows of. Members that do not respond
 /// may be further, so this covers a week at 1,500 writes per second.
@@ -160,7 +160,18 @@ pub fn plan<'a>(
     let is_restored = chosen.origin != Some(EMPTY_ORIGIN);
     let was_seen =
         |it: &&Report| it.leader.is_some() || !(is_restored && it.has_other_origin(chosen));
-    let restarts = leader.is_none() || losers.iter().any(|it| can_lead(it) && was_seen(it));
+    // A member that has moved keeps its old URL in the member list, so nobody can rejoin there.
+    // Only a restart gives it the new URL.
+    let blocks_url = |it: &Report| {
+        let left = chosen.seat(it.member).filter(|seat| !seat.is_at(&it.peer_urls));
+        let waits_at = |seat: &Seat| {
+            reports.iter().any(|other| !is_serving(other) && seat.is_at(&other.peer_urls))
+        };
+        is_serving(it) && left.is_some_and(waits_at)
+    };
+    let restarts = leader.is_none()
+        || losers.iter().any(|it| can_lead(it) && was_seen(it))
+        || reports.iter().any(blocks_url);
     let votes = |it: &&Report| is_serving(it) && chosen.voters().any(|seat| seat.id == it.member);
     if leader.is_some()
         && restarts
