@@ -55,6 +55,8 @@ fn a_member_that_cannot_go_on_names_a_remedy_that_works() {
     for (seed, steps, exit) in [
         // m2 leads a cluster of one that lists it at the URL of m1, and m1 is blank.
         (580354800364, "2 blank-same:1 swap:1,2 reuse:1 swap:1,2", Exit::Recover),
+        // m3 needs a store before its promotion, and its peers have begun another cluster.
+        (580400000719, "3 force-new:3 recover:2 wipe:1,2 damage-store:3", Exit::Recover),
     ] {
         let result =
             run::run_plan(Plan::careless(seed, steps.parse().unwrap()), &Options::default());

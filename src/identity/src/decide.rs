@@ -166,7 +166,8 @@ pub fn decide_with<'a>(
         detail,
         sources: match case.step {
             Step::CatchUp => last_holders,
-            _ => fellows().filter(|it| it.is_running).collect(),
+            // A peer sends its state only to the members that it lists.
+            _ => fellows().filter(|it| it.is_running && it.seat(own.member).is_some()).collect(),
         },
         commits: fellows()
             .filter(|it| it.holds.keeps_promises() || it.has_writes_beyond(own))
