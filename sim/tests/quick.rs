@@ -57,6 +57,8 @@ fn a_member_that_cannot_go_on_names_a_remedy_that_works() {
         (580354800364, "2 blank-same:1 swap:1,2 reuse:1 swap:1,2", Exit::Recover),
         // m3 needs a store before its promotion, and its peers have begun another cluster.
         (580400000719, "3 force-new:3 recover:2 wipe:1,2 damage-store:3", Exit::Recover),
+        // m2 was added to a cluster of one, and now meets a new cluster of three.
+        (580400001190, "3 demote:2,3 replace:2 wipe:2,1", Exit::Remedy),
     ] {
         let result =
             run::run_plan(Plan::careless(seed, steps.parse().unwrap()), &Options::default());

@@ -28,6 +28,9 @@ pub(super) const REMOVED: &str = "removed from the cluster";
 /// The advice of a blank member with `existing` that finds no cluster.
 const BEGIN_AGAIN: &str = "begin again with --initial-cluster-state=new";
 
+/// The advice of a blank member with `existing` whose flags list other members than its cluster.
+const CORRECT_LIST: &str = "Set --initial-cluster to";
+
 /// Parts of the errors that tell the operator to give a member an empty directory.
 const REMEDIES: [&str; 5] = [
     REMOVED,
@@ -49,7 +52,7 @@ pub struct Ending {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
     ByItself,
-    /// The operator has replaced a member that was removed, or that exited with such advice.
+    /// The operator has replaced a member that was removed, or has followed the advice in an error.
     Remedy,
     Recover,
 }
@@ -58,7 +61,7 @@ impl fmt::Display for Ending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let exit = match self.exit {
             Exit::ByItself => "by itself",
-            Exit::Remedy => "with a replaced member",
+            Exit::Remedy => "with a remedy",
             Exit::Recover => "with recover",
         };
         let data = if self.lacks_writes { "writes that the operator lost" } else { "all writes" };
@@ -285,8 +288,8 @@ impl Operator {
         live
     }
 
-    /// Replaces the members that the operator has removed, and those that exit with an error that
-    /// says so. Returns `true` if there were any.
+    /// Replaces the members that the operator has removed, and does what the errors of the others
+    /// say. Returns `true` if there was anything to do.
     async fn follow_remedies(&mut self, sequence: &Sequence) -> bool {
         let did = |action| sequence.steps.iter().any(|it| it.action == action);
         let has_removed = self.oracle().has_removed || did(Action::SetFlag(Flag::ForceNewCluster));
@@ -309,6 +312,14 @@ impl Operator {
             let listed =
                 live.first().map(|(_, list)| list.iter().find(|it| it.peer_urls == [&*url]));
             let exit = self.machine(i).exit.clone().unwrap_or_default();
+            if exit.contains(CORRECT_LIST) && listed.flatten().is_some() {
+                tracing::info!(target: "mainstay_operator", exit, "Correct {}.", name(i));
+                has_followed = true;
+                self.kill(i).await;
+                self.set_initial_cluster(i, &live[0].1);
+                self.start(&[i]).await;
+                continue;
+            }
             let is_asked = REMEDIES.iter().any(|it| exit.contains(it))
                 // Whoever swaps volumes and then uses them gets directories of other members.
                 || (did(Action::Swap) && !exit.is_empty());

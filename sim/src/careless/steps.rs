@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mainstay_etcdfile::Image;
+use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_store::cluster::identity::bootstrap_member_id;
@@ -453,14 +454,19 @@ impl Operator {
                 self.pause(Duration::from_secs(1)).await;
                 continue;
             };
-            let is_listed = |it: &String| {
-                added.members.iter().any(|member| member.peer_urls == [self.world.peer_url(it)])
-            };
-            let names: Vec<String> = (0..self.size).map(name).filter(is_listed).collect();
             self.stored_ids[i] = added.member.map_or(0, |it| it.id);
-            self.machine(i).added_with = Some(self.world.cluster_flag(&names));
+            self.set_initial_cluster(i, &added.members);
             return self.restart(Action::Wipe, &[i], 0).await;
         }
+    }
+
+    /// Gives a machine the flags for joining a cluster of `members`.
+    pub(super) fn set_initial_cluster(&mut self, i: usize, members: &[pb::Member]) {
+        let is_listed = |it: &String| {
+            members.iter().any(|member| member.peer_urls == [self.world.peer_url(it)])
+        };
+        let names: Vec<String> = (0..self.size).map(name).filter(is_listed).collect();
+        self.machine(i).added_with = Some(self.world.cluster_flag(&names));
     }
 }
 

@@ -376,7 +376,7 @@ fn as_blank(own: &Report, settings: &Settings, peer: &Report) -> Class {
     if settings.intent == Intent::Existing
         && let Err(text) = check_listed(settings, peer)
     {
-        return incompatible(text);
+        return incompatible(format!("{text}. Set --initial-cluster to what `member list` shows"));
     }
     if let Some(seat) = seat.filter(|it| it.has_run())
         && other.is_none_or(|it| it.own == seat.id)
