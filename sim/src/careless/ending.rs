@@ -89,6 +89,12 @@ pub(crate) async fn recover(
     carry_out(&members, &plan).await
 }
 
+/// Reads the member's name, its id and its new URL from an error that advises `member update`.
+fn advised_update(error: &str) -> Option<(&str, u64, &str)> {
+    let (id, url) = error.split_once("member update ")?.1.split_once(" --peer-urls=")?;
+    Some((error.split(' ').next()?, u64::from_str_radix(id, 16).ok()?, url.trim_end_matches('`')))
+}
+
 async fn carry_out(members: &Members, plan: &Plan<'_>) -> Result<(), String> {
     let chosen = members.order(plan).await.map_err(|it| it.to_string())?;
     while !members.pending(plan, &chosen).await.is_empty() {
@@ -368,9 +374,19 @@ impl Operator {
         tracing::info!(target: "mainstay_operator", keep, "Run recover.");
         self.oracle().has_recovered = true;
         (0..self.size).for_each(|i| self.oracle().disturb(i));
-        let urls = (0..self.size).map(|i| self.world.peer_url(&name(i))).collect();
+        let urls = Vec::from_iter((0..self.size).map(|i| self.world.peer_url(&name(i))));
         let runtime = self.world.endpoint("recover").runtime().clone();
-        let result = self.during(within(RECOVER_LIMIT, recover(runtime, urls, keep))).await;
+        let command =
+            || within(RECOVER_LIMIT, recover(runtime.clone(), urls.clone(), keep.clone()));
+        let mut result = self.during(command()).await;
+        if let Some(Err(error)) = &result
+            && let Some((member, id, url)) = advised_update(error)
+        {
+            let mut admin = self.client.admin.clone();
+            // After an error, `recover` fails again.
+            let _ = self.during(admin.member_update(member, id, url)).await;
+            result = self.during(command()).await;
+        }
         if let Err(error) = result.unwrap_or_else(|| Err("it does not return".to_owned())) {
             self.oracle().report("wait-has-exit", &format!("recover fails: {error}"));
         }

@@ -4,7 +4,7 @@
 use mainstay_types::{ClusterId, HistoryName, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::{EMPTY_ORIGIN, Holds, Report, Seat};
+use crate::{EMPTY_ORIGIN, Holds, Report};
 
 /// How far a recovery raises the revision above any that it knows of. Members that do not respond
 /// may be further, so this covers a week at 1,500 writes per second.
@@ -85,6 +85,12 @@ pub enum NoPlan {
          from a backup. Choose one with --keep={leader} or --keep={other}"
     )]
     Choose { leader: String, other: String },
+    #[error(
+        "{name} has moved, and another member waits at the URL that the cluster lists for it. \
+         Stop one of them, or repeat this command after \
+         `mainstayctl member update {id:x} --peer-urls={url}`"
+    )]
+    Moved { name: String, id: u64, url: String },
     #[error("no member called {0} responds with a readable store")]
     CannotKeep(String),
     #[error(
@@ -160,18 +166,7 @@ pub fn plan<'a>(
     let is_restored = chosen.origin != Some(EMPTY_ORIGIN);
     let was_seen =
         |it: &&Report| it.leader.is_some() || !(is_restored && it.has_other_origin(chosen));
-    // A member that has moved keeps its old URL in the member list, so nobody can rejoin there.
-    // Only a restart gives it the new URL.
-    let blocks_url = |it: &Report| {
-        let left = chosen.seat(it.member).filter(|seat| !seat.is_at(&it.peer_urls));
-        let waits_at = |seat: &Seat| {
-            reports.iter().any(|other| !is_serving(other) && seat.is_at(&other.peer_urls))
-        };
-        is_serving(it) && left.is_some_and(waits_at)
-    };
-    let restarts = leader.is_none()
-        || losers.iter().any(|it| can_lead(it) && was_seen(it))
-        || reports.iter().any(blocks_url);
+    let restarts = leader.is_none() || losers.iter().any(|it| can_lead(it) && was_seen(it));
     let votes = |it: &&Report| is_serving(it) && chosen.voters().any(|seat| seat.id == it.member);
     if leader.is_some()
         && restarts
@@ -182,6 +177,14 @@ pub fn plan<'a>(
     let followers = Vec::from_iter(reports.iter().filter(|it| restarts || !is_serving(it)));
     if followers.is_empty() {
         return Err(NoPlan::Healthy);
+    }
+    // The leader would take such a follower for a duplicate, so it could never rejoin.
+    let blocks_url = |it: &&Report| {
+        let left = chosen.seat(it.member).filter(|seat| !seat.is_at(&it.peer_urls));
+        left.is_some_and(|seat| followers.iter().any(|other| seat.is_at(&other.peer_urls)))
+    };
+    if let Some(it) = reports.iter().filter(|it| !restarts && is_serving(it)).find(blocks_url) {
+        return Err(NoPlan::Moved { name: it.name.clone(), id: it.member.0, url: it.url.clone() });
     }
     Ok(Plan { chosen, restarts, is_empty: false, followers, losers })
 }
