@@ -29,7 +29,7 @@ pub(super) const REMOVED: &str = "removed from the cluster";
 const BEGIN_AGAIN: &str = "begin again with --initial-cluster-state=new";
 
 /// The advice of a blank member with `existing` whose flags list other members than its cluster.
-const CORRECT_LIST: &str = "Set --initial-cluster to";
+const CORRECT_LIST: &str = "members that `member list` shows";
 
 /// Parts of the errors that tell the operator to give a member an empty directory.
 const REMEDIES: [&str; 5] = [
@@ -318,7 +318,7 @@ impl Operator {
             let listed =
                 live.first().map(|(_, list)| list.iter().find(|it| it.peer_urls == [&*url]));
             let exit = self.machine(i).exit.clone().unwrap_or_default();
-            if exit.contains(CORRECT_LIST) && listed.flatten().is_some() {
+            if exit.contains(CORRECT_LIST) && !live.is_empty() {
                 tracing::info!(target: "mainstay_operator", exit, "Correct {}.", name(i));
                 has_followed = true;
                 self.kill(i).await;

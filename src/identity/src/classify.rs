@@ -376,7 +376,11 @@ fn as_blank(own: &Report, settings: &Settings, peer: &Report) -> Class {
     if settings.intent == Intent::Existing
         && let Err(text) = check_listed(settings, peer)
     {
-        return incompatible(format!("{text}. Set --initial-cluster to what `member list` shows"));
+        let advice = match seat {
+            Some(_) => "The initial cluster must have the members that `member list` shows",
+            None => "Add this member with `member add`, and use the flags that it prints",
+        };
+        return incompatible(format!("{text}. {advice}"));
     }
     if let Some(seat) = seat.filter(|it| it.has_run())
         && other.is_none_or(|it| it.own == seat.id)
