@@ -44,3 +44,40 @@ pub(crate) fn run(options: &Options) -> Held {
         Ok(())
     })
 }
+
+/// `--force-new-cluster` removes two of three members while they are down. When they return, they
+/// are a majority of the cluster that they remember. Once the forced member has told them of their
+/// removal, they must not use their last second to elect a leader and acknowledge writes.
+pub(crate) fn by_force(options: &Options) -> Held {
+    play(calm(3, 11), options, async |scene| {
+        scene.start_all().await?;
+        must(scene.put("m1", "k").await, "a put fails in a cluster without faults")?;
+        scene.settle().await;
+        let (world, limit) = (scene.world.clone(), Duration::from_secs(10));
+        for i in 0..3 {
+            world.kill(i).await;
+        }
+        world.override_flags(0, vec![("force-new-cluster", "true".to_owned())]);
+        scene.names.truncate(1);
+        scene.start_all().await?;
+        // The delay lets m1 tell them before they hear from each other.
+        world.network.slow(world.slots[1].host, world.slots[2].host, Duration::from_millis(30));
+        // Election timeouts are random, so one start may be too short for an election.
+        for _ in 0..5 {
+            world.start(1).await;
+            world.start(2).await;
+            for _ in 0..30 {
+                must(!scene.put("m2", "k").await, "a removed member has acknowledged a put")?;
+                sleep(Duration::from_millis(50)).await;
+            }
+            for i in [1, 2] {
+                let end = scene.wait_for_exit(i, limit).await;
+                let is_out = matches!(&end, Phase::Ended(End::Rejected(why))
+                    if why.contains("permanently removed"));
+                must(is_out, format!("a removed member did not end as removed: {end:?}"))?;
+                world.kill(i).await;
+            }
+        }
+        scene.put_until_done("m1", "k", limit).await.map(drop)
+    })
+}

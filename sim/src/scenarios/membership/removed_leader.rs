@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
+use mainstay_proto::etcdserverpb as pb;
+
 use crate::run::Options;
+use crate::runtime::disk::Persistence;
 use crate::runtime::time::sleep;
 use crate::scenarios::{Held, calm, must, play};
 use crate::world::{End, Phase};
@@ -81,5 +84,47 @@ fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
         let is_out = matches!(&end, Phase::Ended(End::Rejected(why)) if why.contains("removed"));
         must(is_out, format!("the removed member does not stay out: {end:?}"))?;
         scene.put_until_done(&other, "k", limit).await.map(drop)
+    })
+}
+
+/// Both voters lose power, so only a learner remembers that the removal has committed. It tells
+/// the former leader, which must still help the last voter to commit the removal again.
+pub(crate) fn forgets(options: &Options) -> Held {
+    play(calm(2, 12), options, async |scene| {
+        scene.start_all().await?;
+        scene.settle().await;
+        let (leader, world) = (scene.leader().await?, scene.world.clone());
+        let added = scene.admin.member_add(&leader, &world.peer_url("m3"), true).await;
+        must(added.is_ok(), format!("a learner was not added: {added:?}"))?;
+        scene.names.push("m3".to_owned());
+        world.prepare_to_join(2, world.cluster_flag(&scene.names));
+        scene.start_all().await?;
+        scene.settle().await;
+        let (i, id) = (scene.at(&leader), scene.id(&leader).await);
+        scene.names.remove(i);
+        let delay = |by| world.network.slow(world.slots[i].host, world.slots[1 - i].host, by);
+        delay(Duration::from_millis(300));
+        let mut learner = world.endpoint("observer").cluster("m3");
+        let local = pb::MemberListRequest { linearizable: false };
+        let crash = async {
+            while learner.member_list(local).await.is_ok_and(|it| it.get_ref().members.len() == 3) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            world.power_loss(i, Persistence::Nothing).await;
+            world.power_loss(1 - i, Persistence::Nothing).await;
+        };
+        let _ = tokio::join!(scene.admin.try_member_remove(&leader, id), crash);
+        delay(Duration::ZERO);
+        world.start(1 - i).await;
+        scene.settle().await;
+        must(world.phase(1 - i) != Phase::Serving, "the other member knows of the removal")?;
+        // A start may be too short for an election.
+        for _ in 0..5 {
+            world.start(i).await;
+            scene.wait_for_exit(i, Duration::from_secs(20)).await;
+            world.kill(i).await;
+        }
+        let other = scene.names[0].clone();
+        scene.put_until_done(&other, "k", Duration::from_secs(20)).await.map(drop)
     })
 }

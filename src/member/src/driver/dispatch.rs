@@ -116,6 +116,9 @@ impl Driver {
     /// Passes messages from other members to the node, as far as the log has room for their
     /// entries.
     pub(super) fn receive(&mut self, messages: Vec<Envelope>) {
+        if self.has_missed_its_removal() {
+            return;
+        }
         for Envelope { from, to, term, message } in messages {
             let is_full = || self.consensus.memory().is_full(self.consensus.node());
             match message {

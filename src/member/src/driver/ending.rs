@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mainstay_raft::{ConfChangeItem, ConfChangeKind, Payload};
 use mainstay_runtime::{Instant, timeout};
 use mainstay_store::datadir::findings::Finding;
 use mainstay_types::NodeId;
@@ -42,6 +43,20 @@ impl Driver {
             self.member.removed(now);
         }
         self.pending_requests.told_removed(self.applier.reader());
+    }
+
+    /// Returns `true` if a peer has reported a removal that this member's log lacks. The member
+    /// must then ignore Raft's messages until it stops, or it could form a quorum with others like
+    /// it, such as those that `--force-new-cluster` has left behind. A member that has the entry
+    /// goes on, because the remaining voters may need it to commit that entry.
+    pub(super) fn has_missed_its_removal(&self) -> bool {
+        let (id, node) = (self.settings.id, self.consensus.node());
+        let removal = ConfChangeKind::Member(ConfChangeItem::Remove(id));
+        let mut unapplied = (node.applied().0 + 1..).map_while(|index| node.entry_at(index.into()));
+        self.member.ends_at().is_some()
+            && !self.member.members().is_removed(id)
+            && !unapplied
+                .any(|it| matches!(&it.payload, Payload::ConfChange(it) if it.kind == removal))
     }
 
     /// Returns the only remaining voter, if this member was removed. That voter has no quorum until
