@@ -261,19 +261,21 @@ moved_member() {
 # must not be used as the source of a repair.
 forced_cluster() {
     local id
-    three
+    three --election-timeout 3000
     id=$(id_of 1)
     # m1 must miss no election, because only members with its history exit when it calls.
-    c move-leader "$(id_of 2)" --endpoints="${clients[2]},${clients[3]}" >/dev/null
+    until_true 30 c move-leader "$(id_of 2)" --endpoints="${clients[2]},${clients[3]}" ||
+        die "m2 does not lead"
     c put key value >/dev/null
     stop 1
     launch 1 --force-new-cluster
     soon "the flag waits for the others to stop" 'would split the cluster' cat m1.log
     crash 1 2 3
     start 1 --force-new-cluster
+    # One at a time, because together they could elect a leader before m1 has answered them.
     launch 2
-    launch 3
     ended 2
+    launch 3
     ended 3
     same "they do not stop the new cluster" OK "$(c put key later)"
     stop 1
