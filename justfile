@@ -91,6 +91,16 @@ kubeadm-check *arguments:
 crd-check *arguments:
     scripts/long/crd-check "$@"
 
+# List a few keys of a store that is larger than the memory (needs root)
+[group("long checks")]
+large-store *arguments:
+    scripts/long/large-store "$@"
+
+# Compile the programs with the oldest supported Rust
+[group("long checks")]
+oldest-rust:
+    scripts/long/oldest-rust
+
 # Run an ARM64 member under QEMU
 [group("long checks")]
 arm-check *arguments:

@@ -12,9 +12,8 @@ jobs:
       matrix:
         command:
           - scripts/sim --seconds 7200
-          - scripts/sim properties
-          - scripts/check docs
-          - scripts/long/oldest-rust
+          - scripts/evidence properties
+          - scripts/evidence api-docs oldest-rust
           - scripts/evidence mutants
           - scripts/evidence fuzzing tla
           - scripts/evidence faults

@@ -36,7 +36,8 @@ func main() {
 		}
 		fmt.Printf("\n|--:|---|%s\n", strings.Repeat("--:|", flag.NArg()))
 	}
-	code := 0
+	searches := 0
+	failures := 0
 	for limit := range strings.SplitSeq(*limits, ",") {
 		megabytes := must(strconv.Atoi(limit))
 		for _, load := range workloads {
@@ -54,15 +55,21 @@ func main() {
 					"-megabytes", limit, "-only", load.name, fmt.Sprint("-check=", *check), program)
 				child.Stderr = os.Stderr
 				result, err := child.Output()
+				searches++
 				if err != nil {
-					code = 1
+					failures++
 				}
 				row += fmt.Sprintf(" %s |", result)
 			}
 			fmt.Println(row)
 		}
 	}
-	os.Exit(code)
+	if *check {
+		fmt.Printf("%d of %d workloads fit into %s MB\n", searches-failures, searches, *limits)
+	}
+	if failures > 0 {
+		os.Exit(1)
+	}
 }
 
 // search prints the largest load that caused no error, and exits.
