@@ -266,6 +266,10 @@ stop_with() {
 stop() { stop_with TERM "$@"; }
 crash() { stop_with KILL "$@"; }
 
+# has_stored ID REGEX: succeeds if the member's `data.mdb` has matching bytes. The store lags behind
+# the WAL, and no request shows how far.
+has_stored() { LC_ALL=C grep -qaE "$2" "$dir/$(name_of "$1")".etcd/member/snap/store/*/data.mdb; }
+
 # rejects WHAT CODE REGEX FLAG…: checks that a server refuses to start with these flags, exiting
 # with CODE and a message that matches REGEX.
 rejects() {

@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 
 import harness
@@ -74,6 +73,18 @@ def downloads(certificate, member):
     return len(curl(url, f"{certificate}/peer", *flags, ca="peer-ca", input=body)) > 100
 
 
+def is_crowded(port):
+    lines = Path("m1.log").read_text().splitlines()
+    return any("too many connections" in it and f":{port}" in it for it in lines)
+
+
+def peer_connections():
+    """Returns the addresses from which m1 and m2 have open connections to each other."""
+    ports = "sport = :1001 or sport = :2001"
+    listed = run("ss", "-Htn", "state", "established", ports, check=True, text=True).stdout
+    return {line.split()[-1] for line in listed.splitlines()}
+
+
 def files_with(needle):
     return [it for it in Path().glob("m?.etcd/**/*") if it.is_file() and needle in it.read_bytes()]
 
@@ -85,9 +96,10 @@ all_write() or sys.exit("the cluster does not start")
 ids = {it["name"]: it["ID"] for it in json.loads(ctl("member", "list", "-w=json"))["members"]}
 
 is_done = threading.Event()
-for port in (1000, 1001, 1002):
+ports = (1000, 1001, 1002)
+for port in ports:
     threading.Thread(target=be_silent, args=(port, is_done), daemon=True).start()
-time.sleep(2)
+check("strangers take all free slots", until(lambda: all(map(is_crowded, ports))))
 check("a peer gets past strangers", curl("1001/version", "m2/peer", "-m5", ca="peer-ca"))
 check("so does a client", curl("1000/version", "root", "-m5"))
 check("and a probe", run("curl", "-sfm5", "127.0.0.1:1002/livez").stdout)
@@ -121,10 +133,14 @@ MEMBERS = (1, 2)
 run("sh", "-c", "cp shop.crt old.crt; cp shop.key old.key; cp -r m2 stolen")
 setup("--renew")
 check("a renewal leaves the old certificate valid", curl("1000/version", "old"))
+old_connections = peer_connections()
 setup("--revoke=shop,m2", "--gateway-client=proxy")
 check("a revocation ends both", not any(curl("1000/version", it) for it in ("old", "shop")))
 check("a stolen key of a member is useless", not downloads("stolen", "m2"))
-time.sleep(3)
+check(
+    "the connections with that key are closed",
+    old_connections and until(lambda: old_connections.isdisjoint(peer_connections())),
+)
 check("that member goes on with its new one", all_write())
 setup("--client=shop")
 check("a client can get a new one", curl("1000/version", "shop"))

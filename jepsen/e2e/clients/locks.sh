@@ -45,7 +45,8 @@ until_true 10 has_keys $p/l 2
 "${other[@]}" lock $p/l >"$dir/3" 2>"$dir/3.err" &
 third=$!
 until_true 10 has_keys $p/l 3
-sleep 0.5
+soon "two clients wait for the lock" $'\netcd_debugging_mvcc_watcher_total 2\n' \
+    curl -s "$client/metrics"
 same "a lock has one owner" "2 0 0" "$(cat "$dir/1" | wc -l) $(cat "$dir/2" |
     wc -l) $(cat "$dir/3" | wc -l)"
 signal INT $second

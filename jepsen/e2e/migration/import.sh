@@ -95,7 +95,11 @@ echo "== an etcd 3.5 whose database lists removed members"
 old=$("$repository/scripts/etcd" 3.5)/etcd
 server=$old cluster 3
 e put k v >/dev/null
-sleep 0.5
+# etcd commits its database lazily. The read makes a member apply the put, and a backup commits it.
+for at in 1 2 3; do
+    { e get k && e snapshot save "m$at.db"; } >commit.log 2>&1 || die "m$at commits the put"
+done
+unset at
 crash 1 2 3
 rejects "a cluster needs its etcd" 1 'etcd 3.5.*--etcd-programs.*etcd can start again' \
     --data-dir m2.etcd --etcd-programs "$server"

@@ -12,6 +12,7 @@ import os
 import random
 import shutil
 import signal
+import socket
 import subprocess
 import threading
 import time
@@ -66,6 +67,10 @@ class Cluster:
         if process := self.processes.pop(n, None):
             process.kill()
             process.wait()
+
+    def is_listening(self, n):
+        with socket.socket() as probe:
+            return probe.connect_ex((f"{self.net}.{n}", 2379)) == 0
 
     def post(self, n, path, body):
         url, body = f"{self.url(n)}/v3/{path}", json.dumps(body).encode()
@@ -239,6 +244,8 @@ class Cluster:
             self.settle()
             for n in MEMBERS:
                 self.kill(n)
+            # An etcd that runs as Mainstay's child outlives its parent for a moment.
+            assert until(lambda: not any(map(self.is_listening, MEMBERS))), "an etcd still runs"
             yield
 
     def careless_switch(self, program):
@@ -275,7 +282,6 @@ class Cluster:
             self.careless_switch(self.settle())
         before, old = self.settle(), self.dir / "old"
         with self.quiet():
-            time.sleep(0.5)
             self.copy_disks(MEMBERS, self.dir, old)
         self.settle()
         self.steps.append(f"{before}: no mistake")

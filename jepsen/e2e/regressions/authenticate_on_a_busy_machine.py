@@ -11,8 +11,9 @@ import time
 from harness import Member, check, end
 
 
-def burn():
+def burn(all_burn):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    all_burn.wait()
     until = time.time() + 60
     while time.time() < until:
         pass
@@ -30,10 +31,12 @@ def median(count):
 
 
 idle = median(5)
-burners = [multiprocessing.Process(target=burn, daemon=True) for _ in range(2 * os.cpu_count())]
+count = 2 * os.cpu_count()
+all_burn = multiprocessing.Barrier(count + 1, timeout=60)
+burners = [multiprocessing.Process(target=burn, args=[all_burn], daemon=True) for _ in range(count)]
 for burner in burners:
     burner.start()
-time.sleep(1)
+all_burn.wait()
 busy = median(7)
 for burner in burners:
     burner.terminate()

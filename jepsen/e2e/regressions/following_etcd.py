@@ -4,7 +4,6 @@
 import json
 import os
 import subprocess
-import time
 import urllib.request
 from pathlib import Path
 
@@ -21,7 +20,12 @@ def start(name, *command):
     flags += ["--initial-cluster=" + ",".join(map("=".join, peers.items()))]
     flags += [f"--{it}-client-urls={clients[name]}" for it in ("listen", "advertise")]
     flags += [f"--{it}-peer-urls={peers[name]}" for it in ("listen", "initial-advertise")]
-    return spawn([*command, *flags], stderr=subprocess.DEVNULL)
+    with open(f"{dir}/{name}.log", "w") as log:
+        return spawn([*command, *flags], stderr=log)
+
+
+def has_a_peer(name):
+    return "established TCP streaming connection" in Path(dir, f"{name}.log").read_text()
 
 
 def post(name, path):
@@ -49,8 +53,7 @@ def lose_two_of(names):
 lose_two_of("vwxyz")
 for name in "vw":
     start(name, *mainstay)
-until(lambda: all(list(Path(dir, it).glob("member/wal/0*")) for it in "vw"))
-time.sleep(3)
+check("the emptied members find each other", until(lambda: all(map(has_a_peer, "vw"))))
 for name in "xyz":
     start(name, etcd)
 check("two of five do not wait for each other", until(lambda: all(map(runs_etcd, "vw")), 60))

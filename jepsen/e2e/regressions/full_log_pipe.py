@@ -1,17 +1,26 @@
 #!/usr/bin/env python3
-"""A member whose stderr is a full pipe that is never read must still serve clients and exit on
+"""A member whose stderr is a full pipe that is no longer read must still serve clients and exit on
 SIGTERM."""
 
 import os
 import subprocess
 import time
 
-from harness import Member, check, end
+from harness import Member, check, end, until
 
 read, write = os.pipe()
+os.set_blocking(read, False)
+log = bytearray()
+
+
+def has_logged_its_start():
+    log.extend(os.read(read, 65536))
+    return b"successfully notified init daemon" in log
+
+
 member = Member(stderr=write)
 revision = member.put("a", "a")["header"]["revision"]
-time.sleep(1)
+check("the start is logged", until(has_logged_its_start))
 # Reopen the pipe, so that O_NONBLOCK doesn't affect the member's file description.
 filler = os.open(f"/proc/self/fd/{write}", os.O_WRONLY | os.O_NONBLOCK)
 try:

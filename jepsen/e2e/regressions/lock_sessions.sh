@@ -31,7 +31,8 @@ start 4 --initial-cluster-state existing
 { e user add root:r && e user grant-role root root && e auth enable; } >/dev/null 2>&1
 kill -STOP "${pids[$at]}"
 spawn mixed "$mainstayctl" --endpoints "${clients[4]},${clients[$at]}" --user root:r lock mixed
-sleep 0.5
+soon "the learner gets the login" 'grpc_server_handled_total[^ ]*"Authenticate"[^ ]* [1-9]' \
+    curl -s "${clients[4]}/metrics"
 kill -CONT "${pids[$at]}"
 soon "a login that reaches a learner first goes to a voter" mixed/ cat "$dir/mixed.log"
 verdict

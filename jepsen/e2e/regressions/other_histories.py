@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 from harness import check, ctl, dir, end, free_port, server, spawn
 
@@ -42,6 +43,19 @@ def stop(*members):
     for member in members:
         processes[member].kill()
         processes[member].wait()
+
+
+def shut_down(member):
+    """Unlike `stop`, lets the member write all that it has applied to its store."""
+    processes[member].terminate()
+    processes[member].wait()
+
+
+def has_places(member, *members):
+    """Returns whether the store of `member` says where the directories of `members` are."""
+    files = Path(dir, f"m{member}/member/snap/store").glob("*/data.mdb")
+    stored = b"".join(it.read_bytes() for it in files)
+    return all(os.path.realpath(f"{dir}/m{it}").encode() in stored for it in members)
 
 
 def sh(script):
@@ -92,17 +106,17 @@ PAIR = (1, 2)
 for it in PAIR:
     start(it, PAIR)
 put("early", *PAIR)
-# The copy's store must know the members' places.
-time.sleep(2)
-stop(1)
+until("the copy's store knows the members' places", lambda: has_places(1, *PAIR))
+shut_down(1)
 sh("cp -a m1 early")
 start(1, PAIR)
 add = ("member", "add", "m3", "--learner", f"--peer-urls={peers[3]}")
 until("a learner is added", lambda: client(1, *add))
 start(3, ALL, "--initial-cluster-state=existing", "--read-replica")
 put("at the learner", 3)
-time.sleep(2)
-stop(*ALL)
+until("so does the learner's", lambda: has_places(3, *ALL))
+stop(*PAIR)
+shut_down(3)
 sh("rm -r m1 m2; mv early m1")
 for it in (3, 1, 2):
     start(it, ALL if it == 3 else PAIR)

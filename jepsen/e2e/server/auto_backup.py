@@ -2,10 +2,12 @@
 """--backup-dir, from the first backup to a restore after the loss of the data, and on a small disk."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 if "HAS_OWN_MOUNTS" not in os.environ:
@@ -37,6 +39,11 @@ def put(key, value):
     return member.put(key, value)["header"]["revision"]
 
 
+def next_backup_time():
+    page = urllib.request.urlopen(f"{member.url}/metrics", timeout=30).read().decode()
+    return float(re.search("^mainstay_backup_due_timestamp_seconds (.*)", page, re.M)[1])
+
+
 def copy(source, target, data=b""):
     command = [server + "utl", "snapshot", "copy", source, target]
     return subprocess.run(command, input=data, capture_output=True)
@@ -47,7 +54,8 @@ parts = [Path(f"backups/auto-{name}-{1:016x}.part") for name in ("a", "a-b")]
 for part in parts:
     part.touch()
 member = Member(*flags)
-time.sleep(2)
+first_time = until(next_backup_time)
+check("the first backup is put off", until(lambda: next_backup_time() > first_time + 2))
 check(
     "only its own unfinished file goes", until(lambda: not parts[0].exists()) and parts[1].exists()
 )

@@ -46,7 +46,7 @@ else
     same "after kill -9 everything is there" $((filled - 1)) "$(holds a/)"
     same "the deletion, too" "" "$(e get a/0000)"
     like "and puts are still rejected" "$full" "$(
-        until_true 5 [ "$(e alarm list | grep -c NOSPACE)" = 1 ]
+        until_true 5 eval 'e alarm list | grep NOSPACE'
         e put a/0000 x 2>&1
     )"
     mount -o remount,size=640m "$small"
@@ -80,6 +80,7 @@ else
     until_true 10 eval 'e alarm list | grep -q NOSPACE' ||
         fail "the alarm is on" NOSPACE "$(e alarm list 2>&1)"
     rm "$small/ballast"
+    soon "the member notices the room" 'there is room on the disk again' cat "$dir/filling.log"
     sleep 2
     like "--auto-disarm-nospace=false waits for a person" 'alarm:NOSPACE' "$(e alarm list)"
     like "and rejects meanwhile" "$full" "$(e put b/2 x 2>&1)"
@@ -296,7 +297,8 @@ rejects "the end of the store cut off" 1 \
 # Simulate a torn write: part of a batch follows the last one that was synced.
 start hurt
 for n in 1 2 3; do e put "kept$n" yes >/dev/null; done
-sleep 1
+soon "the last batch is sealed" 'kept3( MLB1){2}' eval \
+    'cat "$dir"/hurt.etcd/member/wal/*.wal | LC_ALL=C grep -aoE "kept3|MLB1" | xargs'
 crash
 damaged torn
 # The last marker in the file is the seal from the previous clean shutdown.

@@ -7,6 +7,12 @@ set -uo pipefail
 setup "$@"
 alarms() { at=1 e alarm list; }
 id() { at=3 e endpoint status -w json | grep -oE '"member_id":[0-9]+' | head -1 | cut -d: -f2; }
+comparisons() { cat "$dir"/m?.log | grep -cE 'finished (peer corruption|compaction hash) check'; }
+# more_comparisons COUNT: waits until the leader has compared the members COUNT more times.
+more_comparisons() {
+    local wanted=$(($(comparisons) + $1))
+    until_true 120 eval '[ "$(comparisons)" -ge $wanted ]' || die "the leader compares the members"
+}
 
 # trial NAME FLAG…: runs the scenario with the corruption check that the flags enable.
 trial() {
@@ -17,7 +23,7 @@ trial() {
     for n in $(seq 20); do at=1 e put "key$n" "value$n" >/dev/null; done
     local victim
     victim=$(id)
-    sleep 2
+    more_comparisons 2
     same "$name: healthy members raise no alarm" "" "$(alarms)"
     stop 3
     like "$name: a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
@@ -49,7 +55,7 @@ trial() {
         "$(at=3 e get --consistency=s --print-value-only key20)"
     same "$name: it keeps its id" "$victim" "$(id)"
     same "$name: writes are accepted again" "OK" "$(at=3 e put a b)"
-    sleep 5
+    more_comparisons 5
     same "$name: no alarm comes back" "" "$(alarms)"
     stop 1 2 3
 }

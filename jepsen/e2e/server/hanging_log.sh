@@ -16,9 +16,10 @@ strace -o /dev/null true 2>/dev/null || {
 }
 
 cluster 3 --backend-batch-interval=100ms
-soon "a put before" OK c put key old
-# Let the member finish writing its startup entries.
-sleep 1
+# The WAL must not hang on the entries of the cluster's start, so we wait for a later one.
+soon "the cluster has its level" '"cluster_level":([3-9]|[0-9]{2})' c upgrade status -w json
+soon "a put before" OK c put key before-the-hang
+until_true 60 has_stored 3 before-the-hang || die "m3 stores the first put"
 strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/wal/*1.wal -o /dev/null -e trace=pwrite64 \
     -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &
 tracer=$!

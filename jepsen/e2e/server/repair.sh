@@ -108,6 +108,7 @@ restored_directory() {
     c put key unwanted >/dev/null
     stop 3
     restore 3
+    soon "the member waits" 'mainstayctl recover' cat m3.log
     sleep 10
     same "the member does not rejoin" "$old" "$(id_of 3)"
     same "its directory stays" "" "$(find m3.etcd -name quarantine)"
@@ -334,7 +335,7 @@ one_volume_returns() {
     mv m3.etcd/member/wal wal
     start 3 --wal-dir wal
     # A slow member tells the cluster of its new --wal-dir only after its start.
-    sleep 3
+    until_true 60 has_stored 3 "$(realpath wal) " || die "the cluster learns the new place"
     whole
     stop 3
     mv m3.etcd volume

@@ -312,7 +312,7 @@ wrong_clocks() {
 }
 
 mistakes() {
-    local i
+    local i compacted
     use_files
     cluster 1
     like "a service begins no archive" 'there is no archive at this URL' "$(
@@ -335,7 +335,6 @@ mistakes() {
     {
         c snapshot save "$dir/backup.db"
         level
-        sleep 1
         c del key
     } >/dev/null 2>&1
     level
@@ -373,10 +372,13 @@ mistakes() {
     {
         c put key 1
         c put key 2
-        c compaction "$(revision)"
+        compacted=$(revision)
+        c compaction "$compacted"
         c put key 3
     } >/dev/null
-    sleep 2
+    soon "the archive has a hash from after the compaction" '^true$' eval \
+        'c archive verify --from "$archive" -w json 2>/dev/null |
+            jq ".checked_revision >= $compacted"'
     level
     like "its own archive keeps the hash through a compaction" 'match the cluster.*exit 0' \
         "$(verify)"

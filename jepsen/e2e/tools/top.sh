@@ -68,8 +68,9 @@ one_member() {
         head -c 1000000 /dev/urandom | c put /blobs/b >/dev/null 2>&1 || break
     done
     shows alarm 'ALARM +NOSPACE at m1.*QUOTA' 'Alarm NOSPACE at m1'
+    t pipe-pane -t w80 "cat >'$dir/drawn'"
     t resize-window -t w80 -x 5 -y 3
-    sleep 0.5
+    soon "a tiny terminal is cleared and drawn anew" '\[2J' cat -v "$dir/drawn"
     t resize-window -t w80 -x 80 -y 24
     t send-keys -t w80 q
     soon "q ends it, and the terminal is as before" 'exit 0.* icanon.* echo ' screen 80
