@@ -46,6 +46,7 @@ curl -s "$client/v3/maintenance/alarm" -d '{"action":"ACTIVATE","memberID":"1","
 like "/readyz with a corrupt member" \
     '\[-\]data_corruption failed: alarm activated: CORRUPT.* 503$' "$(page /readyz)"
 like "log: Health check error" 'Health check error' "$(cat "$dir/pages.log")"
+# Equal lines are counted per second, so let the second of that line pass.
 sleep 1
 from=$SECONDS before=$(grep -c 'Health check error' "$dir/pages.log")
 curl -s "$client/readyz/data_corruption?n=[1-1000]" >/dev/null

@@ -70,6 +70,7 @@ e del k/00001 --prefix >/dev/null
 e compaction --physical "$(e put last x -w json | jq .header.revision)" >/dev/null
 expected=$(state)
 crash
+# Each delay puts the kill into another step of the conversion.
 for delay in 0.02 0.05 0.1 0.15 0.2 0.3; do
     launch 1
     sleep $delay

@@ -169,6 +169,7 @@ class Cluster:
             # While the original restarts, nothing reveals the copy, and etcd does not survive one.
             until(lambda: self.program(n) == "etcd", 20)
         self.start(4, f"--name=m{n}", f"--data-dir={copy}")
+        # The copy gets this long to do harm.
         time.sleep(5)
         self.kill(4)
 
@@ -205,6 +206,7 @@ class Cluster:
         with self.quiet():
             self.copy_disks([2], source, self.dir)
             self.start(2)
+            # m2 gets this long to act on its own.
             time.sleep(3)
             if program == "etcd":
                 self.start(1)
@@ -219,6 +221,7 @@ class Cluster:
             for n in (3, 1, 2) if source else (1, 2, 3):
                 self.start(n)
                 until(lambda n=n: self.program(n))
+                # Each member gets this long to act without the later ones.
                 time.sleep(2)
             assert until(lambda: all(self.program(n) == "etcd" for n in MEMBERS)), "no etcd"
         self.settle()
@@ -263,6 +266,7 @@ class Cluster:
         command = self.command(*flags)
         until(lambda: self.count(step) > before or command.poll() is not None, pause=0.01)
         command.kill()
+        # The seed chooses how far into the step the mistake happens, and how long it lasts.
         time.sleep(self.rng.random() * 0.05)
         mistake(members, flags)
         time.sleep(self.rng.choice((0, 1, 3)))

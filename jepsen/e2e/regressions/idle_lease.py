@@ -19,6 +19,7 @@ until(lambda: remaining() <= 18)
 before, index = written(), applied()
 check("the lease time is logged", until(lambda: applied() > index))
 left = remaining()
+# A commit of the store would follow within a second.
 time.sleep(1.5)
 check("the store is not written", written() == before)
 member.process.kill()

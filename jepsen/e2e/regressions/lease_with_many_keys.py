@@ -39,6 +39,7 @@ def beside(load, *request):
     began = time.time()
     errors.extend(error for error in load() if error)
     took = time.time() - began
+    # Also measure the work that the member does after it has responded.
     time.sleep(0.3)
     stop.set()
     for each in clients:

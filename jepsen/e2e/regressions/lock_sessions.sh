@@ -21,6 +21,7 @@ spawn lost "$mainstayctl" --endpoints "${clients[$frozen]}" lock --ttl 5 lost
 soon "the other lock is held" lost/ cat "$dir/lost.log"
 kill -STOP "${pids[$frozen]}"
 soon "a holder without a server gives up" 'session expired' cat "$dir/lost.log"
+# By then, the lease of `kept` has expired too, unless it was renewed through the other member.
 sleep 3
 like "a holder with another server keeps its lock" kept/ "$(e get --prefix kept/)"
 kill -CONT "${pids[$frozen]}"

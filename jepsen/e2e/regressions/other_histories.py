@@ -121,6 +121,7 @@ sh("rm -r m1 m2; mv early m1")
 for it in (3, 1, 2):
     start(it, ALL if it == 3 else PAIR)
 until("m2 names recover", lambda: "mainstayctl recover" in log(2))
+# A member that wrongly went on without `recover` would do so after five seconds.
 time.sleep(10)
 run(ctl, "recover", "--peer-urls=" + ",".join(peers.values()), "--yes").check_returncode()
 until("the learner's log goes on", lambda: serve("at the learner", *ALL))
@@ -234,6 +235,7 @@ learner = ["add", "m4", "--learner", f"--peer-urls=http://127.0.0.1:{silent.gets
 until("a silent learner is added", lambda: client(2, "member", *learner))
 start(1)
 until("a second bootstrap notices the first", lambda: "two histories" in log(2))
+# Nothing may happen while the members continue to compare their histories.
 time.sleep(5)
 check("nobody is told to delete it", "must be removed" not in log(2) + log(3))
 silent.close()

@@ -86,6 +86,7 @@ for folder, reason in ("backups", str(old[-1])), ("loop", "symbolic links"):
     Path("log").write_text("")
     pair = [blank("a", *flags, f"--backup-dir={folder}"), blank("b")]
     check(f"{folder}: the member says why", until(lambda it=reason: it in Path("log").read_text()))
+    # The members decide anew every second, and must keep waiting.
     time.sleep(6)
     check(f"{folder}: no cluster begins", "serving client" not in Path("log").read_text())
     for it in pair:

@@ -72,6 +72,7 @@ else
     crash
     start filling --data-dir "$small/etcd" --auto-disarm-nospace=false
     same "reads go on after a restart on the full disk" "$(lines b/1 kept)" "$(e get b/1)"
+    # The member must survive its first checks of the disk and its first attempt to write the store.
     sleep 1
     alive || fail "the restarted server goes on" "a process" "none: $(tail -2 "$dir/filling.log")"
     # Free some space, but not enough. With --auto-disarm-nospace=false, the alarm stays until an
@@ -81,6 +82,7 @@ else
         fail "the alarm is on" NOSPACE "$(e alarm list 2>&1)"
     rm "$small/ballast"
     soon "the member notices the room" 'there is room on the disk again' cat "$dir/filling.log"
+    # It checks the disk twice a second, and none of these checks may clear the alarm.
     sleep 2
     like "--auto-disarm-nospace=false waits for a person" 'alarm:NOSPACE' "$(e alarm list)"
     like "and rejects meanwhile" "$full" "$(e put b/2 x 2>&1)"
@@ -161,6 +163,7 @@ launch 3 --initial-cluster-token another --data-dir "$dir/second.etcd"
 until_true 20 grep -q 'waiting until another cluster has stopped' "$dir/m3.log"
 like "nobody bootstraps a second cluster beside this one" \
     'belongs to cluster .* which is already running' "$(cat "$dir/m3.log")"
+# The member decides anew every second, and must keep waiting.
 sleep 3
 alive || fail "the new member waits" "a process" "$(tail -1 "$dir/m3.log")"
 crash

@@ -57,6 +57,7 @@ like "--watch-progress-notify-interval" '^([3-9]|1[0-9])$' "$watched"
 token=$(post auth/authenticate '{"name":"root","password":"pw"}' |
     sed 's/.*"token": *"\([^"]*\)".*/\1/')
 like "a fresh token" '"value":' "$(post kv/range '{"key":"YQ=="}' "$token")"
+# We can't poll for the expiry, because each use of the token extends its life.
 sleep 4
 like "--auth-token-ttl: an old token" 'invalid auth token' \
     "$(post kv/range '{"key":"YQ=="}' "$token")"

@@ -27,6 +27,7 @@ soon "strace is attached" attached cat "$dir/strace"
 soon "a put meanwhile" OK c put key new
 use 3
 soon "a linearizable read does not wait for the log" '^new$' c get key --print-value-only
+# A store that did not wait for the WAL would get ahead of it in these ten batch intervals.
 sleep 1
 kill -KILL "${pids[3]}" $tracer
 ended 3

@@ -109,6 +109,7 @@ restored_directory() {
     stop 3
     restore 3
     soon "the member waits" 'mainstayctl recover' cat m3.log
+    # It decides anew every second, and must keep waiting.
     sleep 10
     same "the member does not rejoin" "$old" "$(id_of 3)"
     same "its directory stays" "" "$(find m3.etcd -name quarantine)"

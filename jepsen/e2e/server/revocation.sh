@@ -28,6 +28,7 @@ revoke m3
 
 soon "the revoked member loses its leader" 'has_leader 0' curl -s "${clients[3]}/metrics"
 soon "the others go on" '^OK$' e put secret new
+# If m3 still had a connection, the put would reach it in this time.
 sleep 1
 same "the revoked member gets no writes" "" "$(at=3 e get secret --consistency s)"
 
@@ -63,6 +64,7 @@ soon "a client with the right password resumes" $'\nafter' cat owner.log
 same "it gets each event once" 2 "$(grep -c ^PUT owner.log)"
 same "a client with the old password gets nothing more" 1 "$(grep -c ^PUT thief.log)"
 soon "mainstayctl resumes too" $'\nafter' cat own_watch.log
+# Longer than the lock's TTL, so the lock expires unless mainstayctl has logged in again.
 sleep 5
 soon "mainstayctl keeps its lock" job/ e get --prefix job/
 e lease revoke "$(e lease list | tail -n 1)" >/dev/null

@@ -57,6 +57,7 @@ restore_points() {
     soon "the archiver's metrics" '^1 1 1 0$' eval \
         'metrics is_writer restorable_timestamp_seconds verified_timestamp_seconds status | sed -E "s/[0-9]{10}/1/g"'
     crash 11
+    # An archiver deletes old objects when it starts, so we restart it until they are old enough.
     soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval \
         'archiver 1 --keep 3s --base-bytes 1; sleep 2; crash 11; status --verify'
     equals --revision="$(revision)"
@@ -288,6 +289,7 @@ wrong_clocks() {
         crash 11
         through=$(shifted $shift) archiver 1 --keep 30d
         soon "a base by a clock at $shift" "Bases +$((++bases))," status
+        # The archiver looks for expired history after each base, and must find none.
         sleep 1
     done
     soon "a wrong clock deletes nothing" 'revisions 1 to 3,' status

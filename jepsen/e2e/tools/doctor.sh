@@ -353,6 +353,7 @@ in_use() { c endpoint status -w json | jq '.[0].Status.dbSizeInUse'; }
 
 nearly_full_quota() {
     patient 1 --quota-backend-bytes 8000000
+    # The size grows only when the store commits, so faster puts would overshoot the quota.
     while [ "$(in_use)" -lt 6450000 ] && fill key; do sleep 0.15; done
     finds "a quota that is nearly full" '^WARNING \[quota\].*exit 1'
     obey

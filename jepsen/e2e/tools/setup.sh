@@ -109,6 +109,7 @@ archive=file://$dir/archive
 spawn archiver "$mainstayctl" archive run --to "$archive" --interval 20s
 until_true 60 "$mainstayctl" archive status --from "$archive"
 crash archiver
+# Longer than --max-lag, but shorter than --interval.
 sleep 3
 same "the lag begins after the interval" 0 "$(ctl archive status --from "$archive" --max-lag 1s |
     grep -c 'not grown')"
