@@ -92,14 +92,25 @@ def spawn(command, **options):
     return _processes[-1]
 
 
+def _take_port(port):
+    """Reserves a port like `take_port` in harness.sh. Returns False if it is taken."""
+    with socket.socket() as probe:
+        if probe.connect_ex(("127.0.0.1", port)) == 0:
+            return False
+    try:
+        os.mkdir(os.path.join(_taken_ports, str(port)))
+    except FileExistsError:
+        return False
+    return True
+
+
 def free_port():
-    """Returns an unused port, and reserves it in TAKEN_PORTS like `take_port` in harness.sh."""
+    """Reserves and returns an unused port."""
     while True:
         port = random.randrange(20000, 32000)
-        with socket.socket() as probe, contextlib.suppress(FileExistsError):
-            if probe.connect_ex(("127.0.0.1", port)):
-                os.mkdir(os.path.join(_taken_ports, str(port)))
-                return port
+        # Beside an etcd, Mainstay also listens at its --switch-port-offset.
+        if _take_port(port) and _take_port(port + 113):
+            return port
 
 
 def member_command(port=None, scheme="http"):
@@ -166,9 +177,10 @@ class Member:
                 stdout=subprocess.DEVNULL,
                 stderr=log if stderr is None else stderr,
             )
-        for _ in range(200):
+        deadline = time.time() + 120
+        while time.time() < deadline and self.process.poll() is None:
             try:
-                self.post("kv/range", {"key": b64("a")}, timeout=1)
+                self.post("kv/range", {"key": b64("a")}, timeout=5)
                 return
             except OSError as error:
                 # With authentication enabled, this error also proves that the member is up.

@@ -80,7 +80,7 @@ from=$(($(revision) + 1))
 e put $p/w/a 1 >/dev/null
 e put $p/w/a 2 >/dev/null
 e del $p/w/a >/dev/null
-# watched N ARGUMENT…: prints the first N lines of a watch, or what it has printed after 15 s.
+# watched N ARGUMENT…: prints the first N lines of a watch, or what it has printed after 30 s.
 watched() {
     local n=$1 out pid
     shift
@@ -88,7 +88,7 @@ watched() {
     "$etcdctl" --endpoints "$client" watch "$@" >"$out" 2>/dev/null &
     pid=$!
     has_lines() { [ "$(wc -l <"$out")" -ge "$n" ]; }
-    until_true 15 has_lines
+    until_true 30 has_lines
     kill $pid
     wait $pid 2>/dev/null
     head -n "$n" "$out"

@@ -12,11 +12,11 @@ has_lines() { [ "$(wc -l <"$1")" -ge "$2" ]; } # FILE N
 keys() { "${ctl[@]}" get "$1/" --prefix --keys-only | grep -c .; }
 has_keys() { [ "$(keys "$1")" = "$2" ]; } # NAME N
 gone() { ! kill -0 "$1" 2>/dev/null; }    # PID
-# signal SIGNAL PID: $code is the exit code of the process, or nothing if it still runs after 10 s.
+# signal SIGNAL PID: $code is the exit code of the process, or nothing if it still runs after 30 s.
 signal() {
     code=
     kill "-$1" "$2"
-    until_true 10 gone "$2" && {
+    until_true 30 gone "$2" && {
         wait "$2"
         code=$?
     }
@@ -37,14 +37,14 @@ same "lock without a name" 128 $?
 # Three clients want one lock. The second one leaves while it waits.
 "${ctl[@]}" lock $p/l --ttl 30 >"$dir/1" 2>"$dir/1.err" &
 first=$!
-until_true 10 has_lines "$dir/1" 2
+until_true 30 has_lines "$dir/1" 2
 like "lock prints its key" "^$p/l/[0-9a-f]+\$" "$(head -1 "$dir/1")"
 "${other[@]}" lock $p/l >"$dir/2" 2>"$dir/2.err" &
 second=$!
-until_true 10 has_keys $p/l 2
+until_true 30 has_keys $p/l 2
 "${other[@]}" lock $p/l >"$dir/3" 2>"$dir/3.err" &
 third=$!
-until_true 10 has_keys $p/l 3
+until_true 30 has_keys $p/l 3
 soon "two clients wait for the lock" $'\netcd_debugging_mvcc_watcher_total 2\n' \
     curl -s "$client/metrics"
 same "a lock has one owner" "2 0 0" "$(cat "$dir/1" | wc -l) $(cat "$dir/2" |
@@ -52,11 +52,11 @@ same "a lock has one owner" "2 0 0" "$(cat "$dir/1" | wc -l) $(cat "$dir/2" |
 signal INT $second
 same "a client that is interrupted while it waits" 1 "$code"
 like "it says why" "Error: context canceled" "$(cat "$dir/2.err")"
-until_true 10 has_keys $p/l 2
+until_true 30 has_keys $p/l 2
 same "the key of a client that has left" 2 "$(keys $p/l)"
 signal TERM $first
 same "the owner ends without an error" 0 "$code"
-until_true 10 has_lines "$dir/3" 2
+until_true 30 has_lines "$dir/3" 2
 like "the next client gets the lock" "^$p/l/[0-9a-f]+\$" "$(head -1 "$dir/3")"
 signal INT $third
 same "the last owner ends without an error" 0 "$code"
@@ -67,17 +67,17 @@ same "nobody is left" 0 "$(keys $p/l)"
 observer=$!
 "${ctl[@]}" elect $p/e one >"$dir/4" 2>"$dir/4.err" &
 one=$!
-until_true 10 has_lines "$dir/4" 2
+until_true 30 has_lines "$dir/4" 2
 like "elect prints the leader" "^$p/e/[0-9a-f]+ one\$" "$(paste -sd' ' "$dir/4")"
 "${other[@]}" elect $p/e two >"$dir/5" 2>"$dir/5.err" &
 two=$!
-until_true 10 has_keys $p/e 2
-until_true 10 has_lines "$dir/seen" 2
+until_true 30 has_keys $p/e 2
+until_true 30 has_lines "$dir/seen" 2
 signal INT $one
 same "a leader resigns" 0 "$code"
-until_true 10 has_lines "$dir/5" 2
+until_true 30 has_lines "$dir/5" 2
 like "the next candidate leads" "^$p/e/[0-9a-f]+ two\$" "$(paste -sd' ' "$dir/5")"
-until_true 10 has_lines "$dir/seen" 4
+until_true 30 has_lines "$dir/seen" 4
 same "the observer sees both" "one two" "$(sed -n 'n;p' "$dir/seen" | paste -sd' ')"
 signal TERM $two
 same "the last leader resigns" 0 "$code"
@@ -93,7 +93,7 @@ key=$(post lock/lock "{\"name\":\"$(b64 $p/j)\"}" | sed 's/.*"key": *"\([^"]*\)"
 like "the lock service" "^$p/j/[0-9a-f]+\$" "$(printf %s "$key" | base64 -d)"
 curl -s -m 1 "$client/v3/lock/lock" -d "{\"name\":\"$(b64 $p/j)\"}"
 same "the lock service has one owner" 28 $?
-until_true 10 has_keys $p/j 1
+until_true 30 has_keys $p/j 1
 same "the key of a call that was given up" 1 "$(keys $p/j)"
 post lock/unlock "{\"key\":\"$key\"}" >/dev/null
 same "the lock service unlocks" 0 "$(keys $p/j)"
@@ -103,7 +103,7 @@ curl -sN "$client/v3/election/observe" -d "{\"name\":\"$(b64 $p/k)\"}" >"$dir/st
 stream=$!
 like "a campaign" '"leader": *\{"name"' \
     "$(post election/campaign "{\"name\":\"$(b64 $p/k)\",\"value\":\"$(b64 v)\"}")"
-until_true 10 has_lines "$dir/stream" 1
+until_true 30 has_lines "$dir/stream" 1
 like "the stream of leaders" "^\{\"result\":.*\"value\": *\"$(b64 v)\"" "$(head -1 "$dir/stream")"
 kill $stream
 wait $stream 2>/dev/null

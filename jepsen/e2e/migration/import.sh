@@ -60,8 +60,10 @@ revision=$(e "${root[@]}" get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')
 e "${root[@]}" put new x >/dev/null
 same "the revision continues" $((revision + 1)) "$(e "${root[@]}" get x -w json |
     sed 's/.*"revision":\([0-9]*\).*/\1/')"
-like "a watch from an old revision" 'PUT.*value 39' "$(timeout 3 "$etcdctl" --endpoints "$client" \
-    "${root[@]}" watch key/ --prefix --rev=$old 2>&1 | tr '\n' ' ')"
+spawn watch "$etcdctl" --endpoints "$client" "${root[@]}" watch key/ --prefix --rev=$old
+soon "a watch from an old revision" 'PUT.*value 39' cat watch.log
+stop watch
+use 1
 crash
 start 1
 like "a write outlives kill -9" 'new' "$(e "${root[@]}" get new)"

@@ -27,9 +27,12 @@ def pump(source, target):
 
 
 def balance(listener):
-    global closed
+    global back, closed
     while True:
         client = listener.accept()[0]
+        # The outage counts from the first connection, because the client may be slow to start.
+        if not closed:
+            back = time.time() + 2
         if time.time() < back:
             client.close()
             closed += 1
@@ -43,7 +46,6 @@ listener = socket.create_server(("127.0.0.1", 0))
 threading.Thread(target=balance, args=(listener,), daemon=True).start()
 for i in range(2):
     closed, began = 0, time.time()
-    back = began + 2
     put = subprocess.run(
         [ctl, "--endpoints", f"127.0.0.1:{listener.getsockname()[1]}", "put", "a", str(i)],
         capture_output=True,

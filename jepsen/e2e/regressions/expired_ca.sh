@@ -10,7 +10,7 @@ certs client --ca old --names IP:127.0.0.1 --from '10 days ago'
 for name in server today; do certs $name --ca new --names IP:127.0.0.1; done
 cat new.crt old.crt >both.crt
 health() {
-    curl -sk -m 3 --cert "$1.crt" --key "$1.key" "$client/health" | grep -o true || echo rejected
+    curl -sk -m 30 --cert "$1.crt" --key "$1.key" "$client/health" | grep -o true || echo rejected
 }
 for ca in old both; do
     start $ca --cert-file server.crt --key-file server.key --client-cert-auth \

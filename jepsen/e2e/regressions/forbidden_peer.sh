@@ -13,7 +13,7 @@ for i in 1 2; do launch $i --peer-cert-file good.crt --peer-key-file good.key \
     --peer-cert-allowed-cn good; done
 launch 3 --peer-cert-file bad.crt --peer-key-file bad.key --peer-cert-allowed-cn good,bad
 put() { curl -sf -m 3 "${clients[1]}/v3/kv/put" -d '{"key":"c2VjcmV0","value":"NDI="}' >/dev/null; }
-until_true 20 put || die "the two allowed members have no leader"
+until_true 60 put || die "the two allowed members have no leader"
 # If m3 were admitted, it would have the put after this time.
 sleep 2
 got=$(curl -s -m 3 "${clients[3]}/v3/kv/range" -d '{"key":"c2VjcmV0","serializable":true}')

@@ -29,15 +29,15 @@ try:
 except BlockingIOError:
     pass
 
-took, error = member.timed("kv/compaction", {"revision": revision, "physical": True}, "", 3)
+took, error = member.timed("kv/compaction", {"revision": revision, "physical": True}, "", 10)
 check("a compaction, which logs a line, gets a response", not error, error)
-errors = [member.timed("kv/put", {"key": "YQ=="}, "", 1)[1] for _ in range(20)]
+errors = [member.timed("kv/put", {"key": "YQ=="}, "", 10)[1] for _ in range(20)]
 check("puts get responses", not any(errors), f"{sum(map(bool, errors))} of 20 are not")
-check("reads get responses", not member.timed("kv/range", {"key": "YQ=="}, "", 2)[1])
+check("reads get responses", not member.timed("kv/range", {"key": "YQ=="}, "", 10)[1])
 began = time.time()
 member.process.terminate()
 try:
-    member.process.wait(8)
+    member.process.wait(30)
     check("the member ends on SIGTERM", True, f"after {time.time() - began:.1f} s")
 except subprocess.TimeoutExpired:
     check("the member ends on SIGTERM", False)

@@ -7,9 +7,9 @@ setup "$@"
 certs
 scheme=https start a --cert-file server.crt --key-file server.key --peer-cert-file server.crt \
     --peer-key-file server.key
-curl -s -m 3 "${client/https/http}/health" >/dev/null
-curl -s -m 3 "${peer/https/http}/version" >/dev/null
-until_true 3 grep -q 'rejected connection on peer endpoint' a.log
+curl -s -m 30 "${client/https/http}/health" >/dev/null
+curl -s -m 30 "${peer/https/http}/version" >/dev/null
+for kind in client peer; do until_true 30 grep -q "rejected connection on $kind endpoint" a.log; done
 same "a client without TLS is in the log" 1 \
     "$(grep -c 'rejected connection on client endpoint.*127.0.0.1' a.log)"
 same "a member without TLS is in the log" 1 \

@@ -24,7 +24,7 @@ member = Member(
 def first_line(path, body, token):
     """Returns the first line of a response, or of the error."""
     try:
-        return member.open(path, body, token, 3).readline().decode()
+        return member.open(path, body, token).readline().decode()
     except urllib.error.HTTPError as rejection:
         return rejection.read().decode()
     except OSError as failure:

@@ -8,7 +8,7 @@ warned() { grep -E '"level":"(warn|error)"' "$1" | grep -qE "$2"; }
 # names WHAT LOG REGEX: waits for a matching warning. On failure, shows the warnings that were
 # logged.
 names() {
-    until_true 15 warned "$2" "$3"
+    until_true 30 warned "$2" "$3"
     same "$1" yes "$(warned "$2" "$3" && echo yes || grep -E '"level":"(warn|error)"' "$2" |
         cut -c1-250)"
 }

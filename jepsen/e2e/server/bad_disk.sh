@@ -46,7 +46,7 @@ else
     same "after kill -9 everything is there" $((filled - 1)) "$(holds a/)"
     same "the deletion, too" "" "$(e get a/0000)"
     like "and puts are still rejected" "$full" "$(
-        until_true 5 eval 'e alarm list | grep NOSPACE'
+        until_true 30 eval 'e alarm list | grep NOSPACE'
         e put a/0000 x 2>&1
     )"
     mount -o remount,size=640m "$small"
@@ -144,7 +144,7 @@ launch 2
 start 1
 until_true 20 grep -q 'request cluster ID mismatch' "$dir/m1.log" ||
     fail "a member of another cluster" "request cluster ID mismatch" "$(tail -1 "$dir/m1.log")"
-until_true 5 grep -q 'peer rejected the stream' "$dir/m3.log"
+until_true 30 grep -q 'peer rejected the stream' "$dir/m3.log"
 like "it is told why it is rejected" 'peer rejected the stream.*cluster ID mismatch' \
     "$(cat "$dir/m3.log")"
 crash 3

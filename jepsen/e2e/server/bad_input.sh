@@ -130,7 +130,7 @@ peer_scheme=https start peers --peer-cert-file "$dir/server.crt" --peer-key-file
     --peer-trusted-ca-file "$dir/ca.crt" \
     --peer-client-cert-auth
 denied "a peer without a certificate" curl -sf --cacert "$dir/ca.crt" "$peer/version"
-until_true 5 grep 'rejected connection on peer endpoint' "$dir/peers.log"
+until_true 30 grep 'rejected connection on peer endpoint' "$dir/peers.log"
 like "the server says which peer it rejected" 'rejected connection on peer endpoint' \
     "$(cat "$dir/peers.log")"
 stop

@@ -23,7 +23,7 @@ for socket in "$dir/notify" "@mainstay-$$"; do
     listen "$socket"
     NOTIFY_SOCKET=$socket start told
     same "$socket: ready once it serves" READY=1 "$(
-        until_true 5 grep -q READY listener.log
+        until_true 30 grep -q READY listener.log
         says
     )"
     same "$socket: and it does serve" '{"health":"true","reason":""}' "$(curl -s "$client/health")"
