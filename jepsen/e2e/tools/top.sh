@@ -12,8 +12,9 @@ with_page=$(! is_mainstay || echo --enable-status-page)
 t() { LC_ALL=C.UTF-8 tmux -f /dev/null -L "top-$net" "$@"; }
 screen() { t capture-pane -p -t "w$1"; }
 open() {
-    local w
-    for w in 80 160; do t new-session -d -s "w$w" -x $w -y 24 "'$mainstayctl' --endpoints=${clients[1]} top --interval=1s; echo exit \$?; stty -a; sleep 60"; done
+    # The whole output of stty would scroll away if tmux is late to report a new width.
+    local w modes="stty -a | grep -owE -e '-?(icanon|echo)' | xargs"
+    for w in 80 160; do t new-session -d -s "w$w" -x $w -y 24 "'$mainstayctl' --endpoints=${clients[1]} top --interval=1s; echo exit \$?; $modes; sleep 60"; done
 }
 page() { curl -s "${metrics[1]}/status" "$@"; }
 
@@ -73,7 +74,7 @@ one_member() {
     soon "a tiny terminal is cleared and drawn anew" '\[2J' cat -v "$dir/drawn"
     t resize-window -t w80 -x 80 -y 24
     t send-keys -t w80 q
-    soon "q ends it, and the terminal is as before" 'exit 0.* icanon.* echo ' screen 80
+    soon "q ends it, and the terminal is as before" 'exit 0.*[^-]icanon echo' screen 80
     t kill-server
 }
 
