@@ -108,12 +108,6 @@ for way, script in ways.items():
     sh(script, data, restored(f"{way}.new"))
     check(f"a restore that is {way} serves the backup", value(data) == b64("backup"))
 
-data = used("level-3", "--format-level-max=3")
-sh(ways["exchanged"], data, restored("level-3.new"))
-check("so does one that is put beside the files of level 3", value(data) == b64("backup"))
-sh("rm -r $1/member/wal $1/member/snap", data)
-check("and those files never come back", value(data) is None)
-
 for part in ("wal", "snap"):
     data = used(part)
     sh(f"rm -rf $1/member/{part} $1/member/snap/rebuild", data)

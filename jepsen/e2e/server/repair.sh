@@ -13,7 +13,7 @@ repairs() { metric "$1" "mainstay_repairs_total{kind=\"$2\"}"; }
 id_of() { c member list | awk -F', ' -v name="m$1" '$3 == name { print $1 }'; }
 value_at() { at=$1 c get key --print-value-only; }
 fill() {
-    soon "the cluster has its level" '"cluster_level":([3-9]|[0-9]{2})' c upgrade status -w json
+    soon "the cluster has its level" '"cluster_level":([4-9]|[0-9]{2})' c upgrade status -w json
     c put key value >/dev/null
     whole
 }
@@ -231,21 +231,23 @@ foreign_log() {
     same "the log stays" "" "$(find foreign -name quarantine)"
 }
 
-# The third member keeps a new cluster from raising its format level, until it is wiped.
+# A member is wiped before its new cluster has a format level, because m5 has never started.
 new_cluster() {
     use_tls
-    initial_cluster 1 2 3
+    member_cert server --names "IP:127.0.0.1,IP:$net.1,IP:$net.2,IP:$net.3,IP:$net.4"
+    cp server.crt peer.crt
+    initial_cluster 1 2 3 4 5
     cluster_flags=("${tls[@]}")
-    launch 1
-    launch 2
-    launch 3 --format-level-max=3
-    await 1 2 3
+    for id in 1 2 3 4; do launch $id; done
+    await 1 2 3 4
     c put key value >/dev/null
-    soon "the level is the old one" '"cluster_level":3' c upgrade status -w json
+    like "the level is not set" '"cluster_level":1' "$(c upgrade status -w json)"
     crash 3
     rm -r m3.etcd
     start 3
-    whole
+    soon "four voters have started" '^4$' eval 'c member list | grep -c "https://.*https://.*false$"'
+    soon "m3 has the data" '^value$' value_at 3
+    same "it has rejoined" 1 "$(repairs 3 rejoin)"
 }
 
 # The member's peer URL has changed and no longer matches --initial-cluster.

@@ -90,7 +90,7 @@ pub(crate) fn parts() -> Vec<Vec<u8>> {
         format_version: 1,
         tables: Vec::new(),
         store_bytes: 1 << 20,
-        format_level: 3,
+        format_level: 4,
     };
     let row = |table| wire::TableRow { table, key: "k".into(), value: "v".into() };
     let rows = vec![wire::SnapshotRow { key: "k".into(), value: "v".into() }; 3];

@@ -9,7 +9,7 @@ use mainstay_storage::{Copied, Storage, StorageOptions, generations};
 use mainstay_store::machine::snapshot::{Receiver, Sender};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::CompactionProgress;
-use mainstay_types::{FormatLevel, Index, NodeId, Term};
+use mainstay_types::{Index, NodeId, Term};
 use mainstay_wal::Suffix;
 
 use super::member::{Act, INITIAL_MEMBERS, LOG, Stage, close, stringify_error};
@@ -39,7 +39,6 @@ pub const ALL: &[Operation] = &[
     Operation { name: "log repair", begins_fresh: false, prepare: mostly_stored, act: repair_log },
     Operation { name: "store flush", begins_fresh: false, prepare: all_logged, act: flush },
     Operation { name: "compaction", begins_fresh: false, prepare: all_logged, act: compact },
-    Operation { name: "conversion", begins_fresh: false, prepare: mostly_stored, act: convert },
     Operation { name: "snapshot receive", begins_fresh: false, prepare: behind, act: receive },
     Operation { name: "snapshot install", begins_fresh: false, prepare: behind, act: install },
     Operation { name: "defragment", begins_fresh: false, prepare: mostly_stored, act: defragment },
@@ -229,16 +228,6 @@ fn compact(stage: &mut Stage<'_>) -> Act {
             return Ok(());
         }
     }
-}
-
-/// Rewrites the blocks of the previous format level.
-fn convert(stage: &mut Stage<'_>) -> Act {
-    let storage = stage.machine().storage();
-    storage.allow_heads(FormatLevel::ROW_HEADS);
-    stringify_error(storage.maintenance(|_| ()))?;
-    assert!(storage.is_converting(), "the store has no old blocks");
-    while stringify_error(storage.maintenance(|txn| txn.convert()))? {}
-    Ok(())
 }
 
 /// A member whose log and store both lack most of the history.

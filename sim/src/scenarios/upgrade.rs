@@ -1,6 +1,5 @@
-//! A rolling upgrade with a rollback. Finalizing must fail until all members run the new release.
-//! Once it succeeds, the level must survive a power cut, and the old release must reject the data
-//! directory.
+//! A new cluster gets its format level only once all members have shown that they support it. Until
+//! then, finalizing must fail. Afterwards, the level must survive a power cut.
 
 use std::time::Duration;
 
@@ -10,57 +9,32 @@ use super::{Act, Held, Scene, calm, must, play};
 use crate::run::Options;
 use crate::runtime::disk::Persistence;
 use crate::runtime::time::sleep;
-use crate::world::{End, Phase};
 
-const OLD: FormatLevel = FormatLevel::OLDEST;
-const NEW: FormatLevel = FormatLevel::NEWEST;
 const LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(options: &Options) -> Held {
-    let mut plan = calm(3, 7);
-    plan.rare.old_release = true;
-    play(plan, options, async |scene| {
-        scene.start_all().await?;
-        for (name, release) in [("m1", NEW), ("m2", NEW), ("m1", OLD), ("m1", NEW)] {
-            restart(scene, name, release).await?;
+    play(calm(3, 7), options, async |scene| {
+        for name in ["m1", "m2"] {
+            scene.world.start(scene.at(name)).await;
         }
-        rejected(scene, "supports only level 3").await?;
-        restart(scene, "m3", NEW).await?;
-        scene.world.kill(scene.at("m3")).await;
-        scene.put_until_done("m1", "k", LIMIT).await?;
+        for key in 0..20 {
+            scene.put_until_done("m1", &format!("k{key}"), LIMIT).await?;
+        }
+        scene.settle().await;
         rejected(scene, "has not responded").await?;
-        restart(scene, "m3", NEW).await?;
-        all_reach(scene, OLD).await?;
+        let status = scene.admin.upgrade_status("m1").await;
+        let is_unset = status.as_ref().is_ok_and(|it| it.cluster_level == FormatLevel::UNSET.get());
+        must(is_unset, format!("m3 has never run: {status:?}"))?;
+
+        scene.world.start(scene.at("m3")).await;
+        scene.all_serve(LIMIT).await?;
+        all_reach(scene, FormatLevel::NEWEST).await?;
+        scene.power_cycle(&scene.names.clone(), Persistence::Torn).await?;
+        all_reach(scene, FormatLevel::NEWEST).await?;
 
         let finalized = scene.admin.finalize_upgrade("m1").await;
-        must(finalized == Ok(NEW.get()), format!("finalize: {finalized:?}"))?;
-        scene.power_cycle(&scene.names.clone(), Persistence::Torn).await?;
-        all_reach(scene, NEW).await?;
-
-        let i = scene.at("m2");
-        scene.world.kill(i).await;
-        scene.world.install(i, OLD);
-        scene.world.start(i).await;
-        let end = scene.wait_for_exit(i, LIMIT).await;
-        let is_clear = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why))
-            if why.contains("supports only level 3"));
-        must(is_clear, format!("the old release after the upgrade: {end:?}"))?;
-        restart(scene, "m2", NEW).await
+        must(finalized == Ok(FormatLevel::NEWEST.get()), format!("finalize: {finalized:?}"))
     })
-}
-
-/// Restarts a member with a release, and writes through it.
-async fn restart(scene: &mut Scene, name: &str, release: FormatLevel) -> Act {
-    let i = scene.at(name);
-    scene.world.kill(i).await;
-    scene.world.install(i, release);
-    scene.world.start(i).await;
-    scene.all_serve(LIMIT).await?;
-    for key in 0..20 {
-        scene.put_until_done(name, &format!("k{key}"), LIMIT).await?;
-    }
-    scene.settle().await;
-    Ok(())
 }
 
 /// Checks that the upgrade cannot be finalized because of m3 alone.

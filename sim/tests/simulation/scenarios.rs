@@ -99,7 +99,7 @@ scenarios! {
     a_fenced_cluster_serves_nothing_and_keeps_its_leases = "fence",
     a_follower_reads_and_renews_in_one_round_trip = "one-round-trip",
     a_read_replica_serves_everything_but_nothing_stale = "read-replica",
-    an_upgrade_can_be_rolled_back_until_it_is_finalized = "upgrade",
+    a_format_level_needs_all_members_and_survives_a_power_cut = "upgrade",
     a_write_outlives_the_leader_that_it_was_sent_to = "lost-writes",
     deleted_keys_end_the_alarm_of_a_full_disk = "disk-full-of-free-pages",
     a_cluster_recovers_from_a_runaway_writer_without_an_operator = "maintenance",

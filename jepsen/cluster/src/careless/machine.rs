@@ -274,19 +274,18 @@ pub(super) fn peer_url(host: usize) -> String {
     format!("http://{}", peer_address(host))
 }
 
-/// Returns the folder of `data` that holds `part`, relative to `data`. Mainstay 0.3.0 has folders
-/// of its own, next to markers with etcd's names.
+/// Returns the folder of `data` that holds `part`, relative to `data`, if it exists.
 pub(super) fn folder(data: &Path, part: Part) -> Option<&'static str> {
-    let names = match part {
-        Part::Log => ["member/raft", "member/wal"],
-        Part::Store => ["member/store", "member/snap"],
+    let name = match part {
+        Part::Log => "member/wal",
+        Part::Store => "member/snap",
     };
-    names.into_iter().find(|name| data.join(name).is_dir())
+    data.join(name).is_dir().then_some(name)
 }
 
-/// Tells whether a file belongs to the Raft log. Release 0.3.0 uses the second extension.
+/// Tells whether a file belongs to the Raft log.
 fn is_segment(path: &Path) -> bool {
-    path.extension().is_some_and(|it| it == "wal" || it == "raft")
+    path.extension().is_some_and(|it| it == "wal")
 }
 
 /// Returns the newest log segment, or the database file.

@@ -26,7 +26,7 @@ pub struct DiskImage {
     pub files: Vec<String>,
     /// The same listing after opening the WAL and the store, which cleans up as a restart would.
     pub files_opened: Vec<String>,
-    /// The data directory's id, from `member/snap/db` or `store-id`.
+    /// The data directory's id, from `member/snap/db`.
     pub store_id: u64,
     pub log: Recovered,
     /// The last entry that the store has applied.

@@ -31,32 +31,26 @@ impl Inventory {
         let mut found = Self::default();
         let hex = |text: &str| u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
         for file in files {
-            // Format level 4 keeps in `snap` what level 3 keeps directly in `member`.
+            // A blank member keeps its repair record in `member`, and others keep it in `snap`.
             let parts: Vec<&str> = file.strip_prefix("snap/").unwrap_or(file).split('/').collect();
             match parts.as_slice() {
-                ["lock" | "store-id" | "level-3" | "db" | "db.new" | "db.replaced"]
-                | ["db", "README"]
-                | ["raft" | "wal", "lock" | "OWNER"]
+                ["lock" | "db" | "db.new" | "db.replaced"]
+                | ["wal", "lock" | "OWNER"]
                 | ["store", "CURRENT" | "OWNER"] => {}
                 ["repair" | "scrub"] | [_, "quarantine", ..] => {}
                 // After an import, etcd's files remain.
                 ["switch", "ballot"] | ["before-switch", _] | ["wal", "before-switch", _] => {}
-                [folder, ..] if folder.starts_with("replaced.") => {}
                 ["store", _, "transfer"] => found.transfer_markers += 1,
                 ["store", "CURRENT.new"] => found.unfinished_current_files += 1,
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {
                     found.generations.insert((*generation).to_owned());
                 }
-                ["raft" | "wal", name] if name.starts_with("spare.") => found.spares += 1,
-                ["raft" | "wal", name] if name.starts_with("new.") => {
-                    found.unfinished_segments += 1
-                }
-                ["raft" | "wal", name] => {
-                    match name.get(..16).filter(|_| is_segment(name)).and_then(hex) {
-                        Some(number) => found.segments.push(number),
-                        None => found.unknown.push(file.clone()),
-                    }
-                }
+                ["wal", name] if name.starts_with("spare.") => found.spares += 1,
+                ["wal", name] if name.starts_with("new.") => found.unfinished_segments += 1,
+                ["wal", name] => match name.get(..16).filter(|_| is_segment(name)).and_then(hex) {
+                    Some(number) => found.segments.push(number),
+                    None => found.unknown.push(file.clone()),
+                },
                 _ => found.unknown.push(file.clone()),
             }
         }
