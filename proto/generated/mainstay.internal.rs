@@ -14,10 +14,7 @@ pub struct Extension {
     /// The proposer. Entries of etcd and of earlier releases have neither field.
     #[prost(oneof = "extension::Sender", tags = "3, 4")]
     pub sender: ::core::option::Option<extension::Sender>,
-    #[prost(
-        oneof = "extension::Command",
-        tags = "10, 11, 14, 15, 16, 17, 18, 19, 20, 21"
-    )]
+    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 17, 18, 19, 20, 21")]
     pub command: ::core::option::Option<extension::Command>,
 }
 /// Nested message and enum types in `Extension`.
@@ -40,15 +37,11 @@ pub mod extension {
         LeaseCheckpointIf(super::LeaseCheckpointIf),
         #[prost(message, tag = "14")]
         MemberStoreSet(super::MemberStoreSet),
-        #[prost(message, tag = "15")]
-        StateOffer(super::StateOffer),
-        #[prost(message, tag = "16")]
-        StateWanted(super::StateWanted),
         #[prost(message, tag = "17")]
         FormatLevelSet(super::FormatLevelSet),
         #[prost(message, tag = "18")]
         FenceChange(super::FenceChange),
-        /// These two need format level 4.
+        /// These two are proposed only once the cluster has a format level.
         #[prost(message, tag = "19")]
         HistoryNamed(super::HistoryNamed),
         #[prost(message, tag = "20")]
@@ -138,24 +131,11 @@ pub struct MemberPlaceSet {
     #[prost(string, tag = "2")]
     pub place: ::prost::alloc::string::String,
 }
-/// Names the member whose state all members use, after their data was imported from etcd. The first such entry
-/// counts.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StateOffer {
-    #[prost(uint64, tag = "1")]
-    pub member: u64,
-}
 /// Raises the format level of the cluster. A member stops here if it does not support the level.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FormatLevelSet {
     #[prost(uint32, tag = "1")]
     pub level: u32,
-}
-/// An imported member asks the leader for the state that the cluster uses.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StateWanted {
-    #[prost(uint64, tag = "1")]
-    pub member: u64,
 }
 /// Replaces the cluster's fence, if it is still the expected one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -703,7 +683,7 @@ pub struct PeerHello {
     /// The highest `durable_index` that the sender has had from that directory.
     #[prost(uint64, tag = "12")]
     pub to_durable_index: u64,
-    /// As in MemberReport. Release 0.3.0 sends neither.
+    /// As in MemberReport.
     #[prost(fixed64, tag = "13")]
     pub origin: u64,
     #[prost(message, optional, tag = "14")]
@@ -1038,11 +1018,8 @@ pub struct DescribeRequest {
     /// 0 if the sender does not know its cluster yet.
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
-    /// A member to report on, usually the sender. It may be 0.
-    #[prost(uint64, tag = "2")]
-    pub subject_id: u64,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeResponse {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
@@ -1056,8 +1033,6 @@ pub struct DescribeResponse {
     pub version: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub cluster_version: ::prost::alloc::string::String,
-    #[prost(message, repeated, tag = "7")]
-    pub members: ::prost::alloc::vec::Vec<PeerMember>,
     /// The format level of the cluster, the highest one that this member supports, and that of its store. 0 means 1.
     #[prost(uint32, tag = "8")]
     pub cluster_level: u32,
@@ -1065,37 +1040,12 @@ pub struct DescribeResponse {
     pub supported_level: u32,
     #[prost(uint32, tag = "10")]
     pub store_level: u32,
-    /// Whether the subject of the request was removed.
-    #[prost(bool, tag = "12")]
-    pub is_subject_removed: bool,
-    /// The members that a rejoin has replaced. They have only their `id` and their `store_id`.
-    #[prost(message, repeated, tag = "13")]
-    pub replaced: ::prost::alloc::vec::Vec<PeerMember>,
     /// Whether this member's data is known to be damaged or wrong.
     #[prost(bool, tag = "14")]
     pub is_damaged: bool,
     /// Whether this member is about to stop for its rebuild.
     #[prost(bool, tag = "15")]
     pub is_leaving: bool,
-    /// A hash of this member's --initial-cluster-token.
-    #[prost(uint64, tag = "16")]
-    pub token_hash: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PeerMember {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(string, tag = "2")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(string, repeated, tag = "3")]
-    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(string, repeated, tag = "4")]
-    pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(bool, tag = "5")]
-    pub is_learner: bool,
-    /// 0 until the member has started for the first time.
-    #[prost(uint64, tag = "6")]
-    pub store_id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceHashRequest {
@@ -1108,16 +1058,13 @@ pub struct KeyspaceHashRequest {
     #[prost(bool, tag = "3")]
     pub of_compaction: bool,
 }
-/// Two hashes can only be compared if their compact revisions are equal and both are `exact`.
+/// Two hashes can only be compared if their compact revisions are equal.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceHashResponse {
     #[prost(uint32, tag = "1")]
     pub hash: u32,
     #[prost(int64, tag = "2")]
     pub compact_revision: i64,
-    /// The member has computed exactly the requested kind of hash. Releases up to 0.2.0 check it.
-    #[prost(bool, tag = "3")]
-    pub exact: bool,
     /// The member has applied everything that was committed, and its store has never reached this revision.
     #[prost(bool, tag = "4")]
     pub behind: bool,
@@ -1151,10 +1098,6 @@ pub struct RejoinRequest {
     /// call with UNAVAILABLE and with this id in the header `mainstay-store`.
     #[prost(uint64, tag = "4")]
     pub store_id: u64,
-    /// The data directory that the sender gives up, or 0. The cluster must know it. Only release 0.3.0
-    /// sends it, because later ones compare the histories before they ask.
-    #[prost(uint64, tag = "5")]
-    pub old_store_id: u64,
     /// Asks for a promotion if the sender takes the place of a learner that has never started.
     #[prost(bool, tag = "6")]
     pub wants_vote: bool,

@@ -58,7 +58,7 @@ change() { helm upgrade --install a "$chart" --reuse-values "$@" 2>&1; }
 certificates() { kubectl get secret a-{ca,peer-ca,server,peer,client-root} -o 'jsonpath={..data}'; }
 layout() { kubectl get statefulset/a configmap/a-members -o 'jsonpath={..spec.replicas} {..data}'; }
 
-# The chart of release 0.3.0 has left such a CA.
+# A chart that let Helm generate its keys has left such a CA.
 openssl ecparam -name prime256v1 -genkey -noout -out old.key
 openssl req -x509 -key old.key -subj /CN=a-ca -out old.crt
 kubectl create secret tls a-ca --cert old.crt --key old.key >/dev/null

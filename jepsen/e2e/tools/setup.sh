@@ -24,7 +24,7 @@ same "a mistake writes nothing" no "$([ -e "$files" ] || echo no)"
 mkdir -p other/m1
 like "other files are not overwritten" 'not from this command' "$(ctl setup --dir other m1=a)"
 ctl setup --dir other m2=a >/dev/null
-# Turn the file into one of release 0.3.0 after `setup --join`.
+# The file lacks a setting, and setup.json has an unknown field.
 sed -i '/^initial-cluster-state:/d; s/^join: false/join: true/' other/m2/mainstay.yaml
 sed -i 's/"token"/"join": true, &/' other/setup.json
 echo 'wal-dir: /w' >>other/m2/mainstay.yaml

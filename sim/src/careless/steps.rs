@@ -11,7 +11,6 @@ use mainstay_runtime::{Disk, OpenMode};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::machine::{backup, bootstrap_entries};
-use mainstay_types::FormatLevel;
 use mainstay_wal::WalOptions;
 use operator::{Action, Address, Pace, Part, Source, Step};
 
@@ -332,10 +331,9 @@ impl Operator {
             (0..self.size).map(|it| (name(it), vec![self.world.peer_url(&name(it))])).collect();
         let (cluster_id, _, entries) = bootstrap_entries(&members, &token).expect("the IDs differ");
         let id = bootstrap_member_id(&members[i].1, &token);
-        let member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
+        let member = NewMember { id, cluster_id, entries };
         let fill = |dir: &Path| {
-            let restored =
-                backup::restore(&image, dir, /* bump_revision */ 0, FormatLevel::NEWEST);
+            let restored = backup::restore(&image, dir, /* bump_revision */ 0);
             Ok::<_, BootError>(restored.expect("the backup is sound").storage)
         };
         // On a full disk, the operator makes just enough room.

@@ -14,7 +14,7 @@ use mainstay_store::cluster::{Change, Member as ClusterMember};
 use mainstay_store::codec::records;
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
-use mainstay_types::{ClusterId, FormatLevel, Index, LeaseId, LogPosition, NodeId, Term};
+use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
 use mainstay_wal::{self as wal, Mark, Wal, WalBatch, WalOptions, WalRecord};
 
 use crate::runtime::disk::{HostDisk, SimDisk};
@@ -258,7 +258,7 @@ impl<'a> Stage<'a> {
         let content = LogContent { mark: last, hard, entries: Vec::new() };
         (self.promise.synced, self.promise.next) = (content.clone(), content);
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
-        let new_member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
+        let new_member = NewMember { id, cluster_id, entries };
         stringify_error(datadir::create(
             &self.disk,
             &self.paths,

@@ -195,14 +195,14 @@ pub enum Op {
         /// The random id that the data directory got when it was created.
         store_id: u64,
     },
-    /// Records where a member's data directory lies. It needs format level 4.
+    /// Records where a member's data directory lies, once the cluster has a format level.
     MemberPlaceSet {
         member: NodeId,
         /// The paths and their volumes, in words for an operator.
         place: String,
     },
-    /// Names the history up to here, and the further entries of this leader. From format level 4,
-    /// it is each leader's first entry.
+    /// Names the history up to here, and the further entries of this leader. Once the cluster has a
+    /// format level, it is each leader's first entry.
     HistoryNamed {
         name: HistoryName,
     },
@@ -210,16 +210,6 @@ pub enum Op {
     /// and trims it before the member runs, so it is never applied while there are watchers.
     RevisionJump {
         revision: Revision,
-    },
-    /// Has no effect. It may be in a log from a migration with release 0.3.0.
-    StateOffer {
-        /// The member whose state is adopted.
-        member: NodeId,
-    },
-    /// Has no effect. It may be in a log from a migration with release 0.3.0.
-    StateWanted {
-        /// The member that asks.
-        member: NodeId,
     },
     /// Raises the format level of the cluster. It has no effect if the level is that high already.
     FormatLevelSet {

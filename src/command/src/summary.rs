@@ -105,10 +105,8 @@ impl Op {
             | Self::MemberPlaceSet { .. }
             | Self::HistoryNamed { .. }
             | Self::RevisionJump { .. }
-            | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
-            | Self::FenceChange(_)
-            | Self::StateWanted { .. } => "Unknown",
+            | Self::FenceChange(_) => "Unknown",
         }
     }
 
@@ -136,8 +134,6 @@ impl Op {
             Self::FormatLevelSet { level } => format!("format_level_set:<level:{level} >"),
             Self::FenceChange(_) => "fence_change".to_owned(),
             Self::Auth(_) => "auth".to_owned(),
-            Self::StateOffer { .. } => "state_offer".to_owned(),
-            Self::StateWanted { .. } => "state_wanted".to_owned(),
         }
     }
 }

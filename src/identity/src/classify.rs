@@ -236,7 +236,7 @@ fn as_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
     }
     if !is_fork {
         return match peer.history {
-            // Release 0.3.0 sends no history, so it cannot refute a fork.
+            // A peer whose history is unreadable cannot refute a fork.
             None if own.holds == Holds::Fork => SILENT,
             _ if peer.leader.is_some() || Some(peer.committed()) > last => {
                 (Peer::Ahead, String::new())

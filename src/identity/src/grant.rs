@@ -21,9 +21,6 @@ pub struct Application<'a> {
     pub seat: Option<&'a Seat>,
     /// The directory that the applicant is about to create.
     pub store: StoreId,
-    /// The directory that an applicant of release 0.3.0 gives up. That release does not compare
-    /// histories, so it leaves a weaker check to the leader.
-    pub old_store: Option<StoreId>,
     /// Whether `recover` has sent the applicant.
     pub is_ordered: bool,
     pub address: Address,
@@ -50,19 +47,12 @@ pub enum Grant {
 pub fn grant(leader: &Report, it: &Application<'_>) -> Grant {
     let is_own = |seat: &&Seat| it.is_ordered || seat.name == it.name || seat.name.is_empty();
     let seat = it.seat.filter(is_own);
-    let is_known = |store| {
-        seat.is_some_and(|seat| seat.store.is_none_or(|bound| bound == store))
-            || leader.replaced.iter().any(|(_, replaced)| *replaced == store)
-    };
     match seat {
         None if !it.is_ordered => {
             Grant::Never("the cluster has no member with this name and these peer URLs")
         }
         Some(seat) if seat.store == Some(it.store) && seat.is_learner => Grant::Repeat,
         Some(seat) if seat.store == Some(it.store) => Grant::Later("this store id has voted"),
-        _ if it.old_store.is_some_and(|store| !is_known(store)) => Grant::Never(
-            "the cluster does not know this data directory, so it may be the only copy",
-        ),
         // Without the next two checks, two clones of a member could evict each other forever.
         _ if it.address == Address::RunningMember => {
             Grant::Never("another process runs as this member at its peer URLs")

@@ -16,7 +16,7 @@ pub const SPANS_MAX: usize = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Span {
     pub first: LogPosition,
-    /// `None` below format level 4, or if the entry with the name is older than `first`.
+    /// `None` without a format level, or if the entry with the name is older than `first`.
     pub name: Option<HistoryName>,
     /// The value of [`History::writes`] at `first`. It is known for applied spans with a name.
     pub writes_before: Option<u64>,

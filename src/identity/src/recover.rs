@@ -74,7 +74,7 @@ pub enum NoPlan {
     Silence,
     #[error("the member at {0} is still reading or importing its data; try again later")]
     Starting(String),
-    #[error("the member at {0} runs etcd or release 0.3.0, which cannot take part")]
+    #[error("the member at {0} runs etcd or a release before 0.4.0, which cannot take part")]
     TooOld(String),
     #[error("the cluster has a quorum, and no member waits, so there is nothing to recover")]
     Healthy,

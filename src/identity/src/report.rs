@@ -61,7 +61,7 @@ pub struct Seat {
     pub has_served: bool,
     /// The data directory that the id is bound to.
     pub store: Option<StoreId>,
-    /// Where that directory lies. Empty if that is not known, as it is below format level 4.
+    /// Where that directory lies. Empty if that is not known, as it is without a format level.
     pub place: String,
 }
 
@@ -121,13 +121,15 @@ pub struct Report {
     /// Whether it has a leader and has finished any repair, including its promotion.
     pub is_settled: bool,
     pub is_etcd: bool,
+    /// Whether the member runs a release before 0.4.0. Nothing else is known about it then.
+    pub is_too_old: bool,
     pub leader: Option<NodeId>,
     pub seats: Vec<Seat>,
     /// The former ids and directories of the members that have rejoined.
     pub replaced: Vec<(NodeId, StoreId)>,
     /// All former ids, including those in `replaced`.
     pub removed: Vec<NodeId>,
-    /// `None` if the member runs etcd or release 0.3.0, or if nothing is readable.
+    /// `None` if the member runs etcd, or if nothing is readable.
     pub history: Option<History>,
     /// How far the WAL of each directory has been durable and committed.
     pub watermarks: Vec<(StoreId, Index)>,

@@ -157,6 +157,7 @@ impl Report {
             is_running: it.is_running,
             is_settled: it.is_settled,
             is_etcd: false,
+            is_too_old: false,
             leader: Some(NodeId(it.leader_id)).filter(|id| id.0 != 0),
             seats: it.seats.into_iter().map(seat).collect(),
             replaced: it.replaced.iter().map(|it| (NodeId(it.id), StoreId(it.store_id))).collect(),
@@ -171,37 +172,6 @@ impl Report {
             order: it.order.map(Into::into),
             obstacle: it.obstacle,
             witness: it.witness,
-        }
-    }
-
-    /// Makes a report from what a running member of release 0.3.0 says. `subject` is the member of
-    /// which the request has asked whether it was removed.
-    pub fn from_description(url: &str, it: wire::DescribeResponse, subject: NodeId) -> Self {
-        let seat = |it: wire::PeerMember| Seat {
-            id: NodeId(it.id),
-            name: it.name,
-            peer_urls: it.peer_urls,
-            is_learner: it.is_learner,
-            has_served: !it.client_urls.is_empty(),
-            store: StoreId::new(it.store_id),
-            place: String::new(),
-        };
-        let own = it.members.iter().find(|member| member.id == it.member_id);
-        Self {
-            url: url.to_owned(),
-            holds: Holds::Everything,
-            token: it.token_hash,
-            cluster: ClusterId(it.cluster_id),
-            member: NodeId(it.member_id),
-            store: own.and_then(|own| StoreId::new(own.store_id)),
-            is_running: true,
-            leader: Some(NodeId(it.leader_id)).filter(|id| id.0 != 0),
-            seats: it.members.into_iter().map(seat).collect(),
-            replaced: it.replaced.iter().map(|it| (NodeId(it.id), StoreId(it.store_id))).collect(),
-            removed: Vec::from_iter(it.is_subject_removed.then_some(subject)),
-            cluster_level: FormatLevel::new(it.cluster_level),
-            store_level: FormatLevel::new(it.store_level),
-            ..Self::default()
         }
     }
 }

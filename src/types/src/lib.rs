@@ -114,24 +114,17 @@ impl HistoryName {
     }
 }
 
-/// A generation of the formats that members store and send to each other. A release supports its
-/// own level and that of the previous release.
+/// A generation of the formats that members store and send to each other. A release supports the
+/// levels from [`FormatLevel::OLDEST`] to [`FormatLevel::NEWEST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FormatLevel(u32);
 
 impl FormatLevel {
-    /// The level of a new cluster until its log sets one. Release 0.3.0 has the same placeholder,
-    /// but there it also stands for the formats of release 0.1.0.
+    /// The level of a new cluster until its log sets one.
     pub const UNSET: Self = Self(1);
 
-    /// The lowest level that this release supports: that of release 0.3.0.
-    pub const OLDEST: Self = Self(3);
-
-    /// The level from which the log names its histories and records where directories lie.
-    pub const NAMED_HISTORIES: Self = Self(4);
-
-    /// The level from which stores keep the metadata of their rows outside of the compression.
-    pub const ROW_HEADS: Self = Self(4);
+    /// The lowest level that this release supports: that of release 0.4.0.
+    pub const OLDEST: Self = Self(4);
 
     /// The highest level that this release supports.
     pub const NEWEST: Self = Self(4);
@@ -144,6 +137,10 @@ impl FormatLevel {
     /// Returns the highest level that this release supports under a limit. 0 means no limit.
     pub fn newest_up_to(limit: u32) -> Self {
         if limit == 0 { Self::NEWEST } else { Self(limit).min(Self::NEWEST) }
+    }
+
+    pub fn is_set(self) -> bool {
+        self != Self::UNSET
     }
 
     pub const fn get(self) -> u32 {
@@ -164,9 +161,9 @@ impl fmt::Display for FormatLevel {
 }
 
 /// What an operator must do with data or a cluster below [`FormatLevel::OLDEST`].
-pub const UPGRADE_PATH: &str = "Upgrade through Mainstay 0.3.0: start all members with it, run \
-    its `mainstayctl upgrade finalize`, and wait until its `mainstayctl upgrade status` shows \
-    level 3 and no store that is converting. No data is lost";
+pub const UPGRADE_PATH: &str = "Upgrade through Mainstay 0.4.0: run all members with it, run \
+    `mainstayctl upgrade finalize`, and then start each member once more with 0.4.0. Or restore a \
+    backup into an empty directory";
 
 /// The highest compression ratio that the quota honours: data counts as at least its uncompressed
 /// size divided by this. Kubernetes objects reach a ratio of about 20.

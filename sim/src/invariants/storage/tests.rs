@@ -12,7 +12,7 @@ use mainstay_store::cluster::{Change, Member};
 use mainstay_store::codec::records;
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
-use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
+use mainstay_types::{LeaseId, NodeId, Term};
 use mainstay_wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
 
 use super::image::{DiskImage, Opened};
@@ -70,8 +70,7 @@ impl History {
         (18..22).for_each(|n| command(put(n, 0)));
         let stored = entries.len() - 4;
         let committed = entries.len() - 1;
-        let new_member =
-            NewMember { id, cluster_id, entries: initial_members, level: FormatLevel::NEWEST };
+        let new_member = NewMember { id, cluster_id, entries: initial_members };
         Self { new_member, entries, stored, committed }
     }
 

@@ -14,7 +14,6 @@ use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::machine::backup::restore;
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_types::FormatLevel;
 use mainstay_wal::WalOptions;
 
 use super::{Run, client, scratch, violation};
@@ -252,11 +251,9 @@ impl Source {
             let host = &world.slots[scene.at(name)].disk;
             let (disk, paths) = (host.boot(), DataDirPaths::new(&host.root().join("data"), None));
             let id = bootstrap_member_id(urls, &token);
-            let member =
-                NewMember { id, cluster_id, entries: entries.clone(), level: FormatLevel::NEWEST };
+            let member = NewMember { id, cluster_id, entries: entries.clone() };
             let fill = |dir: &Path| {
-                let restored =
-                    restore(&image, dir, /* bump_revision */ 0, FormatLevel::NEWEST);
+                let restored = restore(&image, dir, /* bump_revision */ 0);
                 Ok::<_, BootError>(restored.expect("the backup is sound").storage)
             };
             let held = datadir::take(&disk, &paths).map_err(violation)?;

@@ -159,8 +159,7 @@ impl PeerCalls for Forward {
         let transport = self.transport.clone();
         Box::pin(async move {
             let mut client = transport.client(member).ok_or("there is no connection")?;
-            let request =
-                wire::DescribeRequest { cluster_id: transport.cluster_id().0, subject_id: 0 };
+            let request = wire::DescribeRequest { cluster_id: transport.cluster_id().0 };
             let found = transport.call(client.describe(request)).await;
             let found = found.map_err(|status| status.message().to_owned())?;
             if found.member_id != member.0 {

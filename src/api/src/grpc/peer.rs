@@ -123,30 +123,15 @@ impl Peer for PeerApi {
         Ok(response)
     }
 
-    /// Reports this member's view of the cluster. `subject_id` names a member of which the caller
-    /// wants to know whether it was removed.
+    /// Reports this member's view of the cluster.
     async fn describe(
         &self,
         request: Request<wire::DescribeRequest>,
     ) -> Result<Response<wire::DescribeResponse>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        let subject = NodeId(request.subject_id);
         let (reader, state) = (self.local.reader(), self.local.status());
         let (membership, levels) = (reader.members(), Levels::of(&self.local));
-        let members = membership.members().map(|member| wire::PeerMember {
-            id: member.id.0,
-            name: member.name.clone(),
-            peer_urls: member.peer_urls.clone(),
-            client_urls: member.client_urls.clone(),
-            is_learner: member.learner,
-            store_id: membership.store_of(member.id).unwrap_or(0),
-        });
-        let replaced = membership.replaced().map(|(id, store_id)| wire::PeerMember {
-            id: id.0,
-            store_id,
-            ..Default::default()
-        });
         Ok(Response::new(wire::DescribeResponse {
             cluster_id: self.local.cluster_id().0,
             member_id: self.local.id().0,
@@ -154,13 +139,9 @@ impl Peer for PeerApi {
             applied_index: state.applied.index.0,
             version: ETCD_VERSION.to_owned(),
             cluster_version: membership.version().map(|v| v.to_string()).unwrap_or_default(),
-            members: members.collect(),
             cluster_level: membership.level().get(),
             supported_level: levels.supported.get(),
             store_level: levels.store.get(),
-            is_subject_removed: membership.is_removed(subject),
-            replaced: replaced.collect(),
-            token_hash: self.local.limits().token_hash,
             is_damaged: self.local.is_damaged(),
             is_leaving: self.local.repairs().is_leaving.load(Ordering::SeqCst),
         }))
@@ -184,7 +165,6 @@ impl Peer for PeerApi {
         Ok(Response::new(wire::KeyspaceHashResponse {
             hash: hash.unwrap_or(0),
             compact_revision,
-            exact: true,
             behind: hash.is_none(),
             is_independent,
         }))

@@ -40,7 +40,6 @@ pub(super) async fn replace(
         name: &request.name,
         seat,
         store: StoreId(request.store_id),
-        old_store: StoreId::new(request.old_store_id),
         is_ordered: request.is_ordered,
         address,
         is_heard: seat.is_some_and(|it| is_connected(it.id)),
@@ -75,7 +74,7 @@ pub(super) async fn replace(
 /// rejects the call, with its new store id in a header.
 async fn call_back(local: &LocalMember, request: &RejoinRequest) -> Address {
     for url in &request.peer_urls {
-        match describe(local.runtime(), url, local.repairs().tls.as_ref(), None).await {
+        match describe(local.runtime(), url, local.repairs().tls.as_ref()).await {
             Ok(_) => return Address::RunningMember,
             Err(status)
                 if status.metadata().get(STORE_HEADER) == Some(&request.store_id.into()) =>

@@ -25,6 +25,7 @@ use mainstay_raft::Envelope;
 use mainstay_runtime::{Executor, Instant, timeout};
 use mainstay_store::cluster::level;
 use mainstay_store::codec::chunks::decode_chunk;
+use mainstay_store::machine::MachineError;
 use mainstay_store::machine::snapshot::{Chunk, ReceiveError};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
@@ -248,8 +249,10 @@ impl Arrival {
             self.set_message(message);
         }
         let local = &self.target.local;
+        // A level that is too old shows only in the received tables, because release 0.4.0 also
+        // names such a level in the header while its cluster has none.
         if let Chunk::Header(header) = &chunk
-            && let Err(error) = level::check(header.level, local.limits().supported_level)
+            && let Err(error) = level::check_not_newer(header.level, local.limits().supported_level)
         {
             self.unreadable(&error);
             return Err(Status::failed_precondition(error.to_string()));
@@ -279,6 +282,11 @@ impl Arrival {
     async fn reject(&mut self, error: IncomingError) -> Status {
         match error {
             IncomingError::Receive(ReceiveError::Format(_) | ReceiveError::Table(_)) => {
+                self.unreadable(&error)
+            }
+            IncomingError::Receive(ReceiveError::Machine(ref cause))
+                if matches!(**cause, MachineError::Level(_)) =>
+            {
                 self.unreadable(&error)
             }
             IncomingError::NoSpace(free) => {

@@ -70,14 +70,14 @@ pub(crate) fn level_flag() -> clap::Arg {
     .default_value("0")
 }
 
-/// Returns the format level of a new store according to [`level_flag`].
-pub(crate) fn level(matches: &ArgMatches) -> Outcome<FormatLevel> {
-    let limit = u32::try_from(matches.number("format-level-max"));
-    let level = limit.ok().map(FormatLevel::newest_up_to).filter(|it| *it >= FormatLevel::OLDEST);
+/// Checks that [`level_flag`] permits the format level of a new store.
+fn check_level(matches: &ArgMatches) -> Outcome {
     let oldest = FormatLevel::OLDEST;
-    level.ok_or_else(|| {
-        Failure::bad_args(format!("--format-level-max must be 0, or at least {oldest}"))
-    })
+    let limit = u32::try_from(matches.number("format-level-max"));
+    if limit.is_ok_and(|limit| FormatLevel::newest_up_to(limit) >= oldest) {
+        return Ok(());
+    }
+    Err(Failure::bad_args(format!("--format-level-max must be 0, or at least {oldest}")))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +95,6 @@ pub(crate) type Overrides = BTreeMap<&'static str, String>;
 /// A planned restore. Its flags are validated, and its target directories were found usable.
 pub(crate) struct Restore {
     config: Config,
-    level: FormatLevel,
     /// `--bump-revision`, or `None` if the restore chooses.
     requested_bump: Option<u64>,
     /// Identifies the restored data; see [`Restore::tied_to`].
@@ -129,9 +128,9 @@ impl Restore {
             return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
         }
         let config = member_config(matches, overrides)?;
-        let level = level(matches)?.min(config.supported_level());
+        check_level(matches)?;
         // The token is not final yet, but mistakes in the list of members should show now.
-        new_member(&config, level)?;
+        new_member(&config)?;
         let (disk, wal_dir, replaces) =
             (&*runtime.disk(), config.wal_dir.as_deref(), matches.flag("replace"));
         let paths = DataDirPaths::new(&config.data_dir, wal_dir);
@@ -143,7 +142,6 @@ impl Restore {
         })?;
         Ok(Self {
             config,
-            level,
             requested_bump,
             digest: None,
             seen: None,
@@ -224,11 +222,11 @@ impl Restore {
             if self.is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
         let old_lock = if self.replaces { lock_old(&*runtime.disk(), &paths)? } else { None };
         let bump_revision = self.choose_bump(runtime, image)?;
-        let Self { mut config, level, digest, fork_note, .. } = self;
+        let Self { mut config, digest, fork_note, .. } = self;
         if let Some(digest) = digest {
             config.initial_cluster_token += &format!("-{digest}-{bump_revision}");
         }
-        let member = new_member(&config, level)?;
+        let member = new_member(&config)?;
         if let Some(_lock) = old_lock {
             move_aside(runtime, &paths, &mut unfinished.hold())?;
         }
@@ -307,7 +305,6 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
             .map_or(matches.string(flag), String::as_str);
         (!value.is_empty()).then(|| format!("--{flag}={value}"))
     }))?;
-    config.format_level_max = file.map_or(0, |file| file.format_level_max);
     if config.initial_cluster_follows {
         // `--initial-cluster` has its default value, which the server's parser replaces with the
         // member's own name and URLs. etcdutl does not, so undo that.
@@ -320,14 +317,14 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
 
 /// Computes the member id, the cluster id and the bootstrap log entries, as a server with the same
 /// settings would.
-fn new_member(config: &Config, level: FormatLevel) -> Outcome<NewMember> {
+fn new_member(config: &Config) -> Outcome<NewMember> {
     let named: Vec<(String, Vec<String>)> =
         config.initial_cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect();
     let own = config.initial_self().expect("the check found this member among the initial members");
     let id = bootstrap_member_id(&texts(own), &config.initial_cluster_token);
     let (cluster_id, _, entries) =
         bootstrap_entries(&named, &config.initial_cluster_token).map_err(failed)?;
-    Ok(NewMember { id, cluster_id, entries, level })
+    Ok(NewMember { id, cluster_id, entries })
 }
 
 /// Checks that the restore would overwrite no data. `data_dir` and `wal_dir` may already exist,
@@ -447,7 +444,7 @@ fn make(
         let (mut hashed, mut restored) = (Ok(()), None);
         let mut jobs: [&mut (dyn FnMut() + Send); 2] =
             [&mut || hashed = if checks_hash { image.check_hash() } else { Ok(()) }, &mut || {
-                restored = Some(restore(image, dir, bump_revision, member.level))
+                restored = Some(restore(image, dir, bump_revision))
             }];
         mainstay_runtime::parallel::for_each(&mut jobs, |job| job());
         let restored = hashed.map_err(Into::into).and(restored.expect("it has run"));

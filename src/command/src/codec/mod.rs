@@ -245,10 +245,8 @@ impl Op {
             | Self::MemberPlaceSet { .. }
             | Self::HistoryNamed { .. }
             | Self::RevisionJump { .. }
-            | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
-            | Self::FenceChange(_)
-            | Self::StateWanted { .. } => {
+            | Self::FenceChange(_) => {
                 let command = self.to_extension();
                 let command_number = command_number(&command);
                 request.mainstay = Some(internal::Extension {
@@ -297,12 +295,6 @@ impl Op {
             Self::RevisionJump { revision } => Ours::RevisionJump(revision.0),
             Self::HistoryNamed { name } => {
                 Ours::HistoryNamed(internal::HistoryNamed { name: name.0 })
-            }
-            Self::StateOffer { member } => {
-                Ours::StateOffer(internal::StateOffer { member: member.0 })
-            }
-            Self::StateWanted { member } => {
-                Ours::StateWanted(internal::StateWanted { member: member.0 })
             }
             Self::FormatLevelSet { level } => {
                 Ours::FormatLevelSet(internal::FormatLevelSet { level: level.get() })
@@ -409,8 +401,6 @@ impl Op {
                 Self::FormatLevelSet { level: FormatLevel::new(set.level) }
             }
             Ours::FenceChange(change) => Self::FenceChange(change),
-            Ours::StateOffer(offer) => Self::StateOffer { member: NodeId(offer.member) },
-            Ours::StateWanted(wanted) => Self::StateWanted { member: NodeId(wanted.member) },
         }
     }
 }
@@ -423,8 +413,6 @@ fn command_number(command: &extension::Command) -> u32 {
         Ours::LeaseRevokeIf(_) => 10,
         Ours::LeaseCheckpointIf(_) => 11,
         Ours::MemberStoreSet(_) => 14,
-        Ours::StateOffer(_) => 15,
-        Ours::StateWanted(_) => 16,
         Ours::FormatLevelSet(_) => 17,
         Ours::FenceChange(_) => 18,
         Ours::HistoryNamed(_) => 19,

@@ -175,7 +175,6 @@ fn op() -> impl Strategy<Value = Op> {
         }),
         (any::<u64>(), any::<u64>())
             .prop_map(|(member, store_id)| Op::MemberStoreSet { member: NodeId(member), store_id }),
-        any::<u64>().prop_map(|member| Op::StateOffer { member: NodeId(member) }),
         (any::<u64>(), ".{0,20}")
             .prop_map(|(member, place)| Op::MemberPlaceSet { member: NodeId(member), place }),
         any::<u64>().prop_map(|name| Op::HistoryNamed { name: name.into() }),
@@ -183,7 +182,6 @@ fn op() -> impl Strategy<Value = Op> {
         any::<u32>().prop_map(|level| Op::FormatLevelSet {
             level: mainstay_types::FormatLevel::new(level)
         }),
-        any::<u64>().prop_map(|member| Op::StateWanted { member: NodeId(member) }),
     ]
 }
 

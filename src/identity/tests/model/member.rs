@@ -192,7 +192,6 @@ impl World {
             name: &own.name,
             seat,
             store: StoreId(granted.draw(host)),
-            old_store: None,
             is_ordered: own.order.is_some(),
             address: match listener {
                 _ if listener == host => Address::Applicant,

@@ -19,11 +19,6 @@ pub struct Limits {
     pub request_bytes_max: usize,
     pub txn_ops_max: usize,
     pub supported_level: FormatLevel,
-    /// The format level at which this member was created. It is a lower bound for the store's
-    /// level, because the store's format does not reveal every level.
-    pub first_level: FormatLevel,
-    /// A hash of `--initial-cluster-token`.
-    pub token_hash: u64,
     pub learners_max: u32,
     /// Whether this member serves all requests while it is a learner.
     pub read_replica: bool,

@@ -31,7 +31,7 @@ pub struct MemberLevels {
 
 impl Levels {
     pub fn of(local: &LocalMember) -> Self {
-        let store = local.reader().members().level().max(local.limits().first_level);
+        let store = local.reader().members().level().max(FormatLevel::OLDEST);
         Self { supported: local.limits().supported_level, store }
     }
 }
@@ -83,5 +83,43 @@ impl UpgradeStatus {
         } else {
             Err(ServeError::NotUpgraded(target, obstacles.join(", ")))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a cluster of level 4 whose members support these levels. `None` is a silent member.
+    fn cluster(supported: [Option<u32>; 2]) -> UpgradeStatus {
+        let level = FormatLevel::new(4);
+        let member = |(id, supported): (u64, Option<u32>)| {
+            let levels =
+                supported.map(|it| Levels { supported: FormatLevel::new(it), store: level });
+            MemberLevels {
+                id: NodeId(id),
+                name: format!("m{id}"),
+                release: None,
+                levels: levels.ok_or_else(|| "timeout".to_owned()),
+            }
+        };
+        UpgradeStatus { level, members: (1..).zip(supported).map(member).collect() }
+    }
+
+    #[test]
+    fn the_level_rises_only_if_all_members_support_it() {
+        assert_eq!(cluster([Some(5), Some(5)]).target(), Ok(FormatLevel::new(5)));
+        for (other, why) in
+            [(Some(4), "supports only level 4"), (None, "has not responded (timeout)")]
+        {
+            let obstacle = format!("member \"m2\" (2) {why}");
+            let expected = ServeError::NotUpgraded(FormatLevel::new(5), obstacle);
+            assert_eq!(cluster([Some(5), other]).target(), Err(expected));
+        }
+    }
+
+    #[test]
+    fn a_silent_member_is_no_obstacle_if_there_is_nothing_to_finalize() {
+        assert_eq!(cluster([Some(4), None]).target(), Ok(FormatLevel::new(4)));
     }
 }

@@ -1,7 +1,6 @@
 //! Raises a new cluster to the format level of its first stores.
 //!
-//! A new cluster creates its stores at the newest level, so that a large restore needs no
-//! conversion. Its log must still begin without a level, because the initial members may run
+//! The log of a new cluster must begin without a level, because the initial members may run
 //! different releases. If most members were created at one level, they propose it as soon as all
 //! members support it.
 
@@ -64,8 +63,8 @@ fn is_new(status: &UpgradeStatus, level: FormatLevel) -> bool {
 /// Returns the format level of this member's store, unless the cluster has a level already. From
 /// then on, only the operator may raise it, because that ends the chance of a rollback.
 fn due(local: &LocalMember) -> Option<FormatLevel> {
-    let is_unset = local.reader().members().level() == FormatLevel::UNSET;
-    Some(Levels::of(local).store).filter(|store| is_unset && *store > FormatLevel::UNSET)
+    let is_set = local.reader().members().level().is_set();
+    if is_set { None } else { Some(Levels::of(local).store) }
 }
 
 #[cfg(test)]
@@ -75,16 +74,17 @@ mod tests {
 
     #[test]
     fn a_late_founder_does_not_finalize_an_upgrade() {
+        let newer = FormatLevel::new(5);
         let member = |store| MemberLevels {
             id: NodeId(1),
             name: String::new(),
             release: None,
-            levels: Ok(Levels { supported: FormatLevel::NEWEST, store: FormatLevel::new(store) }),
+            levels: Ok(Levels { supported: newer, store: FormatLevel::new(store) }),
         };
-        for (stores, expected) in [([3, 3, 4], false), ([3, 4, 4], true)] {
+        for (stores, expected) in [([4, 4, 5], false), ([4, 5, 5], true)] {
             let status =
                 UpgradeStatus { level: FormatLevel::UNSET, members: stores.map(member).into() };
-            assert_eq!(is_new(&status, FormatLevel::NEWEST), expected, "{stores:?}");
+            assert_eq!(is_new(&status, newer), expected, "{stores:?}");
         }
     }
 }

@@ -10,7 +10,7 @@ use mainstay_command::Op;
 use mainstay_identity::{Clock, Holds, Report, Settings, Step, decide};
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::report::of_state;
-use mainstay_types::{FormatLevel, Index, NodeId};
+use mainstay_types::{Index, NodeId};
 
 use super::Periodic;
 use crate::frontend::{Levels, LocalMember};
@@ -143,13 +143,13 @@ pub async fn check(mut member: Periodic, settings: Settings) {
     }
 }
 
-/// Tells the cluster where this member's data lies, if the format level allows that. Returns `true`
-/// if the cluster knows it now.
+/// Tells the cluster where this member's data lies, once it has a format level. Returns `true` if
+/// the cluster knows it now.
 pub async fn publish_place(local: &LocalMember) -> bool {
     let (members, member, place) =
         (local.reader().members(), local.id(), local.repairs().report().place);
     members.place_of(member) == place
-        || (members.level() >= FormatLevel::NAMED_HISTORIES
+        || (members.level().is_set()
             && local.propose(Op::MemberPlaceSet { member, place }).await.is_ok())
 }
 

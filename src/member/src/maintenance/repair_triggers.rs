@@ -103,8 +103,7 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
 /// Asks a member about itself, at each of its URLs until it responds.
 async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
     for url in &member.peer_urls {
-        if let Ok(found) = describe(local.runtime(), url, local.repairs().tls.as_ref(), None).await
-        {
+        if let Ok(found) = describe(local.runtime(), url, local.repairs().tls.as_ref()).await {
             return Some(found).filter(|found| found.member_id == member.id.0);
         }
     }

@@ -88,7 +88,7 @@ pub struct Hello {
     pub store_id: u64,
     /// The number of starts of the sender.
     pub boot: u64,
-    /// `Report::origin` of the sender. Release 0.3.0 sends neither this nor the history.
+    /// `Report::origin` of the sender.
     pub origin: Option<HistoryName>,
     pub history: Option<History>,
 }

@@ -63,18 +63,19 @@ mod tests {
     #[test]
     fn each_side_must_have_the_version_that_the_other_needs() {
         for (version, least, supported, cluster, works) in [
-            ("3.7.3", "3.7.0", 4, 1, true),
-            ("3.7.2", "3.7.0", 4, 1, false),
-            ("3.7.3", "3.7.3", 4, 3, true),
-            ("3.7.3", "3.7.3", 4, 4, false),
+            ("3.7.4", "3.7.0", 5, 1, true),
+            ("3.7.3", "3.7.0", 4, 1, false),
+            ("3.7.4", "3.7.4", 5, 4, true),
+            ("3.7.4", "3.7.4", 5, 5, false),
+            ("3.7.5", "3.7.4", 5, 5, true),
+            ("3.7.5", "3.7.5", 5, 4, true),
+            ("3.7.5", "3.7.5", 4, 4, false),
             ("3.7.4", "3.7.3", 4, 4, true),
-            ("3.7.4", "3.7.4", 4, 3, true),
-            ("3.7.4", "3.7.4", 3, 3, false),
-            ("3.10.0", "3.7.3", 3, 3, true),
-            ("3.10.0", "3.10.0", 3, 3, false),
-            ("3.6.9", "3.6.0", 3, 3, false),
-            ("4", "3.7.0", 3, 3, false),
-            ("3.7.3", "", 3, 3, false),
+            ("3.10.0", "3.7.4", 4, 4, true),
+            ("3.10.0", "3.10.0", 4, 4, false),
+            ("3.6.9", "3.6.0", 4, 4, false),
+            ("4", "3.7.0", 4, 4, false),
+            ("3.7.4", "", 4, 4, false),
         ] {
             let (version, min_version) = (version.to_owned(), least.to_owned());
             let hello = PeerHello { version, min_version, ..PeerHello::default() };

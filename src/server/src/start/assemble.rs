@@ -22,7 +22,6 @@ use mainstay_member::transport::grpc::Silence;
 use mainstay_member::transport::{Hello, Inbox, Transport};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
-use mainstay_store::cluster::identity::token_hash;
 use mainstay_store::datadir::{self, Booted};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
@@ -124,8 +123,6 @@ pub(super) fn assemble(
         request_bytes_max: config.max_request_bytes,
         txn_ops_max: config.max_txn_ops,
         supported_level: config.supported_level(),
-        token_hash: token_hash(&config.initial_cluster_token),
-        first_level: datadir::first_level(&*runtime.disk(), paths).min(config.supported_level()),
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         read_replica: config.read_replica,
         strict_reconfig: config.strict_reconfig_check,

@@ -11,7 +11,7 @@ use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, rebuild, replay, report};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
-use mainstay_types::HistoryName;
+use mainstay_types::{FormatLevel, HistoryName};
 use tracing::{info, warn};
 
 use super::StartError;
@@ -100,8 +100,7 @@ impl Recovery<'_> {
         }
         // Ignore errors, because a member must be able to start on a full disk.
         let _ = datadir::claim_log(disk, paths, holds.keeps_promises());
-        let first_level = datadir::first_level(disk, paths).min(self.config.supported_level());
-        let store_level = report.cluster_level.max(first_level);
+        let store_level = report.cluster_level.max(FormatLevel::OLDEST);
         if holds == Holds::OldCopy && !rebuild::is_requested(disk, paths) {
             *offer = report
                 .history

@@ -15,11 +15,11 @@ use mainstay_proto::internal::RejoinRequest;
 use mainstay_runtime::timeout;
 use mainstay_storage::generations;
 use mainstay_store::cluster::identity::bootstrap_member_id;
-use mainstay_store::cluster::level;
+use mainstay_store::cluster::level::{self, UnsupportedLevel};
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::{self, BootError, NewMember, rebuild, replay, report};
 use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
-use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId, UPGRADE_PATH};
+use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
 use tracing::{info, warn};
 
@@ -68,14 +68,11 @@ impl Recovery<'_> {
         }
         let (cluster_id, _, entries) =
             bootstrap_entries(&self.initial, token).map_err(StartError::Bootstrap)?;
-        // NB: Adopt the peer's format level. The cluster may have begun with an older release, and
-        // a store of a higher level would prevent a rollback.
-        let level = match peer {
-            Some(peer) => initial_level(FormatLevel::UNSET, peer.store_level, config)?,
-            None => config.supported_level(),
-        };
+        if let Some(peer) = peer {
+            check_level(peer, config)?;
+        }
         self.reserve_store(None).await?;
-        self.create(&NewMember { id, cluster_id, entries, level }, own, None, None).await
+        self.create(&NewMember { id, cluster_id, entries }, own, None, None).await
     }
 
     /// Creates an empty cluster of only this member, which the others then rejoin.
@@ -90,16 +87,16 @@ impl Recovery<'_> {
             bootstrap_entries(&[(self.config.name.clone(), urls)], &token)
                 .map_err(StartError::Bootstrap)?;
         self.reserve_store(None).await?;
-        let member = NewMember { id, cluster_id, entries, level: self.config.supported_level() };
+        let member = NewMember { id, cluster_id, entries };
         self.create(&member, own, None, Some(origin)).await
     }
 
     /// Creates a member with the unused id that `peer` lists for it.
     pub(super) async fn join(&mut self, own: &Report, peer: &Report) -> Result<(), Obstacle> {
         let id = peer.seat_at(&own.peer_urls).expect("the peer has a vacancy").id;
-        let level = initial_level(peer.cluster_level, peer.store_level, self.config)?;
+        check_level(peer, self.config)?;
         self.reserve_store(None).await?;
-        let member = NewMember { id, cluster_id: peer.cluster, entries: Vec::new(), level };
+        let member = NewMember { id, cluster_id: peer.cluster, entries: Vec::new() };
         self.create(&member, own, Some(peer), peer.origin).await
     }
 
@@ -111,7 +108,7 @@ impl Recovery<'_> {
         leader: &Report,
         cause: Option<&str>,
     ) -> Result<(), Obstacle> {
-        let level = initial_level(leader.cluster_level, leader.store_level, self.config)?;
+        check_level(leader, self.config)?;
         let seat = leader.seat_at(&own.peer_urls);
         let store = self.reserve_store(Some(leader)).await?;
         let is_promoted =
@@ -121,7 +118,6 @@ impl Recovery<'_> {
             name: self.config.name.clone(),
             peer_urls: seat.map_or_else(|| self.own_urls(), |it| it.peer_urls.clone()),
             store_id: store.0,
-            old_store_id: 0,
             wants_vote: is_promoted && !self.config.read_replica,
             is_ordered: own.order.is_some(),
         };
@@ -138,7 +134,7 @@ impl Recovery<'_> {
         self.repairs
             .update(|it| (it.unfinished, it.reason) = (Some(Repair::Rejoin), reason))
             .await?;
-        let member = NewMember { id, cluster_id: leader.cluster, entries: Vec::new(), level };
+        let member = NewMember { id, cluster_id: leader.cluster, entries: Vec::new() };
         self.create(&member, own, Some(leader), leader.origin).await
     }
 
@@ -208,9 +204,7 @@ impl Recovery<'_> {
             return Ok((dir, copy));
         };
         self.runtime.disk().remove_dir_all(&dir)?;
-        // Release 0.3.0 reports no history, so the next decision would be the same.
-        let kind = if peer.history.is_some() { Obstacle::Temporary } else { Obstacle::Permanent };
-        Err(kind(obstacle.to_owned()))
+        Err(Obstacle::Temporary(obstacle.to_owned()))
     }
 
     /// Quarantines the files that `own` describes, and writes those of `member`. The old files may
@@ -289,22 +283,13 @@ impl Recovery<'_> {
     }
 }
 
-/// Returns the format level at which to create a member, from the levels that a peer reports for
-/// the `cluster` and for its own `store`. The latter counts only in a new cluster.
-///
-/// # Errors
-/// If this release does not support that level.
-fn initial_level(
-    cluster: FormatLevel,
-    store: FormatLevel,
-    config: &Config,
-) -> Result<FormatLevel, StartError> {
-    let supported = config.supported_level();
-    let level = if cluster == FormatLevel::UNSET { store.min(supported) } else { cluster };
-    if level < FormatLevel::OLDEST {
-        let text = format!("the cluster still has format level {level}. {UPGRADE_PATH}");
-        return Err(StartError::Bootstrap(text));
-    }
-    level::check(level, supported).map_err(|it| StartError::Bootstrap(it.to_string()))?;
-    Ok(level)
+/// Checks that this member supports the format level of the cluster of `peer`.
+fn check_level(peer: &Report, config: &Config) -> Result<(), StartError> {
+    // A cluster that has no level yet will get that of its stores.
+    let checked = if peer.store_level < FormatLevel::OLDEST {
+        Err(UnsupportedLevel::TooOld(peer.store_level))
+    } else {
+        level::check(peer.cluster_level, config.supported_level())
+    };
+    checked.map_err(|error| StartError::Bootstrap(error.to_string()))
 }

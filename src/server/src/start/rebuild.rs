@@ -77,7 +77,7 @@ impl Recovery<'_> {
         };
         let (dir, copied) = (storage.dir(), terms::stored(&storage));
         storage.close().wait();
-        // Release 0.3.0 does not report its history, so only its copy can reveal a fork.
+        // The source may have been rolled back since its report, so compare the copy too.
         if own.history.as_ref().is_some_and(|it| matches!(it.compare(&copied), Forked { .. })) {
             disk.remove_dir_all(&dir)?;
             let text = "the copy of a peer lacks entries that this member has committed";

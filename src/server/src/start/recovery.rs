@@ -190,6 +190,7 @@ impl<'a> Recovery<'a> {
             // The peers have just been asked, so a new member need not ask them again.
             let is_just_made = self.settings.is_new && own.holds == Holds::Everything;
             let peers = if is_just_made { Peers::default() } else { self.survey(&own).await };
+            peers.check_releases(&own)?;
             // An order may have arrived during the survey.
             let own = self.publish(&found);
             self.settings.may_catch_up =

@@ -11,9 +11,10 @@ use mainstay_member::transport::grpc::{REDIAL_MAX, REDIAL_MIN, survey, target};
 use mainstay_net::fetch;
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::Member;
-use mainstay_types::ClusterId;
+use mainstay_types::{ClusterId, UPGRADE_PATH};
 use tonic::Code;
 
+use super::StartError;
 use super::recovery::Recovery;
 
 /// The default of `--initial-advertise-peer-urls`.
@@ -38,6 +39,18 @@ pub(super) struct Peers {
 }
 
 impl Peers {
+    /// Fails if `own` is blank and a peer is too old to report. That peer may know that this member
+    /// has had data, so it must neither bootstrap nor join.
+    pub(super) fn check_releases(&self, own: &Report) -> Result<(), StartError> {
+        match self.reports.iter().find(|it| it.is_too_old) {
+            Some(peer) if own.holds.is_blank() => Err(StartError::Bootstrap(format!(
+                "the member at {} runs a release that is too old. {UPGRADE_PATH}",
+                peer.url
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Adds a later round. What a peer has revealed stays, even if it has restarted since.
     fn update(&mut self, mut later: Self) {
         self.reports.retain(|it| it.holds != Holds::Unknown);

@@ -321,9 +321,7 @@ impl Auth {
             | Op::MemberStoreSet { .. }
             | Op::MemberPlaceSet { .. }
             | Op::HistoryNamed { .. }
-            | Op::RevisionJump { .. }
-            | Op::StateOffer { .. }
-            | Op::StateWanted { .. } => Ok(()),
+            | Op::RevisionJump { .. } => Ok(()),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Simple tokens, which are random letters that stand for a user.
 //!
-//! A token has the form `m.letters.index`. Release 0.2.0 omitted the `m.`. The index is
+//! A token has the form `m.letters.index`. One from etcd lacks the `m.`. The index is
 //! that of the log entry that created the token. Every member learns the token from that entry, so
 //! a client may use it on any member. A member that has not applied the entry yet waits for it.
 //!

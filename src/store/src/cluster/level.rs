@@ -12,26 +12,38 @@
 //!   stops instead.
 //! - No backup and no hash depends on a level.
 //!
-//! | level | first release | change |
-//! |---|---|---|
-//! | 3 | 0.3.0 | the oldest level that this release supports |
-//! | 4 | 0.4.0 | leaders name their histories (`machine/terms.rs`); rows for the places of members and for replaced ids; the files are in `member/wal` and `member/snap` (`datadir/layout.rs`); blocks of rows have heads (`storage/src/packed/heads.rs`); the indexes are sorted runs of key blocks (`storage/src/packed/runs.rs`) |
+//! The only level so far is 4, that of release 0.4.0.
+//!
+//! A new cluster has no level until all its members have run (`maintenance/first_level.rs`). Until
+//! then, it records no terms, names no histories, and remembers neither places nor the successors
+//! of replaced ids. NB: Release 0.4.0 applies entries by the same rule, so changing it needs a new
+//! level.
 
-use mainstay_types::FormatLevel;
+use mainstay_types::{FormatLevel, UPGRADE_PATH};
 
-/// The error for a format level that is newer than this member supports.
+/// The error for a format level that this member does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the cluster has format level {level}, and this member supports only level {supported}. Start \
-     it with a release of Mainstay that supports level {level}, and without a lower \
-     --format-level-max. Its data is intact"
-)]
-pub struct UnsupportedLevel {
-    level: FormatLevel,
-    supported: FormatLevel,
+pub enum UnsupportedLevel {
+    #[error("the cluster still has format level {0}. {UPGRADE_PATH}")]
+    TooOld(FormatLevel),
+    #[error(
+        "the cluster has format level {level}, and this member supports only level {supported}. \
+         Start it with a release of Mainstay that supports level {level}, and without a lower \
+         --format-level-max. Its data is intact"
+    )]
+    TooNew { level: FormatLevel, supported: FormatLevel },
 }
 
-/// Checks that the cluster's `level` is at most `supported`.
+/// Checks that the cluster's `level` is not set yet, or lies between [`FormatLevel::OLDEST`] and
+/// `supported`.
 pub fn check(level: FormatLevel, supported: FormatLevel) -> Result<(), UnsupportedLevel> {
-    if level <= supported { Ok(()) } else { Err(UnsupportedLevel { level, supported }) }
+    if level.is_set() && level < FormatLevel::OLDEST {
+        return Err(UnsupportedLevel::TooOld(level));
+    }
+    check_not_newer(level, supported)
+}
+
+/// Like [`check`], for a `level` that the cluster may have left behind already.
+pub fn check_not_newer(level: FormatLevel, supported: FormatLevel) -> Result<(), UnsupportedLevel> {
+    if level <= supported { Ok(()) } else { Err(UnsupportedLevel::TooNew { level, supported }) }
 }

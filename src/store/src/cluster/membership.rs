@@ -54,7 +54,7 @@ pub struct Membership {
     stores: BTreeMap<NodeId, u64>,
     /// The learners that have replaced voters or joined with `--join`. The leader promotes them.
     rejoining: BTreeSet<NodeId>,
-    /// The id that took the place of each replaced one. It is recorded from format level 4 on.
+    /// The id that took the place of each replaced one. It is recorded once `level` is set.
     successors: BTreeMap<NodeId, NodeId>,
     /// Where each member's data directory lies. A member that rejoins inherits its place.
     places: BTreeMap<NodeId, String>,
@@ -313,7 +313,7 @@ impl Membership {
                 let was_rejoining = self.rejoining.contains(old);
                 let place = self.place_of(*old).to_owned();
                 let member = self.remove(*old, writes);
-                if self.level >= FormatLevel::new(4) {
+                if self.level.is_set() {
                     self.successors.insert(*old, id);
                     let key = [ROW_SUCCESSOR, &hex(*old)].concat();
                     writes.push(Write::put(Table::Cluster, key, hex(id)));

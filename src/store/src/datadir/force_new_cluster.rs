@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Disk;
-use mainstay_types::{FormatLevel, NodeId, Revision, StoreId};
+use mainstay_types::{NodeId, Revision, StoreId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
 
@@ -25,7 +25,7 @@ use crate::codec::records;
 use crate::machine::{ApplyError, Machine, conf_change, terms};
 
 /// How many terms [`lead`] skips. Members that it has left behind may elect leaders of their own,
-/// and below format level 4, only different terms reveal that fork.
+/// and without a format level, only different terms reveal that fork.
 const SKIPPED_TERMS: u64 = 1_000;
 
 /// Removes all other members. Does nothing if the member is alone already, or if it is not a member
@@ -88,7 +88,7 @@ pub fn lead(
         booted.machine.try_apply(&entry)?;
     }
     flush(&booted.machine)?;
-    // Neither a running member nor release 0.3.0 can apply the jump.
+    // A running member cannot apply the jump.
     booted.log.trim(booted.machine.applied().index)?;
     booted.log.close()?;
     super::replay::close(booted.machine);
@@ -116,7 +116,7 @@ fn take_over(
     let last = has_moved.then(|| Change::Update { id: own, peer_urls: member.peer_urls.clone() });
     let others = Vec::from_iter(members.members().filter(|other| other.id != own).map(dismiss));
     let (removed, changes) = (others.len(), first.into_iter().chain(others).chain(last));
-    let opening = match members.level() >= FormatLevel::NAMED_HISTORIES {
+    let opening = match members.level().is_set() {
         true => Payload::Command(terms::opening(name)),
         false => Payload::Empty,
     };
@@ -223,7 +223,7 @@ mod tests {
         let initial = ["a", "b"].map(|it| (it.to_owned(), vec![format!("http://{it}:1")]));
         let (cluster_id, conf, entries) = bootstrap_entries(&initial, "").unwrap();
         let (id, last) = (*conf.voters.first().unwrap(), entries.last().unwrap().position());
-        let member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
+        let member = NewMember { id, cluster_id, entries };
         drop(lock());
         create(&Files, &paths, &member, options, random, |_| ()).unwrap();
 

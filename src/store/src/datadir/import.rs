@@ -150,8 +150,7 @@ impl Import {
         let attempt = switch.map_or(Attempt::new(member.applied.index, 0), |it| it.attempt);
         let wal = EtcdWal { term: wal.term.max(member.applied.term), ..wal };
         member.applied = LogPosition::new(attempt.start(), Term(1));
-        let has_places = options.level >= FormatLevel::NAMED_HISTORIES;
-        for (id, place) in switch.iter().filter(|_| has_places).flat_map(|it| &it.places) {
+        for (id, place) in switch.iter().flat_map(|it| &it.places) {
             member.membership.set_place(NodeId(*id), place, &mut member.corrections);
         }
 

@@ -89,7 +89,7 @@ use mainstay_raft::{self as raft, Restored};
 use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, Lock, OpenMode};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
-use mainstay_types::{ClusterId, FormatLevel, LogPosition, NodeId};
+use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::{info, warn};
 
@@ -116,7 +116,6 @@ pub struct NewMember {
     /// The first entries, which all initial members share. A joining member has none, because it
     /// gets the whole state from a snapshot.
     pub entries: Vec<raft::Entry>,
-    pub level: FormatLevel,
 }
 
 /// A member read from its disk, ready to run.
@@ -534,12 +533,7 @@ mod tests {
     fn restore_into(disk: &MemDisk, paths: &DataDirPaths) -> Result<(), BootError> {
         // LMDB needs real files.
         let real = tempfile::tempdir().expect("a directory");
-        let member = NewMember {
-            id: NodeId(5),
-            cluster_id: ClusterId(6),
-            entries: Vec::new(),
-            level: FormatLevel::NEWEST,
-        };
+        let member = NewMember { id: NodeId(5), cluster_id: ClusterId(6), entries: Vec::new() };
         let log = WalOptions { segment_bytes: 64 << 10, unsynced: false };
         let fill =
             |_: &Path| Ok(Storage::create(&real.path().join("1"), StorageOptions::default())?);

@@ -90,8 +90,6 @@ pub enum MachineError {
     Row(#[from] RowError),
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
-    #[error("release 0.3.0 has begun to replace etcd here. Finish the migration with that release")]
-    UnfinishedImport,
     #[error("the data belongs to cluster {stored}, not to {asked}: check --data-dir and --wal-dir")]
     OtherCluster {
         /// The cluster of the data.

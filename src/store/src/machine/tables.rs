@@ -21,9 +21,6 @@ use crate::mvcc::Store;
 /// In table `Cluster`: Raft's configuration, in etcd's JSON form.
 pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
 
-/// In table `Cluster`: release 0.3.0 keeps this row until all members have adopted one state.
-const ROW_IMPORTED: &[u8] = b"imported";
-
 /// The state that readers see.
 pub(super) struct State {
     pub store: Store,
@@ -78,9 +75,6 @@ impl State {
                 decode_conf_state(&row).ok_or(RowError { table: Table::Cluster, key })?
             }
         };
-        if view.try_get(Table::Cluster, ROW_IMPORTED)?.is_some() {
-            return Err(MachineError::UnfinishedImport);
-        }
         drop(view);
         level::check(membership.level(), FormatLevel::NEWEST)?;
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));

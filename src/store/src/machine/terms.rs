@@ -3,7 +3,7 @@
 //!
 //! Two rows of table `Cluster` hold big-endian `u64`s, oldest first:
 //! - Once a level is set, `terms` has the term and the index on both sides of each change of term.
-//! - From level 4, `names` has a term, an index, a name and
+//! - From then on, `names` has a term, an index, a name and
 //!   [`Reader::writes`](super::Reader::writes) for each entry that names the history.
 
 use bytes::Bytes;

@@ -24,7 +24,7 @@ use mainstay_storage::{HEAD, RowFormat, RowKey};
 use mainstay_types::{LeaseId, Revision};
 
 /// The fan-out of the skip list in `Chain`: every fourth node of a level is also on the next level.
-/// Release 0.3.0 has 16. Readers follow any link to an older row, so a chain may mix both.
+/// Readers follow any link to an older row, so stored rows may have another fan-out.
 const FAN: u64 = 4;
 
 /// The maximum number of skip-list levels. It is enough for a billion updates of one key.

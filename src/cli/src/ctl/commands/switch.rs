@@ -142,7 +142,7 @@ async fn begin(shell: &Shell, client: &Client, minor: Option<u64>) -> Outcome<At
     let written = match minor {
         Some(minor) => {
             let new = Some(Fence { id: attempt.0, etcd_minor: minor as u32, is_released: false });
-            // An interrupted `return-to-etcd` of release 0.3.0 may have left a fence.
+            // Replace a fence that belongs to no switch, because no member would ever lift it.
             let found = client.change_fence(FenceChange::default(), shell.limit()).await?.fence;
             let expected = found.filter(|it| Attempt::of(it.id).is_none() && !it.is_released);
             let changed = client.change_fence(FenceChange { expected, new }, shell.limit());

@@ -33,7 +33,7 @@ use mainstay_raft::{
 use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::cluster::Membership;
 use mainstay_store::machine::terms;
-use mainstay_types::{FormatLevel, Index, NodeId};
+use mainstay_types::{Index, NodeId};
 use mainstay_wal::Mark;
 use tracing::{info, warn};
 
@@ -143,10 +143,10 @@ impl Consensus {
         }
     }
 
-    /// Lets the node name the history in each of its terms, once the format level allows that. One
-    /// name is enough for a process, because it never leads the same term twice.
+    /// Lets the node name the history in each of its terms, once the cluster has a format level.
+    /// One name is enough for a process, because it never leads the same term twice.
     pub(super) fn name_terms(&mut self, members: &Membership, random: impl FnOnce() -> u64) {
-        if members.level() >= FormatLevel::NAMED_HISTORIES && !self.names_terms {
+        if members.level().is_set() && !self.names_terms {
             self.names_terms = true;
             self.node.step(Input::Opening(terms::opening(random())));
         }

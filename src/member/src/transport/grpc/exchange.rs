@@ -310,7 +310,7 @@ fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: Cluster
     let runtime = runtime.clone();
     Box::pin(async move {
         let began = runtime.now();
-        let request = wire::DescribeRequest { cluster_id: cluster_id.0, subject_id: 0 };
+        let request = wire::DescribeRequest { cluster_id: cluster_id.0 };
         client.describe(request).await.ok().map(|_| runtime.now() - began)
     })
 }

@@ -179,7 +179,8 @@ impl Inner {
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
         self.check_watermark(wire.to_durable_index).map_err(Status::failed_precondition)?;
         let supported = self.inbox.supported_level();
-        if let Err(error) = level::check(protocol::cluster_level(wire), supported) {
+        // A peer that lags may still name an older level.
+        if let Err(error) = level::check_not_newer(protocol::cluster_level(wire), supported) {
             self.inbox.unreadable(error.to_string());
         }
         protocol::check(wire, supported, self.inbox.cluster_level()).map_err(|error| {
@@ -507,20 +508,16 @@ async fn resolve(runtime: &Runtime, url: &str, tls: Option<&Arc<ClientTls>>) -> 
     Ok(())
 }
 
-/// Asks the member at `url` to describe its cluster. If `subject` is given, the response also tells
-/// whether that member was removed.
+/// Asks the member at `url` to describe its cluster.
 pub async fn describe(
     runtime: &Runtime,
     url: &str,
     tls: Option<&Arc<ClientTls>>,
-    subject: Option<NodeId>,
 ) -> Result<wire::DescribeResponse, Status> {
     resolve(runtime, url, tls).await?;
     let call = async {
         let mut client = client_at(runtime, url, tls)?;
-        let request =
-            wire::DescribeRequest { cluster_id: 0, subject_id: subject.map_or(0, |id| id.0) };
-        client.describe(request).await
+        client.describe(wire::DescribeRequest { cluster_id: 0 }).await
     };
     in_time(runtime, call).await
 }

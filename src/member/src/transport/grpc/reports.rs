@@ -8,7 +8,6 @@ use mainstay_net::tls::ClientTls;
 use mainstay_proto::internal::ReportRequest;
 use mainstay_proto::internal::identity_client::IdentityClient;
 use mainstay_runtime::Runtime;
-use mainstay_types::NodeId;
 use tonic::{Code, Status};
 
 use super::{Silence, describe, dial, in_time, resolve};
@@ -24,9 +23,9 @@ pub fn survey<'a>(
     urls: impl IntoIterator<Item = String>,
     caller_urls: &'a [String],
 ) -> impl Stream<Item = (String, Result<Report, Status>)> + Unpin + Send + 'a {
-    let Report { process, member, .. } = repairs.report();
+    let process = repairs.report().process;
     let ask = |url: String| async move {
-        let report = ask(runtime, &url, repairs.tls.as_ref(), caller_urls, member).await;
+        let report = ask(runtime, &url, repairs.tls.as_ref(), caller_urls).await;
         (url, report)
     };
     FuturesUnordered::from_iter(urls.into_iter().map(ask)).map(move |(url, report)| match report {
@@ -40,22 +39,22 @@ async fn ask(
     url: &str,
     tls: Option<&Arc<ClientTls>>,
     caller_urls: &[String],
-    own: NodeId,
 ) -> Result<Report, Status> {
     resolve(runtime, url, tls).await?;
     let channel = dial(runtime, url, tls, Silence::default(), WINDOW_BYTES_MAX)?;
     let (mut client, caller_urls) = (IdentityClient::new(channel), caller_urls.to_vec());
     let error = match in_time(runtime, client.report(ReportRequest { caller_urls })).await {
         Ok(report) => return Ok(Report::from_wire(url, report)),
-        // Release 0.3.0 can only describe its cluster, and only while it runs.
-        Err(status) if status.code() == Code::Unimplemented => {
-            match describe(runtime, url, tls, Some(own)).await {
-                Ok(description) => return Ok(Report::from_description(url, description, own)),
-                Err(status) => status,
-            }
-        }
         Err(status) => status,
     };
-    let is_starting = error.metadata().contains_key(STORE_HEADER);
-    is_starting.then(|| Report { url: url.to_owned(), ..Report::default() }).ok_or(error)
+    // A release before 0.4.0 has no reports, but it must not pass for a stopped peer. While it
+    // starts, its errors have our header. While it runs, it can describe itself, unlike etcd.
+    let is_too_old = match error.code() {
+        Code::Unimplemented => describe(runtime, url, tls).await.is_ok(),
+        _ => error.metadata().contains_key(STORE_HEADER),
+    };
+    if !is_too_old {
+        return Err(error);
+    }
+    Ok(Report { url: url.to_owned(), is_too_old, ..Report::default() })
 }

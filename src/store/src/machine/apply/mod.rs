@@ -12,7 +12,7 @@ use mainstay_command::{
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::buggify;
 use mainstay_storage::{Damage, Write};
-use mainstay_types::{FormatLevel, HistoryName, LeaseId, LogPosition};
+use mainstay_types::{HistoryName, LeaseId, LogPosition};
 
 use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, terms};
@@ -265,7 +265,9 @@ impl Step<'_> {
                 if let Op::FormatLevelSet { level } = command.op
                     && self.rules.authorise(self.store, &command).is_ok()
                 {
-                    level::check(level, self.machine.supported_level)
+                    // An entry with a lower level than the cluster's has no effect.
+                    let current = self.machine.shared.read().membership.level();
+                    level::check(level.max(current), self.machine.supported_level)
                         .map_err(|error| error.to_string())?;
                 }
                 let joins = may_join_group(&command.op);
@@ -284,12 +286,11 @@ impl Step<'_> {
     }
 
     /// Applies the first entry of a new leader, and records where its term began and how it is
-    /// named (`terms.rs`). Release 0.3.0 records nothing until the log has set a format level, so
-    /// neither may we, or the members' states would differ.
+    /// named (`terms.rs`). Terms are recorded only once the log has set a format level.
     fn begin_term(&mut self, name: Option<HistoryName>) {
         let (before, storage) = (self.machine.applied, self.store.storage());
         let is_recorded = before.term < self.position.term
-            && self.machine.shared.read().membership.level() >= FormatLevel::OLDEST;
+            && self.machine.shared.read().membership.level().is_set();
         let term = is_recorded.then(|| terms::add(storage, [before, self.position]));
         let writes = self.machine.reader().writes();
         let name = name.map(|name| terms::add_name(storage, self.position, name, writes));
@@ -425,10 +426,6 @@ impl Step<'_> {
             }
             Op::HistoryNamed { name } => {
                 self.begin_term(Some(*name));
-                self.done()
-            }
-            Op::StateOffer { .. } | Op::StateWanted { .. } => {
-                self.commit_tables(Vec::new());
                 self.done()
             }
             Op::Auth(op) => self.change_auth(op),

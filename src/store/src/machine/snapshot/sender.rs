@@ -72,7 +72,7 @@ impl Sender {
         let state = machine.shared.read();
         let store = state.store.clone();
         let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
-        // Release 0.3.0 accepts no blocks if the header's level is `UNSET`.
+        // The header never says `UNSET`, because the receiver chooses its formats by that level.
         let level = state.membership.level().max(FormatLevel::OLDEST);
         drop(state);
         // NB: Pause physical compaction before opening the view, or it could delete rows in

@@ -315,12 +315,12 @@ proptest! {
 
 #[test]
 fn a_format_level_changes_no_backup_and_no_hash() {
-    let [low, high] = [FormatLevel::OLDEST, FormatLevel::NEWEST].map(|level| {
+    let [low, high] = [FormatLevel::UNSET, FormatLevel::NEWEST].map(|level| {
         let mut world = World::new();
         world.apply_op(put("a", 0));
         world.apply_op(Op::FormatLevelSet { level });
         // A lower level has no effect.
-        world.apply_op(Op::FormatLevelSet { level: FormatLevel::OLDEST });
+        world.apply_op(Op::FormatLevelSet { level: FormatLevel::new(level.get() - 1) });
         world.flush();
         world.crash();
         assert_eq!(world.machine().reader().members().level(), level);

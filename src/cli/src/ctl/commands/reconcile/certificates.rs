@@ -68,7 +68,8 @@ fn secret(name: &str, certificate: &str, key: &KeyPair) -> Value {
     })
 }
 
-/// The chart of release 0.3.0 has written P-256 keys in the SEC 1 form, which ring cannot read.
+/// Also accepts a P-256 key in the SEC 1 form, which ring cannot read. Helm generates that form,
+/// and a CA outlives the chart that has made it.
 fn parse_key(pem: &str) -> Outcome<KeyPair> {
     /// What precedes such a key of 121 bytes in PKCS #8 (RFC 5915, §2).
     const ENVELOPE: &[u8] = b"\x30\x81\x93\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\

@@ -28,7 +28,7 @@ use crate::ctl::cli::{Args, arguments, command, integer, list, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::print;
 
-/// The settings that the files of release 0.3.0 lack.
+/// The settings that are added to an existing file if it lacks them.
 const ADDED: [&str; 2] = ["initial-cluster-state: unanimous", "peer-cert-names-member: true"];
 
 pub(super) fn definition() -> Command {
