@@ -67,7 +67,7 @@ fn broken(what: String) -> Row {
 }
 
 fn paths(host: &HostDisk) -> DataDirPaths {
-    DataDirPaths::new(&host.root().join("data"), None).on(&Files)
+    DataDirPaths::new(&host.root().join("data"), None)
 }
 
 /// Mirrors the import steps of a member's startup. Without `completes`, it stops after the

@@ -124,7 +124,7 @@ impl Injection {
     /// one earlier repair: a member gives up after three in a day, and one fault can cause two.
     pub(super) fn can_heal(&self, i: usize) -> bool {
         let slot = &self.world().slots[i];
-        let paths = DataDirPaths::new(&slot.disk.root().join("data"), None).on(&Files);
+        let paths = DataDirPaths::new(&slot.disk.root().join("data"), None);
         Record::read(&Files, &paths).times[1] == 0
     }
 

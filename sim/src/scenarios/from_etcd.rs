@@ -91,7 +91,7 @@ async fn restart(scene: &Scene, i: usize) {
 /// Returns `true` if etcd would accept the directory of slot `i`.
 fn is_open_to_etcd(scene: &Scene, i: usize) -> bool {
     let paths = DataDirPaths::new(&scene.world.slots[i].disk.data_dir(), None);
-    !datadir::is_db_file(&Files, &paths.store_id())
+    !datadir::is_db_file(&Files, &paths.db())
         && matches!(exchange::barrier(&Files, &paths), Ok(None))
 }
 

@@ -307,7 +307,7 @@ async fn interrupt(scene: &mut Scene, loses_log: bool) -> Act {
         scene.world.power_loss(b, Persistence::All).await;
         scene.skip_a_day(b);
         if loses_log {
-            std::fs::write(scene.paths(b).store_id(), "").expect("it is there");
+            std::fs::write(scene.paths(b).db(), "").expect("it is there");
         } else {
             scene.world.slots[b].disk.cut_store(3);
         }
@@ -394,7 +394,7 @@ impl Scene {
     }
 
     fn paths(&self, i: usize) -> DataDirPaths {
-        DataDirPaths::new(&self.world.slots[i].disk.root().join("data"), None).on(&Files)
+        DataDirPaths::new(&self.world.slots[i].disk.root().join("data"), None)
     }
 
     pub(super) fn record(&self, i: usize) -> Record {

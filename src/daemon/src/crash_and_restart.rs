@@ -4,24 +4,20 @@ use std::ffi::{CString, c_int};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
 use std::process::Command;
 use std::sync::OnceLock;
 
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::{self, CRASH_MARK_OFFSET};
 
-/// The possible paths of the repair record. The start may move it from one to the other.
-static RECORDS: OnceLock<Vec<CString>> = OnceLock::new();
+/// The path of the repair record.
+static RECORD: OnceLock<Option<CString>> = OnceLock::new();
 
 /// Leaves a mark in the data directory if the process crashes, so that the next start verifies the
 /// store. A crash may mean corruption: LMDB does not validate its pages, and an unreadable sector
 /// in its memory map raises SIGBUS.
 pub(crate) fn mark_crashes(paths: &DataDirPaths) {
-    let level_4 = findings::path(paths);
-    let level_3 = paths.member.join(level_4.file_name().unwrap_or_default());
-    let c_string = |path: PathBuf| CString::new(path.into_os_string().into_vec()).ok();
-    RECORDS.get_or_init(|| [level_3, level_4].into_iter().filter_map(c_string).collect());
+    RECORD.get_or_init(|| CString::new(findings::path(paths).into_os_string().into_vec()).ok());
     for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGABRT, libc::SIGFPE] {
         // SAFETY: All zeros are a valid `sigaction`, and the handler is async-signal-safe.
         unsafe {
@@ -39,7 +35,7 @@ extern "C" fn on_crash(signal: c_int) {
     // SAFETY: The path is a C string that lives for ever, and these calls are async-signal-safe. If
     // the file does not exist, the write fails without an effect.
     unsafe {
-        for path in RECORDS.get().into_iter().flatten() {
+        if let Some(Some(path)) = RECORD.get() {
             let file = libc::open(path.as_ptr(), libc::O_WRONLY);
             libc::pwrite(file, [1_u8].as_ptr().cast(), 1, CRASH_MARK_OFFSET as libc::off_t);
         }

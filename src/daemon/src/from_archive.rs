@@ -42,7 +42,9 @@ pub(crate) async fn prepare(
     }
     if url.is_empty() || config.join {
         return Ok(None);
-    } else if datadir::exists(&Files, &paths) {
+    }
+    datadir::check_format(&Files, &paths).map_err(|error| error.to_string())?;
+    if datadir::exists(&Files, &paths) {
         if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
             tracing::info!(url, at, "continuing the fork that an earlier start has made");
             return Ok(None);

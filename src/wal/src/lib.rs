@@ -98,11 +98,8 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use self::segment::{
-    Begin, OLD_SUFFIX, SegmentDir, begin_segment, reopen, segment_number, segment_numbers,
-    segment_path,
-};
-pub use self::segment::{SUFFIX, has_old_names, is_segment, rename_segments};
+use self::segment::{Begin, begin_segment, reopen, segment_number, segment_numbers, segment_path};
+pub use self::segment::{SUFFIX, is_segment};
 use bytes::Bytes;
 use error::At;
 pub use error::WalError;
@@ -148,7 +145,7 @@ pub struct WalBatch<'a> {
 /// the segments.
 pub struct Wal {
     disk: Arc<dyn Disk>,
-    dir: SegmentDir,
+    dir: PathBuf,
     options: WalOptions,
     salt: u64,
     metadata: Metadata,
@@ -275,8 +272,7 @@ impl Wal {
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
     ) -> Result<Self, WalError> {
-        let dir = SegmentDir { path: dir.to_owned(), suffix: SUFFIX };
-        Self::create_in(disk, &dir, options, owner, salt, begin, &[])
+        Self::create_with_trimmed(disk, dir, options, owner, salt, begin, &[])
     }
 
     /// Like [`Wal::create`], and also stores the entries from index 1 up to `begin`. They count as
@@ -284,32 +280,6 @@ impl Wal {
     pub fn create_with_trimmed(
         disk: &dyn Disk,
         dir: &Path,
-        options: WalOptions,
-        owner: (u64, u64),
-        salt: u64,
-        begin: Option<(LogPosition, HardState)>,
-        trimmed: &[WalRecord],
-    ) -> Result<Self, WalError> {
-        let dir = SegmentDir { path: dir.to_owned(), suffix: SUFFIX };
-        Self::create_in(disk, &dir, options, owner, salt, begin, trimmed)
-    }
-
-    /// Like [`Wal::create`], with the file names of format level 3.
-    pub fn create_with_old_names(
-        disk: &dyn Disk,
-        dir: &Path,
-        options: WalOptions,
-        owner: (u64, u64),
-        salt: u64,
-        begin: Option<(LogPosition, HardState)>,
-    ) -> Result<Self, WalError> {
-        let dir = SegmentDir { path: dir.to_owned(), suffix: OLD_SUFFIX };
-        Self::create_in(disk, &dir, options, owner, salt, begin, &[])
-    }
-
-    fn create_in(
-        disk: &dyn Disk,
-        dir: &SegmentDir,
         options: WalOptions,
         (cluster, member): (u64, u64),
         salt: u64,
@@ -366,7 +336,7 @@ impl Wal {
             poisoned: None,
             _lock: lock,
             disk: disk.share(),
-            dir: dir.clone(),
+            dir: dir.to_owned(),
             options,
         })
     }
@@ -382,7 +352,6 @@ impl Wal {
             return Err(WalError::Missing(dir.to_owned()));
         }
         let lock = lock(disk, dir)?;
-        let dir = &SegmentDir::find(disk, dir)?;
         let numbers = segment_numbers(disk, dir)?;
         if numbers.is_empty() {
             return Err(WalError::Missing(dir.to_path_buf()));
@@ -418,7 +387,7 @@ impl Wal {
             poisoned: None,
             _lock: lock,
             disk: disk.share(),
-            dir: dir.clone(),
+            dir: dir.to_owned(),
             options,
         };
         record::put_metadata(&mut log.pending, &log.metadata);
@@ -814,7 +783,7 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, WalError> {
     })
 }
 
-/// An empty file that exists during an erasure. Release 0.3.0 ignores it because of its prefix.
+/// An empty file that exists during an erasure.
 const ERASING: &str = "spare.erasing";
 
 /// Returns `true` if the log in `dir` has not completed a call of [`Wal::erase`].

@@ -10,13 +10,14 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_runtime::{Disk, OpenMode, buggify};
 use mainstay_types::Index;
 
 use super::record::{BATCH_HEADER, BatchHeader, Record, WalRecord, take};
-use super::{SegmentDir, segment_path};
+use super::segment_path;
 
 /// Batches are added to a `Span`, the unit of reading, until it has this many bytes.
 const SPAN_BYTES: u64 = 1 << 20;
@@ -75,17 +76,17 @@ impl Spans {
     }
 
     /// Returns a job that reads the span with entry `from`, and the next span if necessary.
-    pub(super) fn job(&self, disk: Arc<dyn Disk>, dir: &SegmentDir, from: Index) -> ReadJob {
+    pub(super) fn job(&self, disk: Arc<dyn Disk>, dir: &Path, from: Index) -> ReadJob {
         let at = self.written.partition_point(|span| span.first <= from).checked_sub(1);
         let spans = at.into_iter().flat_map(|at| self.written.range(at..).take(2));
-        ReadJob { disk, dir: dir.clone(), spans: spans.cloned().collect(), from }
+        ReadJob { disk, dir: dir.to_owned(), spans: spans.cloned().collect(), from }
     }
 }
 
 /// A read of some entries. It can run on any worker.
 pub struct ReadJob {
     disk: Arc<dyn Disk>,
-    dir: SegmentDir,
+    dir: PathBuf,
     spans: Vec<Span>,
     from: Index,
 }

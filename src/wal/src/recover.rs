@@ -12,7 +12,7 @@ use super::record::{
     ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, Mark, Metadata, Record,
     SEGMENT_HEADER, SegmentHeader, TERMINATOR, WalRecord, take,
 };
-use super::{SegmentDir, segment_number, segment_path};
+use super::{segment_number, segment_path};
 
 /// The content of a log when it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,7 +159,7 @@ pub(super) struct Tail {
 /// the log and the position of its end.
 pub(super) fn read_all(
     disk: &dyn Disk,
-    dir: &SegmentDir,
+    dir: &Path,
     numbers: &[u64],
 ) -> Result<(Replay, Tail), WalError> {
     let mut replay = Replay { first: 1, ..Replay::default() };
@@ -333,7 +333,7 @@ pub fn origins(disk: &dyn Disk, dir: &Path) -> Vec<SegmentOrigin> {
     disk.list(dir).unwrap_or_default().iter().filter_map(read).collect()
 }
 
-fn segment_contradiction(dir: &SegmentDir, number: u64, what: &'static str) -> WalError {
+fn segment_contradiction(dir: &Path, number: u64, what: &'static str) -> WalError {
     WalError::Contradiction { segment: segment_path(dir, number), offset: 0, what }
 }
 
@@ -345,7 +345,7 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    fn open(disk: &dyn Disk, dir: &SegmentDir, number: u64) -> Result<Self, WalError> {
+    fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Self, WalError> {
         let segment = Self::open_any_length(disk, dir, number)?;
         segment.check_length()?;
         Ok(segment)
@@ -362,7 +362,7 @@ impl Segment {
     /// Opens a segment even if its file was truncated.
     pub(super) fn open_any_length(
         disk: &dyn Disk,
-        dir: &SegmentDir,
+        dir: &Path,
         number: u64,
     ) -> Result<Self, WalError> {
         let path = segment_path(dir, number);

@@ -6,19 +6,20 @@
 //! A scrub takes no lock. If its segment is recycled meanwhile, it may report damage. So a finding
 //! counts only if the log still has the segment afterwards.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use mainstay_runtime::Disk;
 
 use super::error::{At, WalError};
 use super::recover::{Segment, Tail, WINDOW};
-use super::{SegmentDir, segment_path};
+use super::segment_path;
 
 /// The verification of the batches that one segment had when the job was made. It can run on any
 /// worker.
 pub struct ScrubJob {
     pub(super) disk: Arc<dyn Disk>,
-    pub(super) dir: SegmentDir,
+    pub(super) dir: PathBuf,
     pub(super) number: u64,
     /// The sequence number and header checksum of the segment's last batch. If `None`, the first
     /// step reads them from the next segment's header.

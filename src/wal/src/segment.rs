@@ -1,6 +1,5 @@
 //! Names, creates and reopens the files of the WAL.
 
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
 use super::error::At;
@@ -33,7 +32,7 @@ pub(super) struct Begun {
 /// `pending`.
 pub(super) fn begin_segment(
     disk: &dyn Disk,
-    dir: &SegmentDir,
+    dir: &Path,
     options: WalOptions,
     preallocated: &PreallocatedFiles,
     begin: Begin<'_>,
@@ -100,7 +99,7 @@ pub(super) fn begin_segment(
 /// written again. All earlier batches were durable before the next one was written.
 pub(super) fn reopen(
     disk: &dyn Disk,
-    dir: &SegmentDir,
+    dir: &Path,
     options: WalOptions,
     tail: &Tail,
 ) -> Result<Current, WalError> {
@@ -118,70 +117,23 @@ pub(super) fn reopen(
 /// The names differ nevertheless: etcd's consist of two numbers.
 pub const SUFFIX: &str = ".wal";
 
-/// The file extension of a segment at format level 3.
-pub(super) const OLD_SUFFIX: &str = ".raft";
-
-/// The directory of a log, and the file extension of its segments.
-#[derive(Clone)]
-pub(super) struct SegmentDir {
-    pub(super) path: PathBuf,
-    pub(super) suffix: &'static str,
-}
-
-impl SegmentDir {
-    /// Takes the extension from the segments in `dir`.
-    pub(super) fn find(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
-        let is_old = disk.list(dir).at(dir)?.iter().any(|name| is_old_segment(name));
-        Ok(Self { path: dir.to_owned(), suffix: if is_old { OLD_SUFFIX } else { SUFFIX } })
-    }
-}
-
-impl Deref for SegmentDir {
-    type Target = Path;
-
-    fn deref(&self) -> &Path {
-        &self.path
-    }
-}
-
-pub(super) fn segment_path(dir: &SegmentDir, number: u64) -> PathBuf {
-    dir.join(format!("{number:016x}{}", dir.suffix))
+pub(super) fn segment_path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{number:016x}{SUFFIX}"))
 }
 
 pub(super) fn segment_number(name: &str) -> Option<u64> {
-    let hex = name.strip_suffix(SUFFIX).or_else(|| name.strip_suffix(OLD_SUFFIX));
-    u64::from_str_radix(hex.filter(|hex| hex.len() == 16)?, 16).ok()
+    let hex = name.strip_suffix(SUFFIX).filter(|hex| hex.len() == 16)?;
+    u64::from_str_radix(hex, 16).ok()
 }
 
 pub fn is_segment(name: &str) -> bool {
     segment_number(name).is_some()
 }
 
-fn is_old_segment(name: &str) -> bool {
-    is_segment(name) && name.ends_with(OLD_SUFFIX)
-}
-
-/// Returns `true` if a segment in `dir` has the extension of format level 3.
-pub fn has_old_names(disk: &dyn Disk, dir: &Path) -> bool {
-    SegmentDir::find(disk, dir).is_ok_and(|dir| dir.suffix == OLD_SUFFIX)
-}
-
-/// Gives the segments of a closed log the extension of format level 4. After a crash, call it again
-/// before opening the log.
-pub fn rename_segments(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-    let _lock = super::lock(disk, dir)?;
-    for name in disk.list(dir).at(dir)?.iter().filter(|name| is_old_segment(name)) {
-        let path = dir.join(name);
-        disk.rename(&path, &dir.join(name.replace(OLD_SUFFIX, SUFFIX))).at(&path)?;
-    }
-    disk.sync_dir(dir).at(dir)
-}
-
 /// Returns the numbers of the segments in a directory in ascending order.
-pub(super) fn segment_numbers(disk: &dyn Disk, dir: &SegmentDir) -> Result<Vec<u64>, WalError> {
+pub(super) fn segment_numbers(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
     let names = disk.list(dir).at(dir)?;
-    let own = names.iter().filter(|name| name.ends_with(dir.suffix));
-    let mut numbers: Vec<u64> = own.filter_map(|name| segment_number(name)).collect();
+    let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }

@@ -17,7 +17,7 @@
 //!
 //! Left out: a damaged header of the last segment, because all its checksums depend on the header.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use mainstay_runtime::{Disk, Lock};
@@ -28,14 +28,13 @@ use super::preallocate::PreallocatedFiles;
 use super::record::{self, Mark, Metadata, Record, WalRecord};
 use super::recover::{Replay, Segment, Tail};
 use super::{
-    Begin, Head, SegmentDir, WalOptions, begin_segment, lock, new_pending, segment_numbers,
-    segment_path,
+    Begin, Head, WalOptions, begin_segment, lock, new_pending, segment_numbers, segment_path,
 };
 
 /// The intact end of a damaged log. It has the latest hard state and all entries after `base`.
 pub struct Suffix<'a> {
     disk: &'a dyn Disk,
-    dir: SegmentDir,
+    dir: PathBuf,
     metadata: Metadata,
     base: LogPosition,
     replay: Replay,
@@ -48,7 +47,6 @@ impl<'a> Suffix<'a> {
     /// hide the member's ids, the latest vote or the end of the log.
     pub fn read(disk: &'a dyn Disk, dir: &Path) -> Result<Option<Self>, WalError> {
         let _lock = lock(disk, dir)?;
-        let dir = &SegmentDir::find(disk, dir)?;
         let open = |number| match Segment::open_any_length(disk, dir, number) {
             Err(WalError::Corruption { .. }) => Ok(None),
             opened => opened.map(Some),
@@ -92,7 +90,7 @@ impl<'a> Suffix<'a> {
         // batch of the last segment after the first.
         let boot = owner.boot.max(segment.header.boot) + (tail.seq - segment.header.first_seq);
         let metadata = Metadata { boot, ..owner };
-        Ok(base.map(|base| Self { disk, dir: dir.clone(), metadata, base, replay, tail, _lock }))
+        Ok(base.map(|base| Self { disk, dir: dir.to_owned(), metadata, base, replay, tail, _lock }))
     }
 
     /// Returns the id of the cluster that the log belongs to.

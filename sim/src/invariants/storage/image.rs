@@ -141,7 +141,7 @@ impl Opened {
         host.fail_writes(0);
         host.crash_in(u64::MAX);
         let disk = host.boot();
-        let paths = DataDirPaths::new(&host.root().join("data"), None).on(&disk);
+        let paths = DataDirPaths::new(&host.root().join("data"), None);
         if !datadir::exists(&disk, &paths) {
             return Ok(None);
         }

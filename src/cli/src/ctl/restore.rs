@@ -134,6 +134,7 @@ impl Restore {
         let (disk, wal_dir, replaces) =
             (&*runtime.disk(), config.wal_dir.as_deref(), matches.flag("replace"));
         let paths = DataDirPaths::new(&config.data_dir, wal_dir);
+        datadir::check_format(disk, &paths).map_err(failed)?;
         check_room(disk, &paths, &config.data_dir, wal_dir, replaces).map_err(|failure| {
             match is_configured && !replaces {
                 true => failure.with_context("", ". With --replace, the old data is moved aside"),
@@ -201,7 +202,7 @@ impl Restore {
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
                 "path": image.path(),
-                "wal-dir": paths.wal().display().to_string(),
+                "wal-dir": paths.log.display().to_string(),
                 "data-dir": data_dir.display().to_string(),
             });
             if let (Some(facts), Value::Object(more)) = (facts.as_object_mut(), more) {

@@ -8,6 +8,7 @@ use mainstay_config::goflag::format_duration;
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_storage::Storage;
 use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::exchange::belongs_to_etcd;
 use mainstay_store::mvcc::{CompactionProgress, Store};
 
 use super::{failed, log, member_store};
@@ -54,7 +55,7 @@ fn defragment(runtime: &Runtime, dir: &Path) -> Outcome {
     });
     log(runtime, LogLevel::Info, "defragmenting", &fields);
     finish_compaction(&storage)?;
-    storage.defragment(&*disk, &DataDirPaths::new(dir, None).on(&*disk).stores).map_err(failed)?;
+    storage.defragment(&*disk, &DataDirPaths::new(dir, None).stores).map_err(failed)?;
     let (after, used) = (storage.file_bytes(), storage.used_bytes());
     let took = runtime.now() - began;
     let fields = serde_json::json!({
@@ -140,8 +141,7 @@ fn minor_of(target: &str) -> Outcome<u32> {
 
 /// Tells whether `dir` holds etcd's database and no Mainstay store.
 fn is_etcds(disk: &dyn Disk, dir: &Path) -> bool {
-    disk.exists(&dir.join("member/snap/db"))
-        && !disk.exists(&DataDirPaths::new(dir, None).on(disk).stores)
+    belongs_to_etcd(disk, &DataDirPaths::new(dir, None)).unwrap_or(false)
 }
 
 #[cfg(test)]

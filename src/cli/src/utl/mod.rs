@@ -140,19 +140,20 @@ fn format(matches: &ArgMatches) -> Outcome<Format> {
 
 /// Opens the store of a stopped member, and locks its data directory.
 fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
-    let (member, shown) = (dir.join("member"), dir.display());
-    let stores = DataDirPaths::new(dir, None).on(disk).stores.clone();
-    if !disk.exists(&stores) {
+    let paths = DataDirPaths::new(dir, None);
+    let shown = dir.display();
+    datadir::check_format(disk, &paths).map_err(failed)?;
+    if !disk.exists(&paths.stores) || !datadir::has_member_files(disk, &paths) {
         return Err(failed(format!("{shown} is not a data directory of Mainstay")));
     }
-    let lock = disk.lock(&member.join("lock")).map_err(|error| match error.kind() {
+    let lock = disk.lock(&paths.member.join("lock")).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => {
             failed(format!("{shown} is in use: stop the member first"))
         }
-        _ => failed(format!("{}: {error}", member.join("lock").display())),
+        _ => failed(format!("{}: {error}", paths.member.join("lock").display())),
     })?;
-    let current = generations::current(disk, &stores).map_err(failed)?;
-    let owner = KeepOwner::of(&DataDirPaths::new(dir, None));
+    let current = generations::current(disk, &paths.stores).map_err(failed)?;
+    let owner = KeepOwner::of(&paths);
     let options =
         StorageOptions { keep: Some(Box::new((owner, lock))), ..StorageOptions::default() };
     Storage::open(&current, options).map_err(failed)

@@ -57,6 +57,7 @@
 //! Not covered: inodes, and quotas of the file system. `statvfs` does not report such quotas, so a
 //! write fails and the member stops.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use mainstay_command::{AlarmAction, Command, Op};
@@ -85,7 +86,11 @@ pub struct Shares {
 impl Shares {
     /// Computes the limits for the smaller of the disks that hold the log and the store.
     pub fn of(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
-        let size = |dir| disk.size_bytes(dir).unwrap_or(u64::MAX);
+        // A blank directory does not have these folders yet.
+        let size = |dir: &Path| {
+            let nearest = dir.ancestors().find(|it| disk.exists(it)).unwrap_or(dir);
+            disk.size_bytes(nearest).unwrap_or(u64::MAX)
+        };
         Self::by_size(size(&paths.log).min(size(&paths.stores)))
     }
 

@@ -360,7 +360,7 @@ impl Driver {
         self.handover.tick(&self.consensus, self.applier.reader());
         self.snapshots.tick(&mut self.applier, &self.settings);
         self.snapshots.keep_entries_for_copies(&mut self.consensus);
-        if self.file_check.start_if_due(now, self.applier.reader().members().level()) {
+        if self.file_check.start_if_due(now) {
             self.consensus.wal().check_files();
         }
         let (reader, tokens) =

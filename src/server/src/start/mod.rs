@@ -4,7 +4,7 @@
 //! configuration and the same LMDB, and they send the same bytes.
 //!
 //! The order is the same as in etcd:
-//! - Listen on all ports. If a port is in use, the start fails before it touches the disk.
+//! - Listen on all ports. If a port is in use, the start fails before it changes the disk.
 //! - Read the disk, and [`import`] or repair it if necessary ([`recovery`]).
 //! - Serve peers.
 //! - Publish this member through the log.
@@ -367,6 +367,9 @@ async fn assemble_server(
     launcher: Option<Arc<dyn Launcher>>,
     audit: Audit,
 ) -> Result<Server, StartError> {
+    // This comes first, because a switch and `--auto-tls` write into the directory.
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+    datadir::check_format(&*runtime.disk(), &paths)?;
     addresses::use_default_host(&mut config, &runtime);
     if let Some(launcher) = &launcher {
         switch::parent::run(&config, &runtime, &**launcher).await?;
@@ -393,7 +396,6 @@ async fn assemble_server(
     let client_listeners = listen(&runtime, &client_urls).await?;
     let metrics_listeners = listen(&runtime, &config.listen_metrics_urls).await?;
 
-    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
     let exists = datadir::exists(&*runtime.disk(), &paths);
     if !exists && !config.discovery_srv.is_empty() {
         let found = srv::find_members(&mut config, &runtime).await;
@@ -585,7 +587,7 @@ fn start_maintenance(
         let compactions = auto_compaction::run(Periodic::new(local), retention);
         drop(runtime.spawn(Executor::Serve, "auto-compaction", compactions));
     }
-    let scrubber = Scrubber::new(Periodic::new(local), &paths.records(), config.scrub_interval);
+    let scrubber = Scrubber::new(Periodic::new(local), &paths.snap(), config.scrub_interval);
     drop(runtime.spawn(Executor::Serve, "scrub", scrubber.run()));
     if let Some(backups) = config.backups.clone() {
         let task = auto_backup::run(Periodic::new(local), backups, config.name.clone());

@@ -9,12 +9,12 @@ use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::error::BootError;
-use super::format::{OLD_LOG, mark_level_3};
+use super::format::{OLD_FOLDERS, check_format};
 use super::identity::{self, Identity};
-use super::layout::{self, LAYOUT_LEVEL, RECORDS};
+use super::layout::{self, RECORDS};
 use super::{
-    DataDirPaths, LOG, LOG_MARK, Mark, NO_MARK, NewMember, RESTORE_MARK, RESTORED_MARK, exists,
-    findings, io, mark_log, markers, read_mark, write_store_id,
+    DataDirPaths, LOG_MARK, Mark, NO_MARK, NewMember, RESTORE_MARK, RESTORED_MARK, exists,
+    findings, io, read_mark,
 };
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
@@ -44,18 +44,13 @@ pub fn create_around_store(
     mut random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
 ) -> Result<(), BootError> {
-    // A start finishes an interrupted move to the new layout only if there is no mark.
-    let moves = paths.is_level_3() && new_member.level >= LAYOUT_LEVEL;
-    let salt = begin(disk, paths, new_member, &mut random, if moves { NO_MARK } else { LOG_MARK })?;
-    if moves && let Some(own) = identity::read(disk, paths)? {
-        identity::write(disk, paths, Identity { mark: *LOG_MARK, ..own })?;
-    }
+    let salt = begin(disk, paths, new_member, &mut random, LOG_MARK)?;
     crash_point("store_id_written");
     create_folders(disk, paths)?;
     create_log(disk, paths, new_member, log_options, salt)
 }
 
-/// Chooses the layout and writes the store id. Returns the salt for the log.
+/// Writes the store id. Returns the salt for the log.
 fn begin(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -63,14 +58,10 @@ fn begin(
     random: &mut impl FnMut() -> u64,
     mark: &Mark,
 ) -> Result<u64, BootError> {
-    let (store_id, salt) = (random(), random());
-    if paths.is_level_3() && new_member.level < LAYOUT_LEVEL {
-        write_store_id(disk, paths, store_id, mark)?;
-        mark_level_3(disk, paths)?;
-    } else {
-        let cluster = new_member.cluster_id.0;
-        layout::begin(disk, paths, Identity { store_id, cluster, salt, mark: *mark })?;
-    }
+    let store_id = random();
+    let salt = random();
+    let cluster = new_member.cluster_id.0;
+    layout::begin(disk, paths, Identity { store_id, cluster, salt, mark: *mark })?;
     Ok(salt)
 }
 
@@ -94,11 +85,10 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore
 /// that was interrupted may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own = ["lock", OLD_LOG, LOG, "store", "store-id", "level-3", "snap", "wal", "db.new"];
-    let is_own = |name: &str| {
-        own.contains(&name) || name == super::exchange::FOLDER || RECORDS.contains(&name)
-    };
-    let paths = &paths.on(disk);
+    check_format(disk, paths)?;
+    let own = ["lock", "snap", "wal", "store", "db.new", super::exchange::FOLDER];
+    let is_own =
+        |name: &str| own.contains(&name) || RECORDS.contains(&name) || OLD_FOLDERS.contains(&name);
     Ok([&paths.member, &paths.snap()].iter().all(|dir| is_unused(disk, dir, is_own))
         && !exists(disk, paths)
         && [paths.log.as_path(), &paths.member.join("wal")]
@@ -130,10 +120,6 @@ pub fn restore<E: From<BootError>>(
         remove_store(disk, paths)?;
         create_with(disk, paths, new_member, log_options, salt, crash_point, fill)?;
         // Record that the log exists, so that a start with the wrong `--wal-dir` is rejected.
-        if paths.is_level_3() {
-            mark_log(disk, paths)?;
-            return Ok(markers::place(disk, paths)?);
-        }
         Ok(identity::publish(disk, paths, RESTORED_MARK)?)
     })();
     restored.inspect_err(|_| {
@@ -148,7 +134,7 @@ fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> 
     let stores = &paths.stores;
     let removed = if disk.exists(stores) { disk.remove_dir_all(stores) } else { Ok(()) };
     let made = removed.and_then(|()| disk.create_dir_all(stores));
-    made.and_then(|()| disk.sync_dir(&paths.records())).map_err(io(stores))
+    made.and_then(|()| disk.sync_dir(&paths.snap())).map_err(io(stores))
 }
 
 /// Removes all that a restore has made. The caller must hold the lock.
@@ -205,11 +191,8 @@ fn create_folders(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError
         disk.create_dir_all(dir).map_err(io(dir))?;
     }
     sync_above(disk, paths)?;
-    if !paths.is_level_3() {
-        disk.sync_dir(&paths.snap()).map_err(io(&paths.stores))?;
-        identity::claim_store(disk, paths)?;
-    }
-    Ok(())
+    disk.sync_dir(&paths.snap()).map_err(io(&paths.stores))?;
+    identity::claim_store(disk, paths)
 }
 
 fn create_log(
@@ -225,16 +208,12 @@ fn create_log(
         (last.position(), records::stored(hard_state))
     });
     let owner = (cluster, member);
-    let log = if paths.is_level_3() {
-        Wal::create_with_old_names(disk, &paths.log, log_options, owner, salt, begin)
-    } else {
-        // NB: A log with entry 1 claims to have the whole history (see `replay`), so the log of a
-        // restored member must not get it.
-        let is_empty = identity::read(disk, paths)?.is_some_and(|it| it.mark == *NO_MARK);
-        let entries = new_member.entries.iter().filter(|_| is_empty).map(records::record);
-        let entries = Vec::from_iter(entries);
-        Wal::create_with_trimmed(disk, &paths.log, log_options, owner, salt, begin, &entries)
-    };
+    // NB: A log with entry 1 claims to have the whole history (see `replay`), so the log of a
+    // restored member must not get it.
+    let is_empty = identity::read(disk, paths)?.is_some_and(|it| it.mark == *NO_MARK);
+    let entries = new_member.entries.iter().filter(|_| is_empty).map(records::record);
+    let entries = Vec::from_iter(entries);
+    let log = Wal::create_with_trimmed(disk, &paths.log, log_options, owner, salt, begin, &entries);
     Ok(log.and_then(Wal::close)?)
 }
 
@@ -260,7 +239,7 @@ pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootErro
 pub(crate) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let data_dir = paths.member.parent();
     let dirs: BTreeSet<&Path> =
-        [&paths.member, &*paths.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
+        [&paths.member, &paths.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
     for dir in dirs {
         let path = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         match disk.sync_dir(path) {

@@ -27,12 +27,6 @@ pub enum BootError {
     /// The machine's tables are damaged.
     #[error(transparent)]
     Machine(#[from] MachineError),
-    /// The WAL could not be moved out of the folder in which release 0.3.0 has left it.
-    #[error(
-        "cannot rename {path} to member/raft: {error}. To keep the WAL there, give --wal-dir \
-         {path}", path = path.display()
-    )]
-    OldLog { path: PathBuf, error: std::io::Error },
     #[error(
         "the data directory {} belongs to member {id:x} (\"{name}\" at {}), and the flags are \
          those of member {other:x} of the same cluster, at {}: every member has a data directory \
@@ -106,13 +100,6 @@ pub enum BootError {
          `mainstayutl snapshot restore` again", .0.display()
     )]
     Unrestored(PathBuf),
-    /// etcd has created a cluster of its own in the directory of a member.
-    #[error(
-        "etcd has run in the data directory of this member and has written its own data. To \
-         continue without \
-         that data, stop etcd and run `mv {path} {path}.etcd`", path = .0.display()
-    )]
-    SharedWithEtcd(PathBuf),
     /// The store ends before the log begins.
     #[error(
         "database file ({path} index {store}) does not match with snapshot (index {log}): the \

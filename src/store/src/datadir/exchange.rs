@@ -17,7 +17,7 @@ use mainstay_wal as wal;
 
 use super::creation::VOLUME_NAMES;
 use super::layout::{self, create_durably, relocate};
-use super::{BootError, DataDirPaths, MOVING_MARK, identity, io, markers};
+use super::{BootError, DataDirPaths, check_format, has_member_files, identity, io};
 
 /// The folder in `member/` for everything about a switch.
 pub(super) const FOLDER: &str = "switch";
@@ -38,12 +38,12 @@ fn staging(paths: &DataDirPaths) -> PathBuf {
 /// Returns `true` if the directory has etcd's files, and has never had a member of Mainstay.
 ///
 /// # Errors
-/// If the directory cannot be read, or has a part of a backup.
+/// If the directory cannot be read, is too old, or has a part of a backup.
 pub fn belongs_to_etcd(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let paths = &paths.on(disk);
     if super::exists(disk, paths) {
         return Ok(false);
     }
+    check_format(disk, paths)?;
     match super::check_fresh(disk, paths) {
         // An import would replace what is left of a Mainstay member with etcd's older data.
         Err(error) if error.loss().is_some() => return Ok(false),
@@ -52,11 +52,11 @@ pub fn belongs_to_etcd(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, Bo
     let holds = |dir: &Path, end: &str| {
         disk.list(dir).unwrap_or_default().iter().any(|name| name.ends_with(end))
     };
-    let has_etcd_data = markers::has_etcd_database(disk, paths)
+    let has_etcd_data = identity::is_file(disk, &paths.db())
         || holds(&paths.snap(), ".snap")
         || holds(&paths.member.join("wal"), ".wal")
         || holds(&paths.log, ".wal");
-    Ok(has_etcd_data && paths.is_level_3())
+    Ok(has_etcd_data && !has_member_files(disk, paths))
 }
 
 fn read_ballot(disk: &dyn Disk, dir: &Path) -> Result<Ballot, BootError> {
@@ -104,7 +104,7 @@ pub(super) fn stage<E: From<BootError>>(
 ) -> Result<(), E> {
     discard(disk, paths)?;
     let (root, new) = (staging(paths), DataDirPaths::new(&staging(paths), None));
-    let dirs = [&folder(paths), &root, &new.member, &new.snap(), new.wal()];
+    let dirs = [&folder(paths), &root, &new.member, &new.snap(), &new.log];
     dirs.iter().try_for_each(|dir| create_durably(disk, dir))?;
     let stage = fill(&new).inspect_err(|_| drop(discard(disk, paths)))?;
     dirs.iter().try_for_each(|dir| disk.sync_dir(dir).map_err(io(dir)))?;
@@ -150,13 +150,13 @@ pub(super) fn is_ours_in_wal_dir(name: &str) -> bool {
     let is_numbered = stem.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
     (is_numbered && ["wal", "tmp", "wal.tmp", "wal.broken"].contains(&extension))
         || wal::is_without_data(name)
-        || [RETIRED, super::LOG, super::findings::QUARANTINE].contains(&name)
+        || [RETIRED, super::findings::QUARANTINE].contains(&name)
 }
 
 /// Returns the path of the barrier, if one ends etcd's WAL.
 pub fn barrier(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<PathBuf>, BootError> {
-    let Some(name) = segments(disk, paths.wal())?.pop() else { return Ok(None) };
-    let (path, mut bytes) = (paths.wal().join(name), [0; 256]);
+    let Some(name) = segments(disk, &paths.log)?.pop() else { return Ok(None) };
+    let (path, mut bytes) = (paths.log.join(name), [0; 256]);
     let len = disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
     Ok(EtcdWal::is_barrier(&bytes[..len.map_err(io(&path))?]).then_some(path))
 }
@@ -174,16 +174,9 @@ pub(super) fn write_whole(
 }
 
 /// Lets etcd start again. The member must not be bound by a promise.
-///
-/// # Errors
-/// If the disk returns an error, or if release 0.3.0 has placed the barrier.
 pub fn unlock_etcd(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    match barrier(disk, paths)? {
-        Some(_) if disk.exists(&paths.member.join(markers::TAKEN_OVER)) => {
-            return Err(crate::machine::MachineError::UnfinishedImport.into());
-        }
-        Some(path) => remove(disk, &path)?,
-        None => {}
+    if let Some(path) = barrier(disk, paths)? {
+        remove(disk, &path)?;
     }
     discard(disk, paths)
 }
@@ -210,16 +203,13 @@ pub fn resume(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let swap_wal = || {
         // A `--wal-dir` may hold unrelated files too.
         let is_log = |name: &str| [".wal", ".tmp", ".broken"].iter().any(|it| name.ends_with(it));
-        swap(disk, new.wal(), paths.wal(), |name| is_log(name) || wal::is_without_data(name))
+        swap(disk, &new.log, &paths.log, |name| is_log(name) || wal::is_without_data(name))
     };
     let swap_snap = |kept| swap(disk, &new.snap(), &paths.snap(), |name| name != kept);
     match next.stage {
         // Only the removal of `ready` was left.
         Stage::Untouched => {}
         Stage::Returned(_) | Stage::Emptied { .. } => {
-            if identity::read(disk, paths)?.is_some_and(|it| it.mark == *MOVING_MARK) {
-                layout::settle(disk, paths)?;
-            }
             swap_wal().and_then(|()| swap_snap("db")).and_then(|()| save(disk, paths, &next))?;
         }
         _ => swap_snap("").and_then(|()| swap_wal()).and_then(|()| save(disk, paths, &next))?,
@@ -258,9 +248,10 @@ fn swap(
     Ok(())
 }
 
-/// Returns the previous program's files that still exist, including those from release 0.3.0.
+/// Returns the previous program's files that still exist. An upgraded member may have them
+/// under the name `before-import`.
 pub fn retired(disk: &dyn Disk, paths: &DataDirPaths) -> Vec<PathBuf> {
-    let (snap, wal) = (paths.snap(), paths.wal());
+    let (snap, wal) = (paths.snap(), &paths.log);
     let old = [snap.join("db.before-import"), wal.join("before-import")];
     let all = [snap.join(RETIRED), wal.join(RETIRED)].into_iter().chain(old);
     all.filter(|path| disk.exists(path)).collect()

@@ -12,7 +12,7 @@ use serde_json::json;
 use twox_hash::XxHash3_64;
 
 use super::import::{ImportError, check_space};
-use super::{BootError, DataDirPaths, exchange, identity, salvage};
+use super::{BootError, DataDirPaths, exchange, salvage};
 use crate::cluster::{Membership, alarms};
 use crate::machine::backup::Backup;
 use crate::machine::{Reader, terms};
@@ -31,9 +31,7 @@ pub fn check(
     reader: &Reader,
     quota_bytes: Option<u64>,
 ) -> Result<u64, ImportError> {
-    if !identity::is_db_file(disk, &paths.db()) {
-        return Err(rejected("the upgrade is not finalized. Run `mainstayctl upgrade finalize`"));
-    } else if reader.has_alarm(alarms::CORRUPT) || !reader.members().rejoining().is_empty() {
+    if reader.has_alarm(alarms::CORRUPT) || !reader.members().rejoining().is_empty() {
         return Err(rejected("a member is being repaired. `mainstayctl doctor` shows which"));
     }
     let mut backup = Backup::new(reader).map_err(rejected)?;
@@ -77,7 +75,7 @@ pub fn stage_empty(
     exchange::stage(disk, paths, |new| {
         let beginning = Beginning { member, cluster, ..Beginning::default() };
         exchange::write_whole(disk, &new.snap(), &("db".to_owned(), Vec::new()))?;
-        exchange::write_whole(disk, new.wal(), &beginning.segment())?;
+        exchange::write_whole(disk, &new.log, &beginning.segment())?;
         Ok(Stage::Emptied { minor })
     })
 }
@@ -116,7 +114,7 @@ pub fn stage(
         backup.make_database(beginning.position, members.backup_version());
         salvage::write_backup(disk, backup, &new.db(), on_progress).map_err(rejected)?;
         exchange::write_whole(disk, &new.snap(), &beginning.snapshot())?;
-        exchange::write_whole(disk, new.wal(), &beginning.segment())?;
+        exchange::write_whole(disk, &new.log, &beginning.segment())?;
         promise(reader, attempt).filter(|it| *it == before).map(Stage::Returned).ok_or_else(changed)
     })
 }

@@ -15,9 +15,8 @@ use mainstay_runtime::{Disk, OpenMode};
 use mainstay_wal as wal;
 use serde::{Deserialize, Serialize};
 
-use super::{BootError, DataDirPaths};
+use super::{BootError, DataDirPaths, has_member_files};
 
-/// The name of the file in `DataDirPaths::records`.
 pub(super) const FILE: &str = "repair";
 
 /// The name of the folders with the data from before the last repair.
@@ -105,8 +104,8 @@ pub struct Record {
     pub abandoned: [u64; 2],
     /// When a write to the store last failed, in seconds since the Unix epoch, or 0.
     pub write_failed: u64,
-    /// The name of the state with which the cluster began (`Report::origin`), or 0. Release 0.3.0
-    /// has neither this field nor the following ones, and ignores them.
+    /// The name of the state with which the cluster began (`Report::origin`), or 0. An upgraded
+    /// member's record may lack this field and the following ones, until it is written again.
     #[serde(default)]
     pub origin: u64,
     /// Whether the member has served from this directory, so that the cluster knows its store id.
@@ -131,8 +130,8 @@ impl Record {
     /// from starting.
     pub fn read(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
         let mut bytes = [0; RECORD_BYTES + 1];
-        let _ =
-            disk.open(&path(paths), OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
+        let path = current_path(disk, paths);
+        let _ = disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
         let (json, sum) = bytes[..RECORD_BYTES].split_at(RECORD_BYTES - 4);
         let json = Some(json).filter(|json| crc32c::crc32c(json).to_be_bytes() == sum);
         let mut record: Self =
@@ -157,12 +156,12 @@ impl Record {
         bytes.resize(RECORD_BYTES - 4, b' ');
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
         bytes.push(0);
-        let path = path(paths);
+        let path = current_path(disk, paths);
         let mode = if disk.exists(&path) { OpenMode::Write } else { OpenMode::Create };
         let file = disk.open(&path, mode)?;
         file.write_at(&bytes, 0)?;
         file.sync_data()?;
-        disk.sync_dir(&paths.records())
+        disk.sync_dir(path.parent().expect("the file is in a folder"))
     }
 
     /// Adds a finding, unless a more severe one is known.
@@ -198,8 +197,18 @@ fn is_recent(time: u64, now: u64) -> bool {
     time != 0 && time.abs_diff(now) < 24 * 3600
 }
 
+/// Returns the path of a member's record.
 pub fn path(paths: &DataDirPaths) -> PathBuf {
-    paths.records().join(FILE)
+    paths.snap().join(FILE)
+}
+
+/// Returns the path of the record in a directory without a member, which must not get a `snap`.
+pub(super) fn blank_path(paths: &DataDirPaths) -> PathBuf {
+    paths.member.join(FILE)
+}
+
+fn current_path(disk: &dyn Disk, paths: &DataDirPaths) -> PathBuf {
+    if has_member_files(disk, paths) { path(paths) } else { blank_path(paths) }
 }
 
 /// Deletes the repair record. Its findings do not apply to the data from a restore or an import.
@@ -208,7 +217,7 @@ pub(super) fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
     if !disk.exists(&path) {
         return Ok(());
     }
-    disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.records())).map_err(super::io(&path))
+    disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.snap())).map_err(super::io(&path))
 }
 
 /// Returns the name of a new folder in the quarantine. `is_contained` says whether the cluster has
@@ -290,7 +299,8 @@ mod tests {
     fn directory() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
         let paths = DataDirPaths::new(Path::new("/d"), None);
-        disk.create_dir_all(&paths.records()).expect("a directory");
+        disk.put(&paths.log.join("0000000000000001.wal"), Vec::new());
+        disk.create_dir_all(&paths.snap()).expect("a directory");
         (disk, paths)
     }
 
@@ -321,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_release_0_3_0_keeps_its_meaning() {
+    fn a_record_from_before_an_upgrade_keeps_its_meaning() {
         for (old, new) in [("Superseded", Finding::LostPromises), ("Disowned", Finding::Forked)] {
             let json = format!(
                 r#"{{"finding":"{old}","reason":"","unfinished":null,"counts":[0,1,0,0],
@@ -346,7 +356,7 @@ mod tests {
     #[test]
     fn a_revoked_proof_deletes_nothing() {
         let (disk, dir) = (mainstay_runtime::files::Files, tempfile::tempdir().expect("a folder"));
-        let paths = DataDirPaths::new(dir.path(), None).on(&disk);
+        let paths = DataDirPaths::new(dir.path(), None);
         let folder = |is_contained| paths.stores.join(QUARANTINE).join(tag(1, is_contained));
         disk.create_dir_all(&folder(true)).expect("a quarantine");
         revoke_proofs(&disk, &paths).expect("renamed");

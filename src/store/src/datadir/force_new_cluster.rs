@@ -182,12 +182,6 @@ pub fn restart_log(
     let begin = Some((last, records::stored(hard_state)));
     let (owner, salt) = ((cluster.0, member.0), random());
     disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
-    if paths.is_level_3() {
-        super::write_store_id(disk, paths, store_id.0, LOG_MARK)?;
-        return Ok(
-            Wal::create_with_old_names(disk, &paths.log, options, owner, salt, begin)?.close()?
-        );
-    }
     let own = Identity { store_id: store_id.0, cluster: cluster.0, salt, mark: *LOG_MARK };
     identity::write(disk, paths, own)?;
     identity::claim_store(disk, paths)?;

@@ -1,5 +1,4 @@
-//! The identity of a data directory at format level 4, and the check that its parts belong
-//! together.
+//! The identity of a data directory, and the check that its parts belong together.
 //!
 //! Operators delete, copy and exchange `member/snap` and `member/wal` separately, so each part says
 //! whose it is. `member/snap/db` holds the [`Identity`], the folders of the store and the WAL have
@@ -90,7 +89,7 @@ pub(super) fn overwrite(disk: &dyn Disk, path: &Path, text: &str) -> Result<(), 
     write().map_err(io(path))
 }
 
-fn is_file(disk: &dyn Disk, path: &Path) -> bool {
+pub(super) fn is_file(disk: &dyn Disk, path: &Path) -> bool {
     disk.exists(path) && disk.list(path).is_err()
 }
 
@@ -131,10 +130,6 @@ pub(super) fn publish(disk: &dyn Disk, paths: &DataDirPaths, mark: &Mark) -> Res
         Identity { mark: *mark, ..found }.write(disk, &path)?;
     }
     if path != db {
-        // Level 3 has a directory of this name.
-        if disk.exists(&db) {
-            disk.remove_dir_all(&db).map_err(io(&db))?;
-        }
         disk.rename(&path, &db).and_then(|()| disk.sync_dir(&paths.snap())).map_err(io(&db))?;
     }
     Ok(())
@@ -166,7 +161,7 @@ fn begins_with(disk: &dyn Disk, path: &Path, text: &str) -> bool {
 /// # Errors
 /// If the log belongs to another directory, or if the disk returns an error.
 pub fn claim_log(disk: &dyn Disk, paths: &DataDirPaths, may_vote: bool) -> Result<(), BootError> {
-    if paths.is_level_3() || !super::exists(disk, paths) {
+    if !super::exists(disk, paths) {
         return Ok(());
     }
     let mark = *if may_vote { LOG_MARK } else { OUTDATED_MARK };

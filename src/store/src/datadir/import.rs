@@ -133,7 +133,7 @@ impl Import {
         let (_lock, image) =
             (lock_etcd(disk, paths)?, Image::open(file, path.display().to_string())?);
         let outline = Outline::read(&image)?;
-        let wal = read_log(disk, &outline, paths.wal())?;
+        let wal = read_log(disk, &outline, &paths.log)?;
         let mut member = vet(disk, paths, &outline, &wal, &options)?;
         let mut tail = tail(&wal, member.applied)?;
         if switch.is_some() || !outline.attempts.is_empty() {
@@ -239,7 +239,7 @@ pub fn stage_follower(
 ) -> Result<(), ImportError> {
     let (_lock, index) = (lock_etcd(disk, paths)?, live_etcd::outline(disk, paths)?.facts.index);
     let how = ReadOptions { since_snapshot: false, is_live: true };
-    let wal = EtcdWal::read_with(disk, paths.wal(), index, how)?;
+    let wal = EtcdWal::read_with(disk, &paths.log, index, how)?;
     workspace(disk, paths, options).clear().map_err(io(&paths.member))?;
     stage_member(disk, paths, (&wal, index), random, |dir| {
         Storage::create(dir, StorageOptions::default()).map_err(BootError::from)?.close().wait();
@@ -267,13 +267,13 @@ fn stage_member(
         let begin =
             position.map(|it| (it, HardState { term: wal.term, vote: None, commit: it.index }));
         let options = WalOptions { segment_bytes: FIRST_SEGMENT_BYTES, ..WalOptions::default() };
-        let log = Wal::create(disk, new.wal(), options, (cluster, wal.member.0), salt, begin);
+        let log = Wal::create(disk, &new.log, options, (cluster, wal.member.0), salt, begin);
         log.and_then(Wal::close).map_err(BootError::from)?;
         identity::publish(disk, new, LOG_MARK)?;
         Ok::<_, ImportError>(Stage::Switched(promise))
     })?;
     if exchange::barrier(disk, paths)?.is_none() {
-        exchange::write_whole(disk, paths.wal(), &wal.barrier(index))?;
+        exchange::write_whole(disk, &paths.log, &wal.barrier(index))?;
     }
     Ok(())
 }
@@ -348,7 +348,7 @@ pub(super) fn check_space(
     paths: &DataDirPaths,
     bytes: u64,
 ) -> Result<(), ImportError> {
-    for (dir, bytes) in [(&*paths.member, bytes), (paths.wal(), 0)] {
+    for (dir, bytes) in [(&*paths.member, bytes), (&paths.log, 0)] {
         // The reserve is enough for two WAL segments and a few commits of the store.
         let reserve = (disk.size_bytes(dir).map_err(io(dir))? / 8 + (24 << 20)).min(192 << 20);
         let (free, needed) = (disk.free_bytes(dir).map_err(io(dir))?, bytes + reserve);

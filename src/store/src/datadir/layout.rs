@@ -1,279 +1,114 @@
-//! Where the files of a data directory are, and their move to etcd's paths at format level 4.
+//! Where the files of a data directory are.
 //!
-//! | in `member/` | level 4 | level 3, blank, or etcd's |
-//! |---|---|---|
-//! | the WAL, without `--wal-dir` | `wal/*.wal` | `raft/*.raft` |
-//! | the store | `snap/store` | `store` |
-//! | the store id | `snap/db` ([`identity`]) | `store-id` |
-//! | small files about the data (`RECORDS`) | `snap/` | directly in `member/` |
+//! | in `member/` | content |
+//! |---|---|
+//! | `wal/*.wal` | the WAL, without `--wal-dir` |
+//! | `snap/store` | the store |
+//! | `snap/db` | the store id ([`identity`]) |
+//! | other files in `snap/` | small files about the data (`RECORDS`) |
 //!
-//! At level 4, everything that describes the member is in `wal` and `snap`, because scripts written
-//! for etcd delete, exchange and link these two folders. A blank directory counts as level 3, so
-//! that `wal` and `snap` only appear with a member: installers conclude from them that the machine
-//! has joined.
-//!
-//! The move has two steps. A running member whose cluster has reached level 4 only writes `snap/db`
-//! ([`announce`]), because LMDB and the WAL have their files open. The next start moves the files
-//! ([`settle`]) one by one, and changes the mark in `db` last. After a crash, it simply moves the
-//! rest. A new member of level 4 takes both steps before it creates its store.
-//!
-//! Left out: the way back. An initial member that was created at level 4 keeps this layout even if
-//! its cluster settles on level 3, so it must rejoin in order to run release 0.3.0.
+//! Everything that describes the member is in `wal` and `snap`, because scripts written for etcd
+//! delete, exchange and link these two folders. They only appear with a member, because installers
+//! conclude from them that the machine has joined. Until then, the repair record is directly in
+//! `member/`.
 
 use std::io::ErrorKind;
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_runtime::Disk;
 use mainstay_storage::generations;
-use mainstay_types::FormatLevel;
 use mainstay_wal::{self as wal, Wal, WalOptions};
-use tracing::{info, warn};
 
 use super::creation::VOLUME_NAMES;
 use super::identity::{self, Identity};
-use super::{
-    BootError, LOG, LOG_MARK, MOVING_MARK, RESTORED_MARK, STORE_ID, findings, io, is_unused,
-    markers, salvage,
-};
-
-/// The format level from which a directory has etcd's layout.
-pub const LAYOUT_LEVEL: FormatLevel = FormatLevel::new(4);
+use super::{BootError, LOG_MARK, RESTORED_MARK, findings, io, is_unused, salvage};
 
 /// The small files that describe the member's data, and must never be applied to other data.
 pub(super) const RECORDS: [&str; 3] = [findings::FILE, "rebuild", "scrub"];
 
-/// The files that only level 3 has. NB: `store-id` must be removed last, because [`settle`] needs
-/// it to recognize an interrupted reset.
-const LEVEL_3_FILES: [&str; 3] = [markers::TAKEN_OVER, "level-3", STORE_ID];
-
 /// The paths of a data directory.
-///
-/// They are needed before the layout is known: a blank member learns its level from its peers. So
-/// all clones share the layout, which [`take`](super::take) and the creation of a member update.
-/// Code that doesn't call `take` must call [`DataDirPaths::on`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct DataDirPaths {
     /// The directory for everything except a log in `--wal-dir`.
     pub member: PathBuf,
-    /// The WAL directory.
-    pub log: Folder,
+    /// `--wal-dir`, or else `member/wal`.
+    pub log: PathBuf,
     /// The parent of the store's LMDB directories (its *generations*).
-    pub stores: Folder,
-}
-
-/// Dereferences to the path that a folder has in the current layout. It doesn't implement `Clone`,
-/// so `clone` returns that path.
-#[derive(Debug)]
-pub struct Folder {
-    level_3: PathBuf,
-    level_4: PathBuf,
-    is_level_3: Arc<AtomicBool>,
-}
-
-impl Folder {
-    fn sharing(&self, is_level_3: &Arc<AtomicBool>) -> Self {
-        let (level_3, level_4) = (self.level_3.clone(), self.level_4.clone());
-        Self { level_3, level_4, is_level_3: is_level_3.clone() }
-    }
-}
-
-impl Deref for Folder {
-    type Target = PathBuf;
-
-    fn deref(&self) -> &PathBuf {
-        if self.is_level_3.load(Ordering::Relaxed) { &self.level_3 } else { &self.level_4 }
-    }
-}
-
-impl AsRef<Path> for Folder {
-    fn as_ref(&self) -> &Path {
-        self
-    }
-}
-
-impl Clone for DataDirPaths {
-    fn clone(&self) -> Self {
-        self.sharing(&self.log.is_level_3)
-    }
+    pub stores: PathBuf,
 }
 
 impl DataDirPaths {
-    /// Returns the paths of level 4.
     pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
-        let (member, is_level_3) = (data_dir.join("member"), Arc::new(AtomicBool::new(false)));
-        let folder = |level_3, level_4| Folder { level_3, level_4, is_level_3: is_level_3.clone() };
-        let log = |name| wal_dir.map_or_else(|| member.join(name), Path::to_path_buf);
-        let stores = folder(member.join("store"), member.join("snap/store"));
-        Self { log: folder(log(LOG), log("wal")), stores, member }
+        let member = data_dir.join("member");
+        let log = wal_dir.map_or_else(|| member.join("wal"), Path::to_path_buf);
+        let stores = member.join("snap/store");
+        Self { member, log, stores }
     }
 
-    /// Returns independent paths with the layout that the directory on `disk` has now.
-    #[must_use]
-    pub fn on(&self, disk: &dyn Disk) -> Self {
-        let is_level_3 = match identity::read(disk, self) {
-            Ok(Some(identity)) => identity.mark == *MOVING_MARK,
-            _ => !self.has_lost_its_db(disk),
-        };
-        self.sharing(&Arc::new(AtomicBool::new(is_level_3)))
-    }
-
-    /// Returns `true` if a directory without a readable `db` has a log or a store of level 4, and
-    /// neither a member of level 3 nor an etcd WAL that was copied over it.
-    fn has_lost_its_db(&self, disk: &dyn Disk) -> bool {
-        let has_files = |dir: &Path| !is_unused(disk, dir, |_| false);
-        let mut segments = disk.list(self.wal()).unwrap_or_default();
-        segments.retain(|name| name.ends_with(wal::SUFFIX));
-        !disk.exists(&self.member.join(STORE_ID))
-            && !has_files(&self.stores.level_3)
-            && (segments.iter().any(|name| wal::is_segment(name))
-                || (segments.is_empty() && has_files(&self.stores.level_4)))
-    }
-
-    fn sharing(&self, is_level_3: &Arc<AtomicBool>) -> Self {
-        let (log, stores) = (self.log.sharing(is_level_3), self.stores.sharing(is_level_3));
-        Self { member: self.member.clone(), log, stores }
-    }
-
-    pub(super) fn is_level_3(&self) -> bool {
-        self.log.is_level_3.load(Ordering::Relaxed)
-    }
-
-    fn set_level_3(&self, is_level_3: bool) {
-        self.log.is_level_3.store(is_level_3, Ordering::Relaxed);
-    }
-
-    /// Returns the folder of the repair record and the other small files about the data.
-    pub fn records(&self) -> PathBuf {
-        if self.is_level_3() { self.member.clone() } else { self.snap() }
-    }
-
-    /// Returns the file with the store id.
-    pub fn store_id(&self) -> PathBuf {
-        if self.is_level_3() { self.member.join(STORE_ID) } else { self.db() }
-    }
-
-    /// Returns `--wal-dir` or `member/wal`, whatever the layout.
-    pub fn wal(&self) -> &Path {
-        &self.log.level_4
-    }
-
-    pub(super) fn snap(&self) -> PathBuf {
+    /// Returns the folder of the store, the store id and the small files about the data.
+    pub fn snap(&self) -> PathBuf {
         self.member.join("snap")
     }
 
-    pub(super) fn db(&self) -> PathBuf {
+    /// Returns the file with the store id.
+    pub fn db(&self) -> PathBuf {
         self.member.join("snap/db")
-    }
-
-    /// Returns everything that a member of level 3 has in `member/`, except a `--wal-dir`.
-    fn level_3_entries(&self) -> impl Iterator<Item = PathBuf> {
-        let names = [LOG, "store"].into_iter().chain(RECORDS).chain(LEVEL_3_FILES);
-        names.map(|name| self.member.join(name)).filter(|path| !self.wal().starts_with(path))
     }
 }
 
-/// Finds out the layout and stores it in `paths`. Finishes a pending move, and separates what an
-/// operator has copied into the directory from the files that were there before. The caller must
-/// hold the lock.
+/// Returns `true` if the directory has a member or a part of one: an identity, a log or a store.
+/// Otherwise, it is blank or etcd's. A store alone does not count beside a WAL of etcd, because a
+/// script has then copied etcd's files over the member.
+pub fn has_member_files(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    if identity::read(disk, paths).is_ok_and(|own| own.is_some()) {
+        return true;
+    }
+    let mut segments = disk.list(&paths.log).unwrap_or_default();
+    segments.retain(|name| name.ends_with(wal::SUFFIX));
+    if segments.is_empty() {
+        !is_unused(disk, &paths.stores, |_| false)
+    } else {
+        segments.iter().any(|name| wal::is_segment(name))
+    }
+}
+
+/// Finishes an interrupted [`begin`], and puts in order what an operator has deleted or copied into
+/// the directory. The caller must hold the lock.
 pub(super) fn settle(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let Some(own) = identity::read(disk, paths)? else {
-        // The operator has deleted `wal` and `snap` to reset a member that had announced its move.
-        if super::stored_mark(disk, paths)? == *MOVING_MARK
-            && !disk.exists(&paths.db())
-            && !disk.exists(&paths.member.join("wal"))
-        {
-            set_aside(disk, paths, paths.level_3_entries())?;
+        if has_member_files(disk, paths) {
+            identity::restore_from_log(disk, paths)?;
         }
-        paths.set_level_3(paths.on(disk).is_level_3());
-        return if paths.is_level_3() { Ok(()) } else { identity::restore_from_log(disk, paths) };
+        return Ok(());
     };
-    paths.set_level_3(false);
     match &own.mark {
         LOG_MARK => {}
         RESTORED_MARK => adopt_restored(disk, paths)?,
-        _ => move_files(disk, paths)?,
+        _ => return move_blank_record(disk, paths),
     }
-    // Only the log that `db` names is renamed, because a wrong `--wal-dir` may lead to the log of a
-    // member that still runs release 0.3.0.
-    if wal::has_old_names(disk, &paths.log) && identity::check(disk, paths).is_ok() {
-        wal::rename_segments(disk, &paths.log)?;
+    // An import or a script has put this member into a directory that had none. That directory's
+    // record says nothing about the member.
+    let stale = findings::blank_path(paths);
+    if disk.exists(&stale) {
+        disk.remove_file(&stale).map_err(io(&stale))?;
+        disk.sync_dir(&paths.member).map_err(io(&paths.member))?;
     }
-    if own.mark == *MOVING_MARK {
-        identity::publish(disk, paths, LOG_MARK)?;
-        info!(path = %paths.member.display(), "moved the files into the folders wal and snap");
-    }
-    // `wal` and `snap` of another directory may have been put beside a member of level 3.
-    set_aside(disk, paths, paths.level_3_entries())
+    Ok(())
 }
 
-/// Makes `member/snap/db` a regular file in the directory of a running member whose cluster has
-/// reached [`LAYOUT_LEVEL`], and thereby orders the next start to move the files. It can't wait for
-/// that start, because init containers test for the file before it.
-pub fn announce(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    if !paths.is_level_3() {
-        return Ok(());
-    }
-    let store_id = super::read_store_id(disk, paths)?;
-    let origin = wal::origins(disk, &paths.log).iter().find_map(|it| Some((it.cluster?, it.salt)));
-    let (cluster, salt) = origin.ok_or_else(|| wal::WalError::Missing(paths.log.clone()))?;
-    prepare(disk, paths, Identity { store_id, cluster, salt, mark: *MOVING_MARK })?;
-    identity::publish(disk, paths, MOVING_MARK)?;
-    super::write_store_id(disk, paths, store_id, MOVING_MARK)
-}
-
-/// Writes the identity of a member that is about to be created at level 4. If the directory has the
-/// old layout, its quarantine and its records move along.
+/// Writes the identity of a member that is about to be created, and gives it the repair record.
 pub(super) fn begin(disk: &dyn Disk, paths: &DataDirPaths, own: Identity) -> Result<(), BootError> {
-    if !paths.is_level_3() {
-        return identity::write(disk, paths, own);
-    }
-    prepare(disk, paths, own)?;
-    paths.set_level_3(false);
-    move_files(disk, paths)
+    create_durably(disk, &paths.snap())?;
+    identity::write(disk, paths, own)?;
+    move_blank_record(disk, paths)
 }
 
-/// Clears the places of level 4 in a directory of level 3, and writes the identity. They may hold
-/// the remains of a restore that was copied here.
-fn prepare(disk: &dyn Disk, paths: &DataDirPaths, own: Identity) -> Result<(), BootError> {
-    let (snap, log) = (paths.snap(), paths.member.join("wal"));
-    let mut segments = disk.list(&log).unwrap_or_default();
-    segments.retain(|name| name.ends_with(wal::SUFFIX) && wal::is_segment(name));
-    let stale = RECORDS.into_iter().chain(["store"]).map(|name| snap.join(name));
-    set_aside(disk, paths, stale.chain(segments.iter().map(|name| log.join(name))))?;
-    create_durably(disk, &snap)?;
-    identity::write(disk, paths, own)
-}
-
-/// Moves whatever is left in the places of level 3 to those of level 4.
-fn move_files(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    // After an import by 0.3.0, etcd's segments are still there. They move in ascending order, so
-    // the barrier is the last one to go.
-    for name in disk.list(paths.wal()).unwrap_or_default() {
-        if name.ends_with(".tmp") || (name.ends_with(".wal") && !wal::is_segment(&name)) {
-            relocate(
-                disk,
-                &paths.wal().join(&name),
-                &paths.wal().join("before-import").join(name),
-            )?;
-        }
+fn move_blank_record(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let from = findings::blank_path(paths);
+    if disk.exists(&from) {
+        relocate(disk, &from, &findings::path(paths))?;
     }
-    for from in paths.level_3_entries().filter(|path| disk.exists(path)) {
-        let name = from.file_name().and_then(|name| name.to_str()).expect("it is a constant");
-        match name {
-            LOG if is_unused(disk, &from, |_| false)
-                && *paths.wal() != paths.member.join("wal") =>
-            {
-                remove_folder(disk, &from);
-            }
-            LOG => relocate(disk, &from, &paths.member.join("wal"))?,
-            _ if LEVEL_3_FILES.contains(&name) => disk.remove_file(&from).map_err(io(&from))?,
-            _ => relocate(disk, &from, &paths.snap().join(name))?,
-        }
-    }
-    disk.sync_dir(&paths.member).map_err(io(&paths.member))
+    Ok(())
 }
 
 /// Prepares the first start of a restored directory, which a script may have copied over an old
@@ -307,31 +142,6 @@ fn adopt_restored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError
     }
     // Without a log, the mark stays, so that a start with the right `--wal-dir` is still the first.
     if super::exists(disk, paths) { identity::publish(disk, paths, LOG_MARK) } else { Ok(()) }
-}
-
-/// Moves those of `entries` that exist into a new folder `member/replaced.N`, where no start looks.
-/// Empty folders are removed instead.
-fn set_aside(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    entries: impl Iterator<Item = PathBuf>,
-) -> Result<(), BootError> {
-    let mut target = None;
-    for from in entries.filter(|path| disk.exists(path)) {
-        if is_unused(disk, &from, |_| false) {
-            remove_folder(disk, &from);
-            continue;
-        }
-        let target = target.get_or_insert_with(|| {
-            let mut names = (1..u32::MAX).map(|n| paths.member.join(format!("replaced.{n}")));
-            let path = names.find(|path| disk.file_id(path).is_err()).expect("a name is free");
-            warn!(path = %path.display(), "setting aside files that were replaced; you may delete \
-                them");
-            path
-        });
-        relocate(disk, &from, &target.join(from.file_name().expect("it is in a folder")))?;
-    }
-    Ok(())
 }
 
 /// Moves a file, or merges a folder into `to`. A file is durable in its new place before it leaves

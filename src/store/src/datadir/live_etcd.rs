@@ -83,7 +83,7 @@ pub fn inspect(
     options: &Options,
 ) -> Result<Inspection, FileError> {
     let how = ReadOptions { since_snapshot: !outline.has_reliable_members(), is_live: true };
-    let wal = EtcdWal::read_with(disk, paths.wal(), outline.facts.index, how)?;
+    let wal = EtcdWal::read_with(disk, &paths.log, outline.facts.index, how)?;
     let vetted = import::vet(disk, paths, outline, &wal, options);
     Ok(Inspection {
         member: wal.member,

@@ -1,6 +1,7 @@
 //! The data directory of a member, and the start from it.
 //!
 //! - `layout` says where the files are, and `identity` checks that they belong together.
+//! - `format` refuses a directory that is too old.
 //! - [`import`] converts the directory of a stopped etcd member, [`live_etcd`] prepares that beside
 //!   a running one, and [`export`] is the way back. [`exchange`] puts their results in place.
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
@@ -72,7 +73,6 @@ mod identity;
 pub mod import;
 mod layout;
 pub mod live_etcd;
-mod markers;
 mod open_log;
 pub mod owner;
 pub mod presence;
@@ -86,8 +86,7 @@ use std::path::Path;
 use bytes::Bytes;
 use mainstay_identity::Seat;
 use mainstay_raft::{self as raft, Restored};
-use mainstay_runtime::files::read_error;
-use mainstay_runtime::{Disk, Lock, OpenMode};
+use mainstay_runtime::{Disk, Lock};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
@@ -99,14 +98,11 @@ pub use self::creation::{
     remove_unrestored, restore,
 };
 pub use self::error::BootError;
-pub use self::format::first_level;
+pub use self::format::check_format;
 pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed, log_owner};
-pub use self::layout::{DataDirPaths, Folder, LAYOUT_LEVEL, announce};
+pub use self::layout::{DataDirPaths, has_member_files};
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
-
-/// The folder of the WAL in `member/` at format level 3, unless `--wal-dir` chooses one.
-const LOG: &str = "raft";
 
 /// A fresh member's identity and its cluster.
 #[derive(Clone, Debug)]
@@ -139,29 +135,39 @@ pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
     move |error| BootError::Io { path: path.to_path_buf(), error }
 }
 
-/// Locks the data directory for this process, updates `paths` to its layout, and creates its
-/// folders if they do not exist.
+/// Locks the data directory for this process, and creates the folders that it needs.
 ///
 /// # Errors
 /// If another process holds the lock, or if the directory has an older format.
 pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
+    check_format(disk, paths)?;
     disk.create_dir_all(&paths.member).map_err(io(&paths.member))?;
-    let lock = lock(disk, paths)?;
+    let lock = lock_file(disk, paths)?;
     if exchange::is_pending(disk, paths) {
         exchange::resume(disk, paths)?;
     }
     layout::settle(disk, paths)?;
-    if paths.is_level_3() {
-        format::adopt(disk, paths)?;
+    // `member/wal` and `member/snap` must not appear before the member does.
+    let has_member = has_member_files(disk, paths);
+    if has_member || paths.log != paths.member.join("wal") {
+        disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
     }
-    for dir in [&paths.log, &paths.stores] {
-        disk.create_dir_all(dir).map_err(io(dir))?;
+    if has_member {
+        disk.create_dir_all(&paths.stores).map_err(io(&paths.stores))?;
     }
     Ok(lock)
 }
 
-/// Locks an existing data directory for this process, whatever its format.
+/// Locks an existing data directory for this process.
+///
+/// # Errors
+/// As [`take`].
 pub fn lock(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
+    check_format(disk, paths)?;
+    lock_file(disk, paths)
+}
+
+fn lock_file(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
     let path = paths.member.join("lock");
     disk.lock(&path).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => BootError::Locked(paths.member.clone()),
@@ -169,13 +175,10 @@ pub fn lock(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
     })
 }
 
-/// Tells whether the data directory holds a member, which is so once its WAL has a segment.
+/// Tells whether the data directory holds a member, which is so once its WAL has a segment. The
+/// answer means nothing before [`check_format`] has passed.
 pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
-    let paths = &paths.on(disk);
     disk.list(&paths.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
-        || format::has_old_log(disk, paths)
-        // During the move to level 4, the segments may be in either folder.
-        || identity::read(disk, paths).ok().flatten().is_some_and(|it| it.mark == *MOVING_MARK)
 }
 
 /// Reads a member from its disk. `seed` is fresh randomness for the Raft node (see
@@ -192,13 +195,9 @@ pub fn boot(
     let store_id = read_store_id(disk, paths)?;
     let (mut log, mut recovered, skipped_damage) =
         open_log::open_log(disk, paths, log_options, auto_repair)?;
-    mark_log(disk, paths)?;
-    if paths.is_level_3() {
-        markers::place(disk, paths)?;
-    } else {
-        // Ignore errors, because a member must be able to start on a full disk.
-        let _ = identity::claim_store(disk, paths);
-    }
+    identity::publish(disk, paths, LOG_MARK)?;
+    // Ignore errors, because a member must be able to start on a full disk.
+    let _ = identity::claim_store(disk, paths);
     if let Some(torn) = &recovered.repaired {
         warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the \
             log");
@@ -270,9 +269,6 @@ pub fn boot(
     })
 }
 
-/// The file in `member/` with the store id, at format level 3.
-const STORE_ID: &str = "store-id";
-
 /// A state tag beside the store id. It decides whether a directory without a log counts as fresh.
 pub(super) type Mark = [u8; 4];
 
@@ -285,113 +281,24 @@ const LOG_MARK: &Mark = b"log\n";
 /// A backup is being restored.
 const RESTORE_MARK: &Mark = b"bak\n";
 
-/// A backup has been restored at level 4, and no member has started on it yet.
+/// A backup has been restored, and no member has started on it yet.
 const RESTORED_MARK: &Mark = b"new\n";
-
-/// The cluster has reached level 4, and some files may still be in the places of level 3.
-const MOVING_MARK: &Mark = b"mov\n";
-
-const MARK_OFFSET: u64 = 17;
-
-/// The offset of the checksum in the `store-id` file.
-const SUM_OFFSET: usize = 21;
-
-/// Returns the content of the `store-id` file: the id, a mark, and a checksum of the id. The
-/// checksum matters because a damaged id would make the other members believe that this member has
-/// lost its data.
-fn store_id_text(id: u64, mark: &Mark) -> String {
-    let id = format!("{id:016x}\n");
-    let mark = std::str::from_utf8(mark).expect("the marks are UTF-8");
-    format!("{id}{mark}{:08x}\n", crc32c::crc32c(id.as_bytes()))
-}
-
-pub(super) fn write_store_id(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    id: u64,
-    mark: &Mark,
-) -> Result<(), BootError> {
-    let path = paths.member.join(STORE_ID);
-    let write = || {
-        // NB: Overwrite in place, because a crash after truncating would leave an empty file. If an
-        // earlier attempt has left a store too, `read_mark` would then conclude that a member has
-        // lost its log.
-        let how = if disk.exists(&path) { OpenMode::Write } else { OpenMode::Create };
-        let file = disk.open(&path, how)?;
-        file.write_at(store_id_text(id, mark).as_bytes(), 0)?;
-        file.sync_data()?;
-        disk.sync_dir(&paths.member)
-    };
-    write().map_err(io(&path))
-}
-
-/// Reads the state tag in the `store-id` file without validating it. A missing file yields zeros.
-fn stored_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
-    let (path, mut mark) = (paths.member.join(STORE_ID), Mark::default());
-    if disk.exists(&path) {
-        let mut read = || disk.open(&path, OpenMode::Read)?.read_at(&mut mark, MARK_OFFSET);
-        read().map_err(read_error).map_err(io(&path))?;
-    }
-    Ok(mark)
-}
 
 /// Reads the state tag, or infers it if it is missing or damaged.
 fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
-    let paths = &paths.on(disk);
-    let mark = match identity::read(disk, paths)? {
-        Some(own) if [NO_MARK, RESTORE_MARK].contains(&&own.mark) => own.mark,
-        Some(_) => *LOG_MARK,
-        None => stored_mark(disk, paths)?,
-    };
-    if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
-        return Ok(mark);
+    if let Some(own) = identity::read(disk, paths)? {
+        let is_unfinished = [NO_MARK, RESTORE_MARK].contains(&&own.mark);
+        return Ok(if is_unfinished { own.mark } else { *LOG_MARK });
     }
     // The mark is written before any store is created. So a store without a valid mark is left from
     // a damaged member. Report `LOG_MARK`, so that no new member overwrites it.
     let has_store = disk.list(&paths.stores).is_ok_and(|names| !names.is_empty());
-    // Level 3 makes `db` a directory once the log exists. If nothing else is here, a script has
-    // copied only `wal` and `snap` of such a member, and must not get an empty cluster.
-    let has_marker = disk.exists(&paths.db().join("README"));
-    Ok(if has_store || has_marker { *LOG_MARK } else { *NO_MARK })
-}
-
-/// Records beside the store id that the log exists.
-fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    if !paths.is_level_3() {
-        return identity::publish(disk, paths, LOG_MARK);
-    }
-    let path = paths.member.join(STORE_ID);
-    if stored_mark(disk, paths)? == *LOG_MARK {
-        return Ok(());
-    }
-    let write = || {
-        let file = disk.open(&path, OpenMode::Write)?;
-        file.write_at(LOG_MARK, MARK_OFFSET)?;
-        file.sync_data()
-    };
-    write().map_err(io(&path))
+    Ok(if has_store && has_member_files(disk, paths) { *LOG_MARK } else { *NO_MARK })
 }
 
 /// Reads the id of the directory. A directory whose parts don't belong together has none.
 pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootError> {
-    if !paths.is_level_3() {
-        return identity::check(disk, paths).map(|own| own.store_id);
-    }
-    let path = paths.member.join(STORE_ID);
-    let read = || {
-        let file = disk.open(&path, OpenMode::Read)?;
-        let mut text = [0; 64];
-        let len = file.read_at(&mut text, 0).map_err(read_error)?;
-        let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
-        let id = text.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        let sound =
-            |id: &u64| store_id_text(*id, NO_MARK).get(SUM_OFFSET..) == text.get(SUM_OFFSET..);
-        id.filter(sound).ok_or_else(|| {
-            let text = "the file is damaged: it holds no store id";
-            std::io::Error::new(std::io::ErrorKind::InvalidData, text)
-        })
-    };
-    read().map_err(io(&path))
+    identity::check(disk, paths).map(|own| own.store_id)
 }
 
 fn sorted(urls: &[String]) -> Vec<String> {
@@ -443,6 +350,7 @@ pub fn check_owner(
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::OpenMode;
     use mainstay_runtime::mem_disk::{MemDisk, Survives};
 
     use super::*;
@@ -482,17 +390,23 @@ mod tests {
         verdict(7, "m7", &["b"]).expect("a member that has heard of nobody yet");
     }
 
+    /// Begins the creation of a member.
+    fn write_store_id(disk: &dyn Disk, paths: &DataDirPaths, store_id: u64) {
+        let own = identity::Identity { store_id, cluster: 1, salt: 2, mark: *NO_MARK };
+        layout::begin(disk, paths, own).expect("written");
+    }
+
     #[test]
     fn a_store_id_is_read_as_it_was_written_or_not_at_all() {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(Path::new("/d"), None).on(&disk);
+        let paths = DataDirPaths::new(Path::new("/d"), None);
         disk.create_dir_all(&paths.member).expect("a directory");
-        write_store_id(&disk, &paths, 0x1234_5678_9abc_def0, NO_MARK).expect("written");
+        write_store_id(&disk, &paths, 0x1234_5678_9abc_def0);
         assert_eq!(read_mark(&disk, &paths).expect("read"), *NO_MARK, "there is no log yet");
-        mark_log(&disk, &paths).expect("marked");
+        identity::publish(&disk, &paths, LOG_MARK).expect("marked");
         assert_eq!(read_mark(&disk, &paths).expect("read"), *LOG_MARK);
         assert_eq!(read_store_id(&disk, &paths).ok(), Some(0x1234_5678_9abc_def0));
-        let file = disk.open(&paths.store_id(), OpenMode::Write).expect("it is there");
+        let file = disk.open(&paths.db(), OpenMode::Write).expect("it is there");
         let whole = file.len().expect("a length");
         for bit in 0..whole * 8 {
             let mut byte = [0];
@@ -565,7 +479,7 @@ mod tests {
                     assert!(!done, "a complete restore is lost");
                     assert!(!lost.exists(&paths.db()), "a script would skip the restore");
                     let is_rejected = check_fresh(&lost, &paths).is_err();
-                    let has_store = lost.exists(&paths.on(&lost).stores.join("CURRENT"));
+                    let has_store = lost.exists(&paths.stores.join("CURRENT"));
                     assert!(is_rejected || !has_store, "a start would replace the restored store");
                     rejected += usize::from(is_rejected);
                     assert!(is_restorable(&lost, &paths).expect("read"), "after {fuse} calls");
@@ -593,34 +507,22 @@ mod tests {
         let paths = DataDirPaths::new(dir.path(), None);
         let _lock = take(&disk, &paths).expect("nobody has it");
         check_fresh(&disk, &paths).expect("an empty directory");
-        write_store_id(&disk, &paths, 7, NO_MARK).expect("written");
+        write_store_id(&disk, &paths, 7);
         check_fresh(&disk, &paths).expect("the crash came before there was a log");
-        mark_log(&disk, &paths).expect("written");
-        mark_log(&disk, &paths).expect("it is there");
+        identity::publish(&disk, &paths, LOG_MARK).expect("written");
+        identity::publish(&disk, &paths, LOG_MARK).expect("it is there");
         assert_eq!(read_store_id(&disk, &paths).expect("read"), 7);
         let error = check_fresh(&disk, &paths).expect_err("it had a log").to_string();
         assert!(error.contains("is --wal-dir the one"), "{error}");
     }
 
     #[test]
-    fn a_damaged_mark_is_written_again() {
-        let disk = MemDisk::default();
-        let paths = DataDirPaths::new(Path::new("/d"), None).on(&disk);
-        disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
-        disk.put(&paths.store_id(), b"0000000000000007\nlof\n".to_vec());
-        mark_log(&disk, &paths).expect("written");
-        disk.remove_dir_all(&paths.stores).expect("the store is lost too");
-        check_fresh(&disk, &paths).expect_err("it had a log");
-    }
-
-    #[test]
     fn nothing_replaces_a_store_whose_log_and_mark_are_lost() {
-        for id in [None, Some(&b""[..]), Some(b"0000000000000007\nlof\n")] {
+        for id in [None, Some(&b""[..]), Some(b"store 0000000000000007 cluster")] {
             let disk = MemDisk::default();
-            let paths = DataDirPaths::new(Path::new("/d"), None).on(&disk);
+            let paths = DataDirPaths::new(Path::new("/d"), None);
             disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
-            disk.put(&paths.member.join("snap/db"), vec![1]);
-            id.inspect(|id| disk.put(&paths.store_id(), id.to_vec()));
+            id.inspect(|id| disk.put(&paths.db(), id.to_vec()));
             let error = check_fresh(&disk, &paths).expect_err("it has a store");
             assert_eq!(error.loss(), Some(salvage::Loss::Promises));
             assert!(!is_restorable(&disk, &paths).expect("read"));

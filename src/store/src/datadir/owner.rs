@@ -40,7 +40,7 @@ impl KeepOwner {
         let owner = top.ancestors().take(2).find_map(|dir| dir.metadata().ok());
         Self(owner.filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root()).map(|it| {
             (
-                [top.to_owned(), paths.wal().to_owned()],
+                [top.to_owned(), paths.log.to_owned()],
                 Uid::from_raw(it.uid()),
                 Gid::from_raw(it.gid()),
             )

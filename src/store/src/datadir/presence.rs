@@ -27,7 +27,7 @@ pub struct Presence {
 impl Presence {
     /// The first check learns the identities of the files.
     pub fn new(disk: Arc<dyn Disk>, paths: &DataDirPaths) -> Self {
-        let (stores, store_id_path) = (paths.stores.clone(), paths.store_id());
+        let (stores, store_id_path) = (paths.stores.clone(), paths.db());
         Self { disk, stores, store_id_path, seen: Vec::new(), store_id: None }
     }
 
@@ -93,7 +93,7 @@ mod tests {
     fn member(dir: &Path) -> DataDirPaths {
         let paths = DataDirPaths::new(dir, None);
         std::fs::create_dir_all(paths.snap()).expect("created");
-        std::fs::write(paths.store_id(), "id").expect("written");
+        std::fs::write(paths.db(), "id").expect("written");
         paths
     }
 
@@ -153,7 +153,7 @@ mod tests {
     fn the_store_id_stays_open_so_that_it_keeps_its_number() {
         let root = tempfile::tempdir().expect("a directory");
         let paths = member(&root.path().canonicalize().expect("a path"));
-        let path = paths.store_id();
+        let path = paths.db();
         switch(&paths.stores);
         let mut presence = Presence::new(Files.share(), &paths);
         presence.check().expect("all files are there");

@@ -38,22 +38,22 @@ pub struct Identity {
 }
 
 fn request_path(paths: &DataDirPaths) -> PathBuf {
-    paths.records().join("rebuild")
+    paths.snap().join("rebuild")
 }
 
 /// Requests a rebuild at the next start, by creating a marker file. A running member does not
 /// notice it.
 ///
 /// # Errors
-/// If there is no member in the directory, or if the disk returns an error.
+/// If the directory is too old or has no member, or if the disk returns an error.
 pub fn request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
-    let paths = &paths.on(disk);
-    if !disk.exists(&paths.store_id()) {
+    super::check_format(disk, paths).map_err(io::Error::other)?;
+    if !disk.exists(&paths.db()) || !super::has_member_files(disk, paths) {
         let text = format!("there is no member in {}", paths.member.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     }
     disk.open(&request_path(paths), OpenMode::Create)?.sync_data()?;
-    disk.sync_dir(&paths.records())
+    disk.sync_dir(&paths.snap())
 }
 
 pub fn is_requested(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
@@ -65,7 +65,7 @@ pub fn end_request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
         return Ok(());
     }
     disk.remove_file(&request_path(paths))?;
-    disk.sync_dir(&paths.records())
+    disk.sync_dir(&paths.snap())
 }
 
 /// Reads the identity from the log.

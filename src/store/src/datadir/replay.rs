@@ -77,7 +77,7 @@ fn create_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Storage, BootEr
         }
         disk.create_dir_all(&scratch)?;
         generations::switch(disk, &paths.stores, &dir)?;
-        disk.sync_dir(&paths.records()).map(|()| (dir, scratch))
+        disk.sync_dir(&paths.snap()).map(|()| (dir, scratch))
     };
     let (dir, scratch) = prepare().map_err(io(&paths.stores))?;
     Storage::create(&scratch, StorageOptions::default())?.close().wait();

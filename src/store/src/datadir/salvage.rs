@@ -19,8 +19,7 @@ use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::Index;
 use mainstay_wal::{self as wal, WalError};
 
-use super::format::{OLD_LOG, has_old_log};
-use super::{BootError, DataDirPaths, STORE_ID, io};
+use super::{BootError, DataDirPaths, check_format, has_member_files, io};
 use crate::cluster::Version;
 use crate::codec::records;
 use crate::machine::backup::{Backup, BackupError, Piece};
@@ -67,9 +66,7 @@ impl BootError {
             | Self::Mixed { is_same_cluster: true, .. } => Some(Loss::Promises),
 
             Self::Io { path, error } if matches!(error.kind(), InvalidData | NotFound) => {
-                let is_store = path.ends_with("member/store") || path.ends_with("snap/store");
-                let store = is_store.then_some(Loss::CurrentStore);
-                path.ends_with(STORE_ID).then_some(Loss::Promises).or(store)
+                path.ends_with("snap/store").then_some(Loss::CurrentStore)
             }
             Self::Gap { .. } => Some(Loss::CurrentStore),
             Self::Storage(error)
@@ -82,11 +79,7 @@ impl BootError {
                 | StorageError::Corruption(_) => Some(Loss::Store),
                 _ => None,
             },
-            Self::Machine(
-                MachineError::Level(_)
-                | MachineError::UnfinishedImport
-                | MachineError::OtherCluster { .. },
-            ) => None,
+            Self::Machine(MachineError::Level(_) | MachineError::OtherCluster { .. }) => None,
             Self::Machine(_) => Some(Loss::Store),
             _ => None,
         }
@@ -128,7 +121,7 @@ impl Source {
     /// which may be a backup.
     ///
     /// # Errors
-    /// If there is no store, or if the member is running.
+    /// If there is no store, if the directory is too old, or if the member is running.
     pub fn find(
         disk: &dyn Disk,
         path: &Path,
@@ -142,11 +135,7 @@ impl Source {
         if let Some(dir) = wal_dir {
             disk.list(dir).map_err(io(dir))?;
         }
-        let paths = path
-            .ancestors()
-            .filter(|dir| *dir == path || path.starts_with(dir.join("member")))
-            .map(|dir| DataDirPaths::new(dir, wal_dir).on(disk))
-            .find(|paths| disk.exists(&paths.stores));
+        let paths = enclosing_directory(disk, path, wal_dir)?;
         // Lock only an existing file, because locking would create it and the source must not
         // change. Ignore errors other than a held lock: they are expected on a read-only volume.
         let lock = paths.as_ref().map(|paths| paths.member.join("lock"));
@@ -163,10 +152,7 @@ impl Source {
             path.to_owned()
         };
         let is_mixed = paths.as_ref().is_some_and(|paths| super::is_mixed(disk, paths));
-        let log = paths.map(|paths| match has_old_log(disk, &paths) {
-            true => paths.member.join(OLD_LOG),
-            false => paths.log.clone(),
-        });
+        let log = paths.map(|paths| paths.log);
         let log = log.or_else(|| wal_dir.map(Path::to_owned)).filter(|_| !is_mixed);
         Ok(Some(Self { store, log, _lock: lock }))
     }
@@ -213,6 +199,23 @@ impl Source {
     }
 }
 
+/// Returns the data directory that is `path` or has it in its folder `member`, if that has a store.
+fn enclosing_directory(
+    disk: &dyn Disk,
+    path: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<Option<DataDirPaths>, BootError> {
+    let is_candidate = |dir: &&Path| *dir == path || path.starts_with(dir.join("member"));
+    for dir in path.ancestors().filter(is_candidate) {
+        let paths = DataDirPaths::new(dir, wal_dir);
+        check_format(disk, &paths)?;
+        if disk.exists(&paths.stores) && has_member_files(disk, &paths) {
+            return Ok(Some(paths));
+        }
+    }
+    Ok(None)
+}
+
 /// Writes `backup` into the new file `path`, and syncs it.
 pub(super) fn write_backup(
     disk: &dyn Disk,
@@ -245,7 +248,7 @@ pub(super) fn write_backup(
 }
 
 pub fn has_store(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
-    find_store(disk, &paths.on(disk).stores).is_some()
+    has_member_files(disk, paths) && find_store(disk, &paths.stores).is_some()
 }
 
 /// Returns the file of the current store. A directory that was copied while the member was
@@ -288,9 +291,9 @@ mod tests {
         for code in [libc::EIO, libc::EACCES, libc::ENOSPC, libc::ENOMEM, libc::EMFILE] {
             let error = || std::io::Error::from_raw_os_error(code);
             let log = |source| BootError::Log(WalError::Io { path: PathBuf::new(), source }).loss();
-            let expected = (code == libc::EIO).then_some(Loss::Promises);
+            let expected = (code == libc::EIO).then_some(Loss::CurrentStore);
 
-            assert_eq!(io(Path::new(STORE_ID))(read_error(error())).loss(), expected);
+            assert_eq!(io(Path::new("snap/store"))(read_error(error())).loss(), expected);
             assert_eq!(log(error()), None, "a write has failed");
             let nested = MachineError::Store(StorageError::Io(error()).into());
             assert_eq!(BootError::Machine(nested).loss(), None);

@@ -40,8 +40,7 @@ fn repairable() -> (Session, LogPosition) {
 }
 
 fn segments(disk: &MemDisk) -> Vec<PathBuf> {
-    let dir = SegmentDir::find(disk, dir()).expect("listed");
-    segment_numbers(disk, &dir).expect("listed").into_iter().map(segment).collect()
+    segment_numbers(disk, dir()).expect("listed").into_iter().map(segment).collect()
 }
 
 fn skip(disk: &MemDisk, applied: LogPosition) -> Result<bool, WalError> {

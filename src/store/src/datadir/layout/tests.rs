@@ -1,134 +1,95 @@
-//! Tests the move to the layout of etcd, and the check that the parts belong together.
+//! Tests where the files appear, and the check that the parts belong together.
 
 use mainstay_runtime::files::Files;
 use mainstay_runtime::mem_disk::{MemDisk, Survives};
-use mainstay_types::{ClusterId, NodeId, Revision};
+use mainstay_types::{ClusterId, NodeId};
 
 use super::*;
+use crate::datadir::findings::{Finding, Record};
 use crate::datadir::salvage::Loss;
-use crate::datadir::{NewMember, boot, check_fresh, create, exists, read_store_id, take};
+use crate::datadir::{NO_MARK, NewMember, boot, check_fresh, create, exists, replay, take};
 
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 64 << 10, unsynced: false };
 
-const STORE_ID_OF_0_3_0: u64 = 0xe27b_29a5_d3db_78c8;
+fn create_member(paths: &DataDirPaths, cluster: u64, id: u64) {
+    let member = NewMember { id: NodeId(id), cluster_id: ClusterId(cluster), entries: Vec::new() };
+    let _lock = take(&Files, paths).expect("taken");
+    create(&Files, paths, &member, OPTIONS, || id, |_| ()).expect("created");
+}
 
-/// The files of a member of release 0.3.0 that was killed after one put. The segment lacks its
-/// unused rest.
-const FILES_OF_0_3_0: [(&str, &[u8]); 6] = [
-    ("raft/0000000000000001.raft", include_bytes!("fixtures/0.3.0.raft")),
-    ("store/0000000000000001/data.mdb", include_bytes!("fixtures/0.3.0.mdb")),
-    ("store/CURRENT", b"generation 0000000000000001 0186506c\n"),
-    ("store-id", b"e27b29a5d3db78c8\nlog\nc79b62b4\n"),
-    ("level-3", b""),
-    ("snap/db/README", b"This member runs Mainstay."),
-];
+fn start(paths: &DataDirPaths) -> Result<(), BootError> {
+    let booted = boot(&Files, paths, take(&Files, paths)?, WalOptions::default(), 1, false)?;
+    replay::close(booted.machine);
+    Ok(())
+}
 
-fn directory_of_0_3_0() -> (tempfile::TempDir, DataDirPaths) {
+fn blank_record() -> Record {
+    Record { finding: Some(Finding::Blank), ..Record::default() }
+}
+
+#[test]
+fn wal_and_snap_appear_only_with_a_member_and_deleting_them_resets_it() {
     let dir = tempfile::tempdir().expect("a directory");
     let paths = DataDirPaths::new(dir.path(), None);
-    for (name, bytes) in FILES_OF_0_3_0 {
-        let path = paths.member.join(name);
-        std::fs::create_dir_all(path.parent().expect("a folder")).expect("created");
-        std::fs::write(path, bytes).expect("written");
-    }
-    let segment = paths.member.join(FILES_OF_0_3_0[0].0);
-    let segment = std::fs::File::options().write(true).open(segment).expect("opened");
-    segment.set_len(64 << 20).expect("extended");
-    (dir, paths)
-}
+    let names = || Files.list(&paths.member).expect("listed");
+    drop(take(&Files, &paths).expect("taken"));
+    blank_record().write(&Files, &paths).expect("written");
+    assert_eq!(names(), ["lock", "repair"]);
 
-/// Starts the member, and returns its store id and its revision after applying the whole log.
-fn start(paths: &DataDirPaths) -> Result<(u64, Revision), BootError> {
-    let mut booted = boot(&Files, paths, take(&Files, paths)?, WalOptions::default(), 1, false)?;
-    for entry in &booted.restored.entries {
-        booted.machine.try_apply(entry)?;
+    create_member(&paths, 1, 5);
+    start(&paths).expect("it starts");
+    assert_eq!(names(), ["lock", "snap", "wal"]);
+    assert_eq!(Record::read(&Files, &paths), blank_record());
+
+    for name in ["wal", "snap"] {
+        std::fs::remove_dir_all(paths.member.join(name)).expect("removed");
     }
-    let found = (booted.store_id, booted.machine.reader().revision());
-    let closing = booted.machine.storage().close();
-    drop(booted);
-    closing.wait();
-    Ok(found)
+    take(&Files, &paths).expect("taken");
+    assert!(!exists(&Files, &paths));
+    assert_eq!(names(), ["lock"]);
+    check_fresh(&Files, &paths).expect("it is blank");
 }
 
 #[test]
-fn a_directory_of_0_3_0_keeps_its_layout_until_the_move_is_announced() {
-    let (_dir, paths) = directory_of_0_3_0();
-    let expected = (STORE_ID_OF_0_3_0, Revision(2));
-    assert_eq!(start(&paths).expect("it starts"), expected);
-    assert!(FILES_OF_0_3_0.iter().all(|(name, _)| paths.member.join(name).is_file()));
-    announce(&Files, &paths).expect("announced");
-    assert!(paths.db().is_file() && paths.member.join(FILES_OF_0_3_0[0].0).is_file());
-    assert_eq!(start(&paths).expect("it starts"), expected);
-    assert_eq!(Files.list(&paths.member).expect("listed"), ["lock", "snap", "wal"]);
-    assert!(paths.member.join("wal/0000000000000001.wal").is_file());
-}
-
-#[test]
-fn deleting_wal_and_snap_resets_a_member_before_and_after_the_move() {
-    for has_moved in [false, true] {
-        let (_dir, paths) = directory_of_0_3_0();
-        start(&paths).expect("it starts");
-        announce(&Files, &paths).expect("announced");
-        if has_moved {
-            start(&paths).expect("it starts");
-        }
-        for name in ["wal", "snap"] {
-            std::fs::remove_dir_all(paths.member.join(name)).expect("removed");
-        }
-        take(&Files, &paths).expect("taken");
-        assert!(!exists(&Files, &paths) && !paths.snap().exists());
-        check_fresh(&Files, &paths).expect("it is blank");
-    }
-}
-
-#[test]
-fn a_move_continues_after_a_power_loss() {
-    let (sound, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
-    let more: [(&str, &[u8]); 4] = [
-        ("repair", b"record"),
-        ("store/quarantine/1/CURRENT", b"old"),
-        ("raft/0000000000000002.raft", b"damaged"),
-        ("wal/0000000000000000-0000000000000000.wal", b"etcd"),
-    ];
-    for (name, bytes) in FILES_OF_0_3_0.into_iter().chain(more) {
-        sound.put(&paths.member.join(name), bytes.to_vec());
-    }
-    let run = |disk: &MemDisk| {
-        drop(take(disk, &paths)?);
-        announce(disk, &paths)?;
-        take(disk, &paths).map(drop)
-    };
+fn the_record_of_a_blank_directory_survives_a_power_cut_while_a_member_is_created() {
+    let sound = MemDisk::default();
+    let paths = DataDirPaths::new(Path::new("/d"), None);
+    sound.put(&paths.member.join("lock"), Vec::new());
+    blank_record().write(&sound, &paths).expect("written");
+    let own = Identity { store_id: 7, cluster: 1, salt: 2, mark: *NO_MARK };
     for fuse in 0.. {
         let disk = sound.copy();
         disk.set_fuse(Some(fuse));
-        let is_done = run(&disk).is_ok();
+        let is_done = begin(&disk, &paths, own).is_ok();
         let (_, names) = disk.unsynced();
         for (survives, names) in [(false, 0), (true, names), (false, names), (true, names / 2)] {
             let mut sector = || survives;
             let lost = disk.power_loss(Survives::Sectors { sector: &mut sector, names });
-            assert!(exists(&lost, &paths), "after {fuse} calls");
-            run(&lost).expect("it continues");
-            assert_eq!(read_store_id(&lost, &paths).ok(), Some(STORE_ID_OF_0_3_0));
-            for (name, bytes) in [
-                ("wal/0000000000000001.wal", FILES_OF_0_3_0[0].1),
-                ("wal/0000000000000002.wal", b"damaged"),
-                ("wal/before-import/0000000000000000-0000000000000000.wal", b"etcd"),
-                ("snap/store/0000000000000001/data.mdb", FILES_OF_0_3_0[1].1),
-                ("snap/store/CURRENT", FILES_OF_0_3_0[2].1),
-                ("snap/store/quarantine/1/CURRENT", b"old"),
-                ("snap/repair", b"record"),
-            ] {
-                assert!(lost.read(&paths.member.join(name)) == bytes, "{name}, {fuse} calls");
-            }
-            let mut left = lost.list(&paths.member).expect("listed");
-            left.retain(|name| name != "lock");
-            assert_eq!(left, ["snap", "wal"], "after {fuse} calls");
+            take(&lost, &paths).expect("taken");
+            assert_eq!(Record::read(&lost, &paths), blank_record(), "after {fuse} calls");
         }
         if is_done {
-            assert!(fuse > 30, "the move has only {fuse} calls");
+            assert!(fuse > 5, "there are only {fuse} calls");
             break;
         }
     }
+}
+
+#[test]
+fn a_member_that_is_put_into_a_blank_directory_does_not_get_its_record() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let blank = DataDirPaths::new(&dir.path().join("blank"), None);
+    drop(take(&Files, &blank).expect("taken"));
+    blank_record().write(&Files, &blank).expect("written");
+    let other = DataDirPaths::new(&dir.path().join("other"), None);
+    create_member(&other, 1, 5);
+    start(&other).expect("it starts");
+    for name in ["wal", "snap"] {
+        std::fs::rename(other.member.join(name), blank.member.join(name)).expect("moved");
+    }
+    start(&blank).expect("it starts");
+    assert_eq!(Record::read(&Files, &blank), Record::default());
+    assert!(!findings::blank_path(&blank).exists(), "it would return after a reset");
 }
 
 #[test]
@@ -138,10 +99,7 @@ fn a_part_of_another_directory_is_rejected_and_only_its_own_cluster_may_repair_t
             let dir = tempfile::tempdir().expect("a directory");
             let [own, other] = [("own", 1, 5), ("other", cluster, 6)].map(|(name, cluster, id)| {
                 let paths = DataDirPaths::new(&dir.path().join(name), None);
-                let (cluster_id, level) = (ClusterId(cluster), LAYOUT_LEVEL);
-                let member = NewMember { id: NodeId(id), cluster_id, entries: Vec::new(), level };
-                drop(take(&Files, &paths).expect("taken"));
-                create(&Files, &paths, &member, OPTIONS, || id, |_| ()).expect("created");
+                create_member(&paths, cluster, id);
                 start(&paths).expect("it starts");
                 paths
             });
