@@ -18,7 +18,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_types::{FormatLevel, LogPosition};
+use mainstay_types::LogPosition;
 
 use super::bloom::BloomFilter;
 use super::error::StorageError;
@@ -184,10 +184,9 @@ impl BulkLoader {
         Ok(())
     }
 
-    /// See [`Storage::compress_by`] and [`Storage::allow_heads`].
-    pub fn compress_by(&self, format: super::RowFormat, level: FormatLevel) {
+    /// See [`Storage::compress_by`].
+    pub fn compress_by(&self, format: super::RowFormat) {
         self.storage.compress_by(format);
-        self.storage.allow_heads(level);
     }
 
     /// Adds a value. See [`BulkLoader::add`].

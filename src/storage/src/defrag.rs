@@ -252,8 +252,6 @@ impl Storage {
             let state = self.shared.read();
             (state.lmdb.clone(), state.durable, state.before, state.loaded)
         };
-        // The format version is a reserved row, which is not copied.
-        copy.loader.storage().allow_heads(self.level());
         let copy = copy.loader.finish_as(durable, before, loaded)?;
         let new = copy.shared.read().lmdb.clone();
         check_rows(&lmdb, &new).inspect_err(|error| self.shared.report_if_damage(error))?;

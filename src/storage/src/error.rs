@@ -67,9 +67,19 @@ pub enum StorageError {
         /// The length that it should have, in bytes.
         expected: u64,
     },
-    /// The store, or the data directory around it, is below the oldest supported format level.
+    /// The store, or a file of the data directory around it, is below the oldest supported format
+    /// level.
     #[error("{} has an older format than this release reads. {}", .0.display(), UPGRADE_PATH)]
     TooOld(PathBuf),
+    /// An index has entries in its table's own tree instead of in key blocks.
+    #[error(
+        "the index of the store in {} has an older format than this release reads. Upgrade through \
+         Mainstay 0.4.0: finalize its upgrade, run its `mainstayutl rebuild` on this data \
+         directory, and start the member once more with 0.4.0, which copies the store from \
+         another member. Or restore a backup into an empty directory",
+        .0.display()
+    )]
+    OldIndex(PathBuf),
     /// The store has a newer format version.
     #[error(
         "the store in {} has format version {found}, which this program does not support. Start \

@@ -21,7 +21,7 @@
 //! |---|---|---|
 //! | overlay | memtables, the newest first; some are deferred | what is applied and not durable |
 //! | `packed` | the change buffer, with a copy in the journal | recent changes of the indexes |
-//! | `packed` | runs of key blocks, the newest first, and blocks | `Keys` and `LeaseKeys` (at level 3, only short keys of `Keys`), and all but the newest `Rows` |
+//! | `packed` | runs of key blocks, the newest first, and blocks | `Keys` and `LeaseKeys`, and all but the newest `Rows` |
 //! | `lmdb` | the table's tree, or its layers of long keys | everything else |
 //!
 //! The first two places hide older values, and a newer run hides an older one.
@@ -108,13 +108,13 @@ pub use lmdb::{Closing, closing};
 use lmdb::{Lmdb, RawTxn};
 use mainstay_runtime::buggify;
 use mainstay_runtime::swap::{RESERVE_BYTES, Swap};
-use mainstay_types::{FormatLevel, Index, LogPosition};
+use mainstay_types::{Index, LogPosition};
 use outcome::Running;
 pub use outcome::TxnOutcome;
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
 pub use packed::{Detail, HEAD, RowFormat, SentBlock, Space, WriteTxn, head_of};
-use packed::{Heads, Packed, Sizes};
+use packed::{Packed, Sizes};
 pub use schema::{RowKey, Table};
 pub use spilled::Spilled;
 pub use view::{KeptView, View, is_crossed};
@@ -188,7 +188,6 @@ struct OpenStore {
     cache_bytes: AtomicUsize,
     space: Mutex<Space>,
     format: OnceLock<RowFormat>,
-    allows_heads: AtomicBool,
 }
 
 /// The in-memory results of a commit, which must become visible to views atomically.
@@ -247,29 +246,10 @@ pub enum Prepared {
 
 impl Storage {
     /// Describes the rows, so that those with similar keys are compressed against each other.
-    /// Without it, a row is compressed against the previous row. Later calls are ignored.
+    /// Without it, a row is compressed against the previous row, and gets no head. Later calls are
+    /// ignored.
     pub fn compress_by(&self, format: RowFormat) {
         self.shared.format.get_or_init(|| format);
-    }
-
-    /// Lets blocks have heads from the next commit on, if `level` permits that. The store remembers
-    /// this, and release 0.3.0 can then no longer open it.
-    pub fn allow_heads(&self, level: FormatLevel) {
-        self.shared.allows_heads.fetch_or(level >= FormatLevel::ROW_HEADS, Ordering::Relaxed);
-    }
-
-    /// Returns `true` if [`WriteTxn::convert`] has work to do.
-    pub fn is_converting(&self) -> bool {
-        let state = self.shared.read();
-        state.packed.converts_from(self.shared.space(), state.used_bytes).is_some()
-    }
-
-    /// Returns the lowest format level that can read this store.
-    pub fn level(&self) -> FormatLevel {
-        match self.shared.read().packed.heads {
-            Heads::Off => FormatLevel::OLDEST,
-            _ => FormatLevel::ROW_HEADS,
-        }
     }
 
     /// Sets the target size of new blocks, from which the other sizes of the packed format are
@@ -700,9 +680,6 @@ impl OpenStore {
         let packed = Packed::clone(&self.read().packed);
         let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
         txn.format = self.format.get().copied();
-        if self.allows_heads.load(Ordering::Relaxed) {
-            txn.begin_heads();
-        }
         // NB: Reserved rows must be written before this, because a copy has its own.
         if self.is_copied() {
             txn.raw.remember_changes(Spilled::new(self.swap()));

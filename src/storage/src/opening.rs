@@ -12,10 +12,10 @@ use super::error::StorageError;
 use super::file_length::check_length;
 use super::lmdb::{Found, Lmdb};
 use super::overlay::Overlay;
-use super::packed::{Packed, PhysicalRows};
+use super::packed::{Packed, PhysicalRows, STACKED};
 use super::schema::Table;
 use super::schema::{
-    FORMAT_MAGIC, FORMAT_VERSION, HEADS_VERSION, META_APPLIED, META_FORMAT, META_LOADED,
+    FORMAT_MAGIC, FORMAT_VERSION, FORMAT_VERSION_MIN, META_APPLIED, META_FORMAT, META_LOADED,
     META_LOADING, format_row,
 };
 use super::{OpenStore, State, Storage, StorageOptions, data_file, flush, packed, pages};
@@ -58,6 +58,18 @@ impl Storage {
             Found::Empty(_) => Err(StorageError::Missing(dir.to_owned())),
             Found::Foreign => Err(StorageError::NotMainstay(dir.to_owned())),
         }
+    }
+
+    /// Returns [`StorageError::OldIndex`] if [`Storage::open`] would, but without opening LMDB,
+    /// which writes to its lock file. A store that is missing, unreadable or damaged passes,
+    /// because `open` reports that more precisely.
+    pub fn check_index_format(dir: &Path) -> Result<(), StorageError> {
+        let file = data_file(dir);
+        // A damaged count of rows must lead to a repair, so verify it before believing it.
+        let is_old = pages::has_rows(&file, &STACKED)
+            && check_length(&file).is_ok()
+            && pages::check_trees(&file).is_ok();
+        if is_old { Err(StorageError::OldIndex(dir.to_owned())) } else { Ok(()) }
     }
 
     /// Creates an empty store, and its directory if necessary. Its position is before the first
@@ -144,7 +156,6 @@ impl Storage {
             cache_bytes: AtomicUsize::default(),
             space: Mutex::default(),
             format: OnceLock::new(),
-            allows_heads: false.into(),
         };
         let storage = Self { shared: Arc::new(shared) };
         storage.fit_caches(options.cache_bytes);
@@ -157,17 +168,21 @@ fn load_packed(dir: &Path, lmdb: &Lmdb) -> Result<Packed, StorageError> {
     let (reader, dir) = (lmdb.new_reader()?, dir.to_owned());
     let has_applied = lmdb.get(&reader, Table::Meta, META_APPLIED)?.is_some();
     match lmdb.get(&reader, Table::Meta, META_FORMAT)?.and_then(version_of) {
-        // A store has no summary between its creation and its first commit.
-        Some(FORMAT_VERSION) if lmdb.rows(Table::Rows)? == 0 && !has_applied => {
-            Ok(Packed::default())
-        }
-        Some(FORMAT_VERSION | HEADS_VERSION) => {
-            Packed::load(PhysicalRows::new(lmdb, &reader))?.ok_or(StorageError::TooOld(dir))
-        }
-        Some(..FORMAT_VERSION) => Err(StorageError::TooOld(dir)),
-        Some(found) => Err(StorageError::Version { dir, found }),
-        None => Err(StorageError::NotMainstay(dir)),
+        Some(FORMAT_VERSION_MIN..=FORMAT_VERSION) => {}
+        Some(..FORMAT_VERSION_MIN) => return Err(StorageError::TooOld(dir)),
+        Some(found) => return Err(StorageError::Version { dir, found }),
+        None => return Err(StorageError::NotMainstay(dir)),
     }
+    for table in STACKED {
+        if lmdb.rows(table)? > 0 {
+            return Err(StorageError::OldIndex(dir));
+        }
+    }
+    // A store has no summary between its creation and its first commit.
+    if lmdb.rows(Table::Rows)? == 0 && !has_applied {
+        return Ok(Packed::default());
+    }
+    Packed::load(PhysicalRows::new(lmdb, &reader))
 }
 
 /// Reads the format version from its row. Returns `None` if the row is not from Mainstay.

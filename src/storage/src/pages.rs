@@ -21,7 +21,7 @@ use super::error::StorageError;
 use super::file_length::{
     BRANCH, HEADER, LARGE, META_BYTES, Meta, NO_PAGE, read, u16_at, u32_at, u64_at,
 };
-use super::schema::DIGESTS;
+use super::schema::{DIGESTS, Table};
 
 const LEAF: u16 = 2;
 
@@ -139,6 +139,13 @@ pub fn check_trees(path: &Path) -> Result<Vec<PageUse>, StorageError> {
     trees.check()
 }
 
+/// Returns `true` if the list of tables says that the tree of one of `tables` has rows. Nothing is
+/// verified, and an unreadable file has none.
+pub(super) fn has_rows(path: &Path, tables: &[Table]) -> bool {
+    let Ok(Some(trees)) = Trees::open(path, None) else { return false };
+    tables.iter().any(|table| trees.rows_of(*table).is_some_and(|rows| rows > 0))
+}
+
 /// The trees of one commit in LMDB's file.
 pub(super) struct Trees {
     path: PathBuf,
@@ -172,14 +179,25 @@ impl Trees {
         Ok(walk.uses)
     }
 
-    /// Returns the transaction id in the digests record as of `commit`, which must be one of the
-    /// last two commits. The list of tables fits in one leaf, so only its root is read.
+    /// Returns the transaction id in the digests record as of `commit`.
     fn digests_of(&self, commit: u64) -> Option<u64> {
+        Some(u64::from_le_bytes(*self.listed(commit, DIGESTS)?.first_chunk()?))
+    }
+
+    /// Returns the number of rows in the descriptor (`MDB_db`) of the tree of `table`.
+    fn rows_of(&self, table: Table) -> Option<u64> {
+        u64_at(&self.listed(self.meta.transaction, table.name().as_bytes())?, 32)
+    }
+
+    /// Returns the bytes from the value of `key` in the list of tables to the end of its page, as
+    /// of `commit`, which must be one of the last two commits. The list fits in one leaf, so only
+    /// its root is read.
+    fn listed(&self, commit: u64, key: &[u8]) -> Option<Vec<u8>> {
         let (meta, page) = meta_of(&self.file, Some(commit))?;
         let (root, len) = (u64_at(&page, TABLES_AT + 40)?, usize::try_from(meta.page_bytes).ok()?);
         let bytes = meta.page(&self.file, root, 0, len)?;
         let mut nodes = Page(&bytes).offsets()?.filter_map(|offset| Page(&bytes).node(offset));
-        Some(u64::from_le_bytes(*nodes.find(|node| node.key == DIGESTS)?.rest.first_chunk()?))
+        Some(nodes.find(|node| node.key == key)?.rest.to_vec())
     }
 }
 

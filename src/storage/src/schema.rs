@@ -151,11 +151,12 @@ pub(super) const DIGESTS: &[u8] = b"digests";
 /// The beginning of the value of [`META_FORMAT`]. The version follows as a big-endian u32.
 pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 
-/// The format version with which a store begins. Release 0.3.0 knows no later one.
-pub const FORMAT_VERSION: u32 = 4;
+/// The format version that this release writes.
+pub const FORMAT_VERSION: u32 = 5;
 
-/// The format version of a store whose blocks may have heads, and whose indexes several runs.
-pub(crate) const HEADS_VERSION: u32 = 5;
+/// The version that release 0.4.0 gives to a store until its cluster has a format level. Such a
+/// store lacks [`LEASE_BLOCKS`] and has no heads. Our first commit raises its version.
+pub(crate) const FORMAT_VERSION_MIN: u32 = 4;
 
 pub(crate) fn format_row(version: u32) -> Vec<u8> {
     [FORMAT_MAGIC, &version.to_be_bytes()].concat()

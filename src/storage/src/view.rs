@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use mainstay_types::{FormatLevel, LogPosition};
+use mainstay_types::LogPosition;
 
 use super::OpenStore;
 use super::data::Data;
@@ -166,16 +166,14 @@ impl<'s> View<'s> {
     /// block's last row. The value is the encoding that [`SentBlock`](super::SentBlock) parses.
     ///
     /// The value is `None` if the block cannot be sent whole, because it has rows outside
-    /// `(after, last]` or only deleted rows, or is too new for `level`. The caller then sends the
-    /// rows one by one.
+    /// `(after, last]` or only deleted rows. The caller then sends the rows one by one.
     pub fn block_after(
         &self,
         after: &[u8],
         last: &[u8],
-        level: FormatLevel,
     ) -> Result<Option<(Bytes, Option<Bytes>)>, Damage> {
-        let (format, heads) = (self.shared.format.get().copied(), level >= FormatLevel::ROW_HEADS);
-        let block = self.physical().and_then(|rows| rows.export(after, last, format, heads));
+        let format = self.shared.format.get().copied();
+        let block = self.physical().and_then(|rows| rows.export(after, last, format));
         block.map_err(|error| self.failed(error))
     }
 

@@ -14,7 +14,8 @@
 //! be *spliced* instead: it lacks the part of its user key that a raw base has too.
 //!
 //! `widths` has the byte widths of an entry's first three numbers, in four bits each. Its top bit
-//! says that the block was built with heads (`heads.rs`).
+//! says that the block was built with heads (`heads.rs`). A store from release 0.4.0 may have
+//! blocks without them, which stay until a repack rewrites them.
 //!
 //! The first two numbers of an entry are big-endian, and all others are little-endian. `crc` is the
 //! CRC-32C of the block's key in LMDB and of all that follows the crc.
@@ -205,7 +206,6 @@ pub(super) struct Block<'t> {
     payloads: &'t [u8],
     /// The size of all rows without compression.
     pub row_bytes: u64,
-    pub has_heads: bool,
 }
 
 /// How one row is stored.
@@ -250,16 +250,8 @@ impl<'t> Block<'t> {
             let (entries, payloads) = rest.split_at_checked(8 + rows * usize::from(widths[3]))?;
             let (row_bytes, first_revision) =
                 (u64::from_le_bytes(*row_bytes), u64::from_le_bytes(*first_revision));
-            let block = Self {
-                rows,
-                first_revision,
-                first: (0, 0),
-                widths,
-                entries,
-                payloads,
-                row_bytes,
-                has_heads: d & HAS_HEADS != 0,
-            };
+            let block =
+                Self { rows, first_revision, first: (0, 0), widths, entries, payloads, row_bytes };
             Some(Self { first: block.numbers(0), ..block })
         };
         parse().ok_or_else(damaged)
@@ -383,12 +375,6 @@ impl<'t> Block<'t> {
             None => parse_splice(payload).and_then(|([.., len], rest)| sum(len, rest.len())),
         };
         Ok((usize::from(self.widths[3]) + stored, bytes.ok_or_else(damaged)?))
-    }
-
-    /// Returns `true` if the block has compressed rows, and was built without heads.
-    pub(crate) fn lacks_heads(&self) -> bool {
-        let mut entries = (0..self.rows()).filter_map(|at| self.entry(at));
-        !self.has_heads && entries.any(|it| is_compressed(it.base))
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -537,8 +523,8 @@ fn offset_in(row: &[u8], part: &[u8]) -> Option<u8> {
 #[derive(Default)]
 pub(super) struct Builder {
     block_bytes: usize,
+    /// Without it, the blocks get no heads.
     format: Option<RowFormat>,
-    has_heads: bool,
     /// The keys and values of the complete blocks.
     blocks: Vec<(Vec<u8>, Vec<u8>)>,
     payloads: Vec<u8>,
@@ -558,8 +544,8 @@ pub(super) struct Builder {
 }
 
 impl Builder {
-    pub(crate) fn new(block_bytes: usize, format: Option<RowFormat>, has_heads: bool) -> Self {
-        Self { block_bytes, format, has_heads: has_heads && format.is_some(), ..Self::default() }
+    pub(crate) fn new(block_bytes: usize, format: Option<RowFormat>) -> Self {
+        Self { block_bytes, format, ..Self::default() }
     }
 
     /// Takes the keys and values of the blocks that are complete.
@@ -578,14 +564,11 @@ impl Builder {
         let (other, base) = nearest(&self.raw, key)?;
         let head = common_prefix(key, other);
         let tail = key.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
-        let len_max = if self.has_heads { usize::MAX } else { u8::MAX.into() };
-        let len = head.max(tail).min(len_max);
+        let len = head.max(tail);
         // If the key shares much more with the previous row's key than with `other`, a new key
         // prefix has begun. Store this row unchanged, so that the next rows can refer to it.
         let previous = self.user_key(&self.rows.last()?.row);
-        if len < SPLICE_BYTES_MIN
-            || common_prefix(key, previous).min(len_max) >= len + SPLICE_BYTES_MIN
-        {
+        if len < SPLICE_BYTES_MIN || common_prefix(key, previous) >= len + SPLICE_BYTES_MIN {
             return None;
         }
         let [own, other] =
@@ -619,13 +602,13 @@ impl Builder {
             _ => at,
         });
         let added = self.rows.get(usize::from(base));
-        let head = match self.format.filter(|_| self.has_heads) {
+        let head = match self.format {
             Some(format) => NewHead::of(format, name, row)?,
             None => NewHead::default(),
         };
         let dictionary = [added.map_or(&[][..], |it| &it.row), head.rest()].concat();
         let expects_small = added.is_some_and(|it| !it.is_distinct);
-        let rest = if self.has_heads { &row[head.value.clone()] } else { row };
+        let rest = if self.format.is_some() { &row[head.value.clone()] } else { row };
         compress(rest, dictionary_of(&dictionary), expects_small, &mut self.frame);
         // Poor compression suggests a new kind of object. So compress the row without a dictionary,
         // unless the result is over 50 % larger. It then starts a new dictionary chain, which later
@@ -646,7 +629,7 @@ impl Builder {
         }
         if self.frame.len() > rest.len() - rest.len() / 8 {
             return None;
-        } else if self.has_heads {
+        } else if self.format.is_some() {
             let base = self.rows.get(usize::from(base)).map(|it| &it.head);
             self.frame = head.encode(base, &self.frame);
         }
@@ -658,7 +641,7 @@ impl Builder {
     pub(crate) fn add(&mut self, key: &RowKey, row: Bytes) {
         let user_key = self.user_key(&row);
         let has_value = row.len() >= user_key.len() + COMPRESSED_BYTES_MIN / 2;
-        let is_tried = row.len() >= COMPRESSED_BYTES_MIN && (has_value || !self.has_heads);
+        let is_tried = row.len() >= COMPRESSED_BYTES_MIN && (has_value || self.format.is_none());
         let place = u16::try_from(self.rows.len()).expect("a block has few rows");
         let compressed = if is_tried { self.compress(key, &row, user_key) } else { None };
         let (mut base, head) = compressed.unwrap_or((RAW, NewHead::default()));
@@ -667,7 +650,7 @@ impl Builder {
             if base == RAW {
                 self.raw.insert(row.slice_ref(user_key), place);
             }
-        } else if let Some(format) = self.format.filter(|_| base == RAW && self.has_heads)
+        } else if let Some(format) = self.format.filter(|_| base == RAW)
             && let Some(head) = NewHead::of(format, key, &row)
         {
             head.append_label(&mut self.payloads);
@@ -730,7 +713,7 @@ impl Builder {
         assert!(self.rows.len() <= ROWS_MAX, "a block has {} rows", self.rows.len());
         assert_eq!(last.end, self.payloads.len(), "the last row does not end the block");
         let count = u16::try_from(self.rows.len()).expect("a block has few rows");
-        let flags = if self.has_heads { HAS_HEADS } else { 0 };
+        let flags = if self.format.is_some() { HAS_HEADS } else { 0 };
         let parts = [
             &count.to_le_bytes()[..],
             &[(main_bytes | sub_bytes << 4) as u8, end_bytes as u8 | flags],

@@ -52,34 +52,6 @@ pub enum Detail {
     Front,
 }
 
-/// Whether the blocks of a store have heads. Unless it is `Off`, the store may use all formats that
-/// release 0.3.0 cannot read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Heads {
-    #[default]
-    Off,
-    /// New blocks have them, and so do all blocks before this row. A restart forgets the row.
-    Converting(RowKey),
-    Complete,
-}
-
-impl Heads {
-    /// Returns the number that stands for this state in the store's summary.
-    pub(super) fn number(self) -> u64 {
-        match self {
-            Self::Off => 0,
-            Self::Converting(_) => 2,
-            Self::Complete => 3,
-        }
-    }
-
-    /// Returns `None` for 1, which marks a store whose keys are partly at format level 1.
-    pub(super) fn from_number(number: u64) -> Option<Self> {
-        let all = [Self::Off, Self::Converting(RowKey::default()), Self::Complete];
-        all.into_iter().find(|it| it.number() == number)
-    }
-}
-
 /// Returns the head of the row `key`, as a read with [`Detail::Head`] would.
 pub fn head_of(key: &RowKey, row: &[u8], value: Range<usize>) -> Vec<u8> {
     let mut head = join(&[0; 4], row, value).expect("the value is in the row");

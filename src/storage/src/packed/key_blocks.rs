@@ -12,7 +12,7 @@
 //!
 //! Each key block belongs to a [`Run`]. It is stored under its *name*, which is at least its last
 //! key and less than the first key of the run's next block. The name is the last key itself if
-//! that is short, because release 0.3.0 relies on this.
+//! that is short.
 
 use std::cmp::Ordering;
 use std::ops::{Bound, Range};
@@ -29,8 +29,8 @@ use super::heads::take_len;
 use super::rows::bound_key;
 use super::{KEY_BLOCKS, PhysicalRows, physical, seal, unseal};
 
-/// The longest key that release 0.3.0 can read from a key block.
-pub(super) const SHORT_KEY_BYTES: usize = u8::MAX as usize;
+/// A key block whose last key is longer than this gets a shorter name, if there is one.
+const SHORT_KEY_BYTES: usize = u8::MAX as usize;
 
 /// The whole keys of a block take at most this many pages, unless it has only one.
 const DECODED_PAGES_MAX: usize = 32;

@@ -16,7 +16,7 @@
 //! | `0x80` ‖ the key of the last row | a block |
 //! | `0x81` ‖ the same key | a bitmap of the block's deleted rows |
 //! | `0x82` ‖ a position | a piece of the journal |
-//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the first run, whether blocks have heads, and the other runs |
+//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the first run, `HAS_VERSION`, and the other runs |
 //! | `0x84` ‖ a name | a key block in the first run of `Keys` |
 //! | `0x85` ‖ table ‖ run ‖ a name | any other key block |
 //!
@@ -50,14 +50,14 @@ use mainstay_runtime::{buggify, machine_page_bytes, parallel};
 use self::block::{Block, Builder};
 use self::change_buffer::{Change, Journal, Pace, weight};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
-pub(super) use self::heads::Heads;
 pub use self::heads::{Detail, HEAD, RowFormat, head_of};
+use self::key_blocks::KeyBytes;
 pub(super) use self::key_blocks::KeyScan;
-use self::key_blocks::{KeyBytes, SHORT_KEY_BYTES};
 pub(super) use self::rows::RowScan;
 pub use self::rows::SentBlock;
 use self::rows::{OpenBlock, RowCache, is_marked};
-use self::runs::{Runs, STACKED};
+use self::runs::Runs;
+pub(super) use self::runs::STACKED;
 pub(super) use self::tree::PhysicalRows;
 use super::checksum::has_own_checksum;
 use super::data::Data;
@@ -65,7 +65,9 @@ use super::error::StorageError;
 use super::lmdb::{Order, RawTxn};
 use super::outcome::TxnOutcome;
 use super::overlay::Memtable;
-use super::schema::{HEADS_VERSION, LEASE_BLOCKS, META_FORMAT, RowKey, SUMMARY, Table, format_row};
+use super::schema::{
+    FORMAT_VERSION, LEASE_BLOCKS, META_FORMAT, RowKey, SUMMARY, Table, format_row,
+};
 use super::spilled::Spilled;
 
 // The first byte of an LMDB key tells the kind of its record. See the table in the module docs.
@@ -118,6 +120,10 @@ const URGENTLY_FREED_ROW_BYTES_MIN: u64 = 2000;
 /// A backup needs this many additional bytes for each row.
 const BACKUP_ROW_BYTES: u64 = 24;
 
+/// The number in the summary of a store that has [`FORMAT_VERSION`] and [`LEASE_BLOCKS`]. Any other
+/// store has 0 there. Release 0.4.0 also writes 2, which means the same to us.
+const HAS_VERSION: u64 = 3;
+
 /// Returns the LMDB key of a packed record: the byte for its kind, followed by `name`.
 fn physical(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind], name].concat()
@@ -156,20 +162,14 @@ pub(super) struct Packed {
     /// The uncompressed size that the live rows in blocks would have in a backup.
     pub row_bytes: u64,
     pub runs: Runs,
-    pub heads: Heads,
+    /// See [`HAS_VERSION`]. The first commit makes it `true`.
+    has_version: bool,
 }
 
 impl Packed {
     /// Returns the size of all key blocks.
     pub(crate) fn key_bytes(&self) -> KeyBytes {
         self.runs.bytes(&STACKED)
-    }
-
-    /// Returns the row at which the conversion continues. Heads take space, so it pauses near the
-    /// quota and on a nearly full disk.
-    pub(crate) fn converts_from(&self, space: Space, used_bytes: u64) -> Option<RowKey> {
-        let Heads::Converting(from) = self.heads else { return None };
-        (!space.is_near_quota(used_bytes) && !space.is_disk_tight).then_some(from)
     }
 
     /// Computes how fast commits must sweep the change buffer into the indexes.
@@ -206,34 +206,33 @@ impl Packed {
     }
 
     /// Loads the state from the stored summary record, and rebuilds the change buffer from the
-    /// journal. Returns `None` if an earlier release has not finished converting the keys from
-    /// format level 1.
-    pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Option<Self>, StorageError> {
+    /// journal.
+    pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
-        let [row_bytes, first, next, stored, expanded, heads, ref runs @ ..] = numbers[..] else {
+        let [row_bytes, first, next, stored, expanded, version, ref runs @ ..] = numbers[..] else {
             return Err(damaged());
         };
         let runs =
             Runs::decode(KeyBytes { stored, expanded }, runs.as_chunks().0).ok_or_else(damaged)?;
         let (journal, buffer) = Journal::load(physical, first..next)?;
-        Ok(Heads::from_number(heads).map(|heads| Self {
-            heads,
+        Ok(Self {
+            has_version: version != 0,
             buffer: Arc::new(buffer),
             cache: Arc::default(),
             journal,
             row_bytes,
             runs,
-        }))
+        })
     }
 
     /// Encodes the summary record that `load` reads.
     fn summary(&self) -> Vec<u8> {
-        let (journal, heads) = (&self.journal.positions, self.heads.number());
+        let journal = &self.journal.positions;
         let (keys, runs) = self.runs.encode();
         let numbers =
-            [self.row_bytes, journal.start, journal.end, keys.stored, keys.expanded, heads];
+            [self.row_bytes, journal.start, journal.end, keys.stored, keys.expanded, HAS_VERSION];
         let numbers = numbers.iter().chain(runs.as_flattened());
         seal(SUMMARY, &[&Vec::from_iter(numbers.flat_map(|it| it.to_le_bytes()))])
     }
@@ -471,24 +470,17 @@ impl<'e> WriteTxn<'e> {
     fn write_indexes(&mut self, changes: &[Change<'_>]) {
         let Sizes { block_bytes, cache_bytes, space, .. } = self.sizes;
         let page_bytes = (block_bytes / KEY_BLOCKS_PER_BLOCK).max(128);
-        let has_runs = self.packed.heads != Heads::Off;
         // That is two rounds of the largest change buffer.
         let run_bytes = cache_bytes.min(2 * ROUND_BYTES_MAX).max(DIRECT_BLOCKS * block_bytes);
-        let run_bytes = (has_runs && !space.is_disk_tight).then_some(run_bytes as u64);
+        let run_bytes = (!space.is_disk_tight).then_some(run_bytes as u64);
         for changes in changes.chunk_by(|a, b| a.0 == b.0) {
             let table = changes[0].0;
-            let is_short = |it: &Change<'_>| table == Table::Keys && it.1.len() <= SHORT_KEY_BYTES;
-            let is_packed =
-                |it: &Change<'_>| is_short(it) || (has_runs && STACKED.contains(&table));
-            let (packed, other): (Vec<_>, Vec<_>) = changes.iter().copied().partition(is_packed);
-            if !other.is_empty() {
-                self.raw.write_sorted(table, other.iter().map(|change| (change.1, change.2)));
+            if STACKED.contains(&table) {
+                let written = self.packed.runs.write(&mut self.raw, changes, page_bytes, run_bytes);
+                self.raw.keep(written);
+            } else {
+                self.raw.write_sorted(table, changes.iter().map(|change| (change.1, change.2)));
             }
-            for (_, key, _) in packed.iter().filter(|it| !is_short(it)) {
-                self.raw.delete(table, key);
-            }
-            let written = self.packed.runs.write(&mut self.raw, &packed, page_bytes, run_bytes);
-            self.raw.keep(written);
         }
     }
 
@@ -504,11 +496,22 @@ impl<'e> WriteTxn<'e> {
     /// the packed state to publish afterwards.
     pub(super) fn finish(mut self) -> (RawTxn<'e>, Packed) {
         self.write_pending();
-        let summary = self.packed.summary();
-        if !self.is_verbatim && self.raw.get(Table::Rows, SUMMARY) != Some(&summary) {
-            self.raw.put(Table::Rows, SUMMARY, &summary);
+        if !self.is_verbatim {
+            self.write_summary();
         }
         (self.raw, self.packed)
+    }
+
+    fn write_summary(&mut self) {
+        if !self.packed.has_version {
+            self.raw.put(Table::Meta, META_FORMAT, &format_row(FORMAT_VERSION));
+            self.raw.put(Table::Rows, LEASE_BLOCKS, &seal(LEASE_BLOCKS, &[]));
+            self.packed.has_version = true;
+        }
+        let summary = self.packed.summary();
+        if self.raw.get(Table::Rows, SUMMARY) != Some(&summary) {
+            self.raw.put(Table::Rows, SUMMARY, &summary);
+        }
     }
 
     /// Writes sorted rows, where `None` deletes a row. If enough plain (unpacked) rows have
@@ -547,29 +550,7 @@ impl<'e> WriteTxn<'e> {
     }
 
     fn builder(&self) -> Builder {
-        Builder::new(self.sizes.block_bytes, self.format, self.packed.heads != Heads::Off)
-    }
-
-    /// Gives heads to all further blocks, and schedules the conversion of the existing ones.
-    pub(super) fn begin_heads(&mut self) {
-        self.packed.heads = match self.packed.heads {
-            Heads::Off if self.packed.row_bytes == 0 => Heads::Complete,
-            Heads::Off => Heads::Converting(RowKey::default()),
-            _ => return,
-        };
-        self.raw.put(Table::Meta, META_FORMAT, &format_row(HEADS_VERSION));
-        self.raw.put(Table::Rows, LEASE_BLOCKS, &seal(LEASE_BLOCKS, &[]));
-    }
-
-    /// Rewrites the next blocks that lack heads, a few megabytes at most. Returns `true` if there
-    /// may be more. See [`Storage::allow_heads`](super::Storage::allow_heads).
-    pub fn convert(&mut self) -> bool {
-        let Some(from) = self.packed.converts_from(self.sizes.space, self.sizes.used_bytes) else {
-            return false;
-        };
-        let next = self.repack(&from, /* is_thorough */ false);
-        self.packed.heads = next.map_or(Heads::Complete, Heads::Converting);
-        next.is_some()
+        Builder::new(self.sizes.block_bytes, self.format)
     }
 
     fn write_plain(&mut self, rows: &[(RowKey, Bytes)]) {
@@ -712,9 +693,6 @@ impl<'e> WriteTxn<'e> {
         self.attempt(|txn| {
             txn.pack(usize::MAX, Vec::new())?;
             let block = sent.block();
-            if txn.packed.heads == Heads::Complete && block.lacks_heads() {
-                txn.packed.heads = Heads::Converting(block.name());
-            }
             txn.raw.put(Table::Rows, &physical(BLOCKS, &block.name()), &sent.stored);
             for at in 0..block.rows() {
                 txn.packed.row_bytes += BACKUP_ROW_BYTES + block.sizes(at)?.1;
@@ -729,7 +707,6 @@ impl<'e> WriteTxn<'e> {
     /// A block is rewritten when a third of it is deleted, or when a large uncompressed row in it
     /// is deleted. With `is_thorough`, or above nine tenths of the quota, any deleted row is
     /// enough, and the last step empties the change buffer, whose deletions have freed nothing yet.
-    /// A block that should have heads is rewritten too.
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
         let is_thorough = is_thorough || self.sizes.space.is_near_quota(self.sizes.used_bytes);
         self.attempt(|txn| {
@@ -786,8 +763,7 @@ impl<'e> WriteTxn<'e> {
             }
             let block = Block::parse(stored)?;
             let deleted = physical.deleted(&block)?;
-            let mut is_urgent =
-                self.packed.converts_from(space, used_bytes).is_some() && block.lacks_heads();
+            let mut is_urgent = false;
             let (mut dead, mut left) = (0, block.row_bytes);
             for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
                 let (stored, bytes) = block.sizes(at)?;

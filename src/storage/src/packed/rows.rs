@@ -331,7 +331,6 @@ impl<'t> PhysicalRows<'t> {
         after: &[u8],
         last: &[u8],
         format: Option<RowFormat>,
-        allows_heads: bool,
     ) -> Result<Option<(Bytes, Option<Bytes>)>, StorageError> {
         let start = physical(BLOCKS, after);
         let mut blocks = self.tree.cursor(
@@ -342,10 +341,7 @@ impl<'t> PhysicalRows<'t> {
         let Some((key, stored)) = blocks.next()? else { return Ok(None) };
         blocks.check_current()?;
         let block = Block::parse(stored)?;
-        if block.key(0)[..] <= *after
-            || block.name()[..] > *last
-            || (block.has_heads && !allows_heads)
-        {
+        if block.key(0)[..] <= *after || block.name()[..] > *last {
             return Ok(Some((Bytes::copy_from_slice(key), None)));
         }
         let sent = |key: &[u8], stored: &[u8]| {
@@ -359,7 +355,7 @@ impl<'t> PhysicalRows<'t> {
         // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
         // not reach another member. The huge size limit keeps the remaining rows in one block.
         let (mut rows, mut builder) =
-            (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, format, allows_heads));
+            (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, format));
         while let Some((key, row)) = rows.next(Order::Ascending, Detail::Whole)? {
             builder.add(&key, row.to_bytes());
         }

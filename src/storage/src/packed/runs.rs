@@ -9,8 +9,7 @@
 //! - A closed run with a quarter of the size of the one below *drains* into it, a part with each
 //!   write. The number of runs, and the bytes written for a put, therefore grow only
 //!   logarithmically.
-//! - The table's own tree lies below all runs. At format level 3, it gets the long keys and the
-//!   keys of leases. Later, each of them leaves the tree with its next change.
+//! - The table's own tree stays empty. A store that has entries there does not open.
 //!
 //! NB: A view may combine a list of runs with the next commit. That is safe because entries only
 //! move downwards, and the view has the content of a new run in its memtables or change buffer.
@@ -27,7 +26,7 @@ use super::change_buffer::{Change, weight};
 use super::key_blocks::{KeyBytes, Run, write_keys};
 
 /// The tables that have runs.
-pub(super) const STACKED: [Table; 2] = [Table::Keys, Table::LeaseKeys];
+pub(crate) const STACKED: [Table; 2] = [Table::Keys, Table::LeaseKeys];
 
 /// A closed run drains unless the one below is more than this many times as large.
 const FAN: u64 = 4;

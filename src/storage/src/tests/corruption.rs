@@ -10,6 +10,11 @@ const PAGE: usize = 4096;
 
 const ALL: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Unbounded);
 
+/// Returns the tables that have rows in their own trees.
+fn tables() -> impl Iterator<Item = Table> {
+    Table::ALL.into_iter().filter(|table| !crate::packed::STACKED.contains(table))
+}
+
 fn key_of(table: Table) -> Vec<u8> {
     format!("key in {}", table.name()).into_bytes()
 }
@@ -29,7 +34,7 @@ fn stored(keys: impl Fn(Table) -> Vec<u8>) -> Vec<u8> {
     let storage = open(dir.path());
     // These tests are about LMDB's trees, so they bypass the packed format.
     let write = |txn: &mut WriteTxn<'_>| {
-        for table in Table::ALL {
+        for table in tables() {
             txn.raw.put(table, &keys(table), &value_of(table));
             txn.raw.put(table, b"a", b"1");
             txn.raw.put(table, b"z", b"2");
@@ -79,14 +84,14 @@ fn reads(file: &[u8], table: Table, key: &[u8]) -> [Result<(), StorageError>; 3]
 }
 
 fn has_own_checksums(table: Table) -> bool {
-    matches!(table, Table::Rows | Table::Keys | Table::Counts)
+    matches!(table, Table::Rows | Table::Counts)
 }
 
 #[test]
 fn a_flipped_bit_in_a_row_is_rejected_by_lookup_and_by_walk() {
     for (keys, long) in [(key_of as fn(Table) -> Vec<u8>, false), (long_key_of, true)] {
         let file = stored(keys);
-        for table in Table::ALL {
+        for table in tables() {
             let key = keys(table);
             assert!(reads(&file, table, &key).iter().all(Result::is_ok), "{table:?}");
             let value = value_of(table);
@@ -111,7 +116,7 @@ fn a_flipped_bit_in_a_row_is_rejected_by_lookup_and_by_walk() {
 #[test]
 fn a_row_under_another_key_or_in_another_table_is_rejected() {
     let file = stored(key_of);
-    for table in Table::ALL.into_iter().filter(|table| !has_own_checksums(*table)) {
+    for table in tables().filter(|table| !has_own_checksums(*table)) {
         let key = key_of(table);
         let at = find(&file, &[&key[..], &value_of(table)].concat());
         let mut other_key = file.clone();
@@ -129,13 +134,13 @@ fn a_row_under_another_key_or_in_another_table_is_rejected() {
 #[test]
 fn a_row_that_is_gone_is_missed_by_a_walk_over_the_table() {
     let file = stored(key_of);
-    for table in Table::ALL {
+    for table in tables() {
         let page = find(&file, &value_of(table)) / PAGE * PAGE;
         let number = |at: usize| u16::from_le_bytes([file[page + at], file[page + at + 1]]);
         let lower = number(LOWER);
         let rows = (usize::from(lower) - HEADER) / 2;
-        // `Meta` also contains two rows of storage itself, and `Rows` contains the summary.
-        let own = 2 * usize::from(table == Table::Meta) + usize::from(table == Table::Rows);
+        // `Meta` and `Rows` also contain two rows of storage itself.
+        let own = if matches!(table, Table::Meta | Table::Rows) { 2 } else { 0 };
         assert_eq!(rows, 3 + own, "{table:?}");
 
         let mut shorter = file.clone();
@@ -158,17 +163,17 @@ fn a_long_key_that_is_gone_is_missed_by_a_walk_over_the_table() {
     let storage = open(dir.path());
     let key = |n: u8| [vec![b'l'; 600], vec![n]].concat();
     let value = |n: u8| format!("value of {n}.").into_bytes();
-    apply(&storage, (0..3).map(|n| Write::put(Table::Keys, key(n), value(n))).collect());
+    apply(&storage, (0..3).map(|n| Write::put(Table::Counts, key(n), value(n))).collect());
     flush(&storage);
     storage.close().wait();
     let file = std::fs::read(dir.path().join("data.mdb")).expect("the file is there");
-    assert!(reads(&file, Table::Keys, &key(0)).iter().all(Result::is_ok));
+    assert!(reads(&file, Table::Counts, &key(0)).iter().all(Result::is_ok));
 
     let page = find(&file, &value(2)) / PAGE * PAGE;
     let mut shorter = file.clone();
     let lower = u16::from_le_bytes([file[page + LOWER], file[page + LOWER + 1]]);
     shorter[page + LOWER..page + LOWER + 2].copy_from_slice(&(lower - 2).to_le_bytes());
-    let [_, up, down] = reads(&shorter, Table::Keys, &key(0));
+    let [_, up, down] = reads(&shorter, Table::Counts, &key(0));
     assert!(is_corruption(&up) && is_corruption(&down), "{up:?}, {down:?}");
 }
 
@@ -192,12 +197,12 @@ fn a_start_rejects_corruption_in_any_of_its_own_facts() {
 /// The rows of [`many_rows`] have the even numbers below this one.
 const NUMBERS: u16 = 800;
 
-/// Returns the file of a store whose table `LeaseKeys` has several leaves, and old copies of them.
+/// Returns the file of a store whose table `Leases` has several leaves, and old copies of them.
 fn many_rows() -> Vec<u8> {
     let dir = tempfile::tempdir().expect("a directory");
     let storage = open(dir.path());
     for value in ["old", "new"] {
-        let put = |n: u16| Write::put(Table::LeaseKeys, format!("key {n:03}"), value);
+        let put = |n: u16| Write::put(Table::Leases, format!("key {n:03}"), value);
         apply(&storage, (0..NUMBERS).step_by(2).map(put).collect());
         flush(&storage);
     }
@@ -213,7 +218,7 @@ fn assert_never_misled(file: &[u8], at: usize, byte: u8, near: std::ops::Range<u
     let lmdb = storage.expect("it is intact").shared.read().lmdb.clone();
     let data = std::fs::File::options().write(true).open(dir.path().join("data.mdb"));
     data.expect("opened").write_all_at(&[byte], at as u64).expect("written");
-    let (table, txn) = (Table::LeaseKeys, lmdb.reader().expect("a reader"));
+    let (table, txn) = (Table::Leases, lmdb.reader().expect("a reader"));
     let mut writes_rejected = 0;
     for n in near {
         let key = format!("key {n:03}").into_bytes();

@@ -1,6 +1,5 @@
 //! Tests of the packed format. Small blocks let few rows reach every rule.
 
-use mainstay_types::FormatLevel;
 use proptest::prelude::*;
 
 use super::*;
@@ -70,8 +69,6 @@ enum Step {
     Delete(usize, usize, Vec<u16>),
     Overwrite(usize),
     Repack(bool),
-    /// Allows heads, and does one step of the conversion.
-    Convert,
     /// Makes the caches tiny or not, and the disk nearly full or not.
     Limit(bool, bool),
     Defragment,
@@ -94,7 +91,6 @@ fn step() -> impl Strategy<Value = Step> {
         2 => any::<bool>().prop_map(Step::Repack),
         2 => any::<(bool, bool)>().prop_map(|(memory, disk)| Step::Limit(memory, disk)),
         1 => Just(Step::Defragment),
-        2 => Just(Step::Convert),
         4 => (0..300u64, 0..300u64, 0..900u16,
             0..900u16).prop_map(|(a, b, c, d)| Step::Scan(a, b, c, d)),
     ]
@@ -132,11 +128,6 @@ fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8
         }
         assert_eq!(view.get(table, &key).map(|it| it.to_bytes()), Some(value));
     }
-}
-
-fn convert(storage: &Storage) -> bool {
-    storage.allow_heads(FormatLevel::ROW_HEADS);
-    storage.maintenance(|txn| txn.convert()).expect("written")
 }
 
 /// Counts the rows whose heads can be read without their bulk.
@@ -215,7 +206,6 @@ fn run(steps: Vec<Step>) {
                 }
             }
             Step::Repack(is_thorough) => repack(&storage, is_thorough),
-            Step::Convert => _ = convert(&storage),
             Step::Limit(is_memory_tight, is_disk_tight) => {
                 storage.fit_caches(if is_memory_tight { 4096 } else { 1 << 20 });
                 storage.fit_space(Space { quota_bytes: None, is_disk_tight });
@@ -413,7 +403,6 @@ fn a_large_index_has_a_few_runs_and_deletions_empty_all_of_them() {
     for table in [Table::Keys, Table::LeaseKeys] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (mut storage, mut extra_runs) = (open(dir.path()), 0);
-        convert(&storage);
         let keys = |batch| (0..100).map(move |at| Bytes::from_iter(noise(100 * batch + at, 10)));
         for batch in 0..BATCHES {
             if batch % 30 == 0 {
@@ -501,102 +490,103 @@ fn old_store(name: &str) -> tempfile::TempDir {
 }
 
 #[test]
-fn an_older_or_half_converted_store_is_rejected_with_the_way_to_upgrade_it() {
-    let half = tempfile::tempdir().expect("a directory");
-    let storage = open(half.path());
-    let lmdb = storage.shared.read().lmdb.clone();
-    let mut txn = lmdb.writer().expect("begun");
-    // The last number of the summary says that keys are left in the format of level 1.
-    let numbers = [0u64, 0, 0, 0, 0, 1].map(u64::to_le_bytes).concat();
-    let crc = crc32c::crc32c_append(crc32c::crc32c(schema::SUMMARY), &numbers);
-    txn.put(Table::Rows, schema::SUMMARY, &[&crc.to_le_bytes(), &numbers[..]].concat());
-    txn.commit().expect("written");
-    drop(lmdb);
-    storage.close().wait();
-    for dir in [old_store("release_0.1.0.mdb.zst"), half] {
+fn an_older_store_is_rejected_with_the_way_to_upgrade_it() {
+    for name in ["release_0.1.0.mdb.zst", "store_v4.mdb.zst"] {
+        let dir = old_store(name);
         let error = Storage::open(dir.path(), options()).expect_err("it is too old").to_string();
-        assert!(error.contains("through Mainstay 0.3.0"), "{error}");
+        assert!(error.contains("through Mainstay 0.4.0"), "{error}");
     }
 }
 
-/// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
 #[test]
-fn a_store_of_format_version_4_still_opens() {
-    let (name, first_kind) = ("store_v4.mdb.zst", 20);
+fn an_old_index_is_found_without_lmdb_and_a_damaged_count_is_not_taken_for_one() {
+    let old = old_store("store_v4.mdb.zst");
+    assert!(matches!(Storage::check_index_format(old.path()), Err(StorageError::OldIndex(_))));
+    assert!(!old.path().join("lock.mdb").exists());
+
+    let dir = tempfile::tempdir().expect("a directory");
+    packed(dir.path()).close().wait();
+    let path = dir.path().join("data.mdb");
+    let mut file = std::fs::read(&path).expect("a store");
+    let name = Table::LeaseKeys.name().as_bytes();
+    for at in 0..file.len() {
+        if file[at..].starts_with(name) {
+            // The tree's descriptor follows its name, and has the number of rows at offset 32.
+            file[at + name.len() + 32] = 1;
+        }
+    }
+    std::fs::write(&path, file).expect("written");
+    assert!(pages::has_rows(&path, &[Table::LeaseKeys]));
+    Storage::check_index_format(dir.path()).expect("it is not old");
+    assert!(matches!(Storage::open(dir.path(), options()), Err(StorageError::Corruption(_))));
+}
+
+/// Removes the entries that keep an old store from opening, and returns them.
+fn take_old_index(dir: &Path) -> Vec<Write> {
+    let Ok(lmdb::Found::Tables(lmdb)) = Lmdb::open(dir, &options()) else { panic!("no store") };
+    let mut txn = lmdb.writer().expect("begun");
+    let mut taken = Vec::new();
+    for table in [Table::Keys, Table::LeaseKeys] {
+        let all = txn.scan(table, Bound::Unbounded, Bound::Unbounded, lmdb::Order::Ascending);
+        taken.extend(all.map(|(key, value)| Write::put(table, key.to_vec(), value.to_vec())));
+    }
+    for write in &taken {
+        txn.delete(write.table, &write.key);
+    }
+    txn.commit().expect("written");
+    let closing = lmdb.closing();
+    drop(lmdb);
+    closing.wait();
+    taken
+}
+
+/// The store has blocks without heads, with all kinds of rows, deleted rows, plain rows and a
+/// journal.
+#[test]
+fn a_store_of_format_version_4_still_opens_and_its_first_commit_raises_the_version() {
     let write = |number: u64| {
         let (table, key) = index_key(number as u16);
         [
-            (Table::Rows, row_key(number), row(number, first_kind + (number / 3) as u8)),
+            (Table::Rows, row_key(number), row(number, 20 + (number / 3) as u8)),
             (table, key, row(number, 0)),
         ]
     };
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() && !fixture(name).exists() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let storage = open(dir.path());
-        for number in 1..=100 {
-            apply(
-                &storage,
-                write(number).map(|(table, key, value)| Write::put(table, key, value)).into(),
-            );
-            flush(&storage);
-        }
-        storage.maintenance(|txn| txn.delete(Table::Rows, &row_key(7))).expect("written");
-        let file = std::fs::File::open(dir.path().join("data.mdb")).expect("a store");
-        std::fs::write(fixture(name), zstd::encode_all(file, 19).expect("compressed"))
-            .expect("saved");
-    }
-    let dir = old_store(name);
-    let storage = open(dir.path());
-    assert!(storage.cache_bytes() > 100, "the journal is empty");
     let mut mirror = Mirror::from_iter(
         (1..=100).flat_map(write).map(|(table, key, value)| ((table, key), value)),
     );
     mirror.remove(&(Table::Rows, row_key(7)));
-    assert_eq!(count_heads(&storage), 0);
-    for _ in 0..10 {
+    let compare_all = |storage: &Storage| {
         for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
-            compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+            compare(storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
         }
-        convert(&storage);
-    }
-    assert_eq!((count_heads(&storage), storage.is_converting()), (17, false));
-}
+    };
+    let version = |storage: &Storage| {
+        storage.view().get(Table::Meta, schema::META_FORMAT).map(|it| it.to_vec())
+    };
+    let dir = old_store("store_v4.mdb.zst");
+    let taken = take_old_index(dir.path());
+    let storage = open(dir.path());
+    assert!(storage.cache_bytes() > 100, "the journal is empty");
+    assert_eq!(version(&storage), Some(schema::format_row(4)));
+    assert_eq!(count_heads(&storage), 0);
+    apply(&storage, taken);
+    compare_all(&storage);
 
-#[test]
-fn heads_wait_for_their_level_and_their_conversion_survives_restarts() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let mut storage = open(dir.path());
-    storage.allow_heads(FormatLevel::OLDEST);
-    apply(
-        &storage,
-        (1..=600).map(|at| Write::put(Table::Rows, row_key(at), row(at, 41))).collect(),
-    );
     flush(&storage);
-    assert!(count_heads(&storage) == 0 && !storage.is_converting());
-    storage.fit_space(Space { quota_bytes: Some(storage.used_bytes()), is_disk_tight: false });
-    assert!(!convert(&storage) && count_heads(&storage) == 0, "it converts at its quota");
-    storage.fit_space(Space::default());
-    assert!(convert(&storage), "one step has converted everything");
-    while storage.is_converting() {
-        storage.maintenance(|txn| txn.convert()).expect("written");
-        storage.close().wait();
-        storage = open(dir.path());
-    }
-    assert_eq!(count_heads(&storage), 600);
-    let sent = |level| storage.view().block_after(&[], &[0xff], level).expect("intact")?.1;
-    assert!(sent(FormatLevel::OLDEST).is_none() && sent(FormatLevel::ROW_HEADS).is_some());
+    let storage = reopen(storage, dir.path());
+    assert_eq!(version(&storage), Some(schema::format_row(5)));
+    compare_all(&storage);
+    storage.verify_digest(Table::LeaseKeys, u64::MAX).expect("it is intact");
 }
 
 #[test]
-fn heads_may_begin_during_a_defragmentation() {
+fn new_blocks_have_heads() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let storage = open(dir.path());
-    storage.begin_copy(&dir.path().join("copy"), options()).expect("begun");
-    convert(&storage);
-    while storage.copy_piece(1 << 20).expect("copied") == Copied::Piece {}
-    storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched");
-    let version = storage.view().get(Table::Meta, schema::META_FORMAT).map(|it| it.to_vec());
-    assert_eq!(version, Some(schema::format_row(5)), "release 0.3.0 would open the copy");
+    let rows = (1..=600).map(|at| Write::put(Table::Rows, row_key(at), row(at, 41)));
+    apply(&storage, rows.collect());
+    flush(&storage);
+    assert_eq!(count_heads(&storage), 600);
 }
 
 /// Returns a key of few letters. Some are prefixes of others, and some are near the lengths
@@ -616,16 +606,12 @@ proptest! {
     fn key_blocks_tell_similar_keys_apart(
         batches in prop::collection::vec(prop::collection::vec((similar_key(),
             prop::option::weighted(0.7, 0..200usize)), 0..80), 2..16),
-        upgrade_at in 0..4usize,
         probes in prop::collection::vec(similar_key(), 30),
     ) {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (storage, mut mirror) = (open(dir.path()), Mirror::new());
         storage.fit_caches(0);
         for (number, batch) in batches.into_iter().enumerate() {
-            if number == upgrade_at {
-                convert(&storage);
-            }
             let writes = batch.into_iter().map(|(key, len)| {
                 let value = len.map(|len| Bytes::from(vec![number as u8; len * len / 200]));
                 match &value {

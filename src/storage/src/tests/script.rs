@@ -22,11 +22,14 @@ struct Script {
     job: Option<FlushJob>,
 }
 
+/// A table whose entries are in its own tree, so that scripts reach LMDB's limit on the key length.
+const DEFAULT_TABLE: Table = Table::Counts;
+
 /// Parses `table:key`.
 fn place(word: &str) -> (Table, Bytes) {
     let (table, key) = match word.split_once(':') {
         Some((table, key)) => (Table::from_name(table).expect("a table's name"), key),
-        None => (Table::Keys, word),
+        None => (DEFAULT_TABLE, word),
     };
     let mut bytes = Vec::new();
     let mut parts = key.split('~');
@@ -107,7 +110,8 @@ impl Interpreter for Script {
             }
             "scan" | "rev" => {
                 let bounds = [words[1], words[2]].map(|word| (word != "-").then(|| place(word)));
-                let table = bounds.iter().flatten().next().map_or(Table::Keys, |(table, _)| *table);
+                let table =
+                    bounds.iter().flatten().next().map_or(DEFAULT_TABLE, |(table, _)| *table);
                 let [from, to] = &bounds;
                 let from = from.as_ref().map_or(Bound::Unbounded, |(_, k)| Bound::Included(&k[..]));
                 let to = to.as_ref().map_or(Bound::Unbounded, |(_, k)| Bound::Excluded(&k[..]));
@@ -128,14 +132,8 @@ impl Interpreter for Script {
             "stored" => {
                 let all = self.storage().maintenance(|txn| {
                     let all = (Bound::Unbounded, Bound::Unbounded, lmdb::Order::Ascending);
-                    let long = txn.raw.scan(Table::Keys, all.0, all.1, all.2);
-                    let mut keys = BTreeMap::from_iter(long.map(|(k, v)| (k.to_vec(), show(v))));
-                    let run = crate::Packed::default().runs.of(Table::Keys).next().unwrap();
-                    let mut short = txn.raw.physical().scan_keys(run, all.0, all.1, all.2).unwrap();
-                    while let Some((k, v)) = short.next().unwrap() {
-                        keys.insert(k.to_vec(), show(v));
-                    }
-                    Vec::from_iter(keys.iter().map(|(k, v)| format!("{}={v}", show(k))))
+                    let rows = txn.raw.scan(DEFAULT_TABLE, all.0, all.1, all.2);
+                    Vec::from_iter(rows.map(|(k, v)| format!("{}={}", show(k), show(v))))
                 });
                 format!("stored: {}", all.expect("read").join(" "))
             }

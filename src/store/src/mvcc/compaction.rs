@@ -334,8 +334,7 @@ impl Store {
     }
 
     /// Does one step of physical compaction in a maintenance transaction on the storage worker. It
-    /// reads about `rows_max` rows and deletes at most twice as many. If no compaction is pending,
-    /// it converts blocks of the previous format level instead.
+    /// reads about `rows_max` rows and deletes at most twice as many.
     ///
     /// # Errors
     /// If the store is damaged. Nothing is removed from such a store any more.
@@ -354,13 +353,7 @@ impl Store {
         let (target, previous, work) = {
             let mut physical_compaction = self.inner.physical_compaction();
             let Some(&(target, previous)) = physical_compaction.pending.front() else {
-                drop(physical_compaction);
-                let has_more = txn.convert();
-                return Ok(if has_more {
-                    CompactionProgress::More
-                } else {
-                    CompactionProgress::Idle
-                });
+                return Ok(CompactionProgress::Idle);
             };
             if !is_durable(txn, target) {
                 return Ok(CompactionProgress::Idle);
@@ -513,7 +506,6 @@ impl Store {
         if txn.has_failed() {
             return CompactionProgress::More;
         }
-        let is_converting = self.storage().is_converting();
         let mut physical_compaction = self.inner.physical_compaction();
         if let Some(next) = next {
             physical_compaction.work = Some(Work::Repack(next));
@@ -529,7 +521,7 @@ impl Store {
         assert!(front.is_some_and(|(front, _)| front == target), "compactions out of order");
         physical_compaction.finished_compaction = Some(target);
         physical_compaction.sweep = true;
-        let is_last = physical_compaction.pending.is_empty() && !is_converting;
+        let is_last = physical_compaction.pending.is_empty();
         let removed = std::mem::take(&mut physical_compaction.removed_now);
         drop(physical_compaction);
         tracing::info!(

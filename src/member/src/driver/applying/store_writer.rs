@@ -133,11 +133,10 @@ fn compaction_outcome(
     }
 }
 
-/// Returns `true` if there are compacted rows to delete, or old blocks to convert.
+/// Returns `true` if there are compacted rows to delete.
 fn has_steps(reader: &Reader) -> bool {
     let store = reader.store();
-    store.storage().damage().is_none()
-        && (store.compaction_pending() || store.storage().is_converting())
+    store.storage().damage().is_none() && store.compaction_pending()
 }
 
 impl StoreWriter {

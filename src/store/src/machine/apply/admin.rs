@@ -74,7 +74,6 @@ impl Step<'_> {
     pub(super) fn raise_level(&mut self, to: FormatLevel) -> Outcome {
         let mut writes = Vec::new();
         Arc::make_mut(&mut self.machine.shared.write().membership).raise_level(to, &mut writes);
-        self.machine.storage().allow_heads(to);
         self.out.membership_changed |= !writes.is_empty();
         self.commit_tables(writes);
         self.done()

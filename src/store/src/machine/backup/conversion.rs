@@ -134,7 +134,7 @@ impl Conversion {
     /// of etcd's database, so it must change whenever the rows do.
     pub fn open(workspace: Workspace, source: &str) -> Result<Self, StorageError> {
         let mut this = Self::resume(&workspace).map_or_else(|| Self::create(workspace), Ok)?;
-        this.loader.compress_by(mvcc::ROW_FORMAT, this.workspace.level);
+        this.loader.compress_by(mvcc::ROW_FORMAT);
         this.set_source(source);
         Ok(this)
     }
@@ -226,9 +226,6 @@ impl Conversion {
         let digests = disk.open(&dir.join(DIGESTS), OpenMode::Write).ok()?;
         let (loader, at) = BulkLoader::resume(&dir.join(STORE), workspace.options()).ok()?;
         let (workspace, at) = (workspace.clone(), serde_json::from_slice(&at).ok()?);
-        if loader.storage().level() > workspace.level {
-            return None;
-        }
         Some(Self { workspace, loader, digests, at, is_resumed: true, is_complete: false })
     }
 

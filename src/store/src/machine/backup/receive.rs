@@ -10,7 +10,7 @@ use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
 use mainstay_etcdfile::{FileError, Image};
 use mainstay_proto::{etcdserverpb, leasepb};
 use mainstay_storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
-use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Revision};
+use mainstay_types::{Index, LeaseId, LogPosition, Revision};
 use prost::Message;
 
 use crate::cluster::{Alarm, Alarms};
@@ -52,22 +52,17 @@ pub struct Restored {
 }
 
 /// Builds a store from the etcd database `image` in the empty directory `dir`. Memory use does not
-/// depend on the number of keys. The store has the formats of `level`.
+/// depend on the number of keys.
 ///
 /// `bump_revision` is added to the revision. If it is not 0, all older revisions are compacted, so
 /// that clients with old revisions learn that they must read everything again.
 ///
 /// # Errors
 /// If the file is damaged, or if the store cannot be written.
-pub fn restore(
-    image: &Image,
-    dir: &Path,
-    bump_revision: u64,
-    level: FormatLevel,
-) -> Result<Restored, RestoreError> {
+pub fn restore(image: &Image, dir: &Path, bump_revision: u64) -> Result<Restored, RestoreError> {
     let facts = MetaBucket::read(image)?;
     let mut loader = BulkLoader::create(dir, StorageOptions::default())?;
-    loader.compress_by(crate::mvcc::ROW_FORMAT, level);
+    loader.compress_by(crate::mvcc::ROW_FORMAT);
     let leases = take_leases(image, &mut loader, Index(0))?;
     let alarms = take_alarms(image, &mut loader)?;
     take_users(image, &mut loader)?;

@@ -232,7 +232,7 @@ impl Receiver {
             if header.cluster_id != self.cluster_id {
                 return Err(ReceiveError::OtherCluster(header.cluster_id));
             }
-            loader.compress_by(crate::mvcc::ROW_FORMAT, header.level);
+            loader.compress_by(crate::mvcc::ROW_FORMAT);
             let tally = Tally::begin(&header);
             let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
             let (stage, last) = (Stage::Tables, None);

@@ -72,7 +72,7 @@ impl Sender {
         let state = machine.shared.read();
         let store = state.store.clone();
         let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
-        // The header never says `UNSET`, because the receiver chooses its formats by that level.
+        // The header never says `UNSET`, for which release 0.4.0 would build an old index.
         let level = state.membership.level().max(FormatLevel::OLDEST);
         drop(state);
         // NB: Pause physical compaction before opening the view, or it could delete rows in
@@ -223,7 +223,7 @@ impl Sender {
         while bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
-            let Some((key, value)) = view.block_after(after, &self.last, self.header.level)? else {
+            let Some((key, value)) = view.block_after(after, &self.last)? else {
                 break;
             };
             // Without a value, the block cannot be sent whole. Its key is one prefix byte, followed

@@ -50,8 +50,7 @@ fn image(file: &[u8]) -> Image {
 
 pub(super) fn made_of(file: &[u8], bump_revision: u64) -> (Machine, TempDir) {
     let dir = TempDir::new().unwrap();
-    let restored =
-        restore(&image(file), &dir.path().join("1"), bump_revision, FormatLevel::NEWEST).unwrap();
+    let restored = restore(&image(file), &dir.path().join("1"), bump_revision).unwrap();
     let machine = Machine::open(restored.storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
     assert_eq!(machine.reader().revision(), restored.revision);
     machine.check();
@@ -197,8 +196,7 @@ fn a_bumped_revision_leaves_the_newest_state_alone() {
     store.hash_kv(0).expect("no revision is missing");
 
     let dir = TempDir::new().unwrap();
-    let error =
-        restore(&image(ETCD_3_7), &dir.path().join("1"), u64::MAX, FormatLevel::NEWEST).err();
+    let error = restore(&image(ETCD_3_7), &dir.path().join("1"), u64::MAX).err();
     assert!(matches!(error, Some(RestoreError::TooFar(_))));
 }
 

@@ -115,7 +115,6 @@ impl Sample {
     fn new(seed: u64) -> Self {
         let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new());
         world.machine().storage().set_block_bytes(BLOCK_BYTES);
-        world.machine().storage().allow_heads(mainstay_types::FormatLevel::NEWEST);
         for n in 1..=8 {
             let (user, role) = (format!("user{n}"), format!("role{n}"));
             let password = Secret(bytes("secret"));

@@ -148,10 +148,7 @@ fn a_snapshot_of_packed_rows_has_their_blocks() {
     let keys = |storage: &Storage| {
         let view = storage.view();
         let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
-        (
-            view.block_after(&[], &[0xff], storage.level()),
-            Vec::from_iter(rows.map(|(key, _)| key.to_bytes())),
-        )
+        (view.block_after(&[], &[0xff]), Vec::from_iter(rows.map(|(key, _)| key.to_bytes())))
     };
     let block = keys(&world.machine().storage()).0.unwrap().unwrap().1.unwrap();
     let (len, rest) = block.split_first_chunk().unwrap();

@@ -6,7 +6,7 @@ use mainstay_command::{
     OpOutcome, Operand, Outcome, Put, Range, RangeChunk, RangeEnd, RangeOutcome, Rejection,
     SortOrder, SortTarget, Txn, TxnOp,
 };
-use mainstay_types::{FormatLevel, LeaseId, Revision};
+use mainstay_types::{LeaseId, Revision};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -361,11 +361,8 @@ fn plain(event: &Event) -> (i64, u32, bool, KeyValue) {
 
 fn run(steps: Vec<Step>) {
     let mut world = World { member: Member::new(), model: Model::default() };
-    for (number, step) in steps.into_iter().enumerate() {
-        // Rows are plain at first, then packed, and then converted to blocks with heads.
-        let level = if number < 20 { FormatLevel::OLDEST } else { FormatLevel::NEWEST };
+    for step in steps {
         world.member.store().storage().set_block_bytes(256);
-        world.member.store().storage().allow_heads(level);
         world.step(step);
     }
     world.check_all();
