@@ -1,11 +1,10 @@
 #!/usr/bin/env bash
-# A rolling upgrade, a rollback, and the end of the upgrade. --format-level-max=3 stands for the
-# older release.
-# scripts/long/upgrade-check does the same with the real programs of that release.
+# The format level of a cluster, and the refusal of an older data directory.
+# scripts/long/upgrade-check upgrades and rolls back with the real programs of the previous release.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
-old=--format-level-max=3
+fixtures=$repository/src/store/src/datadir/format/fixtures
 
 metric() { curl -s "${clients[$1]}/metrics" | awk -v name="$2" '$1 == name { print $2 }'; }
 # levels: prints the cluster's level, and then each member's supported level and that of its store.
@@ -13,66 +12,29 @@ levels() {
     c upgrade status -w json |
         jq -r '[.cluster_level, (.members | sort_by(.name)[] | "\(.supported_level)/\(.store_level)")] | join(" ")'
 }
-restart() {
-    stop "$1"
-    start "$@"
-    c put "through-$1" "$RANDOM" >/dev/null
-}
-hashes() { c endpoint hashkv --cluster --rev "$1" | cut -d, -f2 | xargs; }
 
-an_upgrade() {
-    local id revision before
+# A cluster has no level until all its members have shown that they support it.
+a_late_member() {
     initial_cluster 1 2 3
-    for id in 1 2 3; do launch $id $old; done
-    await 1 2 3
-    for id in {1..20}; do c put "key-$id" "value-$id" >/dev/null; done
-    revision=$(c get key-1 -w json | jq .header.revision)
-    soon "the hashes before" '^([0-9]+) \1 \1$' hashes "$revision"
-    before=$got
-    soon "the old level" '^3 3/3 3/3 3/3$' levels
-    like "old members" 'nothing to finalize' "$(c upgrade finalize)"
-
-    restart 1
-    restart 2
-    soon "mixed releases" '^3 4/3 4/3 3/3$' levels
-    like "the status offers a rollback" 'Rollback is possible' "$(c upgrade status)"
-    like "an old member is named" 'member "m3" \([0-9a-f]+\) supports only level 3' \
+    launch 1
+    launch 2 --format-level-max=4
+    await 1 2
+    use 1
+    c put greeting hello >/dev/null
+    same "the metrics before" "1 4 4" "$(metric 1 mainstay_format_level_cluster) $(metric 1 \
+        mainstay_format_level_store) $(metric 1 mainstay_format_level_supported)"
+    like "a silent member is in the way" 'member "m3" \([0-9a-f]+\) has not responded' \
         "$(c upgrade finalize 2>&1)"
-    restart 2 $old
-    soon "a rollback" '^3 4/3 3/3 3/3$' levels
-    restart 2
-    restart 3
-    soon "all are upgraded" '^3 4/3 4/3 4/3$' levels
-    same "the metrics before" "3 3 4" "$(metric 3 mainstay_format_level_cluster) $(metric 3 \
-        mainstay_format_level_store) $(metric 3 mainstay_format_level_supported)"
-    like "the doctor notes it" 'NOTE \[versions\] An upgrade is not finalized' \
-        "$(c doctor --verbose)"
-    same "the doctor's check passes" ok "$(c doctor -w json | jq -r .checks.versions)"
+    start 3
+    soon "the level follows the last member" '^4 4/4 4/4 4/4$' levels
+    same "the metric after" 4 "$(metric 3 mainstay_format_level_cluster)"
+    like "nothing is left to do" 'nothing to finalize' "$(c upgrade finalize)"
 
     reserve 4
-    soon "a learner is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
-    like "a silent learner is in the way" 'has not responded' "$(c upgrade finalize 2>&1)"
-    c member remove "$(c member list | awk -F, '/unstarted/ { print $1 }')" >/dev/null
-    soon "finalize" 'has format level 4' c upgrade finalize
-    soon "all stores have the new level" '^4 4/4 4/4 4/4$' levels
-    same "the metrics after" "4 4" "$(metric 1 mainstay_format_level_cluster) $(metric 1 \
-        mainstay_format_level_store)"
-    same "the hashes after" "$before" "$(hashes "$revision")"
-
-    stop 3
-    launch 3 $old
-    ended 3
-    like "the old release rejects the directory" \
-        'has format level 4, and this member supports only level 3' "$(cat m3.log)"
-    same "it suggests no repair" "" "$(grep -o 'mainstayutl [a-z]*' m3.log)"
-    start 3
     soon "a member is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
     initial_cluster 1 2 3 4
-    launch 4 --initial-cluster-state existing $old
-    ended 4
-    like "the old release cannot join" 'the cluster has format level 4' "$(cat m4.log)"
     start 4 --initial-cluster-state existing
-    soon "the new release joins" '^4 4/4 4/4 4/4 4/4$' levels
+    soon "it gets the level" '^4 4/4 4/4 4/4 4/4$' levels
 }
 
 a_new_cluster() {
@@ -83,16 +45,6 @@ a_new_cluster() {
     same "--force-new-cluster keeps the level" "4 4/4" "$(levels)"
 }
 
-# A member that starts late must not end the time in which the others can go back.
-a_late_member() {
-    initial_cluster 1 2 3
-    launch 1 $old
-    launch 2 $old
-    await 1 2
-    start 3
-    soon "it has the level of the others" '^3 3/3 3/3 4/3$' levels
-}
-
 a_restore() {
     start 1
     c put greeting hello >/dev/null
@@ -101,46 +53,53 @@ a_restore() {
     restore() {
         rm -rf m1.etcd
         "$mainstayutl" snapshot restore backup.db --name m1 --data-dir m1.etcd \
-            --initial-cluster "m1=$peer" \
-            --initial-advertise-peer-urls "$peer" "$@" 2>restore.log
+            --initial-cluster "m1=$peer" --initial-advertise-peer-urls "$peer" "$@" 2>&1
     }
-    restore
+    like "a restore rejects an older level" 'at least 4' "$(restore --format-level-max=3)"
+    like "so does the server" 'at least 4' "$("$server" check-config --format-level-max=3 2>&1)"
+    restore --format-level-max=4 >restore.log
     start 1
     same "a restore has the newest level" "4 4/4" "$(levels)"
-    stop 1
-    restore --format-level-max=3
-    start 1 $old
-    same "a backup goes back to the old release" hello "$(c get greeting --print-value-only)"
-    stop 1
-    restore
-    start 1 $old
-    stop 1
-    start 1
-    like "only the operator finalizes an upgrade" '^3 ' "$(levels)"
 }
 
-# Before level 3, the WAL was in member/log, and no file recorded a level.
-an_older_directory() {
-    local before
-    files() { find m1.etcd -name lock.mdb -o -type f -exec cksum {} + -o -print | sort; }
-    # The third member never starts, so the cluster gets no level.
-    initial_cluster 1 2 3
-    launch 1 $old
-    launch 2 $old
-    await 1 2
-    c put greeting hello >/dev/null
-    stop 1
-    mv m1.etcd/member/{raft,log}
-    mv m1.etcd/member/level-3 .
+files() { find m1.etcd -type f -exec cksum {} + -o -print | sort; }
+# put FIXTURE PATH: copies a file of a real member into m1's directory.
+put() { install -D -m 600 "$fixtures/$1" "m1.etcd/member/$2"; }
+# refused WHAT: checks that no program uses or changes m1's directory.
+refused() {
+    local before command way='Upgrade through Mainstay 0.4.0'
     before=$(files)
-    launch 1
-    ended 1
-    like "the error names the way" 'Upgrade through Mainstay 0.3.0' "$(cat m1.log)"
-    same "nothing changes" "$before" "$(files)"
-    # With the marker, it is a member that 0.3.0 has created.
-    mv level-3 m1.etcd/member
-    start 1
-    soon "level 3 starts from the old folder" hello c get greeting --print-value-only
+    for command in "" --auto-tls --force-new-cluster "--from-snapshot backup.db"; do
+        launch 1 $command
+        ended 1
+        like "$1: a start with '$command'" "$way" "$(cat m1.log)"
+    done
+    for command in "rebuild m1.etcd" "defrag --data-dir m1.etcd" "hashkv m1.etcd" \
+        "snapshot export out.db --data-dir m1.etcd" "snapshot restore m1.etcd --data-dir new.etcd" \
+        "snapshot restore backup.db --data-dir m1.etcd" \
+        "snapshot restore backup.db --data-dir m1.etcd --replace"; do
+        like "$1: $command" "$way" "$("$mainstayutl" $command 2>&1)"
+    done
+    same "$1: nothing changes" "$before" "$(files)"
+    rm -r m1.etcd
 }
 
-cases an_older_directory an_upgrade a_new_cluster a_late_member a_restore
+an_older_directory() {
+    start 1
+    c snapshot save backup.db >/dev/null 2>&1
+    stop 1
+    rm -r m1.etcd
+    put 0.3.0.raft raft/0000000000000001.raft
+    put 0.3.0.mdb store/0000000000000001/data.mdb
+    refused "level 3"
+    put upgraded.wal wal/0000000000000001.wal
+    put moving.db snap/db
+    refused "an unfinished move"
+    put upgraded.wal wal/0000000000000001.wal
+    put upgraded.db snap/db
+    put old_index.mdb snap/store/0000000000000001/data.mdb
+    echo "generation 0000000000000001 0186506c" >m1.etcd/member/snap/store/CURRENT
+    refused "an old index"
+}
+
+cases an_older_directory a_new_cluster a_late_member a_restore
