@@ -67,8 +67,8 @@ impl Driver {
             }
             Event::ToldRemoved(peer) => self.told_removed(peer, now),
             Event::Unreadable(what) => self.fail(&format!(
-                "{what}. Another member probably runs a newer release. Upgrade this member to \
-                 that release"
+                "{what}. If another member runs a newer release, upgrade this member to that \
+                 release"
             )),
             Event::ConnectionLost(peer) => {
                 self.messages_lost(peer);

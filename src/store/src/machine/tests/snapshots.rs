@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use mainstay_command::{DeleteRange, KeyRange, Op, Put};
 use mainstay_storage::{CrashPoint, Detail, Storage, StorageOptions, Table};
-use mainstay_types::{ClusterId, LeaseId};
+use mainstay_types::{ClusterId, FormatLevel, LeaseId};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -16,6 +16,7 @@ use super::super::snapshot::{Chunk, ReceiveError, Receiver, Sender};
 use super::super::{Machine, MachineError, MachineOptions};
 use super::properties::{any_log, dump, physical_compaction, told};
 use super::{CLUSTER, World, bytes};
+use crate::cluster::Membership;
 use crate::mvcc::Corruption;
 
 pub(super) fn options() -> StorageOptions {
@@ -57,6 +58,20 @@ fn sample() -> World {
     world.apply_op(Op::DeleteRange(DeleteRange { range, prev_kv: false }));
     world.apply_op(Op::Compact { revision: 120, physical: false });
     world
+}
+
+#[test]
+fn a_snapshot_of_a_cluster_below_the_oldest_format_level_is_rejected() {
+    let mut world = sample();
+    world.flush();
+    let mut rows = Vec::new();
+    Membership::default().raise_level(FormatLevel::new(3), &mut rows);
+    let level = rows.pop().unwrap();
+    let storage = world.machine().storage();
+    storage.maintenance(|txn| txn.put(level.table, &level.key, &level.value.unwrap())).unwrap();
+    let dir = TempDir::new().unwrap();
+    let error = receive(dir.path(), chunks(&mut Sender::new(world.machine()))).unwrap_err();
+    assert!(error.to_string().contains("through Mainstay 0.4.0"), "{error}");
 }
 
 #[test]
