@@ -7,7 +7,6 @@
 
 use std::any::Any;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 
 use checker::blob::Blob;
 use checker::op::{Change, EventKind, KeyValue};
@@ -21,8 +20,6 @@ use crate::runtime::memory::Heap;
 #[derive(Default)]
 struct Recorder {
     truth: GroundTruth,
-    /// The keys that currently exist, needed to expand a lazy deletion, which names only a range.
-    live: BTreeSet<Blob>,
     /// The events that the running entry has spilled. An empty report says that it was undone.
     spilled: Vec<Change>,
 }
@@ -68,18 +65,8 @@ impl Recorder {
         }
         let changes: Vec<Change> = match changes {
             Changes::Listed(events) => events.iter().map(change_of).collect(),
-            Changes::Unlisted(_) if !spilled.is_empty() => spilled,
-            Changes::Unlisted(deleted) => {
-                let keys = self.live.iter().filter(|key| deleted.range.contains(key));
-                keys.map(|key| deletion(key, revision)).collect()
-            }
+            Changes::Unlisted(_) => spilled,
         };
-        for Change { kind, kv } in &changes {
-            match kind {
-                EventKind::Put => self.live.insert(kv.key.clone()),
-                EventKind::Delete => self.live.remove(&kv.key),
-            };
-        }
         self.truth.push(revision.get(), changes);
     }
 }

@@ -67,10 +67,9 @@ const EARLY_PASSES: u64 = 4;
 
 /// Sites that are active with probability at least [`COMMON_DENSITY`] (unless the run has no active
 /// sites at all), because their effects show only in combination with other rare events.
-const COMMON: [&str; 5] = [
+const COMMON: [&str; 4] = [
     "counts_have_small_buckets",
     "counts_have_small_groups",
-    "deletion_is_deferred",
     "deletion_spills",
     "driver_trims_all",
 ];
@@ -205,7 +204,6 @@ pub const SITES: &[&str] = &[
     "counts_have_small_groups",
     "defragment_copies_little",
     "defragment_waits",
-    "deletion_is_deferred",
     "deletion_spills",
     "driver_asks_for_reads_again",
     "driver_asks_for_reads_later",

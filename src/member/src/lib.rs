@@ -39,7 +39,6 @@
 //! | the store and other state | a lease ends under one lock with its keys; the Status method reports at least the store's index |
 //! | users and tokens | the table of users alone decides that a token has ended; a new token waits for the driver |
 //! | responses and the member's status | the driver publishes the status first |
-//! | deferred deletions | a read decides under the lock of its view whether it must go to `background` |
 //! | descriptors, addresses | the runtime fits the threads to the limits, and keeps their descriptors from clients |
 //! | the store | a view never changes, and changes come from the machine only |
 //! | the workers for long work | a lock for the queue; every job is scheduled on a worker (`worker_pool`) |

@@ -137,8 +137,6 @@ pub struct Machine {
     applied: LogPosition,
     /// Whether the next entry has to store the id of the cluster.
     must_store_cluster_id: bool,
-    /// A range with at least about this many keys is deleted lazily. This affects no outcome.
-    lazy_delete_keys_min: u64,
     /// This member's id and boot number. Only a command whose `RequestId` matches both can have a
     /// client waiting here.
     responds_to: Option<(NodeId, u64)>,
@@ -146,9 +144,6 @@ pub struct Machine {
     /// the cluster's level further.
     supported_level: FormatLevel,
 }
-
-/// The threshold for lazy deletion. With fewer keys, an ordinary one takes only a few milliseconds.
-const LAZY_DELETE_KEYS_MIN: u64 = 4000;
 
 /// The results of several entries, in the order of the entries.
 #[derive(Debug, Default)]
@@ -240,7 +235,6 @@ impl Machine {
             shared,
             applied,
             must_store_cluster_id,
-            lazy_delete_keys_min: LAZY_DELETE_KEYS_MIN,
             responds_to: None,
             supported_level: FormatLevel::NEWEST,
         })

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_command::KeyRange;
 use mainstay_storage::{Damage, Table};
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Revision};
 
@@ -14,7 +13,7 @@ use crate::auth::Auth;
 use crate::cluster::alarms::CORRUPT;
 use crate::cluster::{Alarm, Membership};
 use crate::lease::{self, Leases};
-use crate::mvcc::{LeaseChange, Store};
+use crate::mvcc::Store;
 
 /// A reader of the machine's current state. It is cheap to clone, and any thread may have one.
 ///
@@ -205,32 +204,6 @@ pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     let rows = view.try_scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
     let weights = (0..=most).zip(rows).map(|(_, it)| it.map_or(1, |it| it.0.len().div_ceil(512)));
     weights.sum::<usize>() as u64
-}
-
-/// Returns the changes that detach all keys of `range` from their leases. It must scan all leased
-/// keys of the store, so it gives up and returns `None` if there are more than `most`. A long
-/// key counts once for each 128 bytes.
-pub(super) fn leased_keys(
-    store: &Store,
-    range: &KeyRange,
-    most: usize,
-) -> Result<Option<Vec<LeaseChange>>, Damage> {
-    let view = store.storage().view();
-    let (mut leased, mut passed) = (Vec::new(), 0);
-    for entry in view.try_scan(Table::LeaseKeys, Bound::Unbounded, Bound::Unbounded) {
-        let (row, _) = entry?;
-        passed += row.len().div_ceil(128);
-        if passed > most {
-            return Ok(None);
-        }
-        if let Some((from, key)) = lease::keys::parse(&row)
-            && range.contains(key)
-        {
-            let key = Bytes::copy_from_slice(key);
-            leased.push(LeaseChange { key, from, to: LeaseId(0) });
-        }
-    }
-    Ok(Some(leased))
 }
 
 fn as_slice(bound: &Bound<[u8; 8]>) -> Bound<&[u8]> {

@@ -352,10 +352,9 @@ fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
     }
 }
 
-/// All machines delete the same keys. One of them does not end its transaction with that, so it
-/// cannot defer the work.
+/// All machines delete the same keys, with a request of its own or at either end of a transaction.
 #[test]
-fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
+fn a_deletion_that_spills_has_the_same_effect_alone_and_in_a_transaction() {
     let key = |n: u32| bytes(&format!("k{n:05}"));
     let put = |n: u32, lease: i64| {
         let (value, lease) = (bytes("v"), LeaseId(lease));
@@ -375,34 +374,25 @@ fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
         }
         world.flush();
         world.apply_op(put(5000, 0));
-        world.apply_op(delete);
+        let applied = world.apply_op(delete);
+        assert!(matches!(&applied.events[0].1, Changes::Unlisted(it) if it.keys == 8765 - 1234));
         world
     });
-    let unfinished = |world: &mut World| world.machine().storage().unfinished();
-    assert_eq!(worlds.each_mut().map(unfinished), [1, 1, 0]);
-    // A serving thread leaves only the reads of these keys to others.
-    let store = worlds[0].machine().reader().store();
-    for (n, is_prompt) in [(1233, true), (1234, false), (8764, false), (8765, true)] {
-        let range = Range::newest(KeyRange::One(key(n)));
-        assert_eq!(store.try_read(&range).unwrap().is_some(), is_prompt);
-        let txn = Txn { success: vec![TxnOp::Range(range)], ..Txn::default() };
-        assert_eq!(store.try_txn_read_only(&txn).unwrap().is_some(), is_prompt);
-    }
-    assert_eq!(store.storage().unfinished(), 1);
-    drop(store);
-    // Entries about other keys do not need the result.
+    // Reads and later entries see the spilled writes before they are flushed.
     for world in &mut worlds {
-        for n in [1000, 1233, 8765, 10_000] {
+        let store = world.machine().reader().store();
+        for (n, count) in [(1233, 1), (1234, 0), (5000, 0), (8764, 0), (8765, 1)] {
+            let found = store.range(&Range::newest(KeyRange::One(key(n)))).unwrap();
+            assert_eq!(found.count, count, "key {n}");
+        }
+        let leased = world.machine().reader().lease_keys(LeaseId(7)).unwrap();
+        let left = (0..1234).chain(8765..9000).filter(|n| n % 100 == 0);
+        assert_eq!(leased, Vec::from_iter(left.map(key)));
+        for n in [1000, 1233, 1234, 8765, 10_000] {
             let entry = world.entry(world.command(put(n, 7)));
             world.log.push(entry.clone());
             assert_eq!(world.machine().apply_inline(&[entry]).1, 1);
         }
-        let entry = world.entry(world.command(put(1234, 0)));
-        world.log.push(entry.clone());
-        let done = world.machine().apply_inline(std::slice::from_ref(&entry)).1;
-        assert_eq!(done, 1 - unfinished(world), "the deletion has to be completed first");
-        world.machine().apply(&[entry]);
-        assert_eq!(unfinished(world), 0);
     }
     let tables = |world: &mut World| {
         let storage = world.machine().storage();
@@ -414,8 +404,8 @@ fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
         // The counts may have other buckets.
         Table::ALL.into_iter().filter(|table| *table != Table::Counts).map(rows).collect::<Vec<_>>()
     };
-    let [alone, last, ordinary] = worlds.each_mut().map(tables);
-    assert!(alone == ordinary && last == ordinary, "the tables differ");
+    let [alone, last, first] = worlds.each_mut().map(tables);
+    assert!(alone == first && last == first, "the tables differ");
     for world in &mut worlds {
         world.machine().check();
         world.flush();

@@ -147,15 +147,14 @@ impl CostWalk {
         self.ranges.is_empty()
     }
 
-    /// Scans the first few keys of the command. It never blocks, so a serving thread may call it.
+    /// Scans the first few keys of the command. It is quick enough for a serving thread.
     pub fn begin(&mut self, store: &Store) {
-        self.step(store, FIRST_STEP_BYTES, /* may_wait */ false);
+        self.step(store, FIRST_STEP_BYTES);
     }
 
-    /// Continues the scan for a few milliseconds. It can block for longer if the keys overlap a
-    /// large range deletion whose per-key work was deferred.
+    /// Continues the scan for a few milliseconds.
     pub fn advance(&mut self, store: &Store) {
-        self.step(store, STEP_BYTES, /* may_wait */ true);
+        self.step(store, STEP_BYTES);
     }
 
     /// Does all remaining steps, and returns the cost.
@@ -167,18 +166,14 @@ impl CostWalk {
         self.cost
     }
 
-    /// Scans about `bytes` more, and adds to the cost. Unless `may_wait` is set, it stops before a
-    /// range that has a deferred deletion.
-    fn step(&mut self, store: &Store, bytes: usize, may_wait: bool) {
+    /// Scans about `bytes` more, and adds to the cost.
+    fn step(&mut self, store: &Store, bytes: usize) {
         let Self { ranges, after, passed, has_put, deleted, cost } = self;
         let end = cost.read_bytes + bytes;
         while cost.read_bytes < end
             && let Some((range, action)) = ranges.last()
         {
             let published = store.inner.published();
-            if !may_wait && store.is_deferred(range) {
-                return;
-            }
             let Published { counts, revision, .. } = &*published;
             // Skip tombstones only where the command will: after each full batch.
             let skips =

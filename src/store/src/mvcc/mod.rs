@@ -99,4 +99,4 @@ pub use inspect::{StoredFacts, StoredKey, StoredRow, stored_count};
 pub use read::Read;
 pub use read_view::{Corruption, GapCheck};
 pub use store::{Store, StoreError};
-pub use write::{Defer, Finished, LeaseChange, Unlisted, Writer};
+pub use write::{Finished, Unlisted, Writer};

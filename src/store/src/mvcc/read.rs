@@ -61,13 +61,13 @@ impl Store {
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
     pub fn range(&self, request: &Range) -> Result<RangeOutcome, Rejection> {
-        blocking(self.with_retries(|| {
+        self.with_retries(|| {
             let published = self.inner.published();
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             self.range_with(request, at, current, published)
                 .map_err(|stop| self.stopped(stop, request.revision <= 0))
-        }))
+        })
     }
 
     /// Reads one key at the current revision.
@@ -139,19 +139,15 @@ impl Store {
 
     /// Calls `read`, and retries if it fails with `Retry::Again` because its revision was
     /// compacted. It makes at most `RETRIES` attempts.
-    ///
-    /// Returns `Ok(None)` if a non-blocking read would have to block. The caller must then repeat
-    /// the read in blocking mode, on a thread that may block.
     pub(super) fn with_retries<T>(
         &self,
         mut read: impl FnMut() -> Result<T, Retry>,
-    ) -> Result<Option<T>, Rejection> {
+    ) -> Result<T, Rejection> {
         let mut tries = 0;
         loop {
             tries += 1;
             match read() {
-                Ok(found) => return Ok(Some(found)),
-                Err(Retry::Elsewhere) => return Ok(None),
+                Ok(found) => return Ok(found),
                 Err(Retry::Again(_)) if tries < RETRIES => {}
                 Err(Retry::Again(rejection) | Retry::Never(rejection)) => return Err(rejection),
             }
@@ -181,25 +177,9 @@ impl Store {
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
     pub fn read(&self, request: &Range) -> Result<Read, Rejection> {
-        blocking(self.read_in_mode(request, ReadMode::Blocking))
-    }
-
-    /// Like [`Store::read`], but returns `None` instead of blocking on an unfinished range deletion
-    /// (see `is_deferred`). The caller should then call `read` on a worker.
-    ///
-    /// # Errors
-    /// As [`Store::read`].
-    pub fn try_read(&self, request: &Range) -> Result<Option<Read>, Rejection> {
-        self.read_in_mode(request, ReadMode::NonBlocking)
-    }
-
-    /// Implements `read` and `try_read`. Returns `None` if the read would block and `mode` forbids
-    /// that.
-    fn read_in_mode(&self, request: &Range, mode: ReadMode) -> Result<Option<Read>, Rejection> {
         let sorting_bytes = self.sorting_bytes(request);
         self.with_retries(|| {
             let published = self.inner.published();
-            mode.permits(|| self.is_deferred(&request.range))?;
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             let stopped = |stop| self.stopped(stop, request.revision <= 0);
@@ -372,32 +352,6 @@ pub enum Read {
 pub(super) enum Retry {
     Again(Rejection),
     Never(Rejection),
-    /// A non-blocking read would have to wait for an unfinished range deletion. It must be repeated
-    /// on a thread that may block.
-    Elsewhere,
-}
-
-/// Whether a read may block to finish the deferred work of a large range deletion, which can take
-/// seconds.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadMode {
-    Blocking,
-    NonBlocking,
-}
-
-impl ReadMode {
-    /// Fails a non-blocking read whose keys overlap a deferred deletion.
-    ///
-    /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can
-    /// come in between.
-    pub(super) fn permits(self, is_deferred: impl FnOnce() -> bool) -> Result<(), Retry> {
-        if self == Self::NonBlocking && is_deferred() { Err(Retry::Elsewhere) } else { Ok(()) }
-    }
-}
-
-/// Unwraps the result of a read in `ReadMode::Blocking`, which is never `None`.
-pub(super) fn blocking<T>(read: Result<Option<T>, Rejection>) -> Result<T, Rejection> {
-    read.map(|found| found.expect("only a non-blocking read gives up"))
 }
 
 impl From<Rejection> for Retry {

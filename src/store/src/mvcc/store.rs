@@ -259,31 +259,6 @@ impl Store {
         compared + ops.sum::<u64>()
     }
 
-    /// Tells whether `range` overlaps a large deletion whose per-key work was deferred and is not
-    /// done yet. A read would have to finish that work first, which may take seconds. So a
-    /// latency-sensitive thread must hand such a read to a worker.
-    #[inline]
-    pub fn is_deferred(&self, range: &KeyRange) -> bool {
-        if self.inner.storage.unfinished() == 0 || range.is_empty() {
-            return false;
-        }
-        let (from, to) = range.bounds();
-        self.inner.storage.is_deferred(Table::Keys, from, to)
-    }
-
-    /// Tells whether any compare or operation of a transaction overlaps a deferred deletion.
-    #[inline]
-    pub fn is_txn_deferred(&self, txn: &Txn) -> bool {
-        self.inner.storage.unfinished() > 0
-            && (txn.compares.iter().any(|compare| self.is_deferred(&compare.range))
-                || txn.success.iter().chain(&txn.failure).any(|op| match op {
-                    TxnOp::Put(put) => self.is_deferred(&KeyRange::One(put.key.clone())),
-                    TxnOp::Range(range) => self.is_deferred(&range.range),
-                    TxnOp::DeleteRange(delete) => self.is_deferred(&delete.range),
-                    TxnOp::Txn(txn) => self.is_txn_deferred(txn),
-                }))
-    }
-
     /// Returns the first recorded damage, if it is an MVCC `Corruption`.
     #[cfg(test)]
     pub(crate) fn damage(&self) -> Option<&Corruption> {

@@ -24,7 +24,7 @@ use mainstay_command::{
 use mainstay_types::Revision;
 
 use super::long_read::{Allowance, LongRead};
-use super::read::{ReadMode, Retry, blocking};
+use super::read::Retry;
 use super::read_view::{Corruption, Direction, Flow, Found, ReadView};
 use super::scan::{BATCH_KEYS, Scan};
 use super::store::{Entered, Store};
@@ -214,7 +214,8 @@ fn relates(result: CompareResult, ordering: Ordering) -> bool {
 }
 
 impl Store {
-    /// Runs a transaction that only reads. All reads see the same revision.
+    /// Runs a transaction that only reads. All reads see the same revision. The transaction
+    /// restarts if that revision is compacted meanwhile.
     ///
     /// # Errors
     /// [`Rejection::FutureRevision`] or [`Rejection::Compacted`] for a range that cannot be read,
@@ -223,25 +224,9 @@ impl Store {
     /// # Panics
     /// If the transaction has a write. Such a transaction must go through the log.
     pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
-        blocking(self.txn_in_mode(txn, ReadMode::Blocking))
-    }
-
-    /// Like [`Store::txn_read_only`], but returns `None` instead of blocking on an unfinished range
-    /// deletion (see `is_deferred`). The caller should then call `txn_read_only` on a worker.
-    ///
-    /// # Errors
-    /// As [`Store::txn_read_only`].
-    pub fn try_txn_read_only(&self, txn: &Txn) -> Result<Option<TxnOutcome>, Rejection> {
-        self.txn_in_mode(txn, ReadMode::NonBlocking)
-    }
-
-    /// Runs a read-only transaction, and restarts it if its revision is compacted meanwhile.
-    /// Returns `None` if it would block and `mode` forbids that.
-    fn txn_in_mode(&self, txn: &Txn, mode: ReadMode) -> Result<Option<TxnOutcome>, Rejection> {
         assert!(txn.is_read_only(), "a transaction that writes goes through the log");
         self.with_retries(|| {
             let published = self.inner.published();
-            mode.permits(|| self.is_txn_deferred(txn))?;
             let (current, compact) = (published.revision, published.compact);
             // A compare over a range may need several views, so protect its revision from
             // compaction while the lock is still held. Compares of single keys use only one view.
@@ -255,7 +240,7 @@ impl Store {
                 TxnOp::Range(range) => check_range(range, current, compact),
                 _ => Ok(()),
             })?;
-            let outcome = self.run_read_only(txn, &path, current, mode, &mut Allowance::new())?;
+            let outcome = self.run_read_only(txn, &path, current, &mut Allowance::new())?;
             Ok(TxnOutcome { revision: current, ..outcome })
         })
     }
@@ -267,17 +252,16 @@ impl Store {
         txn: &Txn,
         path: &Path,
         current: Revision,
-        mode: ReadMode,
         allowance: &mut Allowance,
     ) -> Result<TxnOutcome, Retry> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in branch(txn, path.succeeded) {
             responses.push(match op {
-                TxnOp::Range(range) => self.range_pinned(range, current, mode, allowance)?,
+                TxnOp::Range(range) => self.range_pinned(range, current, allowance)?,
                 TxnOp::Txn(inner) => {
                     let path = nested.next().expect("the path has every nested transaction");
-                    OpOutcome::Txn(self.run_read_only(inner, path, current, mode, allowance)?)
+                    OpOutcome::Txn(self.run_read_only(inner, path, current, allowance)?)
                 }
                 TxnOp::Put(_) | TxnOp::DeleteRange(_) => unreachable!("the caller looked"),
             });
@@ -293,7 +277,6 @@ impl Store {
         &self,
         request: &Range,
         current: Revision,
-        mode: ReadMode,
         allowance: &mut Allowance,
     ) -> Result<OpOutcome, Retry> {
         let newest = request.revision <= 0;
@@ -312,7 +295,6 @@ impl Store {
         if long {
             return Ok(later(long_read(self.reading(at))));
         }
-        mode.permits(|| self.is_deferred(&request.range))?;
         // Even a span of few keys becomes a long read if its first batch finds large values. So
         // protect its revision from compaction now, before `begin` releases the lock.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));

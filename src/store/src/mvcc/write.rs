@@ -15,7 +15,6 @@
 
 mod deleting;
 mod group;
-mod lazy_delete;
 mod response;
 mod spill;
 
@@ -23,7 +22,6 @@ use std::collections::btree_map::Entry;
 
 use bytes::{Bytes, BytesMut};
 use group::Group;
-use lazy_delete::LazyDelete;
 use mainstay_command::{
     DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Rejection, RowId,
     Txn, TxnOp, TxnOutcome,
@@ -60,13 +58,12 @@ impl<F: Fn(LeaseId) -> bool> LeaseLookup for F {
 }
 
 /// Records that a key was attached to a lease, detached from one, or moved between two.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaseChange {
-    pub key: Bytes,
+struct LeaseChange {
+    key: Bytes,
     /// The lease before, or 0 for none.
-    pub from: LeaseId,
+    from: LeaseId,
     /// The new lease, or 0 for none.
-    pub to: LeaseId,
+    to: LeaseId,
 }
 
 /// The changes of one log entry, or of several that share a commit, ready to be committed.
@@ -86,14 +83,9 @@ pub struct Finished {
     pub publish: Publish,
 }
 
-/// Decides whether a range is deleted lazily (`write/lazy_delete.rs`). If so, it returns the
-/// changes that detach the range's keys from their leases.
-pub type Defer<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
-
 /// The write transaction of one log entry, or of several consecutive entries that share a commit.
 pub struct Writer<'s> {
     store: &'s Store,
-    defer: Defer<'s>,
     /// `None` while the view is released, so that LMDB can reuse old pages. See
     /// [`Writer::release_view`].
     view: Option<View<'s>>,
@@ -109,7 +101,6 @@ pub struct Writer<'s> {
     has_created: bool,
     /// The new compact revision and the previous one, if this entry compacts.
     compaction: Option<(Revision, Option<Revision>)>,
-    lazy_delete: Option<LazyDelete>,
     spill: Option<Box<Spill>>,
     /// The memory that deleted ranges and leases take in the buffers.
     deleted_bytes: usize,
@@ -123,7 +114,24 @@ impl Store {
     /// Starts the writes of one entry. Only the thread that applies entries may call it, for one
     /// entry at a time.
     pub fn writer(&self, position: LogPosition) -> Writer<'_> {
-        self.deferring_writer(position, &|_| None)
+        let entered = self.enter();
+        Writer {
+            store: self,
+            base: entered.revision,
+            group: Group::new(position, entered.revision),
+            compact: entered.compact,
+            view: Some(entered.view),
+            position,
+            pending: Pending::default(),
+            events: Vec::new(),
+            lease_changes: Vec::new(),
+            has_created: false,
+            compaction: None,
+            spill: None,
+            deleted_bytes: 0,
+            allowance: Some(Allowance::new()),
+            buf: BytesMut::new(),
+        }
     }
 
     /// Applies the entry at `position` as a jump to the higher `revision`, and compacts everything
@@ -139,31 +147,6 @@ impl Store {
         set.writes.push(super::compaction::compaction_write(revision, previous));
         (publish.revision, publish.compact) = (Some(revision), Some((revision, previous)));
         self.commit(set, publish);
-    }
-
-    /// Like [`Store::writer`], but if the entry's only change is a range deletion, `defer` decides
-    /// whether its per-key work is postponed.
-    pub fn deferring_writer<'s>(&'s self, position: LogPosition, defer: Defer<'s>) -> Writer<'s> {
-        let entered = self.enter();
-        Writer {
-            store: self,
-            defer,
-            base: entered.revision,
-            group: Group::new(position, entered.revision),
-            compact: entered.compact,
-            view: Some(entered.view),
-            position,
-            pending: Pending::default(),
-            events: Vec::new(),
-            lease_changes: Vec::new(),
-            has_created: false,
-            compaction: None,
-            lazy_delete: None,
-            spill: None,
-            deleted_bytes: 0,
-            allowance: Some(Allowance::new()),
-            buf: BytesMut::new(),
-        }
     }
 }
 
@@ -188,8 +171,7 @@ impl From<Rejection> for Failure {
 impl Writer<'_> {
     /// Returns the current revision as this entry sees it. It is one higher after the first change.
     pub fn revision(&self) -> Revision {
-        let unchanged = self.next_sub() == 0 && self.lazy_delete.is_none();
-        if unchanged { self.base } else { self.base.next() }
+        if self.next_sub() == 0 { self.base } else { self.base.next() }
     }
 
     pub fn put(&mut self, put: &Put, leases: &dyn LeaseLookup) -> Outcome {
@@ -206,7 +188,7 @@ impl Writer<'_> {
     }
 
     pub fn delete_range(&mut self, delete: &DeleteRange) -> Outcome {
-        match self.delete_op(delete, /* is_last */ true) {
+        match self.delete_op(delete) {
             Ok(OpOutcome::DeleteRange { revision, deleted, prevs }) => {
                 Outcome::DeleteRange { revision, deleted, prevs }
             }
@@ -264,16 +246,7 @@ impl Writer<'_> {
         let mut set = empty_set(self.position);
         let mut publish = Publish::new(self.group.first, self.group.base);
         let mut unlisted = None;
-        if let Some(mut lazy_delete) = self.lazy_delete.take() {
-            let rows = self.pending.rows.len();
-            assert!(rows == 0, "an entry deletes a range lazily and writes {rows} other rows");
-            publish.counts = std::mem::take(&mut lazy_delete.counts);
-            publish.recent = recent::Changes::TooMany(
-                -i64::try_from(lazy_delete.unlisted.keys).expect("counts fit"),
-            );
-            unlisted = Some(lazy_delete.unlisted.clone());
-            publish.deferred = Some(lazy_delete.deferred(self.store.storage()));
-        } else if self.spill.is_some() {
+        if self.spill.is_some() {
             self.spill().unwrap_or_else(|damage| self.store.halt(damage));
             unlisted = self.spill.take().map(|spill| spill.finish(&mut publish));
         } else if changed {
@@ -393,11 +366,6 @@ impl Writer<'_> {
             published.counts.start_sweep();
         }
         let mut changes = published.counts.changes(deltas())?;
-        // Skip splits and merges while a deferred deletion is unfinished. They read keys, so they
-        // might have to wait for it.
-        if self.store.storage().unfinished() > 0 {
-            return Ok((changes, recent));
-        }
         if many {
             self.view = Some(self.store.storage().view());
         }
@@ -568,7 +536,7 @@ impl Writer<'_> {
                     check_lease(put, leases)?;
                     self.put_op(put)?
                 }
-                TxnOp::DeleteRange(delete) => self.delete_op(delete, rest.is_empty())?,
+                TxnOp::DeleteRange(delete) => self.delete_op(delete)?,
                 TxnOp::Txn(inner) => {
                     let path = nested.next().expect("the path has every nested transaction");
                     OpOutcome::Txn(self.run(inner, path, leases, Some(&rest))?)
@@ -621,7 +589,10 @@ impl Writer<'_> {
         let main = self.base.next();
         let id = RowId::new(main, sub);
         let prev = old.map(|old| old.id);
-        let (row, fields, state) = next_row(id, old, tombstone, &kv, &mut self.buf)?;
+        if let Some(row) = prev.filter(|row| *row >= id) {
+            return Err(Corruption::RowTooNew { key: kv.key, row, next: id });
+        }
+        let (row, fields, state) = codec::encode_next_row(id, old, tombstone, &kv, &mut self.buf);
         // Slice the key and value out of the encoded row. Those in `kv` would keep the whole log
         // entry's buffer alive.
         let key = row.slice(fields.key);
@@ -634,21 +605,6 @@ impl Writer<'_> {
         self.pending.rows.push((id, row));
         Ok((key, state))
     }
-}
-
-/// Like [`codec::encode_next_row`], but reports corruption if the key's previous row is not older
-/// than `id`.
-fn next_row(
-    id: RowId,
-    old: Option<&KeyState>,
-    tombstone: bool,
-    kv: &KeyValue,
-    buf: &mut BytesMut,
-) -> Result<(Bytes, codec::Fields, KeyState), Corruption> {
-    if let Some(row) = old.map(|old| old.id).filter(|row| *row >= id) {
-        return Err(Corruption::RowTooNew { key: kv.key.clone(), row, next: id });
-    }
-    Ok(codec::encode_next_row(id, old, tombstone, kv, buf))
 }
 
 impl ReadViews for Writer<'_> {
@@ -670,10 +626,6 @@ struct Rest<'t> {
 }
 
 impl Rest<'_> {
-    fn is_empty(&self) -> bool {
-        self.ops.is_empty() && self.outer.is_none_or(Rest::is_empty)
-    }
-
     /// Tells whether any remaining operation may change a key in `range`.
     fn changes(&self, range: &KeyRange) -> bool {
         self.ops.iter().any(|op| may_change(op, range))

@@ -1,8 +1,7 @@
 //! Reads and writes keys for clients.
 //!
 //! A range begins on the serving thread, and most ranges end there. If it has more keys than one
-//! batch, a background thread reads the rest in chunks (`api/src/grpc/large_response.rs`). A range
-//! that must first complete a deferred deletion also begins on a background thread.
+//! batch, a background thread reads the rest in chunks (`api/src/grpc/large_response.rs`).
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use mainstay_command::{
 };
 use mainstay_command::{KeyValue, LongRange};
 use mainstay_store::auth::{Auth, Identity};
-use mainstay_store::mvcc::Read;
+use mainstay_store::mvcc::{Read, Store};
 
 use super::access::Caller;
 use super::{CHUNK_BYTES, Handle};
@@ -69,16 +68,7 @@ impl Handle {
         let store = self.local.reader().store();
         let mut charge = caller.claim.charge(0);
         loop {
-            let read = match store.try_read(range).transpose() {
-                Some(read) => read,
-                // The store must first finish the deferred work of a large range deletion. That is
-                // too slow for this thread, so read on a background thread.
-                None => {
-                    charge.cover(CHUNK_BYTES).await?;
-                    let (store, range) = (store.clone(), range.clone());
-                    self.job(caller, move || store.read(&range)).await?
-                }
-            };
+            let read = store.read(range);
             let read =
                 read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
             let bytes = match &read {
@@ -162,31 +152,12 @@ impl Handle {
         proposing::check_compares(&self.local, caller, permitted).await?;
         let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
         let store = self.local.reader().store();
-        let reading = || (store.clone(), txn.clone());
         loop {
-            // Try the fast paths: single keys on this thread, and short ranges as one background
-            // chunk. `None` means that the transaction has to run as a long job.
-            let prompt = if txn.has_only_single_keys() {
-                store.try_txn_read_only(&txn)
+            let outcome = if txn.has_only_single_keys() {
+                store.txn_read_only(&txn)
             } else {
                 charge.cover(CHUNK_BYTES).await?;
-                let (store, txn) = reading();
-                let try_read = move || {
-                    if store.estimate_txn_keys(&txn) <= CHUNK_KEYS {
-                        store.try_txn_read_only(&txn)
-                    } else {
-                        Ok(None)
-                    }
-                };
-                self.chunk(caller, try_read).await?
-            };
-            let outcome = match prompt.transpose() {
-                Some(outcome) => outcome,
-                None => {
-                    charge.cover(CHUNK_BYTES).await?;
-                    let (store, txn) = reading();
-                    self.job(caller, move || store.txn_read_only(&txn)).await?
-                }
+                self.read_txn_in_background(caller, &store, &txn).await?
             };
             let outcome =
                 outcome.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
@@ -201,6 +172,30 @@ impl Handle {
             drop(outcome);
             charge.cover(bytes).await?;
         }
+    }
+
+    /// Runs a read-only transaction as one chunk if it has at most [`CHUNK_KEYS`], or else as a
+    /// job. The chunk decides that, because even the estimate is slow for thousands of ranges.
+    async fn read_txn_in_background(
+        &self,
+        caller: &Caller,
+        store: &Store,
+        txn: &Arc<Txn>,
+    ) -> Result<Result<TxnOutcome, Rejection>, ServeError> {
+        let read_if_short = {
+            let store = store.clone();
+            let txn = txn.clone();
+            move || {
+                let is_short = store.estimate_txn_keys(&txn) <= CHUNK_KEYS;
+                is_short.then(|| store.txn_read_only(&txn))
+            }
+        };
+        if let Some(outcome) = self.chunk(caller, read_if_short).await? {
+            return Ok(outcome);
+        }
+        let store = store.clone();
+        let txn = txn.clone();
+        self.job(caller, move || store.txn_read_only(&txn)).await
     }
 
     /// Proposes a client's command, and returns its outcome once this member has applied it. The

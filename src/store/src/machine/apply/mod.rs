@@ -6,20 +6,19 @@ mod leases;
 use std::sync::Arc;
 
 use mainstay_command::{
-    AuthOp, Command, DeleteRange, Event, KeyRange, KeyValue, Op, Outcome, Rejection, RequestId,
-    Sender, Txn, TxnOp,
+    AuthOp, Command, Event, KeyValue, Op, Outcome, Rejection, RequestId, Sender, Txn, TxnOp,
 };
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::buggify;
 use mainstay_storage::{Damage, Write};
 use mainstay_types::{HistoryName, LeaseId, LogPosition};
 
-use super::reader::{lease_key_from, lease_keys_up_to, leased_keys};
+use super::reader::{lease_key_from, lease_keys_up_to};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, terms};
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{Alarm, ChangeError, MembershipError, alarms, level};
 use crate::lease::Change;
-use crate::mvcc::{CostWalk, Defer, Finished, LeaseChange, Store, Writer};
+use crate::mvcc::{CostWalk, Finished, Store, Writer};
 
 /// The base cost of applying one entry, in the simulator's units of work.
 const ENTRY_WORK: usize = 50;
@@ -72,15 +71,12 @@ impl Machine {
     ) -> (Applied, usize, Option<ApplyError>) {
         let mut applied = Applied::default();
         let (mut done, mut unknown) = (entries.len(), None);
-        let (store, lazy_delete_keys_min) =
-            (self.shared.read().store.clone(), self.lazy_delete_keys_min);
-        let defer = |delete: &DeleteRange| leased_if_lazy(&store, delete, lazy_delete_keys_min);
+        let store = self.shared.read().store.clone();
         let mut step = Step {
             position: self.applied,
             rules: Rules::of(self),
             machine: self,
             store: &store,
-            defer: &defer,
             group: None,
             read_bytes: 0,
             out: &mut applied,
@@ -144,24 +140,6 @@ fn weight(changes: &Changes) -> usize {
 /// An entry that visits more keys than this is too slow to be applied inline.
 const SHORT_KEYS: u64 = 1000;
 
-/// The maximum number of unfinished lazy range deletions. Each one pins an old view of the store.
-const LAZY_DELETES_MAX: usize = 4;
-
-/// A lazy deletion first scans all leased keys of the store. With more than this, ranges are
-/// deleted eagerly.
-const LEASED_KEYS_MAX: usize = 20_000;
-
-/// Decides whether to run `delete` lazily, which defers the work for each key. That requires a
-/// range of at least about `least` keys. Returns the changes that detach those keys from their
-/// leases, or `None` if the range must be deleted eagerly.
-fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
-    let may = matches!(delete.range, KeyRange::Span { .. })
-        && !delete.prev_kv
-        && store.estimate_keys(&delete.range) >= buggify!("deletion_is_deferred", 0, least)
-        && store.storage().unfinished() < LAZY_DELETES_MAX;
-    if may { or_halt(store, leased_keys(store, &delete.range, LEASED_KEYS_MAX)) } else { None }
-}
-
 /// Unwraps the result of a read. On damage, it halts the store and returns a default value, which
 /// is harmless because a halted store commits nothing.
 fn or_halt<T: Default>(store: &Store, read: Result<T, Damage>) -> T {
@@ -221,7 +199,6 @@ impl Rules {
 struct Step<'m> {
     machine: &'m mut Machine,
     store: &'m Store,
-    defer: Defer<'m>,
     /// The permissions and alarms as of the last commit. The uncommitted entries in `group` cannot
     /// change them.
     rules: Rules,
@@ -325,21 +302,7 @@ impl Step<'_> {
             walk.advance(self.store);
             !walk.is_done()
         };
-        keys > SHORT_KEYS
-            || self.needs_deferred(op)
-            || (keys > 1 && has_long_keys())
-            || buggify!("entry_is_offloaded")
-    }
-
-    /// Tells whether `op` touches keys of an unfinished lazy deletion. It would have to complete
-    /// that deletion first, which can take seconds.
-    fn needs_deferred(&self, op: &Op) -> bool {
-        match op {
-            Op::Put(put) => self.store.is_deferred(&KeyRange::One(put.key.clone())),
-            Op::DeleteRange(delete) => self.store.is_deferred(&delete.range),
-            Op::Txn(txn) => self.store.is_txn_deferred(txn),
-            _ => false,
-        }
+        keys > SHORT_KEYS || (keys > 1 && has_long_keys()) || buggify!("entry_is_offloaded")
     }
 
     /// Checks permissions and alarms, and then executes a command. `joins` says whether it may
@@ -480,8 +443,7 @@ impl Step<'_> {
         if let Some(writer) = &mut self.group {
             writer.resume(self.position);
         }
-        let begin = || self.store.deferring_writer(self.position, self.defer);
-        let writer = self.group.get_or_insert_with(begin);
+        let writer = self.group.get_or_insert_with(|| self.store.writer(self.position));
         writer.respond(self.machine.responds_to == Some((id.member, id.boot)));
         if self.read_bytes >= PAGE_BYTES {
             writer.respond_later();

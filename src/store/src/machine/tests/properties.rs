@@ -307,7 +307,6 @@ proptest! {
         calm.machine().check();
 
         let mut busy = World::new();
-        busy.machine().lazy_delete_keys_min = 0;
         busy.log = log.clone();
         let mut busy_told = Vec::new();
         let mut rest = &log[..];

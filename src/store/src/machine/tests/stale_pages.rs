@@ -125,7 +125,6 @@ fn no_stale_page_causes_a_wrong_result() {
 fn a_verification_finds_nothing_beside_writes_compactions_copies_and_snapshots() {
     let rng = &mut StdRng::seed_from_u64(1);
     let (mut world, dirs) = (filled(None, rng), TempDir::new().unwrap());
-    world.machine().lazy_delete_keys_min = 0;
     let reader = world.machine().reader();
     let is_done = std::sync::Arc::new(AtomicBool::new(false));
     let (ends, shared) = (is_done.clone(), reader.clone());
@@ -154,7 +153,11 @@ fn a_verification_finds_nothing_beside_writes_compactions_copies_and_snapshots()
             }
             20 => {
                 let range = KeyRange::from_wire(bytes("/k/2"), bytes("/k/3"));
+                let cache_bytes = storage.cache_bytes_max();
+                // Without a cache, a deletion spills after each key.
+                storage.fit_caches(0);
                 world.apply_op(Op::DeleteRange(DeleteRange { range, prev_kv: false }));
+                storage.fit_caches(cache_bytes);
             }
             30 => {
                 let copy = receive(&dir, chunks(&mut Sender::new(world.machine()))).unwrap();

@@ -430,53 +430,6 @@ impl Counts {
         Ok(changes)
     }
 
-    /// Computes the effect of deleting the non-empty range `start..end`. Returns the new bucket
-    /// counts and the number of deleted keys. For a bucket that is only partly in the range, it
-    /// calls `count` to get the live keys of that part.
-    pub(super) fn without(
-        &self,
-        start: &Bytes,
-        end: &RangeEnd,
-        count: impl Fn(&Bytes, &RangeEnd) -> Result<u64, Corruption>,
-    ) -> Result<(Vec<Change>, u64), Corruption> {
-        // No valid key sorts before `"\0"`. So a range from there covers the first bucket from its
-        // start, which is the empty key.
-        let least: &[u8] = if start[..] == [0] { &[] } else { start };
-        let (mut changes, mut deleted) = (Vec::new(), 0);
-        let mut at = Some(self.locate(start));
-        while let Some(here) = at
-            && end.is_after(&self.bucket(here).fence)
-        {
-            let bucket = self.bucket(here);
-            at = self.after(here);
-            let next =
-                at.map_or(RangeEnd::Open, |next| RangeEnd::Before(self.bucket(next).fence.clone()));
-            // Whether the range extends at least to the end of this bucket.
-            let covers_end = match (&next, end) {
-                (_, RangeEnd::Open) => true,
-                (RangeEnd::Open, RangeEnd::Before(_)) => false,
-                (RangeEnd::Before(next), RangeEnd::Before(end)) => next <= end,
-            };
-            let covers_start = *bucket.fence >= *least;
-            let gone = if covers_start && covers_end {
-                u64::from(bucket.live)
-            } else {
-                let from = if covers_start { &bucket.fence } else { start };
-                count(from, if covers_end { &next } else { end })?
-            };
-            if gone > 0 {
-                deleted += gone;
-                let gone = u32::try_from(gone).expect("a bucket is small");
-                let live = bucket.live.checked_sub(gone);
-                let live = live.ok_or_else(|| Corruption::Count(bucket.fence.clone()))?;
-                let dead = bucket.dead.saturating_add(gone);
-                let now = Some(Numbers { live, dead });
-                changes.push(Change { fence: bucket.fence.clone(), now });
-            }
-        }
-        Ok((changes, deleted))
-    }
-
     /// Updates, inserts or removes the buckets that `changes` lists.
     pub(super) fn apply(&mut self, changes: &[Change], revision: Revision) {
         for change in changes {

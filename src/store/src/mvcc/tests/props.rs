@@ -476,7 +476,7 @@ fn tombstones_and_changes_elsewhere_add_no_steps_to_a_read() {
     assert!(cost.read_bytes > 2_000_000, "after a put, the writer skips nothing: {cost:?}");
 }
 
-/// A deletion of a range counts the keys of the buckets at its two ends, and others wait for that.
+/// A count walks the keys of the buckets at the two ends of its range, on a serving thread.
 #[test]
 fn transactions_that_add_thousands_of_keys_leave_small_buckets() {
     let mut member = Member::new();

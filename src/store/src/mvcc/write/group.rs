@@ -60,10 +60,7 @@ impl Writer<'_> {
             return None;
         }
         let at = self.position;
-        assert!(
-            self.lazy_delete.is_none() && self.compaction.is_none(),
-            "{at} cannot be in a group"
-        );
+        assert!(self.compaction.is_none(), "{at} cannot be in a group");
         self.check_rows();
         self.base = self.revision();
         self.group.rows = self.pending.rows.len();

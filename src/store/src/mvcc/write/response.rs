@@ -79,19 +79,15 @@ impl Writer<'_> {
     }
 
     /// Runs a deletion, and reads the previous values if a client wants them, either now or after
-    /// the commit. `is_last` means that no operation follows in the log entry.
-    pub(super) fn delete_op(
-        &mut self,
-        delete: &DeleteRange,
-        is_last: bool,
-    ) -> Result<OpOutcome, Failure> {
+    /// the commit.
+    pub(super) fn delete_op(&mut self, delete: &DeleteRange) -> Result<OpOutcome, Failure> {
         let before = self.position();
         let wanted = delete.prev_kv && self.allowance.is_some();
         let is_later = wanted && self.reads_later(&delete.range);
         let request = || Range::newest(delete.range.clone());
         let prevs =
             if wanted && !is_later { self.read_key(&request(), before.0)?.kvs } else { Vec::new() };
-        let deleted = self.delete_now_or_lazily(delete, is_last)?;
+        let deleted = self.do_delete(&delete.range)?;
         if is_later && deleted > 0 {
             return Ok(self.later(request(), before, LaterOf::DeleteRange(deleted)));
         }
