@@ -67,22 +67,20 @@ impl FlushJob {
 
     /// Commits the batch to LMDB. `previous` is the position of the last commit.
     fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<Committed, StorageError> {
-        // Compute the deferred writes first. That can be slow, and the write transaction should
-        // stay short.
-        let (mut steps, mut memtables) = (Vec::new(), Vec::new());
-        for layer in self.batch.iter() {
-            match layer.spilled()? {
-                Some(spilled) => steps.push((std::mem::take(&mut memtables), spilled)),
-                None => memtables.push(&**layer),
-            }
-        }
         self.shared.sweep_before(&Vec::from_iter(self.batch.iter().map(|layer| &**layer)))?;
         let mut txn = lmdb.writer()?;
         write_applied(&mut txn, self.position, previous);
         let work = |txn: &mut WriteTxn<'_>| {
-            for (earlier, spilled) in steps {
-                txn.write_batch(&earlier);
-                txn.write_spilled(spilled);
+            // Neighbouring memtables are written together, so that each key is written only once.
+            let mut memtables = Vec::new();
+            for layer in self.batch.iter() {
+                if let Some(spilled) = layer.spilled() {
+                    txn.write_batch(&memtables);
+                    memtables.clear();
+                    txn.write_spilled(spilled);
+                } else {
+                    memtables.push(&**layer);
+                }
             }
             txn.write_batch(&memtables);
         };

@@ -19,7 +19,7 @@
 //!
 //! | layer | place | holds |
 //! |---|---|---|
-//! | overlay | memtables, the newest first; some are deferred | what is applied and not durable |
+//! | overlay | memtables, the newest first; some are spilled | what is applied and not durable |
 //! | `packed` | the change buffer, with a copy in the journal | recent changes of the indexes |
 //! | `packed` | runs of key blocks, the newest first, and blocks | `Keys` and `LeaseKeys`, and all but the newest `Rows` |
 //! | `lmdb` | the table's tree, or its layers of long keys | everything else |
@@ -64,7 +64,6 @@ mod bloom;
 mod bulk;
 mod checksum;
 mod data;
-mod deferred;
 mod defrag;
 mod error;
 mod file_length;
@@ -91,15 +90,12 @@ mod tests;
 
 use std::any::Any;
 use std::fmt;
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use bulk::BulkLoader;
 pub use data::Data;
-use deferred::Unfinished;
-pub use deferred::{Deferred, Part};
 pub use defrag::Copied;
 use defrag::Defrag;
 pub use error::{Damage, StorageError};
@@ -117,7 +113,7 @@ pub use packed::{Detail, HEAD, RowFormat, SentBlock, Space, WriteTxn, head_of};
 use packed::{Packed, Sizes};
 pub use schema::{RowKey, Table};
 pub use spilled::Spilled;
-pub use view::{KeptView, View, is_crossed};
+pub use view::{View, is_crossed};
 pub use writeback::before_sync;
 
 /// A hook that is called at each named point between two side effects, so that a test can crash the
@@ -183,7 +179,6 @@ struct OpenStore {
     crash_point: Option<CrashPoint>,
     /// NB: Lock order: never take this lock while holding `state`.
     defrag: Mutex<Defrag>,
-    unfinished: Unfinished,
     block_bytes: AtomicUsize,
     cache_bytes: AtomicUsize,
     space: Mutex<Space>,
@@ -341,48 +336,23 @@ impl Storage {
         Prepared::Large(generation)
     }
 
-    /// Creates the deferred part of the next change set (see `deferred.rs`). `compute` returns its
-    /// writes, which must lie within the key ranges in `parts`. `bytes` estimates their memory.
-    pub fn defer(
-        &self,
-        parts: Vec<Part>,
-        bytes: usize,
-        compute: impl FnOnce() -> Result<Spilled, Damage> + Send + 'static,
-    ) -> Deferred {
-        Deferred::new(&self.shared.unfinished, parts, bytes, Box::new(compute))
-    }
-
     /// Returns where and when the temporary data of one large change should leave the heap.
     pub fn swap(&self) -> Swap {
         self.shared.swap()
     }
 
-    /// Returns how many change sets have deferred writes (see `defer`) that are not computed yet.
-    #[inline]
-    pub fn unfinished(&self) -> usize {
-        self.shared.unfinished.count()
-    }
-
-    /// Tells whether a read of this key range would first have to compute deferred writes, such as
-    /// those of a large deletion. Computing them may take seconds.
-    #[inline]
-    pub fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
-        self.unfinished() > 0 && self.shared.read().overlay.is_deferred(table, from, to)
-    }
-
-    /// Captures the current state, so that a view of it can be opened later. Until then, old data
-    /// stays pinned in memory and in LMDB's file.
-    pub fn keep_view(&self) -> KeptView {
-        KeptView::new(&self.shared)
-    }
-
-    /// Applies a prepared change set and its `deferred` writes, by adding them to the overlay.
-    /// Views that are opened from now on see both. The set covers the log entries from `first` to
-    /// its own position.
+    /// Applies a prepared change set and its `spilled` writes, which must be sealed, by adding them
+    /// to the overlay. Views that are opened from now on see both. The set covers the log entries
+    /// from `first` to its own position.
     ///
     /// # Panics
     /// If `first` does not follow the previous change set, or if a key is empty.
-    pub fn put_in_force(&self, first: LogPosition, prepared: Prepared, deferred: Option<Deferred>) {
+    pub fn put_in_force(
+        &self,
+        first: LogPosition,
+        prepared: Prepared,
+        spilled: Option<Arc<Spilled>>,
+    ) {
         let position = match &prepared {
             Prepared::Small(set) => set.position,
             Prepared::Large(generation) => generation.last().expect("it has a change set"),
@@ -391,8 +361,8 @@ impl Storage {
         state.check_next(first);
         assert!(first <= position, "the change set {position} begins with {first}");
         state.applied = position;
-        if let Some(deferred) = deferred {
-            state.overlay.defer(position, deferred);
+        if let Some(spilled) = spilled {
+            state.overlay.push(Memtable::from_spilled(position, spilled));
         }
         match prepared {
             Prepared::Small(set) => state.overlay.add(set),

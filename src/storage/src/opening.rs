@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
-use super::deferred::Unfinished;
 use super::error::StorageError;
 use super::file_length::check_length;
 use super::lmdb::{Found, Lmdb};
@@ -151,7 +150,6 @@ impl Storage {
             is_unreadable: false.into(),
             crash_point: options.crash_point,
             defrag: Mutex::default(),
-            unfinished: Unfinished::default(),
             block_bytes: AtomicUsize::new(packed::BLOCK_BYTES),
             cache_bytes: AtomicUsize::default(),
             space: Mutex::default(),

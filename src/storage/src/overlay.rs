@@ -17,7 +17,7 @@
 //! - The oldest layers may be *frozen*. LMDB gets them in one transaction, and they leave the
 //!   overlay together.
 //! - There are few layers, because small neighbours are merged.
-//! - The deferred part of a change set (`deferred.rs`) is a layer of its own, directly below the
+//! - The spilled writes of a change set (`spilled.rs`) are a layer of their own, directly below the
 //!   rest of the set.
 
 use std::collections::{BTreeMap, btree_map};
@@ -28,8 +28,6 @@ use bytes::Bytes;
 use mainstay_runtime::buggify;
 use mainstay_types::LogPosition;
 
-use super::deferred::Deferred;
-use super::error::Damage;
 use super::schema::{RESERVED, Table};
 use super::spilled::Spilled;
 
@@ -82,40 +80,25 @@ pub struct Memtable {
     bytes: usize,
     /// The position of the newest change set.
     last: Option<LogPosition>,
-    /// Writes that are computed on first use. If this is set, `tables` is empty, and readers must
-    /// go through [`Self::spilled`].
-    deferred: Option<Arc<Deferred>>,
+    /// The writes of a change set that is too large for `tables`. If this is set, `tables` is
+    /// empty, and `bytes` counts only the segments that are not in temporary files.
+    spilled: Option<Arc<Spilled>>,
 }
 
 impl Memtable {
-    pub(super) fn deferred(position: LogPosition, deferred: Deferred) -> Self {
-        let (bytes, deferred) = (deferred.bytes, Some(Arc::new(deferred)));
-        Self { bytes, last: Some(position), deferred, ..Self::default() }
-    }
-
-    /// Returns the deferred writes if this layer has any, and computes them if necessary.
-    pub(super) fn spilled(&self) -> Result<Option<&Spilled>, Damage> {
-        self.deferred.as_ref().map(|deferred| deferred.writes()).transpose()
-    }
-
-    /// Like [`Self::spilled`], but only if the writes may lie in this key range.
-    #[inline]
-    pub(super) fn spilled_in(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-    ) -> Result<Option<&Spilled>, Damage> {
-        match &self.deferred {
-            Some(deferred) if deferred.meets(table, from, to) => self.spilled(),
-            _ => Ok(None),
+    /// Wraps sealed `writes` of the change set at `position` as a layer.
+    pub(super) fn from_spilled(position: LogPosition, writes: Arc<Spilled>) -> Self {
+        Self {
+            bytes: writes.heap_bytes,
+            last: Some(position),
+            spilled: Some(writes),
+            ..Self::default()
         }
     }
 
-    /// Tells whether a read of this key range would first have to compute deferred writes.
-    pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
-        let deferred = self.deferred.as_ref();
-        deferred.is_some_and(|it| !it.is_computed() && it.meets(table, from, to))
+    #[inline]
+    pub(super) fn spilled(&self) -> Option<&Spilled> {
+        self.spilled.as_deref()
     }
 
     /// Merges the next change set. The caller checks its position.
@@ -131,7 +114,7 @@ impl Memtable {
 
     /// Sets one key, without any check.
     pub(super) fn put(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
-        debug_assert!(self.deferred.is_none(), "a deferred part gets another write");
+        debug_assert!(self.spilled.is_none(), "a spilled layer gets another write");
         let fixed = key.len() + ENTRY_OVERHEAD;
         self.bytes += fixed + value.as_ref().map_or(0, Bytes::len);
         if let Some(old) = self.tables[table.slot()].insert(key, value) {
@@ -205,12 +188,12 @@ pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Le
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unwritten {
     /// All memtables, plus the dirty pages of the running or the next flush, whichever has more. It
-    /// does not include `deferred`.
+    /// does not include `spilled`.
     pub total: usize,
     /// The memtables that wait for the next flush, plus the pages that it will dirty.
     pub next_batch: usize,
-    /// The estimated memory that the deferred writes take once they are computed.
-    pub deferred: usize,
+    /// The part of the spilled writes that is on the heap and not in temporary files.
+    pub spilled: usize,
 }
 
 /// All changes that are not in LMDB. See the documentation of the module.
@@ -245,13 +228,16 @@ impl Overlay {
     /// Estimates the memory that the changes need until they are durable. `index_bytes` is the size
     /// of the [`INDEXES`] in LMDB.
     pub(super) fn unwritten(&self, index_bytes: usize) -> Unwritten {
-        let mut deferred = 0;
+        let mut spilled = 0;
         let [(frozen_bytes, frozen_dirty), (open_bytes, open_dirty)] =
             [&self.layers[..self.frozen], &self.layers[self.frozen..]].map(|layers| {
                 let (mut bytes, mut pages) = (0, 0);
                 for layer in layers {
-                    *(if layer.deferred.is_some() { &mut deferred } else { &mut bytes }) +=
-                        layer.bytes();
+                    if layer.spilled.is_some() {
+                        spilled += layer.bytes();
+                    } else {
+                        bytes += layer.bytes();
+                    }
                     pages += layer.index_page_bytes();
                 }
                 // The size of the memtables, and that of the dirty pages which LMDB keeps in memory
@@ -260,7 +246,7 @@ impl Overlay {
             });
         // Only one flush runs at a time, so only the larger set of dirty pages counts.
         let total = frozen_bytes + open_bytes + frozen_dirty.max(open_dirty);
-        Unwritten { total, next_batch: open_bytes + open_dirty, deferred }
+        Unwritten { total, next_batch: open_bytes + open_dirty, spilled }
     }
 
     /// Adds the next change set. The caller checks its position.
@@ -270,7 +256,7 @@ impl Overlay {
         // shared, so `get_mut` fails and the set starts a new layer.
         let layers = Arc::make_mut(&mut self.layers);
         let newest = layers[self.frozen..].last_mut().and_then(Arc::get_mut);
-        let newest = newest.filter(|newest| newest.deferred.is_none());
+        let newest = newest.filter(|newest| newest.spilled.is_none());
         match newest.filter(|_| !buggify!("overlay_starts_a_layer")) {
             Some(newest) => newest.add(set),
             None => {
@@ -296,28 +282,18 @@ impl Overlay {
         }
     }
 
-    /// Adds the deferred part of the next change set. The rest of the set has to follow at once.
-    pub(super) fn defer(&mut self, position: LogPosition, deferred: Deferred) {
-        self.push(Memtable::deferred(position, deferred));
-    }
-
-    /// Tells whether a read of this key range would first have to compute deferred writes.
-    pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
-        self.layers.iter().any(|layer| layer.is_deferred(table, from, to))
-    }
-
     /// Adds the next change sets as a layer.
     pub(super) fn push(&mut self, layer: Memtable) {
         assert!(self.last() <= layer.last, "{:?} is put above {:?}", layer.last, self.last());
-        let entries = self.layers.iter().filter(|layer| layer.deferred.is_none());
+        let entries = self.layers.iter().filter(|layer| layer.spilled.is_none());
         let bytes = entries.map(|layer| layer.bytes()).sum::<usize>();
         let bytes_max = MERGED_BYTES_MAX.max(bytes / 16);
         let layers = Arc::make_mut(&mut self.layers);
         // Keep the number of layers low: merge the newest two while they are small and the older is
         // at most twice as large.
         while let [.., older, newer] = &layers[self.frozen..]
-            && older.deferred.is_none()
-            && newer.deferred.is_none()
+            && older.spilled.is_none()
+            && newer.spilled.is_none()
             && older.bytes() <= 2 * newer.bytes()
             && older.bytes() + newer.bytes() <= bytes_max
         {

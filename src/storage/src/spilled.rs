@@ -11,6 +11,7 @@
 //!
 //! Numbers are little-endian u32. The crc is seeded with the record's number, counted from 1.
 
+use std::fmt;
 use std::ops::{Bound, Range, RangeBounds};
 
 use bytes::Bytes;
@@ -118,6 +119,12 @@ impl Spilled {
     /// Returns the size of the writes to some tables.
     pub(super) fn bytes(&self, tables: &[Table]) -> usize {
         tables.iter().flat_map(|table| self.segments(*table)).map(|it| it.bytes.len()).sum()
+    }
+}
+
+impl fmt::Debug for Spilled {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Spilled({} bytes on the heap)", self.heap_bytes)
     }
 }
 

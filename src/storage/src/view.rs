@@ -16,15 +16,14 @@
 use std::cell::Cell;
 use std::marker::PhantomData;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use mainstay_types::LogPosition;
 
 use super::OpenStore;
 use super::data::Data;
-use super::deferred::Deferred;
 use super::error::{Damage, StorageError};
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers, Memtable};
@@ -49,15 +48,21 @@ pub struct View<'s> {
 }
 
 impl<'s> View<'s> {
+    /// Captures the overlay under the lock of the state, together with a read transaction that sees
+    /// everything flushed so far. If that transaction cannot begin, the store is poisoned.
     pub(super) fn new(shared: &'s OpenStore) -> Self {
-        let (layers, packed, lmdb, applied, txn) = shared.now();
+        let state = shared.read();
+        let txn = state.lmdb.reader().inspect_err(|error| {
+            shared.poison(error);
+            shared.is_unreadable.store(true, Ordering::Release);
+        });
         Self {
             shared,
-            layers,
-            packed,
-            lmdb,
-            applied,
-            txn,
+            layers: state.overlay.layers(),
+            packed: state.packed.clone(),
+            lmdb: state.lmdb.clone(),
+            applied: state.applied,
+            txn: txn.ok(),
             has_failed: Cell::new(false),
             _local: PhantomData,
         }
@@ -77,7 +82,7 @@ impl<'s> View<'s> {
 
     /// Lets this view alone see uncommitted `writes`, which must be sealed.
     pub fn include(&mut self, writes: Arc<Spilled>) {
-        let layer = Memtable::deferred(self.applied, Deferred::computed(writes));
+        let layer = Memtable::from_spilled(self.applied, writes);
         Arc::make_mut(&mut self.layers).push(Arc::new(layer));
     }
 
@@ -108,11 +113,10 @@ impl<'s> View<'s> {
         key: &[u8],
         detail: Detail,
     ) -> Result<Option<Data<'_>>, StorageError> {
-        let at = Bound::Included(key);
         for layer in self.layers.iter().rev() {
             if let Some(said) = layer.get(table, key) {
                 return Ok(said.as_ref().map(Data::Shared));
-            } else if let Some(spilled) = layer.spilled_in(table, at, at)?
+            } else if let Some(spilled) = layer.spilled()
                 && let Some(said) = spilled.get(table, key)?
             {
                 return Ok(said.map(Data::Mapped));
@@ -216,42 +220,6 @@ impl View<'_> {
     }
 }
 
-/// The state at one moment, for a later view on any thread. It does not keep the store open.
-pub struct KeptView {
-    shared: Weak<OpenStore>,
-    layers: Layers,
-    packed: Arc<Packed>,
-    lmdb: Arc<Lmdb>,
-    applied: LogPosition,
-    txn: Option<ReadTxn>,
-}
-
-impl KeptView {
-    pub(super) fn new(shared: &Arc<OpenStore>) -> Self {
-        let (layers, packed, lmdb, applied, txn) = shared.now();
-        Self { shared: Arc::downgrade(shared), layers, packed, lmdb, applied, txn }
-    }
-
-    /// Calls `read` with a view of the captured state.
-    ///
-    /// # Panics
-    /// If the store is closed.
-    pub fn read<R>(self, read: impl FnOnce(&View<'_>) -> R) -> R {
-        let Self { shared, layers, packed, lmdb, applied, txn } = self;
-        let shared = shared.upgrade().expect("a view is opened while the store is open");
-        read(&View {
-            shared: &shared,
-            layers,
-            packed,
-            lmdb,
-            applied,
-            txn,
-            has_failed: Cell::new(false),
-            _local: PhantomData,
-        })
-    }
-}
-
 impl Drop for View<'_> {
     fn drop(&mut self) {
         if let Some(txn) = self.txn.take().filter(|_| !self.has_failed.get()) {
@@ -347,8 +315,7 @@ impl<'v> Scan<'v> {
         let (view, order) = (self.view, self.order);
         for layer in view.layers.iter().rev() {
             self.add(Source::Memtable(layer.range(table, from, to)))?;
-            for run in layer.spilled_in(table, from, to)?.into_iter().flat_map(|it| it.runs(table))
-            {
+            for run in layer.spilled().into_iter().flat_map(|it| it.runs(table)) {
                 self.add(Source::Spilled(run.range(from, to)?))?;
             }
         }
@@ -477,19 +444,5 @@ pub fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
             a >= b
         }
         _ => false,
-    }
-}
-
-impl OpenStore {
-    /// Captures what a view needs under one lock: the memtables, the packed state, the environment,
-    /// the applied position, and a read transaction that sees everything flushed so far. If that
-    /// transaction cannot begin, the store is poisoned.
-    fn now(&self) -> (Layers, Arc<Packed>, Arc<Lmdb>, LogPosition, Option<ReadTxn>) {
-        let state = self.read();
-        let txn = state.lmdb.reader().inspect_err(|error| {
-            self.poison(error);
-            self.is_unreadable.store(true, Ordering::Release);
-        });
-        (state.overlay.layers(), state.packed.clone(), state.lmdb.clone(), state.applied, txn.ok())
     }
 }

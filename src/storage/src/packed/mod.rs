@@ -200,8 +200,7 @@ impl Packed {
             let entries = layers.iter().flat_map(move |layer| layer.table(table));
             entries.map(move |(key, value)| weight(&(table, &key[..], value.as_deref())))
         });
-        let spilled =
-            layers.iter().filter_map(|layer| Some(layer.spilled().ok()??.bytes(&BUFFERED)));
+        let spilled = layers.iter().filter_map(|layer| Some(layer.spilled()?.bytes(&BUFFERED)));
         self.journal.is_behind(&self.buffer, changes.chain(spilled).sum(), self.pace(sizes))
     }
 

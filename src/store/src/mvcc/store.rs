@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use mainstay_command::{KeyRange, Rejection, Txn, TxnOp};
-use mainstay_storage::{ChangeSet, Damage, Deferred, Storage, StorageError, Table, View, Write};
+use mainstay_storage::{ChangeSet, Damage, Spilled, Storage, StorageError, Table, View, Write};
 use mainstay_types::{LogPosition, Revision};
 
 use super::codec;
@@ -106,7 +106,8 @@ pub struct Publish {
     pub(super) compact: Option<(Revision, Option<Revision>)>,
     pub(super) counts: Vec<counts::Change>,
     pub(super) recent: recent::Changes,
-    pub(super) deferred: Option<Deferred>,
+    /// The writes that did not fit into the change set (`write/spill.rs`).
+    pub(super) spilled: Option<Arc<Spilled>>,
 }
 
 impl Publish {
@@ -307,7 +308,7 @@ impl Store {
             "{after} keys are counted after {position}, but there were {before}, and {gained} \
              were added"
         );
-        self.inner.storage.put_in_force(publish.first, prepared, publish.deferred);
+        self.inner.storage.put_in_force(publish.first, prepared, publish.spilled);
         match publish.recent {
             recent::Changes::All(changes) => published.recent.push(changes),
             recent::Changes::TooMany(_) => {

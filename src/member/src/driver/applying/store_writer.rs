@@ -187,7 +187,7 @@ impl StoreWriter {
     /// flush.
     pub(crate) fn is_behind(&self) -> bool {
         self.unwritten.total >= self.budget.limit(Pool::Store)
-            || self.unwritten.deferred > self.budget.bytes() / 8
+            || self.unwritten.spilled > self.budget.bytes() / 8
     }
 
     /// Returns how long an applied entry may wait before its flush begins.
@@ -212,7 +212,7 @@ impl StoreWriter {
     /// Records the memory used by unflushed changes, and reports it to the budget.
     fn measure(&mut self, unwritten: Unwritten) {
         self.unwritten = unwritten;
-        self.budget.report(Pool::Store, unwritten.total + unwritten.deferred);
+        self.budget.report(Pool::Store, unwritten.total + unwritten.spilled);
     }
 
     /// Schedules the flush of newly applied entries, and any compaction work that they cause.

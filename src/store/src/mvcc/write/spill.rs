@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_command::{Event, KeyRange};
-use mainstay_storage::{Deferred, Spilled};
+use mainstay_storage::Spilled;
 
 use super::Writer;
 use crate::mvcc::counts::{self, Numbers};
@@ -86,7 +86,7 @@ impl Spill {
         let change = |(fence, now)| counts::Change { fence, now: Some(now) };
         publish.counts = self.counts.into_iter().map(change).collect();
         publish.recent = self.recent;
-        publish.deferred = Some(Deferred::computed(self.writes));
+        publish.spilled = Some(self.writes);
         let end = [&self.highest_key[..], &[0]].concat();
         let range = KeyRange::from_wire(self.lowest_key, end.into());
         Unlisted { range, keys: self.deleted, put_bytes: self.put_bytes }
