@@ -121,6 +121,11 @@ capacity *arguments:
 audit-cost *arguments:
     scripts/long/audit-cost "$@"
 
+# Measure a large deletion and paged lists during churn, beside etcd
+[group("measurements")]
+range-cost *arguments:
+    scripts/long/range-cost "$@"
+
 # Search generated workloads for those that cost more than on etcd
 [group("measurements")]
 workloads *arguments:
