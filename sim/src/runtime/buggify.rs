@@ -260,7 +260,6 @@ pub const SITES: &[&str] = &[
     "read_takes_few_bytes",
     "read_takes_one_key",
     "reads_share_no_question",
-    "recent_forgets_all",
     "remove_little",
     "response_is_read_later",
     "responses_do_not_fit",

@@ -1,8 +1,7 @@
 //! Counts the keys of a range at a revision, without a walk over all of them if possible.
 //!
-//! The buckets of `counts` give the current count. The changes since the requested revision lead
-//! from there to the count at that revision. `recent.rs` remembers the latest changes. If the
-//! revision is older than those, the count walks the keys of the buckets that have changed since.
+//! The buckets of `counts` give the current count. A count at an older revision takes the numbers
+//! of the buckets in which no key was created or deleted since, and walks the keys of the others.
 //! Opening a store counts as a change of all buckets. Each page of a list counts the whole rest,
 //! so it starts from the count of the page before, and subtracts the keys in between.
 //!
@@ -16,24 +15,24 @@ use mainstay_types::Revision;
 use super::counts::{BUCKET_KEYS_MAX, Plan};
 use super::read::{OnCompaction, Stop};
 use super::read_view::{ALL_ROWS, Corruption, Direction, ReadView, span};
-use super::recent::Since;
 use super::scan::BATCH_KEYS;
 use super::store::Store;
 
-/// The inputs for counting a range without visiting all its keys. `plan` yields the current count,
-/// and `since` has the recent changes to undo for an older revision.
-#[derive(Clone, Debug)]
-pub(super) struct Counting {
-    pub plan: Plan,
-    pub since: Since,
+/// How a read gets its response's `count` if its own walk does not cover the whole range.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Counting {
+    /// The read is at the current revision, so its first batch took the count from the buckets.
+    Known(u64),
+    /// The read is at an older revision, and needs a [`Count::page`] after its walk.
+    Older,
 }
 
-impl Counting {
+impl Plan {
     /// Returns the current number of keys in the range. `read_view` must show the same state of the
-    /// store as the one from which `plan` was made.
-    pub(super) fn now(&self, read_view: &ReadView<'_, '_>) -> Result<u64, Corruption> {
-        let mut count = self.plan.whole;
-        for (start, end) in &self.plan.edges {
+    /// store as the one from which the plan was made.
+    pub(super) fn count(&self, read_view: &ReadView<'_, '_>) -> Result<u64, Corruption> {
+        let mut count = self.whole;
+        for (start, end) in &self.edges {
             count += read_view.count(&span(start.clone(), end.clone()))?;
         }
         Ok(count)
@@ -69,22 +68,6 @@ impl Count {
         Self { sum, ..Self::default() }
     }
 
-    /// Starts to count the keys that `range` had at the revision `at`. If `since` reaches back that
-    /// far, the result follows from the current count, `now`.
-    pub(super) fn at(
-        store: &Store,
-        range: &KeyRange,
-        at: Revision,
-        since: &Since,
-        now: u64,
-    ) -> Self {
-        if since.after > at {
-            return Self::page(store, range, at);
-        }
-        let before = now.checked_add_signed(-since.gained(range));
-        Self::done(before.expect("a range never had fewer than no keys"))
-    }
-
     /// Starts to count a non-empty span from its buckets and keys.
     pub(super) fn walk(range: &KeyRange) -> Self {
         let KeyRange::Span { start, end } = range else { unreachable!("one key fits any limit") };
@@ -92,7 +75,7 @@ impl Count {
     }
 
     /// Like `walk`, but continues from an earlier page of the same list if there was one.
-    fn page(store: &Store, range: &KeyRange, at: Revision) -> Self {
+    pub(super) fn page(store: &Store, range: &KeyRange, at: Revision) -> Self {
         let (start, end) = Self::walk(range).rest.expect("nothing is counted yet");
         let mut known = store.inner.page_counts();
         let place = known.iter().rposition(|it| it.at == at && it.end == end && it.start < start);
@@ -168,7 +151,7 @@ mod tests {
             member.apply(Op::Put(Put { key: key(n), ..Put::default() }));
         }
         member.apply(Op::DeleteRange(DeleteRange { range: range(10, 190), prev_kv: false }));
-        // A restart forgets the recent changes.
+        // After a restart, all buckets count as changed.
         member.flush();
         member.restart();
         for start in [0, 7, 7, 70, 3, 119] {

@@ -29,7 +29,7 @@
 //! | `read`, `txn`, `write` | ranges; transactions; the writes of one entry or group |
 //! | `scan`, `sorting`, `long_read` | the walk over the keys of a range; other orders; reads that pause |
 //! | `history`, `hash`, `crc`, `compaction` | the history for watchers; HashKV; the removal of compacted rows |
-//! | `counts`, `recent`, `counting` | the number of keys in a range without a walk, now and at older revisions |
+//! | `counts`, `counting` | the number of keys in a range without a walk, now and at older revisions |
 //! | `count_check` | compares a walk with the counts, so that no key is missed |
 //! | `index_builder`, `etcd_compat` | the index for rows from a peer; rows in etcd's form, for backups |
 //! | `verify` | compares the rows, the index and the counts with each other |
@@ -76,7 +76,6 @@ pub mod lease_keys;
 mod long_read;
 mod read;
 mod read_view;
-mod recent;
 mod scan;
 mod sorting;
 mod store;

@@ -185,7 +185,7 @@ impl Store {
             let stopped = |stop| self.stopped(stop, request.revision <= 0);
             let scan = Scan::new(request, sorting_bytes);
             let begun = self.begin(request, at, published, scan).map_err(stopped)?;
-            if begun.is_short(at) {
+            if begun.is_short() {
                 return self.complete(request, begun, at, current).map(Read::Done).map_err(stopped);
             }
             // NB: `begin` released the lock, so a compaction may have passed `at`. Check again, and
@@ -213,8 +213,8 @@ impl Store {
     }
 
     /// Reads the first batch at the revision `at`, and releases the lock `published`. A limited or
-    /// count-only read does not visit every key, but must report the total. For those, this also
-    /// gets the range's current count from the bucket counts.
+    /// count-only read does not visit every key, but must report the total. At the current
+    /// revision, this also gets that total from the bucket counts.
     pub(super) fn begin(
         &self,
         request: &Range,
@@ -227,33 +227,33 @@ impl Store {
         // A limited or count-only read gets its total from `counts`. That does not work in the
         // middle of a transaction, because the counts reflect only whole revisions.
         let counts = (scan.is_limited() || request.count_only) && scan.rows == ALL_ROWS;
-        let mut counting = match &request.range {
+        let counted_span = match &request.range {
             KeyRange::Span { start, end } if counts && !request.range.is_empty() => {
-                let plan = published.counts.plan(start, end);
-                Some(Counting { plan, since: published.recent.since(at, &request.range) })
+                Some((start, end))
             }
             _ => None,
         };
-        let walks = !request.count_only || counting.is_none();
+        let plan = match counted_span {
+            Some((start, end)) if at == current => Some(published.counts.plan(start, end)),
+            _ => None,
+        };
+        let walks = !request.count_only || counted_span.is_none();
         let count_check = walks.then(|| scan.count_check(request, &published.counts));
         let entered = self.inner.enter_with(published);
-        let now = entered.revision;
         if walks {
             let read_view = ReadView { count_check: count_check.as_ref(), ..entered.read_view(at) };
             scan.step(request, &read_view, keys_in_view(), FIRST_BATCH_BYTES)?;
             scan.read_ahead(request, &read_view)?;
         }
         // A walk that has covered the whole range has already counted it.
-        if scan.done && !scan.full() {
-            counting = None;
-        }
+        let is_counted = scan.done && !scan.full();
         scan.done |= !walks;
-        let counting = match counting {
-            Some(counting) => {
-                let counted = counting.now(&entered.read_view(now))?;
-                Some((counting, counted))
-            }
-            None => None,
+        let counting = if counted_span.is_none() || is_counted {
+            None
+        } else if let Some(plan) = plan {
+            Some(Counting::Known(plan.count(&entered.read_view(current))?))
+        } else {
+            Some(Counting::Older)
         };
         Ok(Begun { scan, counting, total: None })
     }
@@ -276,9 +276,8 @@ impl Store {
 #[derive(Clone)]
 pub(super) struct Begun {
     pub scan: Scan,
-    /// The inputs for computing the total from the bucket counts, and the number of keys that the
-    /// range had when the read began. `None` if the total comes from a walk.
-    counting: Option<(Counting, u64)>,
+    /// `None` if the total comes from a walk.
+    counting: Option<Counting>,
     /// The computation of the response's `count`, and its `more` flag. `None` until the first walk
     /// over the range has ended.
     total: Option<(Count, bool)>,
@@ -320,21 +319,20 @@ impl Begun {
     }
 
     /// Tells whether the read can finish without touching the store again: all rows are loaded, and
-    /// the count at `at` follows from data in memory.
-    pub(super) fn is_short(&self, at: Revision) -> bool {
-        let counted = |(counting, _): &(Counting, u64)| counting.since.after <= at;
+    /// the count is known.
+    pub(super) fn is_short(&self) -> bool {
         let is_whole = self.scan.done && !self.scan.is_partial();
-        is_whole && self.counting.as_ref().is_none_or(counted)
+        is_whole && !matches!(self.counting, Some(Counting::Older))
     }
 
     /// Starts to compute the response's `count` after the walk. A walk over the whole range has
     /// already counted the keys. Otherwise, this uses the bucket counts if possible, or else a
     /// second walk.
     fn count(&self, store: &Store, request: &Range, at: Revision) -> Count {
-        match &self.counting {
-            Some((counting, now)) if request.count_only || self.scan.full() => {
-                Count::at(store, &request.range, at, &counting.since, *now)
-            }
+        let stops_early = request.count_only || self.scan.full();
+        match self.counting {
+            Some(Counting::Known(count)) if stops_early => Count::done(count),
+            Some(Counting::Older) if stops_early => Count::page(store, &request.range, at),
             None if self.scan.full() => Count::walk(&request.range),
             _ => Count::done(self.scan.seen),
         }

@@ -96,6 +96,13 @@ pub(super) struct Pending {
     last_read: RefCell<Option<(Vec<u8>, Option<KeyState>)>>,
 }
 
+impl Pending {
+    /// Returns the number of created keys minus the number of deleted ones.
+    pub(super) fn gained_keys(&self) -> i64 {
+        self.keys.values().filter_map(PendingKey::delta).map(|delta| i64::from(delta.live)).sum()
+    }
+}
+
 /// A key that the transaction has written.
 #[derive(Clone, Debug)]
 pub(super) struct PendingKey {

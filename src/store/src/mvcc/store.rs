@@ -1,9 +1,9 @@
 //! The handle of the store: how a new state is published, and how readers get a consistent view.
 //!
 //! One thread applies entries and writes. Any number of threads read. In addition to the tables,
-//! readers need the current and the compact revision, the counts, and the recently created and
-//! deleted keys. They are in [`Published`] behind one lock. A writer changes them together with the
-//! tables, and a reader takes its view under the same lock. So both belong to the same moment.
+//! readers need the current and the compact revision, and the counts. They are in [`Published`]
+//! behind one lock. A writer changes them together with the tables, and a reader takes its view
+//! under the same lock. So both belong to the same moment.
 //!
 //! NB: A reader holds this lock only until it has its view, because the writer waits for it.
 
@@ -23,7 +23,6 @@ use super::compaction::PhysicalCompaction;
 use super::counting::PageCount;
 use super::counts::{self, Counts};
 use super::read_view::{self, Corruption, ReadView};
-use super::recent::{self, Recent};
 
 /// In `Meta`: the current revision as a big-endian i64.
 pub(super) const META_REVISION: &[u8] = b"mvcc/revision";
@@ -89,7 +88,6 @@ pub(super) struct Published {
     pub revision: Revision,
     pub compact: Option<Revision>,
     pub counts: Counts,
-    pub recent: Recent,
 }
 
 /// The update of the in-memory state ([`Published`]) that accompanies a set of table writes.
@@ -105,7 +103,8 @@ pub struct Publish {
     /// The new compact revision and the previous one, if the entry compacts.
     pub(super) compact: Option<(Revision, Option<Revision>)>,
     pub(super) counts: Vec<counts::Change>,
-    pub(super) recent: recent::Changes,
+    /// The created keys minus the deleted ones. The commit asserts that `counts` agrees.
+    pub(super) gained_keys: i64,
     /// The writes that did not fit into the change set (`write/spill.rs`).
     pub(super) spilled: Option<Arc<Spilled>>,
 }
@@ -201,7 +200,7 @@ impl Store {
         let counts = stored_counts(&view, revision)?;
         let physical_compaction = PhysicalCompaction::load(&view, compact)?;
         drop(view);
-        let published = Published { revision, compact, counts, recent: Recent::new(revision) };
+        let published = Published { revision, compact, counts };
         let inner = Inner {
             storage,
             published: RwLock::new(published),
@@ -296,7 +295,7 @@ impl Store {
         let position = set.position;
         assert_eq!(self.halted(), None, "{position} is committed after damage");
         let prepared = self.inner.storage.prepare(set);
-        let gained = publish.recent.gained();
+        let gained = publish.gained_keys;
         let _guard = change();
         let mut published = self.inner.published.write().expect("no writer panicked");
         publish.check(&published);
@@ -309,13 +308,6 @@ impl Store {
              were added"
         );
         self.inner.storage.put_in_force(publish.first, prepared, publish.spilled);
-        match publish.recent {
-            recent::Changes::All(changes) => published.recent.push(changes),
-            recent::Changes::TooMany(_) => {
-                let revision = publish.revision.expect("changes have a revision");
-                published.recent.forget_up_to(revision);
-            }
-        }
         if let Some(revision) = publish.revision {
             published.revision = revision;
             self.inner.revision.store(revision.0, Ordering::Release);
@@ -331,9 +323,8 @@ impl Store {
     /// the published ones. It reads all counts, so only tests and simulations should call it.
     pub fn check(&self) {
         let published = self.inner.published();
-        let Published { revision, compact, counts, recent } = &*published;
+        let Published { revision, compact, counts } = &*published;
         counts.check();
-        recent.check(*revision);
         self.inner.physical_compaction().check(*compact);
         assert_eq!(self.revision(), *revision, "the copy of the revision is outdated");
         assert_eq!(

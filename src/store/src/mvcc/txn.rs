@@ -301,7 +301,7 @@ impl Store {
         let stopped = |stop| self.stopped(stop, newest);
         let scan = Scan::new(request, self.sorting_bytes(request));
         let begun = self.begin(request, at, published, scan).map_err(stopped)?;
-        if let Some(reading) = reading.filter(|_| !begun.is_short(at)) {
+        if let Some(reading) = reading.filter(|_| !begun.is_short()) {
             allowance.spend_all();
             return Ok(later(long_read(reading).begun(begun)));
         }

@@ -33,6 +33,7 @@ pub use spill::Unlisted;
 
 use super::codec::{self, KeyState};
 use super::counts::{self, Counts};
+use super::lease_keys;
 use super::long_read::Allowance;
 use super::read_view::{
     ALL_ROWS, Before, Copier, Corruption, Direction, Flow, Pending, PendingKey, ReadView, span,
@@ -42,7 +43,6 @@ use super::store::{
     META_COMPACT, META_REVISION, Publish, Store, count_writes, empty_set, revision_write,
 };
 use super::txn::{Path, ReadViews, branch, check_path, check_range, decide};
-use super::{lease_keys, recent};
 
 /// The approximate size of an encoded row id or index entry, for preallocating a buffer.
 const INDEX_BYTES: usize = 24;
@@ -250,8 +250,9 @@ impl Writer<'_> {
             self.spill().unwrap_or_else(|damage| self.store.halt(damage));
             unlisted = self.spill.take().map(|spill| spill.finish(&mut publish));
         } else if changed {
+            publish.gained_keys = self.pending.gained_keys();
             match self.counted() {
-                Ok(counted) => (publish.counts, publish.recent) = counted,
+                Ok(counts) => publish.counts = counts,
                 Err(damage) => self.store.halt(damage),
             }
         }
@@ -344,10 +345,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the new key counts of the buckets that the pending writes affect, and the keys that
-    /// they create or delete. It also rebalances: it splits buckets that are too large, or else
-    /// merges two small ones.
-    fn counted(&mut self) -> Result<(Vec<counts::Change>, recent::Changes), Corruption> {
+    /// Returns the new key counts of the buckets that the pending writes affect. It also
+    /// rebalances: it splits buckets that are too large, or else merges two small ones.
+    fn counted(&mut self) -> Result<Vec<counts::Change>, Corruption> {
         let many = self.pending.keys.len() > BATCH_KEYS;
         if many {
             // Counting many keys takes a while and needs no view, so release the view until it is
@@ -357,10 +357,8 @@ impl Writer<'_> {
         let keys = &self.pending.keys;
         let deltas = || keys.iter().filter_map(|(key, written)| Some((key, written.delta()?)));
         if deltas().next().is_none() {
-            return Ok(Default::default());
+            return Ok(Vec::new());
         }
-        let revision = self.revision();
-        let recent = recent::Changes::new(revision, deltas);
         let published = self.store.inner.published();
         if self.store.inner.physical_compaction().take_sweep() {
             published.counts.start_sweep();
@@ -390,7 +388,7 @@ impl Writer<'_> {
             })?;
             published.counts.merge(&mut changes, &left, &right, keys);
         }
-        Ok((changes, recent))
+        Ok(changes)
     }
 
     fn walk_keys(

@@ -444,15 +444,9 @@ proptest! {
         let mut world = World { member: Member::new(), model: Model::default() };
         (0..15).for_each(|n| world.apply(Op::Txn(put_run(100 * n..100 * n + 100))));
         for step in steps {
-            forget_recent_changes(world.member.store());
             world.step(step);
         }
     }
-}
-
-/// Has the effect of a huge deletion elsewhere.
-fn forget_recent_changes(store: &Store) {
-    store.inner.published.write().expect("no panic").recent.forget_up_to(store.revision());
 }
 
 #[test]
@@ -461,7 +455,6 @@ fn tombstones_and_changes_elsewhere_add_no_steps_to_a_read() {
     (0..140).for_each(|n| drop(member.apply(Op::Txn(put_run(100 * n..100 * n + 100)))));
     member.apply(Op::DeleteRange(delete_run(0..9000)));
     let store = member.store();
-    forget_recent_changes(store);
     let first =
         |keys, revision| Range { revision, limit: 1, ..Range::newest(delete_run(keys).range) };
     for request in [first(0..14_000, 0), first(9000..14_000, 141)] {

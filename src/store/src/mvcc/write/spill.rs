@@ -15,7 +15,6 @@ use mainstay_storage::Spilled;
 use super::Writer;
 use crate::mvcc::counts::{self, Numbers};
 use crate::mvcc::read_view::Corruption;
-use crate::mvcc::recent;
 use crate::mvcc::store::Publish;
 
 /// Summarises a revision that has too many events to list them.
@@ -36,7 +35,7 @@ pub(super) struct Spill {
     pub(super) rows: usize,
     /// The new numbers of the changed buckets, by their fences.
     counts: BTreeMap<Bytes, Numbers>,
-    recent: recent::Changes,
+    gained_keys: i64,
     lowest_key: Bytes,
     highest_key: Bytes,
     deleted: u64,
@@ -59,10 +58,10 @@ impl Writer<'_> {
         });
         spill.lowest_key = low.min(&spill.lowest_key).clone();
         spill.highest_key = high.max(&spill.highest_key).clone();
-        let deltas = || keys.iter().filter_map(|(key, written)| Some((key, written.delta()?)));
-        let counts = self.store.inner.published().counts.changes_after(&spill.counts, deltas())?;
+        let deltas = keys.iter().filter_map(|(key, written)| Some((key, written.delta()?)));
+        let counts = self.store.inner.published().counts.changes_after(&spill.counts, deltas)?;
         spill.counts.extend(counts.into_iter().filter_map(|it| Some((it.fence, it.now?))));
-        spill.recent.append(recent::Changes::new(self.base.next(), deltas));
+        spill.gained_keys += self.pending.gained_keys();
         spill.rows += self.pending.rows.len();
         mainstay_runtime::observe::report(&self.events);
         for event in self.events.drain(..) {
@@ -85,7 +84,7 @@ impl Spill {
     pub(super) fn finish(self, publish: &mut Publish) -> Unlisted {
         let change = |(fence, now)| counts::Change { fence, now: Some(now) };
         publish.counts = self.counts.into_iter().map(change).collect();
-        publish.recent = self.recent;
+        publish.gained_keys = self.gained_keys;
         publish.spilled = Some(self.writes);
         let end = [&self.highest_key[..], &[0]].concat();
         let range = KeyRange::from_wire(self.lowest_key, end.into());
