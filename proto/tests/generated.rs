@@ -103,7 +103,8 @@ fn is_unused(line: &str) -> bool {
 /// Removes the items whose first line matches, with their doc comments. An item ends at the brace
 /// that has its indentation.
 fn without(code: &str, matches: impl Fn(&str) -> bool) -> String {
-    let (mut lines, mut kept) = (code.lines(), Vec::<&str>::new());
+    let mut lines = code.lines();
+    let mut kept = Vec::<&str>::new();
     while let Some(line) = lines.next() {
         let text = line.trim_start();
         if !matches(text) {
@@ -168,7 +169,8 @@ fn the_generated_code_is_current() {
         let name = |path: &PathBuf| path.strip_prefix(directory).expect("below").to_owned();
         contents(directory).into_iter().map(|(path, content)| (name(&path), content)).collect()
     };
-    let (fresh, committed) = (below(fresh.path()), below(&committed));
+    let fresh = below(fresh.path());
+    let committed = below(&committed);
     let names = fresh.keys().chain(committed.keys());
     let old: Vec<_> = names.filter(|name| fresh.get(*name) != committed.get(*name)).collect();
     assert!(old.is_empty(), "the .proto files have changed, see the docs above: {old:?}");

@@ -122,8 +122,8 @@ pub mod world;
 /// that check a hand-written list against the source.
 #[cfg(all(test, madsim))]
 pub(crate) fn sources(below: &str) -> Vec<(std::path::PathBuf, String)> {
-    let (mut found, mut dirs) =
-        (Vec::new(), vec![std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(below)]);
+    let mut found = Vec::new();
+    let mut dirs = vec![std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(below)];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).expect("the sources are there") {
             let path = entry.expect("an entry").path();

@@ -60,7 +60,8 @@ impl Bench {
     /// Measures the first page of a large range, and a `count_only` request for it. Both responses
     /// include the total number of keys in the range.
     pub(super) async fn lists(&mut self, both: &[Subject; 2]) -> Result<()> {
-        let (time, keys) = (Duration::from_secs(self.options.seconds), self.options.list_keys);
+        let time = Duration::from_secs(self.options.seconds);
+        let keys = self.options.list_keys;
         let all = pb::RangeRequest {
             key: "/registry/list/".into(),
             range_end: "/registry/list0".into(),
@@ -86,9 +87,11 @@ impl Bench {
         }
         for (case, request, shown) in cases {
             self.measure(case, both, |who| {
-                let (kv, request) = (both[who].kv(), request.clone());
+                let kv = both[who].kv();
+                let request = request.clone();
                 closed_loop(4, time, move |_| {
-                    let (mut kv, request) = (kv.clone(), request.clone());
+                    let mut kv = kv.clone();
+                    let request = request.clone();
                     async move {
                         let response = kv.range(request).await?.into_inner();
                         expect_count(response.kvs.len(), shown)?;
@@ -106,7 +109,8 @@ impl Bench {
 
     /// Measures paging through a range of recorded Kubernetes objects.
     pub(super) async fn object_lists(&mut self, both: &[Subject; 2]) -> Result<()> {
-        let (time, count) = (Duration::from_secs(self.options.seconds), self.options.list_objects);
+        let time = Duration::from_secs(self.options.seconds);
+        let count = self.options.list_objects;
         let case = format!("list, pages of {PAGE_OBJECTS} of {count} objects");
         if !self.wants(&case) {
             return Ok(());
@@ -133,9 +137,11 @@ impl Bench {
             ..Default::default()
         }));
         self.measure(case, both, |who| {
-            let (kv, pages) = (both[who].kv(), pages.clone());
+            let kv = both[who].kv();
+            let pages = pages.clone();
             closed_loop(4, time, move |number| {
-                let (mut kv, request) = (kv.clone(), pages[number as usize % pages.len()].clone());
+                let mut kv = kv.clone();
+                let request = pages[number as usize % pages.len()].clone();
                 async move {
                     expect_count(kv.range(request).await?.into_inner().kvs.len(), PAGE_OBJECTS)
                 }

@@ -28,10 +28,11 @@ impl Bench {
             return Ok(());
         }
         let Some(corpus) = self.corpus_for(LARGE_CASE)? else { return Ok(()) };
-        let (megabytes, memory) =
-            (self.options.large_megabytes, self.options.large_memory_megabytes);
+        let megabytes = self.options.large_megabytes;
+        let memory = self.options.large_memory_megabytes;
         // An estimate of etcd's disk usage for the objects, their history and its WAL.
-        let (needed, free) = (megabytes * 1_600_000 + 1_000_000_000, free_bytes(directory)?);
+        let needed = megabytes * 1_600_000 + 1_000_000_000;
+        let free = free_bytes(directory)?;
         ensure!(
             needed <= free,
             "{LARGE_CASE} needs {} MB of disk, but {} are free: lower --large-megabytes, or use \
@@ -47,7 +48,8 @@ impl Bench {
                 return Ok(());
             }
         };
-        let (own, mut both) = (directory.join(LARGE_CASE), Vec::new());
+        let own = directory.join(LARGE_CASE);
+        let mut both = Vec::new();
         let servers = [
             (self.options.server.clone(), launchers),
             (self.options.reference.clone(), Default::default()),
@@ -114,7 +116,8 @@ async fn measure(
     corpus: &Corpus,
     bytes: u64,
 ) -> Result<Vec<(&'static str, f64)>> {
-    let (mut results, begun) = (Vec::new(), Instant::now());
+    let mut results = Vec::new();
+    let begun = Instant::now();
     let newest = |copy| {
         corpus.objects.iter().filter_map(|it| it.last()).map(move |it| corpus.copy(*it, copy, copy))
     };
@@ -144,7 +147,8 @@ async fn measure(
     subject.compact().await?;
     results.push(("compaction, s", begun.elapsed().as_secs_f64()));
 
-    let (begun, mut received) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut received = 0;
     let mut parts = subject.maintenance().snapshot(pb::SnapshotRequest {}).await?.into_inner();
     while let Some(part) = parts.message().await? {
         received += part.blob.len();

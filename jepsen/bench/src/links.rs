@@ -48,13 +48,13 @@ impl Bench {
             return Ok(());
         }
         for (index, (name, link, megabytes)) in links().iter().enumerate() {
-            let (mut both, mut elections) = (Vec::new(), Vec::new());
+            let mut both = Vec::new();
+            let mut elections = Vec::new();
             let servers =
                 [(&self.options.server, "mainstayctl"), (&self.options.reference, "etcdctl")];
             for (who, (server, tool)) in servers.into_iter().enumerate() {
-                let (own, context) = (directory.join(format!("link-{index}-{who}")), || {
-                    format!("{name}, {}", NAMES[who])
-                });
+                let own = directory.join(format!("link-{index}-{who}"));
+                let context = || format!("{name}, {}", NAMES[who]);
                 let (mut results, terms) =
                     puts(server, &own.join("puts"), link).await.with_context(context)?;
                 results.extend(
@@ -108,7 +108,8 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
     let entries: Vec<_> = plans.iter().map(Plan::cluster_entry).collect();
     plans.iter_mut().for_each(|plan| plan.set_initial_cluster(&entries, "new"));
     let mut processes = plans.iter().map(Plan::start).collect::<Result<Vec<_>>>()?;
-    let (deadline, mut leader) = (Instant::now() + TIMEOUT, None);
+    let deadline = Instant::now() + TIMEOUT;
+    let mut leader = None;
     for (plan, process) in plans.iter().zip(&mut processes) {
         plan.wait_until_ready(process, deadline, Duration::from_millis(50)).await?;
         let status = status(plan).await?;
@@ -117,8 +118,8 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
         }
     }
     let (leader, term) = leader.context("no leader")?;
-    let (kv, mut results) =
-        (KvClient::new(leader.endpoint.connect(TIMEOUT).await?), Results::new());
+    let kv = KvClient::new(leader.endpoint.connect(TIMEOUT).await?);
+    let mut results = Results::new();
     let follower = plans.iter().find(|plan| plan.name != leader.name).context("no follower")?;
     let follower = KvClient::new(follower.endpoint.connect(TIMEOUT).await?);
     for in_flight in [1, 100] {
@@ -134,9 +135,11 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
     let large = large_put("large".to_owned(), 1_400_000);
     for (size, request, many) in [("small", small, 100), ("1.4 MB", large, 2)] {
         for in_flight in [1, many] {
-            let (kv, request) = (kv.clone(), request.clone());
+            let kv = kv.clone();
+            let request = request.clone();
             let done = closed_loop(in_flight, LOAD_TIME, move |_| {
-                let (mut kv, request) = (kv.clone(), request.clone());
+                let mut kv = kv.clone();
+                let request = request.clone();
                 async move { kv.put(request).await.map(drop) }
             });
             // Report a failure as NaN, so that the remaining measurements still run.
@@ -201,7 +204,8 @@ async fn transfers(
     second.set_initial_cluster(&[first.cluster_entry(), second.cluster_entry()], "existing");
     let add = pb::MemberAddRequest { peer_urls: vec![second.peer_url.clone()], is_learner: true };
     ClusterClient::new(channel).member_add(add).await?;
-    let (began, _second) = (Instant::now(), second.start()?);
+    let began = Instant::now();
+    let _second = second.start()?;
     let has_all = |status: pb::StatusResponse| {
         status.header.is_some_and(|header| header.revision >= revision)
     };

@@ -42,9 +42,11 @@ where
     F: Future<Output = Result<(), tonic::Status>> + Send,
 {
     let next = Arc::new(AtomicU64::new(0));
-    let (started, mut workers) = (Instant::now(), Vec::new());
+    let started = Instant::now();
+    let mut workers = Vec::new();
     for _ in 0..in_flight {
-        let (next, call) = (next.clone(), call.clone());
+        let next = next.clone();
+        let call = call.clone();
         workers.push(tokio::spawn(async move {
             let mut latencies = Vec::new();
             while started.elapsed() < time {
@@ -74,7 +76,8 @@ where
     let next = Arc::new(AtomicU64::new(0));
     let mut workers = Vec::new();
     for _ in 0..in_flight {
-        let (next, call) = (next.clone(), call.clone());
+        let next = next.clone();
+        let call = call.clone();
         workers.push(tokio::spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);

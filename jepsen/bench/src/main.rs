@@ -180,7 +180,8 @@ fn main() -> ExitCode {
 /// the `bool` is only there for [`harness::exit_code`].
 async fn run(mut options: Options) -> Result<bool> {
     if options.quick {
-        (options.seconds, options.rounds) = (1, 1);
+        options.seconds = 1;
+        options.rounds = 1;
         options.list_keys = options.list_keys.min(20_000);
         options.list_objects = options.list_objects.min(5_000);
         options.store_keys = options.store_keys.min(100_000);

@@ -128,7 +128,8 @@ impl ProbeRow {
                     .map_or("–".to_owned(), |micros| format!("{:.2}", *micros as f64 / 1e3))
             })
         };
-        let (puts, gets) = (summary(&self.latencies.puts), summary(&self.latencies.gets));
+        let puts = summary(&self.latencies.puts);
+        let gets = summary(&self.latencies.gets);
         format!(
             "| {} | {} | {} | {} | {} | {} |",
             self.case,
@@ -244,7 +245,8 @@ fn run_probe(
             permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             stopped: stopped.clone(),
         };
-        let (mut puts, mut gets) = (Vec::new(), Vec::new());
+        let mut puts = Vec::new();
+        let mut gets = Vec::new();
         let mut ticks = tokio::time::interval(PERIOD);
         for number in 0.. {
             if *stopped.borrow() {
@@ -279,7 +281,8 @@ impl Probe {
     /// Sends one put or get, retrying until it succeeds or the probe is stopped. Returns the total
     /// latency in microseconds and the number of failed attempts.
     async fn send(mut self, is_put: bool, number: u64) -> (u64, usize) {
-        let (sent, key) = (Instant::now(), list_key("small", number));
+        let sent = Instant::now();
+        let key = list_key("small", number);
         let _permit = self.permits.acquire().await;
         let mut errors = 0;
         loop {
@@ -303,7 +306,8 @@ async fn connect(subject: &Subject) -> Result<Channel> {
 
 /// Returns a range over all keys that [`Bench::neighbours`] filled the store with.
 fn everything() -> pb::RangeRequest {
-    let (key, range_end) = ("/registry/list/".into(), "/registry/list0".into());
+    let key = "/registry/list/".into();
+    let range_end = "/registry/list0".into();
     pb::RangeRequest { key, range_end, ..Default::default() }
 }
 
@@ -373,7 +377,8 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
 async fn closed_watchers(subject: &Subject, count: i64) -> Result<()> {
     let (requests, receiver) = tokio::sync::mpsc::unbounded_channel();
     for _ in 0..count {
-        let (key, range_end) = ("/registry/".into(), "/registry0".into());
+        let key = "/registry/".into();
+        let range_end = "/registry0".into();
         let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
         requests
             .send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
@@ -408,7 +413,8 @@ async fn unread(subject: &Subject, streams: usize, time: Duration) -> Result<()>
         let channel = connect(subject).await?;
         for _ in 0..50 {
             let (requests, receiver) = tokio::sync::mpsc::unbounded_channel();
-            let (key, range_end) = ("/registry/".into(), "/registry0".into());
+            let key = "/registry/".into();
+            let range_end = "/registry0".into();
             let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
             let request_union = Some(RequestUnion::CreateRequest(create));
             requests.send(pb::WatchRequest { request_union })?;
@@ -418,7 +424,8 @@ async fn unread(subject: &Subject, streams: usize, time: Duration) -> Result<()>
             open.push((requests, responses));
         }
     }
-    let (mut kv, begun) = (pb::kv_client::KvClient::new(connect(subject).await?), Instant::now());
+    let mut kv = pb::kv_client::KvClient::new(connect(subject).await?);
+    let begun = Instant::now();
     for number in 0.. {
         if begun.elapsed() >= time {
             break;

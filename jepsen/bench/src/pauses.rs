@@ -200,14 +200,17 @@ async fn write(
     writer: u64,
     stopped: watch::Receiver<bool>,
 ) -> (usize, usize, Duration) {
-    let (mut responses, mut errors, mut longest) = (0, 0, Duration::ZERO);
+    let mut responses = 0;
+    let mut errors = 0;
+    let mut longest = Duration::ZERO;
     let mut completed = Instant::now();
     for number in 0_u64.. {
         let key = list_key("load", (number * WRITERS + writer) % LOAD_KEYS);
         let done = kv.put(put(key)).await;
         longest = longest.max(completed.elapsed());
         if done.is_ok() {
-            (responses, completed) = (responses + 1, Instant::now());
+            responses = responses + 1;
+            completed = Instant::now();
         } else {
             errors += 1;
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -36,7 +36,8 @@ const LOADS: [(&str, usize); 9] = [
 
 impl Bench {
     pub(super) async fn production(&mut self, directory: &Path) -> Result<()> {
-        let (authority, reported) = (Authority::create(&directory.join("certs"))?, self.rows.len());
+        let authority = Authority::create(&directory.join("certs"))?;
+        let reported = self.rows.len();
         authority.issue("member", Some("member"), &["127.0.0.1"])?;
         for (security, tls) in [("mTLS", Some(&authority)), ("plain", None)] {
             let mut lines = Vec::from(LOADS.map(|load @ (workload, in_flight)| {
@@ -49,7 +50,8 @@ impl Bench {
                 continue;
             }
             for round in 0..self.options.rounds {
-                let (own, mut clusters) = (tempfile::tempdir_in(directory)?, Vec::new());
+                let own = tempfile::tempdir_in(directory)?;
+                let mut clusters = Vec::new();
                 for who in [round % 2, 1 - round % 2] {
                     let server = [&self.options.server, &self.options.reference][who];
                     clusters.push((who, start(server, &own.path().join(NAMES[who]), tls).await?));
@@ -97,11 +99,15 @@ impl Bench {
         let client = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
         let mut client = client.context("cannot start jepsen-load; scripts/bench builds it")?;
         let mut output = BufReader::new(client.stdout.take().expect("it is piped")).lines();
-        let (mut cell, mut began) = (ServerResult::default(), (Instant::now(), Duration::ZERO));
+        let mut cell = ServerResult::default();
+        let mut began = (Instant::now(), Duration::ZERO);
         while let Some(line) = output.next_line().await? {
             match line.as_str() {
                 "begin" => began = (Instant::now(), cluster.cpu()),
-                "end" => (cell.done.took, cell.cpu) = (began.0.elapsed(), cluster.cpu() - began.1),
+                "end" => {
+                    cell.done.took = began.0.elapsed();
+                    cell.cpu = cluster.cpu() - began.1;
+                }
                 latency => cell.done.latencies.push(latency.parse()?),
             }
         }
@@ -113,7 +119,8 @@ impl Bench {
     /// Reports a lower bound for the latency of a single request: the fsyncs and TCP round trips
     /// that it cannot avoid, as timed on this machine.
     fn floors(&mut self, directory: &Path) -> Result<()> {
-        let (sync, round_trip) = (sync_micros(directory)?, round_trip_micros()?);
+        let sync = sync_micros(directory)?;
+        let round_trip = round_trip_micros()?;
         // Two thirds of the puts arrive at a follower, which forwards them.
         for (request, syncs, round_trips) in [
             ("put", 1.0, 2.0 + 2.0 / 3.0),
@@ -170,7 +177,8 @@ fn sync_micros(directory: &Path) -> Result<f64> {
 
 fn round_trip_micros() -> Result<f64> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (mut near, (far, _)) = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?);
+    let mut near = TcpStream::connect(listener.local_addr()?)?;
+    let (far, _) = listener.accept()?;
     std::thread::spawn(move || std::io::copy(&mut &far, &mut &far));
     median_micros(|| near.write_all(&[1]).and_then(|()| near.read_exact(&mut [0])))
 }

@@ -44,7 +44,8 @@ impl Drop for Relay {
 impl Relay {
     /// Starts a relay to `target`, which is `host:port`.
     pub(crate) fn start(target: &str, link: &Link) -> Result<Self> {
-        let (link, is_slow) = (link.clone(), link.rate.is_some());
+        let is_slow = link.rate.is_some();
+        let link = link.clone();
         // Keep the receive buffers small on a rate-limited link. Large ones would absorb the data,
         // and the sender would never see backpressure.
         let socket = move || {
@@ -54,7 +55,8 @@ impl Relay {
             }
             std::io::Result::Ok(socket)
         };
-        let (front, target) = (socket()?, target.parse()?);
+        let front = socket()?;
+        let target = target.parse()?;
         front.bind(([127, 0, 0, 1], harness::free_ports(1)?[0]).into())?;
         let listener = front.listen(64)?;
         let address = listener.local_addr()?.to_string();
@@ -69,7 +71,8 @@ impl Relay {
                     [&near, &far]
                         .into_iter()
                         .try_for_each(|end| TcpStream::set_nodelay(end, true))?;
-                    let (near, far) = (near.into_split(), far.into_split());
+                    let near = near.into_split();
+                    let far = far.into_split();
                     tokio::try_join!(forward(near.0, far.1, &link), forward(far.0, near.1, &link))
                 });
             }

@@ -62,7 +62,8 @@ impl Bench {
                 failed = update_until(&subject, keys, &mut done, || false) => return failed,
             };
             subject.processes[1] = process;
-            let (took, p99) = (took.as_secs_f64(), p99_ms(&done));
+            let took = took.as_secs_f64();
+            let p99 = p99_ms(&done);
             self.report(
                 HEADING,
                 format!("| {repair} | {keys} | {megabytes} | {took:.1} | {p99:.1} |"),
@@ -102,7 +103,9 @@ impl Bench {
             update_until(&both[0].0, SCRUB_KEYS, &mut with, has_ended),
             update_until(&both[1].0, SCRUB_KEYS, &mut without, has_ended),
         )?;
-        let (count, with, without) = (with.latencies.len(), p99_ms(&with), p99_ms(&without));
+        let count = with.latencies.len();
+        let with = p99_ms(&with);
+        let without = p99_ms(&without);
         ensure!(count > 0, "the scrub finished before the load began");
         let change = 100.0 * (with / without - 1.0);
         let row = format!("| 200 a second | {count} | {with:.1} | {without:.1} | {change:+.0} % |");

@@ -47,7 +47,8 @@ impl Bench {
     }
 
     async fn sizes(&mut self, name: &str, writes: &[Write], directory: &Path) -> Result<()> {
-        let (own, mut both) = (directory.join(SPACE_CASE), Vec::new());
+        let own = directory.join(SPACE_CASE);
+        let mut both = Vec::new();
         for (binary, who) in [&self.options.server, &self.options.reference].into_iter().zip(NAMES)
         {
             both.push(
@@ -71,7 +72,8 @@ impl Bench {
 /// Returns a key shaped like that of a Kubernetes secret (whose value is incompressible when
 /// encrypted). Consecutive numbers give keys in random order.
 fn key(number: u64) -> String {
-    let (application, suffix) = (mix(number) % 500, mix(!number) >> 24);
+    let application = mix(number) % 500;
+    let suffix = mix(!number) >> 24;
     format!(
         "/registry/secrets/team-{}/service-{:08x}-{suffix:010x}",
         application % 20,

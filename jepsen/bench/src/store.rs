@@ -31,12 +31,13 @@ impl Bench {
     pub(super) async fn store(&mut self, directory: &Path) -> Result<()> {
         let keys = self.options.store_keys;
         let binaries = [self.options.server.clone(), self.options.reference.clone()];
-        let (mut subjects, mut stats) =
-            (Vec::new(), [ServerStats::default(), ServerStats::default()]);
+        let mut subjects = Vec::new();
+        let mut stats = [ServerStats::default(), ServerStats::default()];
         for (who, binary) in binaries.iter().enumerate() {
             let mut subject =
                 Subject::single(binary, &directory.join(format!("store-{who}"))).await?;
-            let (begun, before) = (Instant::now(), subject.cpu());
+            let begun = Instant::now();
+            let before = subject.cpu();
             subject.fill("store", keys, put).await?;
             // Wait for background writes, so that their cost is included.
             tokio::time::sleep(Duration::from_secs(2)).await;

@@ -115,7 +115,8 @@ impl Subject {
     ) -> Result<Duration> {
         let (id, mut plan) = self.plan_learner("newcomer", directory).await?;
         plan.launcher = launcher.to_vec();
-        let (revision, begun) = (self.revision().await?, Instant::now());
+        let revision = self.revision().await?;
+        let begun = Instant::now();
         let mut process = plan.start()?;
         loop {
             let may_succeed = process.runs() && begun.elapsed() < CATCH_UP_TIMEOUT;
@@ -195,9 +196,12 @@ impl Subject {
         writes: impl Iterator<Item = Write>,
         per_txn: usize,
     ) -> Result<()> {
-        let (mut writes, mut open, mut keys) = (writes.peekable(), JoinSet::new(), HashSet::new());
+        let mut writes = writes.peekable();
+        let mut open = JoinSet::new();
+        let mut keys = HashSet::new();
         while writes.peek().is_some() {
-            let (mut txn, mut bytes) = (pb::TxnRequest::default(), 0);
+            let mut txn = pb::TxnRequest::default();
+            let mut bytes = 0;
             while txn.success.len() < per_txn
                 && bytes < TXN_BYTES
                 && let Some((key, value)) = writes.next_if(|(key, _)| keys.insert(key.clone()))

@@ -154,7 +154,8 @@ impl Data {
         let Some((corpus, objects)) = &self.objects else {
             return (list_key("volume", number).into(), Some(random_bytes(VALUE_BYTES)));
         };
-        let (copy, object) = (number / objects.len() as u64, number as usize % objects.len());
+        let copy = number / objects.len() as u64;
+        let object = number as usize % objects.len();
         let versions = &objects[object];
         corpus.copy(versions[rand::random_range(0..versions.len())], copy, rand::random())
     }
@@ -192,7 +193,8 @@ impl Bench {
     }
 
     async fn volume(&mut self, case: &str, profile: Profile, keys: u64, own: &Path) -> Result<()> {
-        let (mut data, mut case) = (Data { keys, objects: None }, case.to_owned());
+        let mut data = Data { keys, objects: None };
+        let mut case = case.to_owned();
         if self.options.values == Values::Objects {
             let Some(corpus) = self.corpus_for(&case)? else { return Ok(()) };
             let fits = |index: &usize| {
@@ -202,7 +204,8 @@ impl Bench {
             case = format!("{case}, recorded objects");
             data.objects = Some((corpus, objects));
         }
-        let (data, members) = (Arc::new(data), if profile == Profile::SlowSyncs { 3 } else { 1 });
+        let data = Arc::new(data);
+        let members = if profile == Profile::SlowSyncs { 3 } else { 1 };
         let time = Duration::from_secs(self.options.volume_seconds);
         let mut both = [Vec::new(), Vec::new()];
         for (who, binary) in [&self.options.server, &self.options.reference].into_iter().enumerate()
@@ -270,8 +273,10 @@ impl Bench {
 /// Compacts periodically for `time`, each time up to the revision seen one period earlier. Returns
 /// the number of failed compactions.
 async fn compact_meanwhile(subject: &Subject, time: Duration) -> Result<u64> {
-    let (period, end) = (COMPACTION_PERIOD.min(time / 4), Instant::now() + time);
-    let (mut compacted, mut errors) = (0, 0);
+    let period = COMPACTION_PERIOD.min(time / 4);
+    let end = Instant::now() + time;
+    let mut compacted = 0;
+    let mut errors = 0;
     while Instant::now() + period < end {
         let revision = subject.status().await?.header.map_or(0, |header| header.revision);
         tokio::time::sleep(period).await;
@@ -316,8 +321,11 @@ async fn updates(
 ) -> Result<(LoadResult, u64)> {
     let mut wire = Wire::connect(&endpoint).await?;
     let method = wire.method("/etcdserverpb.KV/Put");
-    let (mut open, mut latencies, mut errors) = (HashMap::new(), Vec::new(), 0);
-    let (begun, period) = (Instant::now(), Duration::from_secs(1).checked_div(rate));
+    let mut open = HashMap::new();
+    let mut latencies = Vec::new();
+    let mut errors = 0;
+    let begun = Instant::now();
+    let period = Duration::from_secs(1).checked_div(rate);
     let mut due = begun;
     loop {
         let now = Instant::now();

@@ -53,8 +53,8 @@ impl Bench {
             cluster.processes.push(plan.start_and_wait(Duration::from_secs(30)).await?.0);
             cluster.plans.push(plan);
         }
-        let (time, pause) =
-            (Duration::from_secs(3 * self.options.seconds), Duration::from_millis(25));
+        let time = Duration::from_secs(3 * self.options.seconds);
+        let pause = Duration::from_millis(25);
         for (name, servers) in
             [("the leader", &cluster.plans[..1]), ("two read replicas", &cluster.plans[3..])]
         {
@@ -62,7 +62,8 @@ impl Bench {
             let mut done = fan_out(&cluster, servers, WATCHERS, time, Some(pause)).await?;
             let share = (cluster.processes[0].cpu() - before).div_duration_f64(done.took);
             done.latencies.sort_unstable();
-            let (rate, p99) = (done.rate(), f64::from(done.percentile(0.99)) / 1e3);
+            let rate = done.rate();
+            let p99 = f64::from(done.percentile(0.99)) / 1e3;
             self.report(
                 "| watchers | events/s | p99, ms | leader's CPU, % of a core |\n|---|--:|--:|--:|",
                 format!("| {WATCHERS} on {name} | {rate:.0} | {p99:.1} | {:.1} |", 100.0 * share),
@@ -84,7 +85,8 @@ async fn fan_out(
 ) -> Result<LoadResult> {
     let started = Instant::now();
     let received = Arc::new(AtomicU64::new(0));
-    let (mut streams, mut tasks) = (Vec::new(), Vec::new());
+    let mut streams = Vec::new();
+    let mut tasks = Vec::new();
     let latencies = Arc::new(Mutex::new(Vec::<u32>::new()));
     // Spread the streams over four connections, because a single one could be the bottleneck.
     let mut channels: Vec<Channel> = Vec::new();
@@ -107,7 +109,8 @@ async fn fan_out(
             ensure!(created.created && !created.canceled, "a watcher was rejected");
         }
         streams.push(requests);
-        let (received, latencies) = (received.clone(), latencies.clone());
+        let received = received.clone();
+        let latencies = latencies.clone();
         tasks.push(tokio::spawn(async move {
             while let Ok(Some(response)) = responses.message().await {
                 let now = started.elapsed();

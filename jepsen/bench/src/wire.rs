@@ -124,7 +124,8 @@ impl Wire {
         }
         let left = rest.len();
         input.copy_within(self.filled - left..self.filled, 0);
-        (self.input, self.filled) = (input, left);
+        self.input = input;
+        self.filled = left;
         Ok(())
     }
 

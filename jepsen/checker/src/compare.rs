@@ -99,7 +99,8 @@ impl Context<'_> {
         }
         let branch = if actual.succeeded { &txn.success } else { &txn.failure };
         if actual.responses.len() != branch.len() {
-            let (got, want) = (actual.responses.len(), branch.len());
+            let got = actual.responses.len();
+            let want = branch.len();
             return mismatch("txn-results", format!("{got} inner replies to {want} operations"));
         }
         let inner = Context { inner: true, ..*self };
@@ -183,7 +184,8 @@ impl Context<'_> {
     fn classify(&self, want: &[KeyValue], got: &[KeyValue]) -> Mismatch {
         let timeline = self.store.timeline();
         let at = want.iter().zip(got).take_while(|(a, b)| a == b).count();
-        let (w, g) = (want.get(at), got.get(at));
+        let w = want.get(at);
+        let g = got.get(at);
         let (checker, message) = match (w, g) {
             (Some(w), Some(g)) if w.key == g.key => self.classify_key(timeline, w, g),
             (w, g) => {

@@ -397,7 +397,8 @@ impl Run {
     }
 
     fn compare_and_set(&mut self) -> Operation {
-        let (key, to) = (self.key(), self.value());
+        let key = self.key();
+        let to = self.value();
         let from = self.store.get(&key).map_or(Blob::from("none"), |kv| kv.value.clone());
         Operation::Txn(Txn {
             compare: vec![Compare {
@@ -413,7 +414,8 @@ impl Run {
 
     fn txn(&mut self, depth: u64) -> Txn {
         let compare = (0..self.random.below(3)).map(|_| self.compare()).collect();
-        let (success, failure) = (self.branch(depth), self.branch(depth));
+        let success = self.branch(depth);
+        let failure = self.branch(depth);
         Txn { compare, success, failure }
     }
 
@@ -469,7 +471,9 @@ impl Run {
     fn deliver(&mut self, at: usize, most: i64) {
         let now = self.store.revision();
         let Watcher { stream, watch, request, next, created } = &mut self.watchers[at];
-        let (stream, watch, request) = (*stream, *watch, request.clone());
+        let stream = *stream;
+        let watch = *watch;
+        let request = request.clone();
         let header = |revision| Header { revision, member: 1, term: 2 };
         if !*created {
             *created = true;

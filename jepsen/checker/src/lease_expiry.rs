@@ -59,7 +59,8 @@ impl LeaderIntervals {
         let mut terms: BTreeMap<u64, Vec<Write>> = BTreeMap::new();
         for op in &ops.all {
             let Some(header) = op.reply().map(|reply| reply.header()) else { continue };
-            let (term, member) = (header.term, header.member);
+            let term = header.term;
+            let member = header.member;
             let first = seen.entry((term, member)).or_insert(u64::MAX);
             *first = (*first).min(op.ret_time);
             if term > 0 && matches!(op.operation, Operation::Put(_) | Operation::LeaseGrant(_)) {
@@ -94,8 +95,9 @@ impl LeaderIntervals {
         let step = (ttl / 32).clamp(SECOND / 10, 10 * SECOND);
         let checkpoint_after = self.longest_real_time((ttl / 2).min(60 * SECOND) + step) + POLL;
         let lag = self.longest_real_time((ttl / 8).clamp(SECOND, 30 * SECOND)) + POLL;
-        let (mut end, mut since, mut checkpointed) =
-            (renewed + self.longest_real_time(ttl), renewed, false);
+        let mut end = renewed + self.longest_real_time(ttl);
+        let mut since = renewed;
+        let mut checkpointed = false;
         let lefts = std::iter::once(0).chain(self.all.iter().map(|interval| interval.to));
         let nexts = self.all.iter().map(|interval| interval.from).chain([u64::MAX]);
         for (left, next) in lefts.zip(nexts) {

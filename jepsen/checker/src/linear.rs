@@ -65,7 +65,8 @@ pub(crate) fn replay(
 ) -> Replayed {
     let mut store = options.initial.clone().unwrap_or_else(Etcd::with_any_lease);
     store.trust_leases();
-    let (mut writes, mut observers) = (Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut observers = Vec::new();
     for (number, op) in ops.all.iter().enumerate() {
         let Some(reply) = op.reply() else { continue };
         let revision = reply.header().revision;
@@ -269,7 +270,8 @@ impl<'h> Replay<'_, 'h> {
             let [(revision, one), (same, other)] = *pair else { continue };
             if revision == same {
                 let message = format!("two acknowledged writes claim r{revision}");
-                let (a, b) = (self.ops.all[one].evidence(), self.ops.all[other].evidence());
+                let a = self.ops.all[one].evidence();
+                let b = self.ops.all[other].evidence();
                 let violation = Violation::new("revision-unique", message, [a, b].concat());
                 self.findings.insert(Subject::Op(other), Finding::certain(violation));
             }
@@ -559,7 +561,8 @@ impl<'h> Replay<'_, 'h> {
         for revision in &self.excused {
             self.findings.remove(&Subject::Gap(*revision));
         }
-        let (mut violations, mut undecided) = (Vec::new(), Vec::new());
+        let mut violations = Vec::new();
+        let mut undecided = Vec::new();
         for (subject, Finding { violation, undecided: cut_short }) in
             std::mem::take(&mut self.findings)
         {

@@ -198,7 +198,10 @@ fn classify<'h>(op: &Op<'h>) -> Fit<'h> {
 /// Returns `(key, expected value, new value)` if `txn` is a plain compare-and-set: one equality
 /// compare on a key's value, one put to that key, and an empty failure branch.
 fn cas(txn: &Txn) -> Option<(&Blob, &Blob, &Blob)> {
-    let ([compare], [Operation::Put(put)]) = (&txn.compare[..], &txn.success[..]) else {
+    let [compare] = &txn.compare[..] else {
+        return None;
+    };
+    let [Operation::Put(put)] = &txn.success[..] else {
         return None;
     };
     let Target::Value(from) = &compare.target else { return None };

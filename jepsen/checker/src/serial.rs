@@ -231,8 +231,13 @@ impl Graph {
     fn components(&self) -> (Vec<usize>, usize) {
         const UNSEEN: usize = usize::MAX;
         let n = self.edges.len();
-        let (mut index, mut low, mut component) = (vec![UNSEEN; n], vec![0; n], vec![UNSEEN; n]);
-        let (mut stack, mut path, mut counter, mut count) = (Vec::new(), Vec::new(), 0, 0);
+        let mut index = vec![UNSEEN; n];
+        let mut low = vec![0; n];
+        let mut component = vec![UNSEEN; n];
+        let mut stack = Vec::new();
+        let mut path = Vec::new();
+        let mut counter = 0;
+        let mut count = 0;
         for root in 0..n {
             if index[root] != UNSEEN {
                 continue;

@@ -322,7 +322,8 @@ impl<'h> Run<'_, '_, 'h> {
         change: &Change,
     ) {
         let created = watcher.created_at;
-        let (got, want) = (&event.kv, &change.kv);
+        let got = &event.kv;
+        let want = &change.kv;
         if got != want {
             let flag = (got.version, got.create_revision) != (want.version, want.create_revision);
             let checker = if flag { "watch-create-flag" } else { "watch-value" };

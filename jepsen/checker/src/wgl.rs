@@ -121,7 +121,8 @@ impl<'a, M: Model> Search<'a, M> {
         let mut state = self.model.init();
         let mut taken: Vec<(usize, M::State)> = Vec::new();
         let mut left = self.calls.iter().filter(|call| call.ret.is_some()).count();
-        let (mut explained, mut stuck) = (0, NONE);
+        let mut explained = 0;
+        let mut stuck = NONE;
         let mut at = self.next[head];
         while left > 0 {
             if budget == 0 {
@@ -148,7 +149,8 @@ impl<'a, M: Model> Search<'a, M> {
             // We reached the return of an operation that isn't linearized, or the end of the list,
             // so backtrack.
             if stuck == NONE || taken.len() > explained {
-                (explained, stuck) = (taken.len(), i);
+                explained = taken.len();
+                stuck = i;
             }
             let Some((back, before)) = taken.pop() else {
                 return Outcome::Violation { stuck, explained };
@@ -192,7 +194,8 @@ impl<'a, M: Model> Search<'a, M> {
     fn unlink(&mut self, i: usize) {
         for entry in [2 * i, 2 * i + 1] {
             if self.prev[entry] != NONE {
-                let (prev, next) = (self.prev[entry], self.next[entry]);
+                let prev = self.prev[entry];
+                let next = self.next[entry];
                 self.next[prev] = next;
                 if next != NONE {
                     self.prev[next] = prev;
@@ -206,7 +209,8 @@ impl<'a, M: Model> Search<'a, M> {
     fn relink(&mut self, i: usize) {
         for entry in [2 * i + 1, 2 * i] {
             if self.prev[entry] != NONE {
-                let (prev, next) = (self.prev[entry], self.next[entry]);
+                let prev = self.prev[entry];
+                let next = self.next[entry];
                 self.next[prev] = entry;
                 if next != NONE {
                     self.prev[next] = entry;

@@ -180,7 +180,9 @@ impl Client {
 
     /// Connects only to this member from now on.
     pub(crate) fn pin(&mut self, member: usize) {
-        (self.member, self.pinned, self.channel) = (member, true, None);
+        self.member = member;
+        self.pinned = true;
+        self.channel = None;
     }
 
     /// Closes the connection. The next one goes to a random member, unless the client is pinned.

@@ -113,7 +113,8 @@ impl Fault {
     /// Returns the directed links `(from, to)` that this network fault affects. `places[0]` is the
     /// victim.
     pub(crate) fn directions(self, places: &[usize]) -> Vec<(usize, usize)> {
-        let (size, middle) = (places.len(), places.len() / 2);
+        let size = places.len();
+        let middle = places.len() / 2;
         let affects = |from: usize, to: usize| match self {
             Self::Halves => (from < middle) != (to < middle),
             Self::Ring => from.abs_diff(to).min(size - from.abs_diff(to)) > middle.div_ceil(2),

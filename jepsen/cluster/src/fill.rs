@@ -52,10 +52,9 @@ pub(crate) async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
         .collect();
     if keys > KEYS_PER_TXN {
         operations.push(puts(0, KEYS_PER_TXN, "second"));
-        let (key, range_end) = (key(10).into(), key(20).into());
         operations.push(Operation::DeleteRange(op::DeleteRange {
-            key,
-            range_end,
+            key: key(10).into(),
+            range_end: key(20).into(),
             ..Default::default()
         }));
         operations.push(puts(15, 25, "third"));
@@ -79,7 +78,8 @@ pub(crate) async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
 /// gets the root role.
 pub(crate) async fn add_users(channel: Channel) -> Result<()> {
     let mut auth = AuthClient::new(channel);
-    let (root, reader) = ("root".to_owned(), "reader".to_owned());
+    let root = "root".to_owned();
+    let reader = "reader".to_owned();
     for name in [&root, &reader] {
         auth.role_add(pb::AuthRoleAddRequest { name: name.clone() }).await?;
     }
@@ -91,7 +91,8 @@ pub(crate) async fn add_users(channel: Channel) -> Result<()> {
     for (name, password, role) in
         [(ROOT.0, ROOT.1, &root), (CLIENT, "unused", &root), (READER.0, READER.1, &reader)]
     {
-        let (name, password) = (name.to_owned(), password.to_owned());
+        let name = name.to_owned();
+        let password = password.to_owned();
         let user = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
         auth.user_add(user).await?;
         auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name, role: role.clone() })
@@ -105,7 +106,8 @@ pub(crate) async fn add_users(channel: Channel) -> Result<()> {
 pub(crate) async fn check_users(members: &Members) -> Result<()> {
     for plan in &members.plans {
         let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
-        let (name, password) = (READER.0.to_owned(), READER.1.to_owned());
+        let name = READER.0.to_owned();
+        let password = READER.1.to_owned();
         let request = pb::AuthenticateRequest { name, password };
         let token =
             AuthClient::new(channel.clone()).authenticate(request).await?.into_inner().token;

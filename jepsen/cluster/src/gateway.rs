@@ -58,7 +58,8 @@ fn request(operation: &Operation) -> (&'static str, Value) {
         ),
         Operation::Txn(txn) => {
             let compare: Value = txn.compare.iter().map(compare).collect();
-            let (success, failure) = (branch(&txn.success), branch(&txn.failure));
+            let success = branch(&txn.success);
+            let failure = branch(&txn.failure);
             ("txn", json!({"compare": compare, "success": success, "failure": failure}))
         }
         Operation::Compact(compact) => ("compaction", json!(compact)),

@@ -56,7 +56,8 @@ impl<'a> Job<'a> {
         for server in &options.server {
             for index in 0..options.mutants.len().max(1) {
                 for cluster in 0..options.members.len() {
-                    let (number, store) = (jobs.len(), Store::of(server));
+                    let number = jobs.len();
+                    let store = Store::of(server);
                     let directory = options.output.join(format!("cluster{number}"));
                     let mutant = options.mutants.get(index);
                     jobs.push(Self { directory, options, number, server, store, mutant, cluster });
@@ -93,7 +94,8 @@ impl<'a> Job<'a> {
             Ok(()) => load.finish(&members).await.context(Broken("recovery")),
             Err(error) => Err(error),
         };
-        let (records, end) = (load.recorder.records(), load.recorder.now());
+        let records = load.recorder.records();
+        let end = load.recorder.now();
         let disturbed = members.hosts.as_ref().map_or(0, |hosts| hosts.network.disturbed());
         drop(members);
 
@@ -191,7 +193,8 @@ impl<'a> Job<'a> {
     }
 
     fn abilities(&self) -> Abilities {
-        let (hosts, ours) = (self.options.in_sandbox, self.store == Store::Mainstay);
+        let hosts = self.options.in_sandbox;
+        let ours = self.store == Store::Mainstay;
         Abilities {
             size: self.options.members[self.cluster].into(),
             hosts,

@@ -46,7 +46,8 @@ impl Load {
         pace: Duration,
         seed: u64,
     ) -> Result<Self> {
-        let (recorder, stop) = (Recorder::new(), Arc::<AtomicBool>::default());
+        let recorder = Recorder::new();
+        let stop = Arc::<AtomicBool>::default();
         let mut clients = Vec::new();
         for (process, workload) in (0..).zip(&workloads) {
             let mut endpoints = members.endpoints();
@@ -56,7 +57,8 @@ impl Load {
                 endpoints.iter_mut().for_each(|endpoint| endpoint.tls = Some(tls.clone()));
             }
             let mut client = Client::new(process, endpoints, seed, recorder.clone());
-            (client.pace, client.stop) = (pace, stop.clone());
+            client.pace = pace;
+            client.stop = stop.clone();
             clients.push(tokio::spawn(workload.run(client)));
         }
         let (last_revision, last) = tokio::sync::watch::channel(0);

@@ -67,15 +67,18 @@ pub(crate) struct Episode {
 impl Episode {
     /// Computes the statistics from the records that fall within `time`.
     pub(crate) fn measure(fault: Fault, time: Range<Duration>, records: &[Record]) -> Self {
-        let (mut operations, mut errors, mut pause, mut written) =
-            (0, 0, Duration::ZERO, time.start);
+        let mut operations = 0;
+        let mut errors = 0;
+        let mut pause = Duration::ZERO;
+        let mut written = time.start;
         let timed = records.iter().map(|record| (Duration::from_nanos(record.time), &record.what));
         for (now, what) in timed.filter(|(now, _)| time.contains(now)) {
             match what {
                 What::Invoke(_) => operations += 1,
                 What::Fail(_) | What::Info(_) => errors += 1,
                 What::Ok(reply) if reply.changed() => {
-                    (pause, written) = (pause.max(now - written), now)
+                    pause = pause.max(now - written);
+                    written = now;
                 }
                 What::Ok(_) | What::Watch(_) => {}
             }

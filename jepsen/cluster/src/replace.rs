@@ -60,7 +60,8 @@ pub(crate) async fn replace(
 /// Grants leases, and puts a key on each.
 async fn grant(members: &Members, recorder: &Recorder) -> Result<()> {
     let channel = members.plans[0].endpoint.connect(Duration::from_secs(5)).await?;
-    let (mut leases, mut kv) = (LeaseClient::new(channel.clone()), KvClient::new(channel));
+    let mut leases = LeaseClient::new(channel.clone());
+    let mut kv = KvClient::new(channel);
     for id in 1..=LEASES {
         let note = |what| recorder.note(998, 1, what);
         let asked = op::LeaseGrant { id, ttl: LEASE_SECONDS };

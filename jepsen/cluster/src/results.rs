@@ -102,7 +102,8 @@ fn pauses(clusters: &[&Outcome], fault: Fault) -> Option<String> {
     let episodes = clusters.iter().flat_map(|it| &it.episodes).filter(|it| it.fault == fault);
     let mut pauses: Vec<_> = episodes.map(|episode| episode.pause.as_secs_f64()).collect();
     pauses.sort_by(f64::total_cmp);
-    let (longest, count) = (pauses.last()?, pauses.len());
+    let longest = pauses.last()?;
+    let count = pauses.len();
     let median = pauses[(count - 1) / 2].midpoint(pauses[count / 2]);
     Some(format!("{longest:.1} / {median:.1} ({count})"))
 }

@@ -145,7 +145,9 @@ pub(crate) fn check(records: &[Record]) -> Vec<Violation> {
         _ => None,
     });
     let written: BTreeSet<_> = written.collect();
-    let (mut newest, mut seen, mut found) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    let mut newest = BTreeMap::new();
+    let mut seen = BTreeSet::new();
+    let mut found = Vec::new();
     for (number, record) in records.iter().enumerate() {
         let What::Watch(WatchRecord::Events { watch, events, .. }) = &record.what else { continue };
         for Event { kv, .. } in events {

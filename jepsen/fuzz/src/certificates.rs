@@ -98,7 +98,8 @@ pub(crate) fn read_chain(input: &[u8]) -> Result<(), String> {
         let authorities = [AUTHORITY, OLD_AUTHORITY, P521_AUTHORITY].concat();
         load(directory.path(), [ALICE, KEY, &authorities, b""]).expect("the files fit")
     });
-    let (mut shown, mut rest) = (Vec::new(), input);
+    let mut shown = Vec::new();
+    let mut rest = input;
     while let Some((length, after)) = rest.split_first_chunk::<2>() {
         let length = usize::from(u16::from_be_bytes(*length)).min(after.len());
         let (certificate, after) = after.split_at(length);

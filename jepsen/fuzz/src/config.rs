@@ -143,9 +143,11 @@ pub(crate) fn read_url(input: &[u8]) -> Result<(), String> {
     let again = Url::parse(url.as_str())
         .map_err(|error| format!("it rejects its own string {:?}: {error}", url.as_str()))?;
     let parts = |url: &Url| {
-        let (address, host) = (url.address().to_owned(), url.host().to_owned());
+        let address = url.address().to_owned();
+        let host = url.host().to_owned();
         (url.as_str().to_owned(), url.scheme(), address, host, url.port(), url.socket_path())
     };
-    let (before, after) = (parts(&url), parts(&again));
+    let before = parts(&url);
+    let after = parts(&again);
     if before == after { Ok(()) } else { Err(format!("{before:?} becomes {after:?}")) }
 }

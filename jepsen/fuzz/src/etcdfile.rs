@@ -74,7 +74,8 @@ impl MemoryFile {
     }
 
     fn check(&self) -> Result<(), String> {
-        let (len, read) = (self.bytes.len() as u64, self.read.load(Ordering::Relaxed));
+        let len = self.bytes.len() as u64;
+        let read = self.read.load(Ordering::Relaxed);
         let longest = self.longest.load(Ordering::Relaxed);
         if read > PASSES_MAX * (len + BUFFER_BYTES) {
             return Err(format!(
@@ -224,7 +225,8 @@ fn damage(
                 bytes[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
             }
             75..85 => {
-                let (from, to) = (random.random_range(0..pages), random.random_range(0..pages));
+                let from = random.random_range(0..pages);
+                let to = random.random_range(0..pages);
                 let copy = bytes[from * page..(from + 1) * page].to_vec();
                 if random.random() {
                     bytes.copy_within(to * page..(to + 1) * page, from * page);
@@ -299,7 +301,8 @@ fn pack(backup: &[u8]) -> Vec<u8> {
     let image = Image::open(Box::new(MemoryFile::new(backup.to_vec())), "sound")
         .expect("the fixture is valid");
     let write = |mut writer: Writer| {
-        let (mut walk, mut bytes) = (image.walk().expect("the fixture is valid"), Vec::new());
+        let mut walk = image.walk().expect("the fixture is valid");
+        let mut bytes = Vec::new();
         for name in walk.names() {
             writer.bucket(&name);
             for row in walk.bucket(&name).expect("the fixture is valid") {
@@ -401,7 +404,8 @@ fn records(mut bytes: &[u8]) -> Vec<WalRecord> {
             break;
         }
         let mut record = &rest[..len];
-        let (mut kind, mut data) = (0, None);
+        let mut kind = 0;
+        let mut data = None;
         while !record.is_empty() {
             match varint(&mut record) {
                 0x08 => kind = varint(&mut record),
@@ -422,7 +426,8 @@ fn records(mut bytes: &[u8]) -> Vec<WalRecord> {
 /// Encodes `records` as a WAL segment, continuing the rolling CRC in `checksum`. Also returns the
 /// end offset of each record.
 fn segment(records: &[WalRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
-    let (mut bytes, mut ends) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut ends = Vec::new();
     for (kind, data) in records {
         if *kind != CHECKSUM {
             *checksum = crc32c::crc32c_append(*checksum, data.as_deref().unwrap_or_default());

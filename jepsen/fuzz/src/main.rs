@@ -105,7 +105,8 @@ impl Target {
         memory::begin();
         let before = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
         (self.read)(input)?;
-        let (took, held) = (cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - before, memory::peak());
+        let took = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - before;
+        let held = memory::peak();
         if took > TIME_MAX {
             return Err(format!("it takes {took:?}"));
         }
@@ -124,7 +125,8 @@ fn cpu_time(clock: libc::clockid_t) -> Duration {
     #[allow(unsafe_code)]
     let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
     assert_eq!(result, 0, "every thread has this clock");
-    let (seconds, nanos) = (u64::try_from(time.tv_sec), u32::try_from(time.tv_nsec));
+    let seconds = u64::try_from(time.tv_sec);
+    let nanos = u32::try_from(time.tv_nsec);
     Duration::new(seconds.unwrap_or(0), nanos.unwrap_or(0))
 }
 

@@ -180,7 +180,8 @@ impl Member {
         };
         self.budget.take_demand();
         memory::begin_process();
-        let (cpu, allocations) = (others(), memory::allocations_of_others());
+        let cpu = others();
+        let allocations = memory::allocations_of_others();
         let mut received = 0;
         // I/O errors are expected: the member may close the connection at any point.
         let _ = send_and_drain(port, bytes, &mut received);
@@ -225,7 +226,8 @@ fn send_and_drain(port: u16, bytes: &[u8], received: &mut usize) -> io::Result<(
 /// Polls until, twice in a row, `step` returns `false` (no progress) and all other threads are
 /// asleep, or until [`TIMEOUT`]. Unlike a fixed delay, this works however loaded the machine is.
 fn until_idle(mut step: impl FnMut() -> bool) {
-    let (began, mut idle) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut idle = 0;
     loop {
         let allocations = memory::allocations_of_others();
         let threads = std::fs::read_dir("/proc/self/task").expect("this is Linux").flatten();

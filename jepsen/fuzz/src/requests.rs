@@ -25,7 +25,9 @@ fn put(key: &'static str) -> pb::PutRequest {
 }
 
 fn range(key: &'static str) -> pb::RangeRequest {
-    let (range_end, limit, revision) = ("z".into(), 5, 3);
+    let range_end = "z".into();
+    let limit = 5;
+    let revision = 3;
     pb::RangeRequest {
         key: key.into(),
         range_end,

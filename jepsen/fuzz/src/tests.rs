@@ -15,7 +15,8 @@ const REGRESSIONS: &[(&str, &[u8])] = &[
 
 /// Runs a target's seed corpus, its past failures, and `damaged` seeds with one bit flipped.
 fn run(target: &Target, damaged: usize) {
-    let (corpus, mut random) = ((target.corpus)(), StdRng::seed_from_u64(7));
+    let corpus = (target.corpus)();
+    let mut random = StdRng::seed_from_u64(7);
     let regressions = REGRESSIONS
         .iter()
         .filter(|(name, _)| *name == target.name)

@@ -21,7 +21,8 @@ pub struct Authority {
 impl Authority {
     pub fn create(directory: &Path) -> Result<Self> {
         std::fs::create_dir_all(directory)?;
-        let (mut own, key) = (parameters(Some("ca"), &[])?, KeyPair::generate()?);
+        let mut own = parameters(Some("ca"), &[])?;
+        let key = KeyPair::generate()?;
         own.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         std::fs::write(directory.join("ca.pem"), own.self_signed(&key)?.pem())?;
         Ok(Self { directory: directory.to_owned(), issuer: Issuer::new(own, key) })

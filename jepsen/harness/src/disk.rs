@@ -72,7 +72,8 @@ impl Disk {
     /// Allocates all free space to a ballast file.
     pub fn fill(&self) -> Result<()> {
         let ballast = File::create(self.path("ballast"))?;
-        let (mut length, mut step) = (0, 64 << 20);
+        let mut length = 0;
+        let mut step = 64 << 20;
         while step >= 4096 {
             // SAFETY: the descriptor is open, and no memory is involved.
             match unsafe { libc::posix_fallocate(ballast.as_raw_fd(), length, step) } {
@@ -103,7 +104,8 @@ impl Disk {
     /// Unlike [`Self::slow_down`], this is precise enough for a benchmark, but the disk may stay
     /// frozen if this process is killed.
     pub fn disturb(&self, pause: Duration) -> Result<Disturbance> {
-        let (stop, root) = (Arc::new(AtomicBool::new(false)), self.open_root()?);
+        let stop = Arc::new(AtomicBool::new(false));
+        let root = self.open_root()?;
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {

@@ -104,7 +104,8 @@ impl Plan {
         interval: Duration,
     ) -> Result<()> {
         while !self.is_ready().await {
-            let (binary, address) = (self.binary.display(), &self.endpoint.address);
+            let binary = self.binary.display();
+            let address = &self.endpoint.address;
             if let Some(status) = process.exit_status()? {
                 bail!("{binary} at {address} has exited: {status}\n{}", process.log_tail());
             }

@@ -47,7 +47,8 @@ fn parse(range: &str) -> Result<RangeInclusive<u16>> {
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let range = PORTS.get_or_init(|| DEFAULT_PORTS);
-    let (base, length) = (u32::from(*range.start()), u32::try_from(range.len())?);
+    let base = u32::from(*range.start());
+    let length = u32::try_from(range.len())?;
     let mut ports = Vec::new();
     // Start at an offset derived from the PID to keep concurrent runs apart. `NEXT` keeps this run
     // from reusing a port until the range wraps around.

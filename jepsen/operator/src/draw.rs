@@ -83,7 +83,8 @@ pub fn draw(seed: u64) -> Sequence {
     let size = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
     let mut everyone: Vec<usize> = (0..size).collect();
     rng.shuffle(&mut everyone);
-    let (minority, majority) = (&everyone[..(size / 2).max(1)], &everyone[size / 2..]);
+    let minority = &everyone[..(size / 2).max(1)];
+    let majority = &everyone[size / 2..];
 
     let mut families = Vec::new();
     for (percent, actions) in FAULTS {
@@ -140,7 +141,8 @@ pub fn draw(seed: u64) -> Sequence {
 
 /// Like [`draw`], but in one sequence of six, an impatient operator runs `recover` in between.
 pub fn draw_with_recoveries(seed: u64) -> Sequence {
-    let (mut sequence, mut rng) = (draw(seed), SplitMix(!seed));
+    let mut sequence = draw(seed);
+    let mut rng = SplitMix(!seed);
     let everyone = Vec::from_iter(0..sequence.members);
     for _ in 0..if rng.below(6) == 0 { 1 + rng.below(2) } else { 0 } {
         let step = draw_step(Action::Recover, sequence.members, &everyone, &mut rng);

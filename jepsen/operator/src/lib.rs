@@ -149,7 +149,8 @@ impl fmt::Display for Step {
 pub fn shrink(mut sequence: Sequence, mut fails: impl FnMut(&Sequence) -> bool) -> Sequence {
     // After a success we continue at the same position, so that we don't begin by retrying the
     // candidates that have just passed.
-    let (mut position, mut passed) = (0, 0);
+    let mut position = 0;
+    let mut passed = 0;
     loop {
         let mut candidates = simplifications(&sequence);
         if passed >= candidates.len() {
@@ -158,9 +159,11 @@ pub fn shrink(mut sequence: Sequence, mut fails: impl FnMut(&Sequence) -> bool) 
         position %= candidates.len();
         let candidate = candidates.swap_remove(position);
         if fails(&candidate) {
-            (sequence, passed) = (candidate, 0);
+            sequence = candidate;
+            passed = 0;
         } else {
-            (position, passed) = (position + 1, passed + 1);
+            position = position + 1;
+            passed = passed + 1;
         }
     }
 }

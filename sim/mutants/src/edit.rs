@@ -95,7 +95,8 @@ pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String
         }
         text.push_str(source.get(done..place.start).unwrap_or_default());
         text.push_str(put);
-        (done, last) = (place.end, id);
+        done = place.end;
+        last = id;
     }
     text.push_str(&source[done..]);
     if errors.is_empty() { Ok(text) } else { Err(errors) }
@@ -105,14 +106,14 @@ pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String
 /// common. Returns the range to replace and its replacement. If `find` doesn't occur exactly once,
 /// the error is the number of matches.
 fn locate<'e>(source: &Stripped, edit: &'e Edit) -> Result<(Range<usize>, &'e str), usize> {
-    let (find, put) = (Stripped::new(&edit.find), Stripped::new(&edit.put));
+    let find = Stripped::new(&edit.find);
+    let put = Stripped::new(&edit.put);
     if find.len() == 0 || put.len() == 0 {
         return Err(0);
     }
-    let mut found = source.text.windows(find.len()).enumerate().filter(|(_, at)| *at == find.text);
-    let (Some((at, _)), 0) = (found.next(), found.clone().count()) else {
-        return Err(source.text.windows(find.len()).filter(|at| *at == find.text).count());
-    };
+    let windows = source.text.windows(find.len()).enumerate();
+    let found: Vec<_> = windows.filter(|(_, window)| *window == find.text).collect();
+    let [(at, _)] = found[..] else { return Err(found.len()) };
     let shared =
         |pairs: &mut dyn Iterator<Item = (&u8, &u8)>| pairs.take_while(|(a, b)| a == b).count();
     let mut before = shared(&mut find.text.iter().zip(&put.text));
@@ -153,17 +154,16 @@ mod tests {
 
     #[test]
     fn several_mutants_may_insert_at_one_place() {
-        let (x, y) = (
-            edit("if commit", "if x || commit"),
-            edit("if commit > 1", "if crate::y || commit > 1"),
-        );
+        let x = edit("if commit", "if x || commit");
+        let y = edit("if commit > 1", "if crate::y || commit > 1");
         let text = apply("if commit > 1 {}", &[("X", &x), ("Y", &y)]).expect("both fit");
         assert_eq!(text.replace("  ", " "), "if x || crate::y || commit > 1 {}");
     }
 
     #[test]
     fn two_mutants_cannot_replace_the_same_text() {
-        let (x, y) = (edit("a + b", "a - b"), edit("a + b;", "a * b;"));
+        let x = edit("a + b", "a - b");
+        let y = edit("a + b;", "a * b;");
         let errors =
             apply("a + b;", &[("X", &x), ("Y", &y)]).expect_err("they contradict each other");
         assert!(errors[0].contains("Y.edit and X.edit"), "{errors:?}");

@@ -13,12 +13,12 @@ const COPIED: &[&str] = &["Cargo.lock", "Cargo.toml", "jepsen", "proto", "sim", 
 const SWITCHES_CRATE: &str = "src/types";
 
 fn main() -> ExitCode {
-    let mut args = std::env::args_os().skip(1);
-    let (Some(folder), None) = (args.next(), args.next()) else {
+    let args: Vec<_> = std::env::args_os().skip(1).collect();
+    let [folder] = args.as_slice() else {
         eprintln!("usage: mutants FOLDER");
         return ExitCode::FAILURE;
     };
-    match copy(Path::new(&folder)) {
+    match copy(Path::new(folder)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");

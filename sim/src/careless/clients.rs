@@ -85,8 +85,8 @@ impl Client {
     pub(super) async fn keep_reading(mut self, i: usize, mut rng: Rng) {
         loop {
             sleep(Duration::from_millis(rng.between(200, 1_000))).await;
-            let (disturbances, before) =
-                (self.disturbances(i), self.oracle.borrow().acknowledged.clone());
+            let disturbances = self.disturbances(i);
+            let before = self.oracle.borrow().acknowledged.clone();
             let read = self.read(i).await;
             if disturbances != self.disturbances(i) {
                 continue;

@@ -110,7 +110,8 @@ impl Operator {
         let needs_no_command = heals_by_itself(sequence)
             && self.oracle().fork.is_none()
             && !self.oracle().has_recovered;
-        let (mut exit, mut remedies_left) = (Exit::ByItself, 2);
+        let mut exit = Exit::ByItself;
+        let mut remedies_left = 2;
         loop {
             let settled = self.settle(sequence).await;
             self.audit();
@@ -127,12 +128,14 @@ impl Operator {
             if needs_no_command {
                 self.oracle().report("heals-by-itself", &trouble);
             } else if remedies_left > 0 && self.follow_remedies(sequence).await {
-                (exit, remedies_left) = (exit.max(Exit::Remedy), remedies_left - 1);
+                exit = exit.max(Exit::Remedy);
+                remedies_left = remedies_left - 1;
             } else if exit == Exit::Recover {
                 self.oracle().report("wait-has-exit", &format!("after recover, {trouble}"));
             } else if self.recover_if_asked().await {
                 // A removed member can only be added again now that there is a quorum.
-                (exit, remedies_left) = (Exit::Recover, 2);
+                exit = Exit::Recover;
+                remedies_left = 2;
             } else {
                 let text = format!("{trouble}, and no waiting member names `mainstayctl recover`");
                 self.oracle().report("wait-has-exit", &text);
@@ -179,7 +182,8 @@ impl Operator {
     /// Waits for one healthy cluster, and returns what it serves.
     async fn settle(&mut self, sequence: &Sequence) -> Result<Read, String> {
         let may_be_full = sequence.steps.iter().any(|it| it.action == Action::Fill);
-        let (until, mut divergences) = (self.now() + PATIENCE, 0);
+        let until = self.now() + PATIENCE;
+        let mut divergences = 0;
         loop {
             self.pause(Duration::from_secs(1)).await;
             for step in sequence.steps.iter().filter(|it| it.action == Action::Demote) {
@@ -212,7 +216,8 @@ impl Operator {
 
     /// Checks that all members are voters of one cluster, accept a write, and serve the same keys.
     pub(super) async fn inspect(&mut self) -> Result<(Vec<pb::Member>, Read), Trouble> {
-        let (mut client, size) = (self.client.clone(), self.size);
+        let mut client = self.client.clone();
+        let size = self.size;
         // If `recover` adds a member with `--read-replica` to a cluster, that member gets no vote.
         let allows_learners = self.world.has_read_replicas() && self.oracle().has_recovered;
         let inspection = async move {
@@ -257,8 +262,9 @@ impl Operator {
     pub(super) async fn recover_in_haste(&mut self, members: &[usize]) {
         let urls = Vec::from_iter(members.iter().map(|i| self.world.peer_url(&name(*i))));
         let runtime = self.world.endpoint("recover").runtime().clone();
-        let (members, oracle, size) =
-            (Members { runtime, tls: None }, self.oracle.clone(), self.size);
+        let members = Members { runtime, tls: None };
+        let oracle = self.oracle.clone();
+        let size = self.size;
         let command = async move {
             let survey = members.survey(&urls).await;
             let plan = plan(&survey.reports, None, false).ok()?;
@@ -287,7 +293,8 @@ impl Operator {
 
     /// Returns each member that has a quorum, with the members that it lists.
     async fn live_members(&mut self) -> Vec<(usize, Vec<pb::Member>)> {
-        let (mut admin, mut live) = (self.client.admin.clone(), Vec::new());
+        let mut admin = self.client.admin.clone();
+        let mut live = Vec::new();
         for i in 0..self.size {
             live.extend(self.during(admin.member_list(&name(i))).await.map(|list| (i, list)));
         }
@@ -397,7 +404,8 @@ impl Operator {
 /// Returns `true` if `sequence` must end without a command, unless it has allowed a fork: either it
 /// destroys nothing, or it damages only a minority, and not so often that the repairs run out.
 fn heals_by_itself(sequence: &Sequence) -> bool {
-    let (mut damaged, mut restarts) = (BTreeSet::new(), vec![0; sequence.members]);
+    let mut damaged = BTreeSet::new();
+    let mut restarts = vec![0; sequence.members];
     let mut interferes = false;
     for step in &sequence.steps {
         match step.action {

@@ -134,7 +134,8 @@ pub(super) fn clear(dir: &Path) {
 pub(super) fn copy(from: &Path, to: &Path) {
     clear(to);
     for entry in fs::read_dir(from).into_iter().flatten().map(|it| it.expect(REAL_FILES)) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy(&from, &to);
         } else {

@@ -74,7 +74,8 @@ impl Past {
 
 impl Machine {
     pub(super) fn new(member: usize) -> Self {
-        let (root_dir, wrong_dir) = (Past::blank(), Past::blank());
+        let root_dir = Past::blank();
+        let wrong_dir = Past::blank();
         Self { member, volume_owner: member, root_dir, wrong_dir, ..Self::default() }
     }
 
@@ -123,6 +124,7 @@ impl Machine {
 
     pub(super) fn disturb(&mut self) {
         self.disturbances += 1;
-        (self.is_healthy, self.is_serving) = (false, false);
+        self.is_healthy = false;
+        self.is_serving = false;
     }
 }

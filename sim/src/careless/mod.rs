@@ -55,7 +55,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs `sequence` on a fresh cluster. Returns `None` after adding a violation to `found`.
 pub async fn run(world: Arc<World>, sequence: &Sequence, found: Found) -> Option<Ending> {
-    let (seed, size) = (world.plan.seed, sequence.members);
+    let seed = world.plan.seed;
+    let size = sequence.members;
     let oracle = Rc::new(RefCell::new(Oracle::new(world.clone(), found.clone(), size)));
     let client = |host: &str| Client::new(&world, host, oracle.clone());
     let mut operator = Operator {
@@ -235,7 +236,8 @@ impl Operator {
             self.slow_down(i, if is_slow { Action::DELAY } else { Duration::ZERO });
             self.oracle().disturb(i);
             let is_empty = files::files_below(&self.used_dir(i, &machine)).is_empty();
-            (self.machine(i).started_empty, self.machine(i).exit) = (is_empty, None);
+            self.machine(i).started_empty = is_empty;
+            self.machine(i).exit = None;
             self.world.start(i).await;
         }
         self.oracle().assess();
@@ -317,7 +319,8 @@ impl Operator {
 
     /// Returns what all machines hold, and the writes on intact volumes, mounted or not.
     fn holdings(&self) -> (Holdings, Writes) {
-        let (mut all, mut intact) = (Holdings::default(), Writes::new());
+        let mut all = Holdings::default();
+        let mut intact = Writes::new();
         for (i, slot) in self.world.slots.iter().enumerate().take(self.size + 1) {
             let mut dirs = [slot.disk.data_dir(), slot.disk.hidden_dir()];
             if !slot.disk.is_mounted() {

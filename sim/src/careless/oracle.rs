@@ -130,7 +130,8 @@ impl Oracle {
 
     pub(super) fn disturb(&mut self, i: usize) {
         self.machines[i].disturb();
-        (self.available_at, self.calm_since) = (self.now(), None);
+        self.available_at = self.now();
+        self.calm_since = None;
     }
 
     pub(super) fn allow_fork(&mut self, shares_prefix: bool) {
@@ -196,7 +197,8 @@ impl Oracle {
     }
 
     fn assess_fork(&mut self, i: usize) {
-        let (machine, is_member) = (&self.machines[i], i < self.size);
+        let machine = &self.machines[i];
+        let is_member = i < self.size;
         let past = machine.past();
         // Unlike a blank member, a reverted one looks valid to a peer that has merely kept its own
         // data. The peer must remember that this member was further.
@@ -248,7 +250,8 @@ impl Oracle {
 
     /// Judges a read through member `i`, which began when the writes `before` were acknowledged.
     pub(super) fn check_read(&mut self, i: usize, before: &Writes, read: &Read) {
-        let (machine, name) = (&self.machines[i], &self.world.slots[i].name);
+        let machine = &self.machines[i];
+        let name = &self.world.slots[i].name;
         let is_original = read.cluster_id == self.cluster_id;
         let is_fresh = machine.started_empty && !machine.has(Flag::WrongWalDir);
         // An order of `recover` outranks the flags.
@@ -281,7 +284,8 @@ impl Oracle {
                 Past { is_damaged: machine.has(Flag::WrongWalDir), ..Past::default() };
         }
         self.acknowledged.extend(&read.writes);
-        (self.machines[i].is_serving, self.machines[i].exit) = (true, None);
+        self.machines[i].is_serving = true;
+        self.machines[i].exit = None;
         if self.machines[i].is_healthy {
             self.available_at = self.now();
         }

@@ -124,7 +124,8 @@ impl Operator {
     }
 
     async fn becomes_ready(&mut self, i: usize) -> bool {
-        let (until, admin) = (self.now() + Pace::READY_LIMIT, self.client.admin.clone());
+        let until = self.now() + Pace::READY_LIMIT;
+        let admin = self.client.admin.clone();
         while self.now() < until && !self.machine(i).is_stopped && !self.found.any() {
             self.pause(Duration::from_millis(500)).await;
             if matches!(self.during(admin.probe(&name(i), "/readyz")).await, Ok((200, _))) {
@@ -156,7 +157,8 @@ impl Operator {
 
     /// Returns `true` if member `i` meets the precondition of an action that restarts it.
     pub(super) fn applies(&self, action: Action, i: usize) -> bool {
-        let (machine, dir) = (self.machine(i), self.world.slots[i].disk.data_dir());
+        let machine = self.machine(i);
+        let dir = self.world.slots[i].disk.data_dir();
         match action {
             Action::Unmount => !machine.is_unmounted,
             Action::Mount => machine.is_unmounted,
@@ -175,7 +177,8 @@ impl Operator {
     /// Does what `action` does while the process is down.
     pub(super) fn change(&mut self, action: Action, i: usize, position: usize) {
         let world = self.world.clone();
-        let (slot, dir) = (&world.slots[i], world.slots[i].disk.data_dir());
+        let slot = &world.slots[i];
+        let dir = world.slots[i].disk.data_dir();
         if !matches!(action, Action::Restart | Action::StartSlowly | Action::Damage(_)) {
             self.oracle().directories[i] += 1;
         }
@@ -226,7 +229,8 @@ impl Operator {
     async fn write(&mut self) {
         let until = self.now() + Duration::from_secs(4);
         for i in 0..self.size {
-            let (mut client, mut written) = (self.client.clone(), 0);
+            let mut client = self.client.clone();
+            let mut written = 0;
             while written < 3 && !self.machine(i).is_stopped {
                 if self.during(client.write(i)).await {
                     written += 1;
@@ -284,7 +288,8 @@ impl Operator {
     }
 
     fn revert(&self, i: usize, part: Option<Part>) {
-        let (snapshot, dir) = (&self.snapshots[&i], self.world.slots[i].disk.data_dir());
+        let snapshot = &self.snapshots[&i];
+        let dir = self.world.slots[i].disk.data_dir();
         match part {
             Some(part) => files::copy(&folder(&snapshot.dir, part), &folder(&dir, part)),
             None => files::copy(&snapshot.dir, &dir),
@@ -326,7 +331,8 @@ impl Operator {
         self.wipe(i);
         let file = Files.open(&self.backups[backup].file, OpenMode::Read).expect(REAL_FILES);
         let image = Image::open(file, "the backup").expect("the backup is complete");
-        let (token, host) = (self.world.token(), self.world.slots[i].disk.clone());
+        let token = self.world.token();
+        let host = self.world.slots[i].disk.clone();
         let members: Vec<_> =
             (0..self.size).map(|it| (name(it), vec![self.world.peer_url(&name(it))])).collect();
         let (cluster_id, _, entries) = bootstrap_entries(&members, &token).expect("the IDs differ");
@@ -338,7 +344,8 @@ impl Operator {
         };
         // On a full disk, the operator makes just enough room.
         host.set_room(None);
-        let (disk, paths) = (host.boot(), DataDirPaths::new(&host.data_dir(), None));
+        let disk = host.boot();
+        let paths = DataDirPaths::new(&host.data_dir(), None);
         let log =
             WalOptions { segment_bytes: self.world.plan.tuning.segment, ..WalOptions::default() };
         let held = datadir::take(&disk, &paths).expect("the directory is empty");
@@ -353,7 +360,8 @@ impl Operator {
 
     async fn start_duplicate(&mut self, original: usize, duplicate: Duplicate) {
         self.stop_duplicate().await;
-        let (world, spare) = (self.world.clone(), self.size);
+        let world = self.world.clone();
+        let spare = self.size;
         let Machine { wrong_flags, is_scratch, added_with, .. } = self.machine(original).clone();
         let machine = Machine { wrong_flags, is_scratch, added_with, ..Machine::new(original) };
         *self.machine(spare) = Machine { volume: Past::blank(), ..machine };
@@ -445,7 +453,8 @@ impl Operator {
     /// Runs `member add` for member `i`. If that succeeds, wipes it and starts it with the flags
     /// that the command prints.
     pub(super) async fn add_again(&mut self, i: usize, is_learner: bool) {
-        let (mut admin, url) = (self.client.admin.clone(), self.world.peer_url(&name(i)));
+        let mut admin = self.client.admin.clone();
+        let url = self.world.peer_url(&name(i));
         // The leader refuses until it has been connected to all voters for five seconds.
         for other in self.others(i).iter().cycle().take(8) {
             let Ok(added) = self.during(admin.member_add(other, &url, is_learner)).await else {

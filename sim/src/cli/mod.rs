@@ -335,7 +335,9 @@ fn run_raft_sim(args: &RaftSim) -> bool {
     quiet_panics();
     let options = raft_sim::Options::default();
     let mut counts = raft_sim::Counts::default();
-    let (mut simulated, mut passed, mut failed) = (0, 0, Vec::new());
+    let mut simulated = 0;
+    let mut passed = 0;
+    let mut failed = Vec::new();
     let began = cpu_seconds();
     let mut last_progress = swarm::wall_now();
     sim::switch::activate(args.mutant.as_slice());
@@ -368,7 +370,8 @@ fn run_raft_sim(args: &RaftSim) -> bool {
         }
     }
     if args.seed.is_none() {
-        let (took, simulated) = (cpu_seconds() - began, simulated as f64 / 1e6);
+        let took = cpu_seconds() - began;
+        let simulated = simulated as f64 / 1e6;
         println!("{passed} seeds held, failed {failed:?}: {counts:?}");
         println!(
             "{:.1} cluster hours in {took:.1} s of one core: {:.0}× real time, {:.1} h a minute",
@@ -432,10 +435,13 @@ fn run_twice(args: &Twice) -> bool {
         let output = process.and_then(Child::wait_with_output);
         output.map(|o| String::from_utf8_lossy(&o.stdout).trim().to_owned()).unwrap_or_default()
     };
-    let (began, mut different) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut different = 0;
     for (count, seed) in (1..).zip(args.from..args.from + args.seeds) {
-        let (first, second) = (start(&program, seed), start(other, seed));
-        let (first, second) = (hash(first), hash(second));
+        let first = start(&program, seed);
+        let second = start(other, seed);
+        let first = hash(first);
+        let second = hash(second);
         let equal = first == second && !first.is_empty();
         if !equal || args.seeds <= 20 {
             println!("seed {seed}: {first} {}", if equal { "twice" } else { &second });
@@ -449,7 +455,8 @@ fn run_twice(args: &Twice) -> bool {
             );
         }
         if count % 100 == 0 {
-            let (took, left) = (began.elapsed().as_secs(), args.seeds - count);
+            let took = began.elapsed().as_secs();
+            let left = args.seeds - count;
             eprintln!(
                 "{took} s: {count} seeds, {different} differ, about {} s to go",
                 took * left / count

@@ -285,7 +285,8 @@ fn default_from() -> u64 {
 pub(crate) fn run(args: &Swarm) -> bool {
     let from = args.from.unwrap_or_else(default_from);
     let mut campaign = Campaign::new(from, args.keep_going);
-    (campaign.mtls_only, campaign.limits_only) = (args.mtls, args.limits);
+    campaign.mtls_only = args.mtls;
+    campaign.limits_only = args.limits;
     campaign.careless_only = args.careless;
     let (seeds, raft_seeds) = match (args.seeds, args.raft_seeds) {
         (None, None) if args.seconds.is_some() => (u64::MAX, u64::MAX),

@@ -164,7 +164,8 @@ fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> FlipCou
         });
         while let Ok(line) = lines_in_time.recv_timeout(FLIP_TIMEOUT) {
             let mut fields = line.splitn(3, ' ');
-            let (Some(at), Some(verdict)) = (fields.next(), fields.next()) else { break };
+            let Some(at) = fields.next() else { break };
+            let Some(verdict) = fields.next() else { break };
             let at: u64 = at.parse().expect("a probe tells its place first");
             let verdict = Verdict::ALL.into_iter().find(|v| v.name().replace(' ', "-") == verdict);
             let verdict = verdict.expect("a probe tells one of the verdicts");
@@ -252,7 +253,8 @@ fn boot_and_check(
         drop(booted.log);
         let mut machine = booted.machine;
         machine.storage().set_block_bytes(BLOCK_BYTES);
-        let (log, applied) = (booted.restored, machine.applied().index);
+        let log = booted.restored;
+        let applied = machine.applied().index;
         let log_is_complete = log.base.index <= applied
             && log.entries.last() == reference.entries.last()
             && reference.entries.ends_with(&log.entries)
@@ -277,7 +279,8 @@ fn boot_and_check(
 
 /// Compares every read with the reference. A `Damage` error counts as noticed, not as wrong.
 fn compare_reads(machine: &Machine, reference: &Reference) -> Seen {
-    let (seen, wanted) = (image(machine), reference.image(machine.applied().index));
+    let seen = image(machine);
+    let wanted = reference.image(machine.applied().index);
     if seen == wanted {
         return Seen::Right;
     }
@@ -296,7 +299,8 @@ fn apply_remaining_entries(machine: &mut Machine, reference: &Reference) -> Seen
     if reference.entries.iter().any(|entry| machine.try_apply(entry).is_err()) {
         return Seen::Noticed;
     }
-    let (storage, store) = (machine.storage(), machine.reader().store());
+    let storage = machine.storage();
+    let store = machine.reader().store();
     if storage.begin_flush().is_some_and(|job| job.run().is_err()) {
         return Seen::Noticed;
     }

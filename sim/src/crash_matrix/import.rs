@@ -42,8 +42,10 @@ const SEED: u64 = 1;
 
 pub(super) fn run_row(name: &str, effort: Effort) -> Row {
     let effort = Effort { deeper_each: effort.deeper_each * DEEPER_EACH_FACTOR, ..effort };
-    let (mut cluster, rng) = (Cluster::new(SEED), &mut Rng::new(SEED, "workload"));
-    let (template, earlier) = (Machine::new(None), cluster.capture(0, true, rng));
+    let mut cluster = Cluster::new(SEED);
+    let rng = &mut Rng::new(SEED, "workload");
+    let template = Machine::new(None);
+    let earlier = cluster.capture(0, true, rng);
     (0..20).for_each(|round| cluster.run([true; MEMBERS], round < 19, rng));
     let member = &cluster.capture(0, true, rng);
     cluster.write(&earlier, &template.root().join("data")).expect("the directory is new");
@@ -112,7 +114,8 @@ impl ImportedState {
     /// Boots the member and reads its state. Returns `None` if the directory holds no Mainstay
     /// member.
     fn of(host: &Arc<HostDisk>) -> Result<Option<Self>, String> {
-        let (disk, paths) = (host.boot(), paths(host));
+        let disk = host.boot();
+        let paths = paths(host);
         if !datadir::exists(&disk, &paths) {
             return Ok(None);
         }
@@ -202,7 +205,8 @@ struct WayBack {
 impl WayBack {
     fn run_row(imported: &Machine, effort: Effort) -> Row {
         let [source, whole] = [(); 2].map(|()| Machine::new(Some(&imported.root())));
-        let (disk, paths) = (source.host.boot(), paths(&source.host));
+        let disk = source.host.boot();
+        let paths = paths(&source.host);
         let lock = datadir::take(&disk, &paths).expect("it is free");
         let mut booted = datadir::boot(&disk, &paths, lock, LOG, 1, false).expect("it is intact");
         let applied = booted.machine.applied();
@@ -212,7 +216,8 @@ impl WayBack {
         let payload = Payload::Command(Command::own(RequestId::anonymous(1), op).encode());
         let entry = Entry { term: applied.term, index: applied.index.next(), payload };
         booted.machine.try_apply(&entry).expect("the store is intact");
-        let (reader, etcd) = (booted.machine.reader().clone(), BTreeMap::new());
+        let reader = booted.machine.reader().clone();
+        let etcd = BTreeMap::new();
         let mut trial = Self { reader, own: booted.id, attempt, etcd };
         trial.run(&whole.host, None).expect("nothing crashes");
         trial.etcd = files_of_etcd(&whole.root());
@@ -224,7 +229,8 @@ impl WayBack {
 
     /// Mirrors the steps of a member whose fence is released.
     fn run(&self, host: &Arc<HostDisk>, call: Option<u64>) -> Result<(), String> {
-        let (disk, paths) = (host.boot(), paths(host));
+        let disk = host.boot();
+        let paths = paths(host);
         call.into_iter().for_each(|call| host.crash_in(call));
         let steps = || {
             if !exchange::is_pending(&disk, &paths) {

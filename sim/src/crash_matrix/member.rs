@@ -53,7 +53,8 @@ impl Reference {
         };
         add(Payload::Empty);
         let put = |key: String, value: String, lease| {
-            let (key, value) = (Bytes::from(key), Bytes::from(value));
+            let key = Bytes::from(key);
+            let value = Bytes::from(value);
             Op::Put(Put { key, value, lease: LeaseId(lease), ..Put::default() })
         };
         let mut ops = vec![Op::LeaseGrant { id: LeaseId(7), ttl: 60 }];
@@ -86,7 +87,8 @@ impl Reference {
         let role = || "reader".to_owned();
         let changes = [AuthOp::RoleAdd { role: role() }, AuthOp::RoleDelete { role: role() }];
         for (n, change) in (34..).zip(changes) {
-            let (id, op) = (RequestId::anonymous(n), Op::Auth(change));
+            let id = RequestId::anonymous(n);
+            let op = Op::Auth(change);
             let command = Command::unmarked(id, op);
             add(Payload::Command(command.encode()));
         }
@@ -243,8 +245,9 @@ impl<'a> Stage<'a> {
             installs: None,
             is_log_damaged: false,
         };
-        (self.log, self.machine, self.lock) =
-            (Some(booted.log), Some(booted.machine), Some(booted.lock));
+        self.log = Some(booted.log);
+        self.machine = Some(booted.machine);
+        self.lock = Some(booted.lock);
     }
 
     /// Creates the member, with the bootstrap entries.
@@ -253,11 +256,14 @@ impl<'a> Stage<'a> {
         self.lock = Some(lock);
         let entries = self.reference.entries(1, INITIAL_MEMBERS).to_vec();
         let last = entries.last().expect("there are initial members").position();
-        let (id, cluster_id) = (self.reference.own, self.reference.cluster);
+        let id = self.reference.own;
+        let cluster_id = self.reference.cluster;
         let hard = HardState { term: last.term, vote: None, commit: last.index };
         let content = LogContent { mark: last, hard, entries: Vec::new() };
-        (self.promise.synced, self.promise.next) = (content.clone(), content);
-        (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
+        self.promise.synced = content.clone();
+        self.promise.next = content;
+        self.promise.stored = last.index;
+        self.promise.stored_next = last.index;
         let new_member = NewMember { id, cluster_id, entries };
         stringify_error(datadir::create(
             &self.disk,
@@ -449,7 +455,8 @@ fn judge(
 ) -> Result<(), String> {
     let restarts_at_snapshot = promise.installs.is_some_and(|at| {
         let kept = promise.synced.hard;
-        let (term, commit) = (kept.term.max(at.term), at.index);
+        let term = kept.term.max(at.term);
+        let commit = at.index;
         let hard = HardState { term, commit, ..kept };
         *found == LogContent { mark: at, hard, entries: Vec::new() }
     });
@@ -462,7 +469,8 @@ fn judge(
         ));
     }
     if applied.index < promise.stored || applied.index > promise.stored_next {
-        let (from, to) = (promise.stored, promise.stored_next);
+        let from = promise.stored;
+        let to = promise.stored_next;
         return Err(format!("the store is at {applied}, which is not between {from} and {to}"));
     }
     compare(reference, applied.index, machine)?;
@@ -485,7 +493,8 @@ fn place(index: Index) -> usize {
 }
 
 fn compare(reference: &Reference, at: Index, machine: &Machine) -> Result<(), String> {
-    let (seen, wanted) = (image(machine), reference.image(at));
+    let seen = image(machine);
+    let wanted = reference.image(at);
     if seen == wanted {
         return Ok(());
     }

@@ -61,7 +61,8 @@ fn logged(stage: &mut Stage<'_>, upto: u64) {
 }
 
 fn reopen(stage: &mut Stage<'_>) {
-    let (reference, host) = (stage.reference, stage.disk.host().clone());
+    let reference = stage.reference;
+    let host = stage.disk.host().clone();
     let old = std::mem::replace(stage, Stage::new(&host, reference));
     old.close();
     stage.open(false);
@@ -167,7 +168,8 @@ fn trim(stage: &mut Stage<'_>) -> Act {
 fn repair_log(stage: &mut Stage<'_>) -> Act {
     stage.trim(20)?;
     stage.sync()?;
-    (stage.log, stage.promise.is_log_damaged) = (None, true);
+    stage.log = None;
+    stage.promise.is_log_damaged = true;
     stringify_error(stage.disk.host().flip(&stage.paths.log.join("0000000000000001.wal"), 500, 0))?;
     let applied = stage.machine().applied();
     let suffix =
@@ -220,7 +222,8 @@ fn flush(stage: &mut Stage<'_>) -> Act {
 fn compact(stage: &mut Stage<'_>) -> Act {
     stage.apply(33);
     stage.flush()?;
-    let (storage, store) = (stage.machine().storage(), stage.machine().reader().store());
+    let storage = stage.machine().storage();
+    let store = stage.machine().reader().store();
     assert!(store.compaction_pending(), "the history has compacted by then");
     loop {
         let stepped = stringify_error(storage.maintenance(|txn| store.compaction_step(txn, 5)))?;
@@ -299,8 +302,8 @@ fn install(stage: &mut Stage<'_>) -> Act {
 /// reach the copy through the catch-up in `finish_copy`.
 fn defragment(stage: &mut Stage<'_>) -> Act {
     let storage = stage.machine().storage();
-    let (old, new) =
-        (storage.dir(), stringify_error(generations::fresh(&stage.disk, &stage.paths.stores))?);
+    let old = storage.dir();
+    let new = stringify_error(generations::fresh(&stage.disk, &stage.paths.stores))?;
     stringify_error(storage.begin_copy(&new, StorageOptions::default()))?;
     let mut applied = stage.machine().applied().index.0;
     let end = u64::try_from(stage.reference.entries.len()).expect("few");

@@ -60,7 +60,8 @@ impl Launcher for SimLauncher {
 async fn serve(runtime: Runtime, child: Arc<Mutex<Child>>) -> io::Result<()> {
     let mut listener = runtime.listen(&Address::tcp("0.0.0.0", PEER_PORT)).await?;
     loop {
-        let (mut stream, child) = (listener.accept().await?, child.clone());
+        let mut stream = listener.accept().await?;
+        let child = child.clone();
         drop(runtime.spawn(Executor::Serve, "etcd request", async move {
             let mut request = Vec::new();
             let _ = stream.write_all(b"HTTP/1.0 404 Not Found\r\n\r\n").await;

@@ -33,7 +33,8 @@ struct Metadata {
 }
 
 pub(crate) fn write(cluster: &Cluster, member: &Stopped, data_dir: &Path) -> io::Result<()> {
-    let (wal, snap) = (data_dir.join("member/wal"), data_dir.join("member/snap"));
+    let wal = data_dir.join("member/wal");
+    let snap = data_dir.join("member/snap");
     for dir in [&wal, &snap] {
         std::fs::create_dir_all(dir)?;
         // `db` keeps its inode, because a new one would look like a defragmentation.
@@ -176,13 +177,16 @@ impl<'a> WalWriter<'a> {
         let (kind, data) = entry.request.encode(self.cluster.version);
         let kind = self.number(kind as u64).map(|_| kind.into());
         let data = (!data.is_empty()).then(|| data.into());
-        let (term, index) = (Some(entry.term), Some(index));
+        let term = Some(entry.term);
+        let index = Some(index);
         self.record(ENTRY, &raftpb::Entry { r#type: kind, term, index, data });
     }
 
     fn hard_state(&mut self) {
         let HardState { term, vote, commit } = self.hard;
-        let (term, vote, commit) = (Some(term), self.number(vote), self.number(commit));
+        let term = Some(term);
+        let vote = self.number(vote);
+        let commit = self.number(commit);
         self.record(HARD_STATE, &raftpb::HardState { term, vote, commit });
     }
 
@@ -211,12 +215,14 @@ fn revision_key(main: i64, sub: usize, is_tombstone: bool) -> Vec<u8> {
 
 /// Returns the contents of the `key` bucket.
 fn key_rows(state: &State, is_physically_compacted: bool) -> Rows {
-    let (timeline, compacted) = (state.store.timeline(), state.store.compacted());
+    let timeline = state.store.timeline();
+    let compacted = state.store.compacted();
     let mut rows = Rows::new();
     let mut seen = BTreeSet::new();
     for revision in (2..=timeline.revision()).rev() {
         for (sub, change) in timeline.at(revision).iter().enumerate().rev() {
-            let (kv, is_tombstone) = (&change.kv, change.kind == EventKind::Delete);
+            let kv = &change.kv;
+            let is_tombstone = change.kind == EventKind::Delete;
             // At or below the compact revision, only each key's newest row survives, and a
             // tombstone survives only if it is exactly at that revision.
             if is_physically_compacted && revision <= compacted {
@@ -241,7 +247,8 @@ fn key_rows(state: &State, is_physically_compacted: bool) -> Rows {
 
 fn database(cluster: &Cluster, member: &Stopped) -> Vec<u8> {
     let entries = upto(&cluster.group.committed, member.applied);
-    let (state, term) = (State::after(entries), entries.last().map_or(0, |entry| entry.term));
+    let state = State::after(entries);
+    let term = entries.last().map_or(0, |entry| entry.term);
     let hex = |id: &u64| format!("{id:x}").into_bytes();
     let lease = |(id, ttl): (i64, i64)| {
         let lease = leasepb::Lease { id, ttl, remaining_ttl: 0 };

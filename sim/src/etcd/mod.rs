@@ -115,7 +115,8 @@ impl Clients {
         let operation = match rng.below(20) {
             0..11 => Operation::Put(self.put(rng)),
             11..13 => {
-                let (key, range_end) = (self.key(rng).into(), "k04".into());
+                let key = self.key(rng).into();
+                let range_end = "k04".into();
                 Operation::DeleteRange(DeleteRange { key, range_end, prev_kv: false })
             }
             13..16 => self.txn(rng),

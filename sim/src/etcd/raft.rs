@@ -115,7 +115,8 @@ impl Group {
     /// Bootstraps a group in which every member starts with the committed entries `first`.
     pub(crate) fn new(ids: &[u64], first: &[Entry]) -> Self {
         let peers = ids.iter().map(|id| Peer::new(*id, first)).collect();
-        let (committed, matched) = (first.to_vec(), vec![0; ids.len()]);
+        let committed = first.to_vec();
+        let matched = vec![0; ids.len()];
         Self { peers, committed, leaders: BTreeMap::new(), leader: None, matched }
     }
 
@@ -172,7 +173,8 @@ impl Group {
     /// Replicates the leader's log up to index `end` to member `to`, and commits what that allows.
     pub(crate) fn replicate(&mut self, to: usize, end: u64) {
         let Some(leader) = self.leader.filter(|leader| *leader != to) else { return };
-        let (log, own) = (self.peers[leader].log.clone(), self.peers[leader].hard);
+        let log = self.peers[leader].log.clone();
+        let own = self.peers[leader].hard;
         let peer = &mut self.peers[to];
         if peer.hard.term > own.term {
             self.leader = None;

@@ -139,7 +139,8 @@ fn put_operation(request: &mut pb::InternalRaftRequest, operation: &Operation) {
         Operation::DeleteRange(delete) => request.delete_range = Some(wire::delete_range(delete)),
         Operation::Txn(txn) => request.txn = Some(wire::txn(txn)),
         Operation::Compact(compact) => {
-            let (revision, physical) = (compact.revision, compact.physical);
+            let revision = compact.revision;
+            let physical = compact.physical;
             request.compaction = Some(pb::CompactionRequest { revision, physical });
         }
         Operation::LeaseGrant(grant) => {

@@ -68,7 +68,9 @@ pub struct MutantResult {
 
 impl MutantResult {
     pub fn new(mutant: &'static Mutant, level: Level) -> Self {
-        let (kills, misses, disabled_checks) = (Vec::new(), Vec::new(), Vec::new());
+        let kills = Vec::new();
+        let misses = Vec::new();
+        let disabled_checks = Vec::new();
         Self { mutant, level, kills, misses, disabled_checks, kill_with_disabled_checks: None }
     }
 

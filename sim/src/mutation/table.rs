@@ -14,7 +14,8 @@ pub struct Row {
 }
 
 pub fn row(result: &MutantResult) -> Row {
-    let (mutant, level) = (result.mutant, result.level);
+    let mutant = result.mutant;
+    let level = result.level;
     let trials = result.kills.len() + result.misses.len();
     let killed = match result.kills.len() {
         0 => "no".to_owned(),
@@ -46,8 +47,10 @@ pub fn row(result: &MutantResult) -> Row {
     };
     let time = result.simulated_millis();
     let time = time.map_or("–".to_owned(), |ms| format!("{:.1} s", ms as f64 / 1_000.0));
-    let (id, description, level, by) =
-        (&mutant.id, &mutant.description, level.name(), by.join(", "));
+    let id = &mutant.id;
+    let description = &mutant.description;
+    let level = level.name();
+    let by = by.join(", ");
     let text = format!(
         "| {id} | {description} | {level} | {killed} | {by} | {named} | {seeds} | {time} |"
     );

@@ -94,8 +94,8 @@ impl Injection {
         let Some(i) = self.random_serving() else { return false };
         let machine = self.world().slots[i].machine.clone();
         if fault == Fault::StallDisk {
-            let (disk, until) =
-                (&mut lock(&machine).disk, self.world().time.elapsed() + self.length);
+            let disk = &mut lock(&machine).disk;
+            let until = self.world().time.elapsed() + self.length;
             let is_only_log = self.rng.chance(400_000);
             *(if is_only_log { &mut disk.log_stalled_until } else { &mut disk.stalled_until }) =
                 until;

@@ -435,7 +435,8 @@ impl Injection {
             }
             Fault::SlowLink => {
                 let hosts = self.hosts();
-                let (from, to) = (*self.rng.pick(&hosts), *self.rng.pick(&hosts));
+                let from = *self.rng.pick(&hosts);
+                let to = *self.rng.pick(&hosts);
                 let by = self.rng.duration(Duration::from_millis(10), Duration::from_secs(1));
                 self.world().network.slow(from, to, by);
                 self.nemesis.hold(self.length).await;

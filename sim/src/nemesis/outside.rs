@@ -92,7 +92,8 @@ impl Injection {
             return false;
         }
         let Some(i) = self.random_serving() else { return false };
-        let (name, own) = (self.world().slots[i].name.clone(), self.world().slots[i].host);
+        let name = self.world().slots[i].name.clone();
+        let own = self.world().slots[i].host;
         let others: Vec<_> = self.hosts().into_iter().filter(|host| *host != own).collect();
         for other in &others {
             self.world().network.cut(*other, own);
@@ -131,7 +132,8 @@ impl Injection {
             && applies_fast
             && self.runs_alone_for(UNDIALLED_LIMIT)
             && self.cluster_is_healthy().await;
-        let (name, own) = (self.world().slots[i].name.clone(), self.world().slots[i].host);
+        let name = self.world().slots[i].name.clone();
+        let own = self.world().slots[i].host;
         self.world().network.reject_dials(own, true);
         for other in self.hosts().into_iter().filter(|host| *host != own) {
             self.world().network.reset_between(own, other);
@@ -139,7 +141,8 @@ impl Injection {
         if must_serve {
             let mut admin = self.nemesis.admin();
             let excuses = || EXCUSING_SITES.map(crate::runtime::buggify::fired);
-            let (excuses_before, mut last) = (excuses(), String::new());
+            let excuses_before = excuses();
+            let mut last = String::new();
             let served = within(UNDIALLED_LIMIT, async {
                 // `member_list` is a linearizable read, so it proves contact with a quorum.
                 while let Err(error) = admin.member_list(&name).await {

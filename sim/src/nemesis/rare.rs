@@ -215,7 +215,8 @@ impl Injection {
             world.network.cut(*host, own);
             world.network.cut(own, *host);
         }
-        let (nemesis, length) = (self.nemesis.clone(), self.length.max(LAG_MIN));
+        let nemesis = self.nemesis.clone();
+        let length = self.length.max(LAG_MIN);
         self.world().background(async move {
             nemesis.hold(length).await;
             for host in hosts {

@@ -38,7 +38,8 @@ impl Nemesis {
     pub(super) async fn begin_repair(self: &Arc<Self>) -> JoinHandle<()> {
         let rng = Rng::new(self.world.plan.seed, "loss");
         let mut injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
-        let (nemesis, (undisturbed, ended)) = (self.clone(), oneshot::channel::<()>());
+        let nemesis = self.clone();
+        let (undisturbed, ended) = oneshot::channel::<()>();
         let task = crate::runtime::spawn(async move {
             let _change = nemesis.membership.lock().await;
             let Some(i) = injection.lose_data().await else { return };
@@ -52,7 +53,8 @@ impl Nemesis {
     /// Damages one member's log and waits for the repair. No other fault may run concurrently (see
     /// `Injection::damage`).
     pub(super) async fn repair_log(self: &Arc<Self>) {
-        let (mut rng, length) = (Rng::new(self.world.plan.seed, "loss"), Duration::from_secs(1));
+        let mut rng = Rng::new(self.world.plan.seed, "loss");
+        let length = Duration::from_secs(1);
         let fault = *rng.pick(&[
             Fault::CorruptAtRest,
             Fault::CorruptWrite,
@@ -80,7 +82,8 @@ impl Injection {
         }
         self.nemesis.wait_for_members().await;
         let i = self.random_serving()?;
-        let (slot, saved) = (&world.slots[i], world.slots[i].disk.save());
+        let slot = &world.slots[i];
+        let saved = world.slots[i].disk.save();
         sleep(self.rng.duration(Duration::from_millis(500), Duration::from_secs(2))).await;
         if !self.cluster_is_healthy().await || !self.can_heal(i) {
             return None;
@@ -131,7 +134,8 @@ impl Injection {
     /// Starts the damaged member in slot `i`. Checks that it comes back as a voter, and that the
     /// others keep committing writes meanwhile.
     pub(super) async fn await_repair(&mut self, i: usize) {
-        let (world, nemesis) = (self.world().clone(), self.nemesis.clone());
+        let world = self.world().clone();
+        let nemesis = self.nemesis.clone();
         let name = &world.slots[i].name;
         let mut others = lock(&nemesis.members).clone();
         others.retain(|other| other != name);

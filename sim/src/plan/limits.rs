@@ -86,7 +86,8 @@ impl Plan {
         let rng = &mut Rng::new(seed, "limits");
         let mut budget = *rng.pick(&[32, 32, 32, 48]) << 20;
         let request_max = *rng.pick(&[256, 512]) << 10;
-        let (mut trouble, fleet) = (Trouble::draw(rng, request_max), &mut Rng::new(seed, "fleet"));
+        let mut trouble = Trouble::draw(rng, request_max);
+        let fleet = &mut Rng::new(seed, "fleet");
         if fleet.below(5) == 0 {
             trouble = Trouble::Fleet(*fleet.pick(FleetLoad::ALL), *fleet.pick(&[1, 3, 50]));
         }
@@ -95,7 +96,8 @@ impl Plan {
         let mut plan = calm(if is_alone { 1 } else { 3 }, seed);
         plan.tuning.segment = 4 << 20;
         if let Trouble::CatchUp(_, link) = trouble {
-            (plan.tuning.snapshot_count, plan.tuning.catchup) = (10, rng.between(2, 10));
+            plan.tuning.snapshot_count = 10;
+            plan.tuning.catchup = rng.between(2, 10);
             // Data in flight counts against the budget, so filling a long link needs a larger one.
             budget = if link.is_long() { 256 << 20 } else { budget };
         }

@@ -320,7 +320,8 @@ fn skewed(rng: &mut Rng, low: u64, high: u64) -> u64 {
 
 /// Draws a `(min, max)` pair within `low..=high`.
 fn range(rng: &mut Rng, low: u64, high: u64) -> (u64, u64) {
-    let (a, b) = (skewed(rng, low, high), skewed(rng, low, high));
+    let a = skewed(rng, low, high);
+    let b = skewed(rng, low, high);
     (a.min(b), a.max(b))
 }
 
@@ -451,7 +452,8 @@ impl Plan {
         }
         if fault_level == FaultLevel::Calm {
             // Without delayed or lost packets, any further election is a bug.
-            (plan.network.tail.0, plan.network.loss) = (0, 0);
+            plan.network.tail.0 = 0;
+            plan.network.loss = 0;
         }
         plan.rare.restless &= members > 1;
         if plan.rare.restless {
@@ -471,7 +473,9 @@ impl Plan {
     /// Disables what doesn't work with authentication. That includes the regular clients: the
     /// users' writes aren't recorded, so the checker would reject the history.
     fn make_room_for_users(&mut self) {
-        (self.load.clients, self.load.readers, self.load.watchers) = (0, 0, 0);
+        self.load.clients = 0;
+        self.load.readers = 0;
+        self.load.watchers = 0;
         self.tuning.auto_compaction = None;
         // This fault asserts that the member serves promptly, which an expired operator token would
         // make fail.
@@ -702,7 +706,8 @@ impl fmt::Display for Plan {
         writeln!(f, "  network {:?}", self.network)?;
         writeln!(f, "  clocks (ms, ppm) {:?}; disks (µs) {:?}", self.clocks, self.disks)?;
         let alone = if self.overlap { "" } else { ", one at a time" };
-        let (pause, length) = (self.fault_pause, self.fault_length);
+        let pause = self.fault_pause;
+        let length = self.fault_length;
         write!(f, "  faults every {pause:?} ms for {length:?} ms{alone}: ")?;
         list(f, &self.faults)?;
         write!(f, "; {} of a million rare code paths", self.buggify)?;

@@ -66,7 +66,8 @@ impl Rare {
         rare.late_snapshot = one_in(3, "late snapshot");
         rare.users = one_in(16, "users and permissions");
         if rare.users {
-            (rare.crowd, rare.abusive_client) = (0, false);
+            rare.crowd = 0;
+            rare.abusive_client = false;
             rare.token_ttl = Rng::new(seed, "life of tokens").between(2, 4);
         }
         rare.undialled = fault_level == FaultLevel::Fair && one_in(4, "undialled at first");

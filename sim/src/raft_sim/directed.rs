@@ -207,7 +207,8 @@ impl World<'_> {
     pub(super) fn crash_after_installation(&mut self, id: NodeId) {
         let directed = !self.healed && self.plan.directed.old_tails;
         if directed && self.director.rng.chance(300_000) {
-            let (tick, epoch) = (self.plan.tick, self.members[&id].epoch);
+            let tick = self.plan.tick;
+            let epoch = self.members[&id].epoch;
             let delay = self.director.rng.within(1, tick * 2);
             let back = self.director.rng.within(1, tick * 2);
             self.after(delay, Event::TargetedCrash(id, epoch, back));

@@ -156,7 +156,8 @@ impl World<'_> {
         if !member.disk.begin() {
             return;
         }
-        let (epoch, slow) = (member.epoch, member.slow);
+        let epoch = member.epoch;
+        let slow = member.slow;
         let stalls = !self.healed && (slow || self.rng.chance(self.plan.disk_stall));
         let usual =
             if self.healed { self.plan.disk.min(self.plan.tick / 10) } else { self.plan.disk };

@@ -93,7 +93,8 @@ mod tests {
         let outer: Value = serde_json::from_str(line).expect(line);
         assert_eq!(outer["tag"], "trace", "{line}");
         let event = &outer["event"];
-        let (state, message) = (&event["state"], &event["msg"]);
+        let state = &event["state"];
+        let message = &event["msg"];
         assert!(is_id(&event["nid"]) && is_id(&state["vote"]), "{line}");
         assert!(state["term"].is_u64() && state["commit"].is_u64(), "{line}");
         assert!(event["log"].is_u64(), "{line}");
@@ -143,7 +144,8 @@ mod tests {
 
     #[test]
     fn recorded_runs_have_elections_commits_restarts_and_rejections() {
-        let (mut restarts, mut counts) = (0, [0; 5]);
+        let mut restarts = 0;
+        let mut counts = [0; 5];
         let names =
             ["BecomeLeader", "\"Commit\"", "ReceiveAppendEntriesRequest", "BecomeFollower", "true"];
         for seed in 0..20 {

@@ -408,7 +408,8 @@ impl<'a> World<'a> {
             recorder.started(&node, member.disk.hard.vote);
         }
         member.node = Some(node);
-        let (epoch, tick) = (member.epoch, member.tick);
+        let epoch = member.epoch;
+        let tick = member.tick;
         let first = self.rng.within(1, tick);
         self.after(first, Event::Tick(id, epoch));
         let checkpoint = self.rng.within(1, self.plan.checkpoint * 2);
@@ -436,7 +437,8 @@ impl<'a> World<'a> {
             // A snapshot has replaced the log, including entries acknowledged to an earlier leader.
             member.accepted = member.disk.base;
         }
-        let (accepted, voted) = (member.accepted, member.voted);
+        let accepted = member.accepted;
+        let voted = member.voted;
         let verdict = must::hard_state_only_grows(id, before, member.disk.hard)
             .and_then(|()| must::promises_survive(id, &member.disk, accepted, voted));
         self.enforce(verdict)?;

@@ -66,7 +66,8 @@ pub(super) async fn run(world: Arc<World>, found: Found, limits: Limits) -> Outc
         member: 0,
         term: 0,
     };
-    let (peaks, budget) = (|| heap_peaks(&world), run.limits.budget);
+    let peaks = || heap_peaks(&world);
+    let budget = run.limits.budget;
     let stops = async {
         while !found.any() && peaks().iter().all(|peak| *peak <= budget) {
             sleep(Duration::from_millis(20)).await;
@@ -131,16 +132,17 @@ impl Run {
                 (Duration::from_millis(100) + link.time_for(bytes) / 300, REQUEST_LIMIT)
             }
         };
-        let (endpoint, member) =
-            (self.world.endpoint("well-behaved"), self.names[self.member].clone());
+        let endpoint = self.world.endpoint("well-behaved");
+        let member = self.names[self.member].clone();
         let client = WellBehaved { endpoint, member, term: self.term, pause, limit };
         let troubled = async {
             sleep(Duration::from_millis(200)).await;
             match trouble {
                 Trouble::Neighbours(abuses) => self.abuse(&abuses, token).await,
                 Trouble::Fleet(load, machines) => {
-                    let (world, slot, budget) =
-                        (self.world.clone(), self.member, self.limits.budget);
+                    let world = self.world.clone();
+                    let slot = self.member;
+                    let budget = self.limits.budget;
                     Fleet { world, slot, budget, load, machines }.run().await?
                 }
                 Trouble::SlowLinks(link) => self.write_over(link).await?,
@@ -260,7 +262,8 @@ impl Run {
 
     /// Puts a value of nearly the maximum size through `member`, and returns its revision.
     async fn put_large(&mut self, member: usize, number: usize) -> Result<i64, Violation> {
-        let (name, size) = (&self.names[member], self.limits.request_max - 1_000);
+        let name = &self.names[member];
+        let size = self.limits.request_max - 1_000;
         let response = within(
             2 * REQUEST_LIMIT,
             self.operator.kv(name).put(put(format!("large/{number}"), size)),
@@ -278,7 +281,8 @@ impl Run {
     /// Kills a follower, writes `bytes`, and checks that the follower catches up over `link` in
     /// time.
     async fn catch_up(&mut self, bytes: usize, link: Link) -> Result<(), Violation> {
-        let (world, away) = (self.world.clone(), (self.leader + 2) % self.names.len());
+        let world = self.world.clone();
+        let away = (self.leader + 2) % self.names.len();
         world.kill(away).await;
         let mut revision = 0;
         for i in 0..bytes / self.limits.request_max {
@@ -290,10 +294,12 @@ impl Run {
         world.start(away).await;
 
         let limit = 2 * link.time_for(bytes) + 40 * link.round_trip + Duration::from_secs(10);
-        let (name, began) = (self.names[away].clone(), world.time.elapsed());
+        let name = self.names[away].clone();
+        let began = world.time.elapsed();
         // `sent` holds the last five samples of the link's byte counter. On a long link they span
         // 4/5 of a round trip, so their difference is a lower bound on the bytes in flight.
-        let (mut sent, mut in_flight) = (VecDeque::from([0; 5]), 0);
+        let mut sent = VecDeque::from([0; 5]);
+        let mut in_flight = 0;
         let pause = if link.is_long() { link.round_trip / 5 } else { Duration::from_secs(1) };
         while world.phase(away) != Phase::Serving || self.revision(&name).await < revision {
             if world.time.elapsed() - began > limit {

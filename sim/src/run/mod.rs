@@ -212,7 +212,8 @@ fn run_and_check(
     let logs = Logs::new(options.echo);
     let _guard = logs.install();
     let base = Base { max_wait: options.max_wait, ..Base::default() };
-    let (text, seed) = (plan.to_string(), plan.seed);
+    let text = plan.to_string();
+    let seed = plan.seed;
     let has_limits = plan.limits.is_some();
     let steps = plan.careless.as_ref().map(operator::Sequence::spec);
     let compacts = plan.tuning.auto_compaction.is_some();
@@ -226,7 +227,8 @@ fn run_and_check(
         crate::runtime::buggify::want("entry_is_offloaded");
     }
     work::begin(options.steps_max.unwrap_or(work::STEPS_MAX));
-    let (inner, inner_logs) = (base.clone(), logs.clone());
+    let inner = base.clone();
+    let inner_logs = logs.clone();
     let caught = catch_unwind(AssertUnwindSafe(|| {
         let runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
         let outcome = runtime.block_on(async move {
@@ -460,8 +462,8 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
         compacted: compacted.clone(),
         leases: leases.clone(),
     };
-    let (stop_clients, stop_watchers) =
-        (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
+    let stop_clients = Arc::<AtomicBool>::default();
+    let stop_watchers = Arc::<AtomicBool>::default();
     for i in 0..world.slots.len().min(plan.members as usize) {
         world.start(i).await;
     }

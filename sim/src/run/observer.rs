@@ -49,8 +49,8 @@ pub(super) async fn observe(
 /// Asks two random members for their HashKV while clients are writing. The hashes must match if
 /// they are for the same revision and the same compact revision.
 async fn compare_hashes(admin: &mut Admin, rng: &mut Rng, names: &[String]) -> Option<Violation> {
-    let (one, other) =
-        (names.get(rng.index(names.len().max(1)))?, names.get(rng.index(names.len()))?);
+    let one = names.get(rng.index(names.len().max(1)))?;
+    let other = names.get(rng.index(names.len()))?;
     let newest = admin.status(one).await.ok()?.header?.revision;
     let revision = (newest - i64::try_from(rng.below(5)).unwrap_or(0)).max(1);
     let hash = admin.hash_kv(one, revision).await.ok()?;

@@ -228,7 +228,8 @@ impl Search<'_> {
                 return false;
             }
         }
-        (self.shrunk.cuts, self.shrunk.after) = (cuts, failed);
+        self.shrunk.cuts = cuts;
+        self.shrunk.after = failed;
         true
     }
 

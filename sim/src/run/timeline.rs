@@ -140,7 +140,8 @@ impl Spans {
             let leader = quoted(leader);
             self.spans.push(format!("[{since:.6},{at:.6},{},{term},{leader}]", quoted(kind)));
         }
-        (self.since, self.kind) = (at, kind);
+        self.since = at;
+        self.kind = kind;
     }
 }
 
@@ -228,7 +229,8 @@ fn clients(history: &[Record], end: f64) -> Vec<String> {
                 continue;
             }
             What::Watch(watch) => {
-                let (short, text) = (watch_name(watch), shorten(&format!("{watch:?}")));
+                let short = watch_name(watch);
+                let text = shorten(&format!("{watch:?}"));
                 add(record.process, at, at, "watch", record.node, short, &text);
                 continue;
             }

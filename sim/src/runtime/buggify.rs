@@ -83,7 +83,8 @@ const WANTED_RATE: u32 = 500_000;
 /// Starts a run on this thread, in which `density` sites per million are active.
 pub fn begin(seed: u64, density: u32) {
     mainstay_runtime::buggify::install(decide);
-    let (sites, by_name) = (Vec::new(), BTreeMap::new());
+    let sites = Vec::new();
+    let by_name = BTreeMap::new();
     let by_address = FxHashMap::default();
     STATE.set(Some(State {
         seed,
@@ -155,7 +156,9 @@ impl State {
         if let Some(at) = self.by_address.get(&address) {
             return *at;
         }
-        let (seed, density, new) = (self.seed, self.density, self.sites.len());
+        let seed = self.seed;
+        let density = self.density;
+        let new = self.sites.len();
         let at = *self.by_name.entry(name).or_insert(new);
         if at == new {
             let mut rng = Rng::new(seed, name);

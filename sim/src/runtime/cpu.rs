@@ -166,7 +166,8 @@ mod tests {
             let cpu =
                 Cpu { heap: Heap::new(0), serving_threads: 1, unit: Duration::from_micros(1) };
             let machine = Arc::new(Mutex::new(Machine { cpu: Some(cpu), ..Machine::default() }));
-            let (busy, idle) = (Thread::new(&machine), Thread::new(&machine));
+            let busy = Thread::new(&machine);
+            let idle = Thread::new(&machine);
             let work = async {
                 mainstay_runtime::work::count(1_000_000);
                 (0..1_000_000).for_each(|i| drop(std::hint::black_box(Box::new(i))));

@@ -229,8 +229,11 @@ impl HostDisk {
         let mut state = lock(&self.state);
         state.locks.clear();
         state.crash_in = None;
-        (state.fail_writes, state.fail_sync, state.crash_in_sync) = (0, false, None);
-        (state.crash_in_log_sync, state.fail_log_sync) = (None, false);
+        state.fail_writes = 0;
+        state.fail_sync = false;
+        state.crash_in_sync = None;
+        state.crash_in_log_sync = None;
+        state.fail_log_sync = false;
         drop(state);
         SimDisk { host: self.clone(), epoch }
     }
@@ -256,7 +259,9 @@ impl HostDisk {
     pub fn crash(&self) {
         self.freeze();
         let mut state = lock(&self.state);
-        (state.crash_in, state.crash_in_sync, state.crash_in_log_sync) = (None, None, None);
+        state.crash_in = None;
+        state.crash_in_sync = None;
+        state.crash_in_log_sync = None;
         state.counters.crashes += 1;
         drop(state);
         if let Some(act) = &*lock(&self.on_crash) {

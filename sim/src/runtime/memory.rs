@@ -217,13 +217,15 @@ mod tests {
 
     #[test]
     fn a_block_belongs_to_the_heap_that_allocated_it_whoever_frees_it() {
-        let (one, other) = (Heap::new(0), Heap::new(1));
+        let one = Heap::new(0);
+        let other = Heap::new(1);
         let allocate = |heap: Heap, bytes| {
             let _entered = heap.enter();
             std::hint::black_box(Vec::<u8>::with_capacity(bytes))
         };
-        let (mut first, _second, _third) =
-            (allocate(one, 1_000), allocate(other, 70), allocate(Heap::NONE, 5));
+        let mut first = allocate(one, 1_000);
+        let _second = allocate(other, 70);
+        let _third = allocate(Heap::NONE, 5);
         let _entered = other.enter();
         first.reserve_exact(3_000);
         assert_eq!((one.usage().bytes, other.usage().bytes), (3_000, 70));

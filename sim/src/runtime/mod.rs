@@ -158,7 +158,8 @@ impl SimRuntime {
         let rng = Arc::new(Mutex::new(rng));
         let count = lock(&machine).cpu.map_or(0, |cpu| FIRST_SERVING_THREAD + cpu.serving_threads);
         let threads = (0..count).filter_map(|_| Thread::new(&machine)).collect();
-        let (time, serving) = (TimeHandle::current(), FIRST_SERVING_THREAD);
+        let time = TimeHandle::current();
+        let serving = FIRST_SERVING_THREAD;
         Self { port, disk, machine, rng, time, rate, tasks: None, threads, serving }
     }
 

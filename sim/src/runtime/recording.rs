@@ -144,7 +144,8 @@ pub(crate) fn injection(fault: &'static str) -> usize {
 pub(crate) fn injection_over(number: usize, fired: bool) {
     with(|recording, at| {
         if let Some(band) = recording.injections.get_mut(number) {
-            (band.to, band.fired) = (Some(at), fired);
+            band.to = Some(at);
+            band.fired = fired;
         }
     });
 }

@@ -24,7 +24,8 @@ impl Rng {
     pub fn next_u64(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = b.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
-        let (c2, d2) = (c ^ a, d ^ b);
+        let c2 = c ^ a;
+        let d2 = d ^ b;
         self.state = [a ^ d2, b ^ c2, c2 ^ (b << 17), d2.rotate_left(45)];
         result
     }

@@ -60,7 +60,8 @@ pub(super) fn run(options: &Options) -> Held {
 /// Creates the root user, enables authentication, and logs in.
 async fn require_password(client: &mut Endpoint) -> Result<(), Status> {
     let mut auth = client.auth("m1");
-    let (name, password) = (USER.into(), USER.into());
+    let name = USER.into();
+    let password = USER.into();
     auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await?;
     auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: USER.into(), role: "root".into() })
         .await?;

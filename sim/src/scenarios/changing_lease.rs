@@ -27,7 +27,8 @@ pub(super) fn run(options: &Options) -> Held {
         scene.start_all().await?;
         scene.unrecorded = true;
         let client = |name| scene.world.endpoint(name).with_root_token(RootToken::default());
-        let (mut root, mut alice) = (client("operator"), client("alice"));
+        let mut root = client("operator");
+        let mut alice = client("alice");
         let machine = &scene.world.slots[0].machine;
         // Starts the request, and returns once it has passed its initial checks and is waiting.
         #[allow(
@@ -73,7 +74,8 @@ async fn set_up(client: &mut Endpoint) -> Result<(), Status> {
         attach(client, format!("k{number}")).await?;
     }
     add_admin(client, "m1", "root").await?;
-    let (mut auth, alice) = (client.auth("m1"), || "alice".to_owned());
+    let mut auth = client.auth("m1");
+    let alice = || "alice".to_owned();
     let user = pb::AuthUserAddRequest { name: alice(), password: alice(), ..Default::default() };
     auth.user_add(user).await?;
     auth.role_add(pb::AuthRoleAddRequest { name: alice() }).await?;

@@ -47,8 +47,8 @@ pub(super) fn run(options: &Options) -> Held {
                 let Ok(got) = client.kv(&read).range(get).await else {
                     return must(false, "a read failed");
                 };
-                let (current, mut events) =
-                    (wire::header(got.get_ref().header.as_ref()).revision, 0);
+                let current = wire::header(got.get_ref().header.as_ref()).revision;
+                let mut events = 0;
                 loop {
                     let Some(Ok(Some(reply))) = within(LIMIT, replies.get_mut().message()).await
                     else {

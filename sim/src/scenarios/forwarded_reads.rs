@@ -21,7 +21,8 @@ pub(super) fn one_round_trip(options: &Options) -> Held {
     play(calm(3, 41), options, async |scene| {
         scene.unrecorded = true;
         scene.start_all().await?;
-        let (leader, world) = (scene.leader().await?, scene.world.clone());
+        let leader = scene.leader().await?;
+        let world = scene.world.clone();
         let followers = followers(scene, &leader);
         let mut client = world.endpoint("owner");
         for id in 1..=20 {
@@ -36,7 +37,8 @@ pub(super) fn one_round_trip(options: &Options) -> Held {
 
         let renew = async {
             let requests = (1..=20).map(|id| pb::LeaseKeepAliveRequest { id });
-            let (mut lease, mut ttls) = (client.lease(&followers[0]), Vec::new());
+            let mut lease = client.lease(&followers[0]);
+            let mut ttls = Vec::new();
             let responses = lease.lease_keep_alive(tonic::codegen::tokio_stream::iter(requests));
             let mut responses = responses.await.ok()?.into_inner();
             while let Some(response) = responses.message().await.ok()? {
@@ -56,8 +58,10 @@ pub(super) fn read_replica(options: &Options) -> Held {
         scene.unrecorded = true;
         scene.start_all().await?;
         scene.settle().await;
-        let (leader, world) = (scene.leader().await?, scene.world.clone());
-        let (followers, replica) = (followers(scene, &leader), "m4");
+        let leader = scene.leader().await?;
+        let world = scene.world.clone();
+        let followers = followers(scene, &leader);
+        let replica = "m4";
         let added = scene.admin.member_add(&leader, &world.peer_url(replica), true).await;
         must(added.is_ok(), format!("a learner was not added: {added:?}"))?;
         scene.names.push(replica.to_owned());

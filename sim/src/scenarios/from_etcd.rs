@@ -51,7 +51,8 @@ pub(super) fn run(options: &Options) -> Held {
 pub fn replace(seed: u64, options: &Options) -> Held {
     let plan = calm(u32::try_from(MEMBERS).expect("a few"), seed);
     play(plan, options, async move |scene| {
-        let (cluster, rng) = (Cluster::new(seed), Rng::new(seed, "switch"));
+        let cluster = Cluster::new(seed);
+        let rng = Rng::new(seed, "switch");
         let mut run = Run { cluster, rng, recorded: 0, is_rolled_back: [true; MEMBERS] };
         run.tick(scene, true)?;
         let old = run.cluster.capture(0, true, &mut run.rng);
@@ -136,7 +137,8 @@ impl Run {
     /// Raises the alarm, as the command does, but without its checks.
     async fn attempt(&mut self, scene: &Scene, is_careless: bool) -> Act {
         let attempt = Attempt::new(self.cluster.committed().into(), self.rng.below(256)).0;
-        let (world, begin) = (&scene.world, self.rng.below(20));
+        let world = &scene.world;
+        let begin = self.rng.below(20);
         let faults_ppm = if is_careless { *self.rng.pick(&[30_000, 100_000, 250_000]) } else { 0 };
         for tick in 0..begin + 10 + self.rng.below(100) {
             if tick == begin {
@@ -148,7 +150,8 @@ impl Run {
             if tick < begin || !self.rng.chance(faults_ppm) {
                 continue;
             }
-            let (i, other) = (self.rng.index(MEMBERS), self.rng.index(MEMBERS));
+            let i = self.rng.index(MEMBERS);
+            let other = self.rng.index(MEMBERS);
             match self.rng.below(12) {
                 0..3 => world.slots[i].disk.crash_in(self.rng.between(1, CALLS_MAX)),
                 3 if !self.is_rolled_back[i] => {
@@ -209,7 +212,8 @@ fn record_history(scene: &Scene, cluster: &Cluster, recorded: &mut usize) {
 /// Clears the alarms inherited from etcd. Some may be gone already, because a member clears its own
 /// NOSPACE alarm when it has space.
 async fn clear_alarms(scene: &mut Scene, cluster: &Cluster) -> Act {
-    let (name, all) = (scene.names[0].clone(), pb::AlarmMember::default());
+    let name = scene.names[0].clone();
+    let all = pb::AlarmMember::default();
     let listed = scene.admin.alarm(&name, AlarmAction::Get, all).await;
     let listed = listed.map_err(|text| Violation::new("scenario", text))?;
     let ids: Vec<u64> = listed.iter().map(|alarm| alarm.member_id).collect();

@@ -18,13 +18,14 @@ pub(super) fn run(options: &Options) -> Held {
         scene.start_all().await?;
         let fast = scene.leader().await?;
         let slow = scene.names.iter().find(|it| **it != fast).expect("there are three").clone();
-        let (mut client, mut calls) = (scene.world.endpoint("locker"), Vec::new());
+        let mut client = scene.world.endpoint("locker");
+        let mut calls = Vec::new();
         for (lease, member) in [(1, &fast), (2, &fast), (2, &slow)] {
             // The last call shares its lease.
             let _ =
                 client.lease(member).lease_grant(LeaseGrantRequest { id: lease, ttl: 60 }).await;
-            let (mut service, request) =
-                (client.lock(member), LockRequest { name: "l".into(), lease });
+            let mut service = client.lock(member);
+            let request = LockRequest { name: "l".into(), lease };
             calls.push(crate::runtime::spawn(async move { service.lock(request).await.is_ok() }));
             sleep(PAUSE).await;
         }

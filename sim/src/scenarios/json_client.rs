@@ -20,7 +20,8 @@ pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 51), options, async |scene| {
         scene.start_all().await?;
         scene.settle().await;
-        let (i, client) = (scene.at("m3"), scene.world.endpoint("json-client"));
+        let i = scene.at("m3");
+        let client = scene.world.endpoint("json-client");
         scene.world.wipe(i).await;
         scene.world.start(i).await;
         let mut rejected = 0;

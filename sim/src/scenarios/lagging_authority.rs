@@ -23,12 +23,14 @@ pub(super) fn run(options: &Options) -> Held {
         scene.unrecorded = true;
         let leader = scene.leader().await?;
         let others: Vec<String> = scene.names.iter().filter(|it| **it != leader).cloned().collect();
-        let (slow, third) = (&others[0], scene.id(&others[1]).await);
+        let slow = &others[0];
+        let third = scene.id(&others[1]).await;
         let world = scene.world.clone();
         let [from, to, other] =
             [&leader, slow, &others[1]].map(|name| world.slots[scene.at(name)].host);
         let client = |name| world.endpoint(name).with_root_token(RootToken::default());
-        let (mut root, mut former) = (client("operator"), client("former"));
+        let mut root = client("operator");
+        let mut former = client("former");
         let played = async {
             add_admin(&mut root, &leader, "root").await?;
             add_admin(&mut root, &leader, "former").await?;
@@ -69,12 +71,14 @@ async fn all_are_denied(client: &mut Endpoint, member: &str, id: u64) -> Result<
     let mut calls = Vec::new();
     macro_rules! call {
         ($service:ident.$method:ident($request:expr)) => {
-            let (mut service, request) = (client.$service(member), $request);
+            let mut service = client.$service(member);
+            let request = $request;
             let call = async move { service.$method(request).await.map(drop) };
             calls.push((stringify!($method), crate::runtime::spawn(call)));
         };
     }
-    let (action, version) = (DowngradeAction::Enable.into(), "3.6".to_owned());
+    let action = DowngradeAction::Enable.into();
+    let version = "3.6".to_owned();
     call!(cluster.member_remove(pb::MemberRemoveRequest { id }));
     call!(maintenance.downgrade(pb::DowngradeRequest { action, version }));
     call!(maintenance.alarm(pb::AlarmRequest { action: 1, member_id: id, alarm: 1 }));
@@ -100,7 +104,8 @@ pub(super) async fn add_admin(
     user: &str,
 ) -> Result<(), Status> {
     let mut auth = client.auth(member);
-    let (name, password) = (user.into(), user.into());
+    let name = user.into();
+    let password = user.into();
     auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await?;
     let grant = pb::AuthUserGrantRoleRequest { user: user.into(), role: "root".into() };
     auth.user_grant_role(grant).await.map(drop)

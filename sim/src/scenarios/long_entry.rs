@@ -29,7 +29,8 @@ pub(super) fn run(options: &Options) -> Held {
         for slot in &scene.world.slots {
             lock(&slot.machine).computing = computing;
         }
-        let (mut operator, at) = (scene.admin.clone(), leader.clone());
+        let mut operator = scene.admin.clone();
+        let at = leader.clone();
         operator.set_timeout(Duration::from_secs(30));
         let deletion = crate::runtime::spawn(async move { operator.delete_from(&at, "k").await });
         let range =

@@ -28,16 +28,19 @@ fn write(
     member: String,
     until: Duration,
 ) -> JoinHandle<Result<u64, String>> {
-    let (mut admin, time) = (scene.admin.clone(), scene.world.time.clone());
+    let mut admin = scene.admin.clone();
+    let time = scene.world.time.clone();
     // Longer than the member's own 7 s request timeout.
     admin.set_timeout(Duration::from_secs(10));
-    let (history, node) = (scene.history.clone(), number(&member));
+    let history = scene.history.clone();
+    let node = number(&member);
     let process = 10 + u64::try_from(writer).expect("there are few writers");
     crate::runtime::spawn(async move {
         let mut count = 0;
         while time.elapsed() < until {
             let began = time.elapsed();
-            let (key, value) = (format!("k{process}"), format!("{process}-{began:?}"));
+            let key = format!("k{process}");
+            let value = format!("{process}-{began:?}");
             let put =
                 Put { key: key.clone().into(), value: value.clone().into(), ..Put::default() };
             history.record(process, node, What::Invoke(Operation::Put(put)));

@@ -192,7 +192,9 @@ fn play_boxed(plan: Plan, options: &Options, act: Script) -> Held {
             let admin = Admin::new(world.endpoint("director"), Duration::from_secs(5));
             let names = (1..=plan.members).map(|i| format!("m{i}")).collect();
             let history = History::new(world.trace.clone());
-            let (puts, unrecorded, found) = (0, false, base.found.clone());
+            let puts = 0;
+            let unrecorded = false;
+            let found = base.found.clone();
             let world = world.clone();
             let mut scene = Scene { world, admin, history, names, puts, found, unrecorded };
             let result = act(&mut scene).await;

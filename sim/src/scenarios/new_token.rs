@@ -24,7 +24,8 @@ pub(super) fn run(options: &Options) -> Held {
         scene.unrecorded = true;
         let leader = scene.leader().await?;
         let follower = scene.names.iter().find(|name| **name != leader).expect("there are two");
-        let (world, mut client) = (&scene.world, scene.world.endpoint("operator"));
+        let world = &scene.world;
+        let mut client = scene.world.endpoint("operator");
         let machine = &world.slots[scene.at(follower)].machine;
         let mut has_waited = false;
         let played = async {

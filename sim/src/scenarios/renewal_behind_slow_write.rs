@@ -36,7 +36,9 @@ pub(super) fn run(options: &Options) -> Held {
             Response::Ok(reply) => Some(reply),
             _ => None,
         };
-        let (kept, revoked, expired) = (1, 2, 3);
+        let kept = 1;
+        let revoked = 2;
+        let expired = 3;
         for id in [kept, revoked, expired] {
             let grant = call(&leader, Operation::LeaseGrant(LeaseGrant { id, ttl: TTL })).await;
             must(grant.is_some(), "a lease grant fails in a healthy cluster")?;

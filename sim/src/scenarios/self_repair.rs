@@ -93,8 +93,10 @@ pub(super) fn no_quorum(options: &Options) -> Held {
 pub(super) fn forgotten_vote(options: &Options) -> Held {
     play(calm(5, 33), options, async |scene| {
         let [a, b, c] = scene.start_and_write().await?;
-        let (candidate, old) = (scene.id(&scene.name(b)).await, scene.id(&scene.name(c)).await);
-        let (from, to) = (scene.world.slots[c].host, scene.world.slots[b].host);
+        let candidate = scene.id(&scene.name(b)).await;
+        let old = scene.id(&scene.name(c)).await;
+        let from = scene.world.slots[c].host;
+        let to = scene.world.slots[b].host;
         scene.world.network.slow(from, to, Duration::from_secs(1));
         let moved = scene.admin.move_leader(&scene.name(a), candidate).await;
         must(moved.is_ok(), format!("leadership does not move: {moved:?}"))?;
@@ -111,7 +113,8 @@ pub(super) fn forgotten_vote(options: &Options) -> Held {
 pub(super) fn old_request(options: &Options) -> Held {
     play(calm(3, 34), options, async |scene| {
         let [a, b, c] = scene.start_and_write().await?;
-        let (name, until) = (scene.name(b), scene.world.time.elapsed() + Duration::from_secs(2));
+        let name = scene.name(b);
+        let until = scene.world.time.elapsed() + Duration::from_secs(2);
         let old = scene.id(&name).await;
         for i in [a, c] {
             lock(&scene.world.slots[i].machine).disk.log_stalled_until = until;
@@ -407,7 +410,8 @@ impl Scene {
 
     fn cut(&self, one: usize, others: &[usize]) {
         for other in others {
-            let (one, other) = (self.world.slots[one].host, self.world.slots[*other].host);
+            let one = self.world.slots[one].host;
+            let other = self.world.slots[*other].host;
             self.world.network.cut(one, other);
             self.world.network.cut(other, one);
         }
@@ -553,7 +557,8 @@ pub(super) fn foreign_caller(options: &Options) -> Held {
 pub(super) fn manual_replacement(options: &Options) -> Held {
     play(calm(3, 48), options, async |scene| {
         let [a, b, c] = scene.start_and_write().await?;
-        let (leader, url) = (scene.name(a), scene.world.peer_url(&scene.name(b)));
+        let leader = scene.name(a);
+        let url = scene.world.peer_url(&scene.name(b));
         let mut id = scene.id(&scene.name(b)).await;
         for seconds in 0..16 {
             scene.world.wipe(b).await;

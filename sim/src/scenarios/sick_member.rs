@@ -65,7 +65,8 @@ pub(super) fn hanging_machine(options: &Options) -> Held {
                 lock(&slot.machine).computing = (Duration::ZERO, Duration::ZERO);
             }
             sleep(HANG / 2).await;
-            let (found, expected) = (scene.leader().await?, healthy.unwrap_or(leader));
+            let found = scene.leader().await?;
+            let expected = healthy.unwrap_or(leader);
             must(found == expected, format!("{found} leads instead of {expected}"))?;
             sleep(HANG).await;
             let term = scene.admin.status(&found).await.map_or(0, |it| it.raft_term);
@@ -81,7 +82,8 @@ pub(super) fn hanging_machine(options: &Options) -> Held {
 pub(super) fn hanging_majority(options: &Options) -> Held {
     play(calm(3, 33), options, async |scene| {
         scene.start_all().await?;
-        let (leader, all) = (scene.leader().await?, scene.names.clone());
+        let leader = scene.leader().await?;
+        let all = scene.names.clone();
         sleep(HANG).await;
         check_probes(scene, &[]).await?;
         let followers: Vec<String> = all.iter().filter(|name| **name != leader).cloned().collect();

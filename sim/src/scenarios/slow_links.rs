@@ -60,7 +60,8 @@ pub(super) fn interrupted_snapshot(options: &Options) -> Held {
         let leader = scene.leader().await?;
         let away =
             scene.names.iter().find(|name| **name != leader).cloned().expect("three members");
-        let (world, to) = (scene.world.clone(), scene.at(&away));
+        let world = scene.world.clone();
+        let to = scene.at(&away);
         world.kill(to).await;
         for i in 0..100 {
             let put = scene.put_padded(&leader, &format!("k{i}"), BYTES / 100).await;

@@ -24,9 +24,11 @@ pub(super) fn run(options: &Options) -> Held {
             let put = scene.put_padded(&leader, &format!("k{i}"), 20_000).await;
             must(put.is_ok(), format!("a put fails although two of three members run: {put:?}"))?;
         }
-        let (from, to) = (scene.at(&leader), scene.at(&away));
+        let from = scene.at(&leader);
+        let to = scene.at(&away);
         let world = scene.world.clone();
-        let (from, host) = (world.slots[from].host, world.slots[to].host);
+        let from = world.slots[from].host;
+        let host = world.slots[to].host;
         world.network.slow(from, host, Duration::from_millis(40));
         scene.world.start(to).await;
         // Ten puts a second, until the follower serves.

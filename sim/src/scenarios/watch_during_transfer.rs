@@ -24,8 +24,9 @@ pub(super) fn run(options: &Options) -> Held {
             let leader = scene.leader().await?;
             let other =
                 scene.names.iter().find(|name| **name != leader).expect("there are three").clone();
-            let (world, slot, has_stopped) =
-                (scene.world.clone(), scene.at(&leader), Cell::new(false));
+            let world = scene.world.clone();
+            let slot = scene.at(&leader);
+            let has_stopped = Cell::new(false);
             let mut client = world.endpoint("apiserver");
             let stop = async {
                 sleep(Duration::from_millis(100)).await;

@@ -228,7 +228,8 @@ impl Draw {
     }
 
     fn put(&mut self) -> Put {
-        let (key, value) = (self.key(), self.value());
+        let key = self.key();
+        let value = self.value();
         let mut put = Put { key, value, prev_kv: self.rng.below(3) == 0, ..Put::default() };
         match self.rng.below(6) {
             0 => put.lease = self.lease().unwrap_or(0),
@@ -365,7 +366,8 @@ impl Draw {
                     continue;
                 }
                 3 => {
-                    let ((key, end), prev_kv) = (self.span(), self.rng.below(3) > 0);
+                    let (key, end) = self.span();
+                    let prev_kv = self.rng.below(3) > 0;
                     let delete = DeleteRange { key: key.clone(), range_end: end.clone(), prev_kv };
                     (Operation::DeleteRange(delete), key, end)
                 }

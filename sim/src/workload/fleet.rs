@@ -75,7 +75,8 @@ impl Fleet {
     pub async fn run(self) -> Result<(), Violation> {
         let machines =
             Vec::from_iter((0..self.machines).map(|n| self.world.endpoint(&format!("fleet{n}"))));
-        let (before, mut open) = (self.memory(&machines[0]).await, Open::default());
+        let before = self.memory(&machines[0]).await;
+        let mut open = Open::default();
         let rejection = loop {
             let client = machines[open.clients.len() % self.machines].clone();
             if let Err(status) = self.join(client, &mut open).await {
@@ -143,7 +144,8 @@ impl Fleet {
             open.watches.push((send, responses));
         }
         if streams == 0 {
-            let (mut leases, (send, requests)) = (client.lease(self.member()), Requests::new());
+            let mut leases = client.lease(self.member());
+            let (send, requests) = Requests::new();
             let id = leases
                 .lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 600 })
                 .await?

@@ -138,7 +138,8 @@ pub async fn client(
             let mut put = draw.operation();
             if let Operation::Put(put) = &mut put {
                 put.lease = grant.id;
-                (put.ignore_lease, put.ignore_value) = (false, false);
+                put.ignore_lease = false;
+                put.ignore_value = false;
             }
             perform(process, &mut endpoint, &to, &put, timeout, &shared, &mut draw).await;
         }

@@ -152,7 +152,8 @@ impl Neighbour {
     /// Sends `bytes` on each of `count` streams, and never reads the responses. `ends` sets
     /// END_STREAM.
     async fn open_many(&self, path: &str, bytes: Bytes, count: usize, ends: bool) -> Option<()> {
-        let (mut connection, mut open) = (self.connect(WINDOW_MIN).await?, Vec::new());
+        let mut connection = self.connect(WINDOW_MIN).await?;
+        let mut open = Vec::new();
         for _ in 0..count {
             open.push(connection.open(path, bytes.clone(), ends).await?);
         }
@@ -163,7 +164,8 @@ impl Neighbour {
     async fn send_json(&self) -> Option<()> {
         let body = format!(r#"{{"compare":[{}{{}}]}}"#, "{},".repeat(self.value_max() / 3));
         let head = "POST /v3/kv/txn HTTP/1.1\r\nHost: a\r\nContent-Length";
-        let (request, mut sockets) = (format!("{head}: {}\r\n\r\n{body}", body.len()), Vec::new());
+        let request = format!("{head}: {}\r\n\r\n{body}", body.len());
+        let mut sockets = Vec::new();
         for _ in 0..10 {
             let mut socket = self.dial(CLIENT_PORT).await?;
             socket.write_all(request.as_bytes()).await.ok()?;
@@ -246,8 +248,8 @@ impl Neighbour {
     /// Sends hundreds of large list requests. With a `deadline` the responses are read, otherwise
     /// they are left unread.
     async fn list(&mut self, window: u32, deadline: Option<&'static str>) -> Option<()> {
-        let (list, mut connection) =
-            (message(&self.write_list().await?), self.connect(window).await?);
+        let list = message(&self.write_list().await?);
+        let mut connection = self.connect(window).await?;
         connection.deadline = deadline;
         let mut unread = Vec::new();
         for _ in 0..self.rng.between(200, 600) {
@@ -291,8 +293,8 @@ impl Neighbour {
     }
 
     async fn lag_and_create(&mut self) -> Option<()> {
-        let (mut watching, mut writing) =
-            (self.connect(WINDOW_MIN).await?, self.connect(WINDOW_MAX).await?);
+        let mut watching = self.connect(WINDOW_MIN).await?;
+        let mut writing = self.connect(WINDOW_MAX).await?;
         let (response, mut requests) = watching.open(WATCH, create_watch("busy/"), false).await?;
         let mut responses =
             Responses { body: response.await.ok()?.into_body(), buffer: BytesMut::new() };

@@ -104,7 +104,8 @@ enum StreamEnd {
 impl Watcher {
     pub async fn run(mut self) {
         let mut watches: Vec<Watch> = Vec::new();
-        let (mut drain_attempts, mut waits) = (0, 0);
+        let mut drain_attempts = 0;
+        let mut waits = 0;
         loop {
             let stopped = self.shared.stopped();
             if self.crowd > 0 {
@@ -162,7 +163,8 @@ impl Watcher {
             return;
         }
         let member = self.rng.pick(&names).clone();
-        let (process, node) = (self.process + COMPACTOR_PROCESS_OFFSET, number(&member));
+        let process = self.process + COMPACTOR_PROCESS_OFFSET;
+        let node = number(&member);
         let compact = Compact { revision: CROWD_COMPACTS_AT, physical: false };
         let op = Operation::Compact(compact);
         self.shared.history.record(process, node, What::Invoke(op.clone()));

@@ -51,8 +51,8 @@ impl WellBehaved {
     }
 
     async fn write_and_read(mut self) -> Result<Infallible, Violation> {
-        let (mut kv, mut watch) =
-            (self.endpoint.kv(&self.member), self.endpoint.watch(&self.member));
+        let mut kv = self.endpoint.kv(&self.member);
+        let mut watch = self.endpoint.watch(&self.member);
         let (send, requests) = Requests::new();
         let create = pb::WatchCreateRequest { key: KEY.into(), ..Default::default() };
         // Can't fail, because we still hold the receiver.
@@ -102,8 +102,8 @@ impl WellBehaved {
     }
 
     async fn renew(mut self) -> Result<Infallible, Violation> {
-        let (mut leases, ttl) =
-            (self.endpoint.lease(&self.member), Duration::from_secs(TTL.into()));
+        let mut leases = self.endpoint.lease(&self.member);
+        let ttl = Duration::from_secs(TTL.into());
         let grant = leases.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: TTL.into() });
         let id = self.expect("a grant", self.limit, grant).await?.into_inner().id;
         let (send, requests) = Requests::new();

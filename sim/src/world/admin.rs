@@ -214,7 +214,8 @@ impl Admin {
         action: pb::alarm_request::AlarmAction,
         on: pb::AlarmMember,
     ) -> Outcome<Vec<pb::AlarmMember>> {
-        let (member_id, alarm) = (on.member_id, on.alarm);
+        let member_id = on.member_id;
+        let alarm = on.alarm;
         let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
         let mut client = self.endpoint.maintenance(member);
         into_outcome(within(self.timeout, client.alarm(request)).await).map(|reply| reply.alarms)

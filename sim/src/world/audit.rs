@@ -48,7 +48,9 @@ pub struct Acknowledged {
 
 impl AuditLogs {
     pub(super) fn output(&self, member: &str) -> Output {
-        let (logs, time, place) = (self.clone(), TimeHandle::current(), lock(&self.0).runs.len());
+        let logs = self.clone();
+        let time = TimeHandle::current();
+        let place = lock(&self.0).runs.len();
         let run = Run { member: member.to_owned(), began: time.elapsed(), ..Run::default() };
         lock(&self.0).runs.push(run);
         Box::new(move |lines| {

@@ -121,7 +121,8 @@ impl Endpoint {
                 .expect("the run's certificates are good")
         };
         let tls = tls.map(load).map(Arc::new);
-        let (channels, root_token) = (BTreeMap::new(), RootToken::default());
+        let channels = BTreeMap::new();
+        let root_token = RootToken::default();
         Self { runtime, tls, channels, stream_window: None, root_token }
     }
 
@@ -256,7 +257,8 @@ impl Endpoint {
             }
             Operation::Txn(txn) => Ok(wire::txn_reply(kv.txn(wire::txn(txn)).await?.get_ref())),
             Operation::Compact(compact) => {
-                let (revision, physical) = (compact.revision, compact.physical);
+                let revision = compact.revision;
+                let physical = compact.physical;
                 let reply = kv.compact(pb::CompactionRequest { revision, physical }).await?;
                 Ok(wire::compact_reply(reply.get_ref()))
             }
@@ -309,7 +311,8 @@ fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
             (body.to_vec(), rest)
         }
         None if head.lines().any(|line| line == "transfer-encoding: chunked") => {
-            let (mut whole, mut rest) = (Vec::new(), body);
+            let mut whole = Vec::new();
+            let mut rest = body;
             loop {
                 let (size, after) = split_at_text(rest, "\r\n").ok_or_else(truncated)?;
                 let size = std::str::from_utf8(size).ok();

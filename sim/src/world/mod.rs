@@ -195,7 +195,8 @@ impl World {
                 disk.set_size(size);
             }
             if let Some(most) = plan.descriptors {
-                let (network, root) = (network.clone(), disk.root().to_owned());
+                let network = network.clone();
+                let root = disk.root().to_owned();
                 disk.limit_descriptors(most, move || {
                     network.sockets(host) + open_stores(&root) * STORE_DESCRIPTORS
                 });
@@ -213,7 +214,8 @@ impl World {
                 crash_model: None,
                 paused: false,
             }));
-            let (silenced, crashed) = (network.clone(), state.clone());
+            let silenced = network.clone();
+            let crashed = state.clone();
             disk.on_crash(move || {
                 let mut state = lock(&crashed);
                 // After a power cut the machine goes silent, whereas after a kill its kernel still
@@ -308,7 +310,8 @@ impl World {
         self.network.add_host(host, "idler");
         let port = self.network.boot(host);
         let connections = (0..count).map(|_| {
-            let (port, member) = (port.clone(), member.to_owned());
+            let port = port.clone();
+            let member = member.to_owned();
             crate::runtime::spawn(async move {
                 let connect = port.connect(&member, CLIENT_PORT);
                 let connection = within(length, connect).await;
@@ -368,14 +371,16 @@ impl World {
     pub fn prepare_bootstrap(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
-        (state.initial_state, state.join) = ("new", false);
+        state.initial_state = "new";
+        state.join = false;
     }
 
     /// Makes the next process in slot `i` start with `--initial-cluster-state=existing`.
     pub fn prepare_to_join(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
-        (state.initial_state, state.join) = ("existing", false);
+        state.initial_state = "existing";
+        state.join = false;
     }
 
     /// Passes `--join` to future processes in slot `i`, until [`World::prepare_bootstrap`] or
@@ -571,7 +576,8 @@ fn machine_of(plan: &Plan, i: usize) -> Machine {
     }
     if let Some(limits) = &plan.limits {
         // Work is free during startup. The run sets the real `unit` once the members are up.
-        let (serving_threads, unit) = (limits.serving_threads, Duration::ZERO);
+        let serving_threads = limits.serving_threads;
+        let unit = Duration::ZERO;
         machine.cpu = Some(Cpu { heap: Heap::new(i), serving_threads, unit });
         machine.computing = (Duration::from_micros(20), Duration::from_micros(200));
         machine.disk.operation = Duration::from_secs(1) / limits.disk_rate;

@@ -81,7 +81,8 @@ impl World {
         let node: NodeHandle = self.handle.get_node(slot.node).expect("it was made at the start");
         let state = slot.state.clone();
         let workload_rng = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
-        let (in_process, etcd) = (self.in_process, slot.etcd.get().cloned());
+        let in_process = self.in_process;
+        let etcd = slot.etcd.get().cloned();
         etcd.iter().for_each(|child| lock(child).running = None);
         let audit = config.audit.clone().map(|it| (it, self.audit.output(&slot.name)));
         drop(node.spawn(async move {
@@ -143,7 +144,8 @@ impl World {
 
     /// Builds the command line that an operator would write, so that the real flag parser runs too.
     fn command_line(&self, slot: &Slot, initial_cluster: &str, state: &str) -> Vec<String> {
-        let (name, tuning) = (&slot.name, &self.plan.tuning);
+        let name = &slot.name;
+        let tuning = &self.plan.tuning;
         let client = format!("{}://{name}:{CLIENT_PORT}", scheme(&self.plan));
         let peer = self.peer_url(name);
         let data_dir = slot.disk.data_dir().display().to_string();

@@ -142,7 +142,8 @@ fn only_the_loss_of_most_logs_needs_a_command() {
     ] {
         let mut plan = Plan::careless(2, steps.parse().unwrap());
         // The log must still have its first segment.
-        (plan.tuning.segment, plan.buggify) = (256 << 10, 0);
+        plan.tuning.segment = 256 << 10;
+        plan.buggify = 0;
         let result = run::run_plan(plan, &Options::default());
         let report = result.unwrap_or_else(|failure| panic!("{failure}"));
         assert_eq!(report.ending, Some(Ending { exit, lacks_writes: false }), "{steps}");
@@ -170,7 +171,8 @@ fn a_seed_ends_with_the_same_events_each_time() {
     let options = Options::default();
     for (seed, mtls) in [(3, false), (40, false), (22, true)] {
         let report = || run::run(seed, &options).unwrap_or_else(|failure| panic!("{failure}"));
-        let (one, other) = (report(), report());
+        let one = report();
+        let other = report();
         assert_eq!((one.hash, one.mtls), (other.hash, mtls), "seed {seed}");
     }
 }
@@ -187,7 +189,8 @@ fn a_run_without_an_end_is_a_violation_with_its_replay_command() {
 fn a_recorded_run_is_the_same_run_and_its_page_shows_it() {
     let recorder = Recorder::default();
     let dir = sim::temporary_dir();
-    let (page, history) = (dir.path().join("t.html"), dir.path().join("h"));
+    let page = dir.path().join("t.html");
+    let history = dir.path().join("h");
     let plan = Cuts { fault_duration: Some(std::time::Duration::from_secs(2)), ..Cuts::default() }
         .apply(4);
     let plain = run::run_plan(plan.clone(), &Options::default()).expect("the seed holds");

@@ -79,7 +79,8 @@ impl Position {
             [] => return refuse("no archiver saw the cluster at that time"),
             _ => return refuse("an archiver's clock went back, and has shown that time twice"),
         };
-        let (span, next) = (spans[at], spans.get(at + 1));
+        let span = spans[at];
+        let next = spans.get(at + 1);
         // If the neighbouring spans are in order but the time is not between them, this span's
         // clock was wrong.
         if let Some((before, after)) = spans[..at].last().zip(next)
@@ -104,7 +105,8 @@ mod tests {
         for (first_ms, last_ms) in periods {
             end.set_clock(first_ms);
             end.spans.last_mut().expect("a span").last_ms = last_ms;
-            (end.sequence, end.complete_ms) = (end.sequence + 10, last_ms);
+            end.sequence = end.sequence + 10;
+            end.complete_ms = last_ms;
         }
         end
     }

@@ -93,7 +93,8 @@ impl Archive {
         scratch: &Scratch,
     ) -> Result<Report, Error> {
         let (inventory, restore) = self.examine(depth, scratch).await?;
-        let (end, mut problems) = (&inventory.end, Vec::new());
+        let end = &inventory.end;
+        let mut problems = Vec::new();
         let mut restorable_ms = inventory.windows.last().map_or(0, |window| window.times_ms.1);
         let remedy = "If no archiver is making a base now, start `archive run` with --new-base";
         match restore {
@@ -176,7 +177,8 @@ impl Archive {
     /// Compares the archive with the live cluster's id, revision, Raft index and auth version, and
     /// adds the results to `report`.
     pub async fn compare(&self, report: &mut Report, client: &Client) {
-        let (Inventory { end, newest, .. }, problems) = (&report.inventory, &mut report.problems);
+        let Inventory { end, newest, .. } = &report.inventory;
+        let problems = &mut report.problems;
         let ask = async {
             // Check the cluster id with Status first, which needs neither a quorum nor permission
             // to read keys.

@@ -46,11 +46,13 @@ impl Key {
     fn parse(line: &str) -> Option<Self> {
         let secret = line.to_ascii_uppercase();
         let identities = IdentityFile::from_buffer(secret.as_bytes()).ok()?.into_identities();
-        let (derived, mut mac, mut id) =
-            (Hkdf::<Sha256>::new(None, secret.as_bytes()), [0; 32], [0; 8]);
+        let derived = Hkdf::<Sha256>::new(None, secret.as_bytes());
+        let mut mac = [0; 32];
+        let mut id = [0; 8];
         derived.expand(b"mainstay-archive tag", &mut mac).ok()?;
         derived.expand(b"mainstay-archive id", &mut id).ok()?;
-        let (mac, id) = (Hmac::new_from_slice(&mac).ok()?, u64::from_be_bytes(id));
+        let mac = Hmac::new_from_slice(&mac).ok()?;
+        let id = u64::from_be_bytes(id);
         Some(Self { secret: secret.into(), identities: identities.ok()?, mac, id })
     }
 
@@ -216,7 +218,8 @@ mod tests {
 
     #[test]
     fn the_public_key_is_not_enough_to_forge_a_record() {
-        let (own, forger) = (keys(&[&Keys::generate()]), keys(&[&Keys::generate()]));
+        let own = keys(&[&Keys::generate()]);
+        let forger = keys(&[&Keys::generate()]);
         let tagged = forger.decrypt("", forger.seal("name", "forged".into())).expect("it opens");
         let forgeries = [
             "plain".into(),

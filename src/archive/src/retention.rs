@@ -75,7 +75,8 @@ impl Archive {
         // The timestamp of the last segment stands in for the bucket's current time.
         let before_last = segment_name(self.head().await?.position.sequence.saturating_sub(1));
         let bucket_ms = self.list(LOG, &before_last).await?.first().map_or(0, |it| it.stored_ms);
-        let (listed, mut last) = (self.list(BASES, "").await?, None);
+        let listed = self.list(BASES, "").await?;
+        let mut last = None;
         for base in &self.bases {
             let stored = listed.iter().find(|object| object.name == base.name());
             let ages = [
@@ -105,9 +106,8 @@ impl Archive {
         keep: Duration,
         is_dry_run: bool,
     ) -> Result<Expired, Error> {
-        let (Some(first), Some(newest)) = (self.bases.first(), self.bases.last()) else {
-            return Ok(Expired::default());
-        };
+        let Some(first) = self.bases.first() else { return Ok(Expired::default()) };
+        let newest = self.bases.last().unwrap_or(first);
         let oldest = self.last_expired(millis(now), keep).await?;
         let is_old = |label| oldest.is_some_and(|oldest| label < oldest.label());
         let names = async |folder| {
@@ -116,8 +116,10 @@ impl Archive {
                 listed.filter_map(|it| Some((waiver_label(&it.name)?.0, it.name))).collect(),
             )
         };
-        let (mut parts, mut bases) = (names(PARTS).await?, names(BASES).await?);
-        let (mut waivers, mut sequences) = (names(WAIVERS).await?, Vec::new());
+        let mut parts = names(PARTS).await?;
+        let mut bases = names(BASES).await?;
+        let mut waivers = names(WAIVERS).await?;
+        let mut sequences = Vec::new();
         let labels: BTreeSet<_> = bases.iter().map(|(label, _)| *label).collect();
         bases.retain(|(label, _)| is_old(*label));
         let mut has_waiver = false;

@@ -29,7 +29,8 @@ impl Spool {
     /// Reads `length` bytes, or fewer at the end of the file.
     pub(crate) fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let left = usize::try_from(self.len()?.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let (mut bytes, mut done) = (vec![0; length.min(left)], 0);
+        let mut bytes = vec![0; length.min(left)];
+        let mut done = 0;
         while done < bytes.len() {
             match self.read_at(&mut bytes[done..], offset + done as u64)? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),

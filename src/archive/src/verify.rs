@@ -69,7 +69,9 @@ impl Archive {
         worker: &Worker,
     ) -> Result<Verified, Error> {
         let end = self.head().await?.position;
-        let (mut live, mut leases, mut is_behind) = (None, Vec::new(), false);
+        let mut live = None;
+        let mut leases = Vec::new();
+        let mut is_behind = false;
         // Query the cluster before the download, during which it might compact `end.revision`.
         if let Some(client) = client {
             let found = cluster::present(client).await?;
@@ -82,7 +84,8 @@ impl Archive {
         }
         let state = self.rebuild(&end, RestorePoint::Latest, scratch).await?;
         (self.progress)("restoring the latest state");
-        let (scratch, has_hash) = (scratch.clone(), live.is_some());
+        let scratch = scratch.clone();
+        let has_hash = live.is_some();
         let Restored { mut verified, ttls, accounts, auth_version } =
             offload(worker, move || restore(&state, live.as_ref(), &scratch)).await?;
         let Some(client) = client else {
@@ -155,9 +158,11 @@ impl Archive {
         let mut wrong = granted_ttls(client, sample).await?;
         wrong.retain(|id, ttl| ttls[id] != *ttl);
         let mut suspects: BTreeSet<i64> = wrong.into_keys().chain(missing).collect();
-        let (runtime, mut reached) = (client.runtime(), end.clone());
+        let runtime = client.runtime();
+        let mut reached = end.clone();
         let patience = end.upkeep.as_ref().map_or(0, |it| 2 * it.interval_ms).max(15_000);
-        let (mut grown, mut noted_ms) = (runtime.now(), end.complete_ms);
+        let mut grown = runtime.now();
+        let mut noted_ms = end.complete_ms;
         while !suspects.is_empty() && reached.complete_ms < noted_ms + LEASE_DELAY_MS {
             (self.progress)("waiting for the newest leases to reach the archive");
             match self.segment(reached.sequence + 1).await {
@@ -167,7 +172,8 @@ impl Archive {
                             noted_ms = segment.end.complete_ms;
                         }
                     }
-                    (reached, grown) = (segment.end, runtime.now());
+                    reached = segment.end;
+                    grown = runtime.now();
                 }
                 Err(Error::Object { .. })
                     if runtime.now() - grown < Duration::from_millis(patience) =>
@@ -219,7 +225,8 @@ pub(crate) async fn accounts_hash(client: &Client) -> Bytes {
 }
 
 async fn accounts_of(client: &Client) -> Result<Accounts, Error> {
-    let (mut accounts, limit) = (Accounts::default(), Some(CALL_LIMIT));
+    let mut accounts = Accounts::default();
+    let limit = Some(CALL_LIMIT);
     for name in client.user_list(pb::AuthUserListRequest {}, limit).await?.users {
         let user = client.user_get(pb::AuthUserGetRequest { name: name.clone() }, limit).await?;
         accounts.users.insert(name, user.roles);

@@ -54,7 +54,8 @@ impl Account {
     /// # Errors
     /// If the memory is used up.
     pub fn admit(&self, bytes: usize, kind: RequestKind) -> Result<Claim, Shortage> {
-        let (mut ledger, bytes) = (self.0.budget.ledger(), bytes + PREPAID);
+        let mut ledger = self.0.budget.ledger();
+        let bytes = bytes + PREPAID;
         if kind.is_long_lived {
             ledger.admit_held(self.0.id, bytes, kind.is_vital)?;
             let claim = self.open_claim(&mut ledger, bytes, 0);
@@ -104,8 +105,12 @@ impl Account {
     fn open_claim(&self, ledger: &mut Ledger, held: usize, base: usize) -> Claim {
         let signals = Arc::new(Signals::default());
         let id = ledger.open_claim(self.0.id, signals.clone());
-        ledger.update(id, |row| (row.held, row.base) = (held, base));
-        let (first, transferred) = (self.clone(), OnceLock::new());
+        ledger.update(id, |row| {
+            row.held = held;
+            row.base = base;
+        });
+        let first = self.clone();
+        let transferred = OnceLock::new();
         Claim(Some(Arc::new(OpenClaim { first, transferred, id, signals })))
     }
 }
@@ -167,7 +172,8 @@ impl OpenClaim {
     /// Queues a reservation of `bytes`, and waits until the ledger grants or rejects it. Meanwhile,
     /// regularly makes the ledger check whether the queue is stuck.
     async fn wait(&self, bytes: usize) -> Result<(), Shortage> {
-        let (runtime, (reply, result)) = (&self.budget().0.runtime, oneshot::channel());
+        let runtime = &self.budget().0.runtime;
+        let (reply, result) = oneshot::channel();
         let place = self.budget().ledger().enqueue(Waiter { claim: self.id, bytes, reply })?;
         let mut waiting = Waiting { claim: self, bytes, place, result };
         loop {

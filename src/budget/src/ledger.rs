@@ -304,7 +304,8 @@ impl Ledger {
         let row = &mut self.claims[claim];
         edit(row);
         let charged = row.signals.charged.load(Ordering::Relaxed);
-        let (held, transient) = (row.held, row.base + charged.saturating_sub(PREPAID));
+        let held = row.held;
+        let transient = row.base + charged.saturating_sub(PREPAID);
         let running = if row.waiters == 0 { transient } else { 0 };
         self.count(claim, Sums { held, transient, running });
     }

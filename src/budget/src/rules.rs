@@ -68,7 +68,8 @@ impl Ledger {
     }
 
     pub(crate) fn resize(&mut self, sizes: Sizes) {
-        (self.sizes, self.clients) = (sizes, sizes.clients);
+        self.sizes = sizes;
+        self.clients = sizes.clients;
         for pool in Pool::SHARED {
             let all = self.identities.iter();
             let large = all.filter(|(_, it)| it.pool == pool && it.sums.held > sizes.margin);
@@ -111,7 +112,8 @@ impl Ledger {
     /// accounts of `account`'s identity. Returns the identity's share and the account's share,
     /// counting both as active.
     fn shares(&self, account: AccountId, bytes: usize) -> (usize, usize) {
-        let (own, identity) = (self.accounts[account].sums, self.owner(account));
+        let own = self.accounts[account].sums;
+        let identity = self.owner(account);
         let identities = self[identity.pool].active + usize::from(identity.sums.transient == 0);
         let of_identity = bytes / 2 / identities;
         (of_identity, of_identity / (identity.active + usize::from(own.transient == 0)))
@@ -125,7 +127,8 @@ impl Ledger {
 
     pub(crate) fn note_rejection(&mut self, account: AccountId, reason: &'static str) {
         let owner = self.owner(account);
-        let (pool, name) = (owner.pool, owner.name.clone());
+        let pool = owner.pool;
+        let name = owner.name.clone();
         self[pool].rejections += 1;
         self.unlogged = Some((name, reason));
     }
@@ -171,8 +174,10 @@ impl Ledger {
         bytes: usize,
         is_vital: bool,
     ) -> bool {
-        let (pool, own) = (self.owner(account).pool, self.owner(account).sums.held + bytes);
-        let (most, margin) = (self.size(pool).1, self.sizes.margin);
+        let pool = self.owner(account).pool;
+        let own = self.owner(account).sums.held + bytes;
+        let most = self.size(pool).1;
+        let margin = self.sizes.margin;
         if self[pool].sums.held + bytes <= most + if is_vital { margin } else { 0 } {
             return true;
         }
@@ -214,7 +219,8 @@ impl Ledger {
     /// Tells whether the other running requests use so little memory that `claim` would gain
     /// nothing by waiting for them to finish.
     fn runs_alone(&self, claim: ClaimId) -> bool {
-        let (claim, pool) = (&self.claims[claim], self.owner(self.claims[claim].account).pool);
+        let pool = self.owner(self.claims[claim].account).pool;
+        let claim = &self.claims[claim];
         self[pool].sums.running - claim.sums.running <= self.room(pool) / 16
     }
 
@@ -252,7 +258,8 @@ impl Ledger {
     fn grant(&mut self, claim: ClaimId, bytes: usize) {
         self.edit(claim, |row| {
             row.signals.charged.fetch_add(bytes, Ordering::Relaxed);
-            (row.has_begun, row.seen) = (true, None);
+            row.has_begun = true;
+            row.seen = None;
         });
         self.trim(Pool::Unauthenticated);
     }
@@ -267,7 +274,8 @@ impl Ledger {
         let ClaimRow { account, serial, has_begun, ref signals, .. } = self.claims[claim];
         let goes_first = has_begun && signals.charged.load(Ordering::Relaxed) > PREPAID;
         self.check_size(claim, bytes).inspect_err(|_| self.note_rejection(account, TOO_LARGE))?;
-        let (pool, identity) = (self.owner(account).pool, self.accounts[account].identity);
+        let pool = self.owner(account).pool;
+        let identity = self.accounts[account].identity;
         let finish = self[pool].clock.max(self.accounts[account].finish) + bytes as u64;
         if !goes_first {
             self.accounts[account].finish = finish;
@@ -297,7 +305,8 @@ impl Ledger {
                     Ok(()) => self.grant(claim, bytes),
                     Err(_) => self.note_rejection(self.claims[claim].account, TOO_LARGE),
                 }
-                (self[pool].clock, self[pool].has_moved) = (self[pool].clock.max(ticket.0), true);
+                self[pool].clock = self[pool].clock.max(ticket.0);
+                self[pool].has_moved = true;
                 waiter.reply.send(result).expect("a waiter leaves its queue before it ends");
             }
         }
@@ -328,8 +337,10 @@ impl Ledger {
     /// Sheds claims if a pool overflows. It sheds more than is necessary, so that the scan for
     /// victims runs rarely.
     fn trim(&mut self, pool: Pool) {
-        let (sums, leaving) = (self[pool].sums, self[pool].leaving);
-        let (room, held_max) = (self.room(pool), self.size(pool).1);
+        let sums = self[pool].sums;
+        let leaving = self[pool].leaving;
+        let room = self.room(pool);
+        let held_max = self.size(pool).1;
         if sums.transient - leaving.transient > room {
             let is_eligible = |it: &Self, claim: &ClaimRow| !it.is_within_share(claim.account, 0);
             self.shed(pool, |it| it.transient, room / 8 * 7, TOO_MANY_REQUESTS, is_eligible);
@@ -366,13 +377,13 @@ impl Ledger {
             if self.runs_alone(claim) {
                 // Running requests hold almost no memory, so the waiters are blocking each other.
                 // Shed other waiters to let the first one proceed.
-                let (serial, target) =
-                    (self.claims[claim].serial, self.room(pool).saturating_sub(bytes));
+                let serial = self.claims[claim].serial;
+                let target = self.room(pool).saturating_sub(bytes);
                 let is_eligible = |_: &Self, it: &ClaimRow| it.waiters > 0 && it.serial != serial;
                 self.shed(pool, |it| it.transient, target, TOO_MANY_REQUESTS, is_eligible);
             } else {
-                let (own, half) =
-                    (self.owner(self.claims[claim].account).sums, self.room(pool) / 2);
+                let own = self.owner(self.claims[claim].account).sums;
+                let half = self.room(pool) / 2;
                 // Slow readers never count as stalled, but they must not starve another identity.
                 // So shed the claims of any identity that hoards the room.
                 let hoards = |sums: Sums| sums.transient > half.max(2 * (own.transient + bytes));
@@ -399,7 +410,10 @@ impl Ledger {
 
     /// Sheds one claim: signals its task to abort, and counts its bytes as about to be freed.
     fn mark_shed(&mut self, claim: ClaimId, reason: &'static str) {
-        self.refile(claim, |row| (row.is_leaving, row.seen) = (true, None));
+        self.refile(claim, |row| {
+            row.is_leaving = true;
+            row.seen = None;
+        });
         let ClaimRow { account, ref signals, .. } = self.claims[claim];
         if !signals.is_shed.swap(true, Ordering::Release) {
             signals.on_shed.wake();
@@ -422,7 +436,8 @@ impl Ledger {
     ) {
         let mut identities = BTreeMap::<_, (usize, BinaryHeap<_>)>::new();
         for (id, claim) in self.claims.iter() {
-            let (bytes, account) = (weight(claim.sums), &self.accounts[claim.account]);
+            let bytes = weight(claim.sums);
+            let account = &self.accounts[claim.account];
             if bytes == 0 || claim.is_leaving || self.owner(claim.account).pool != pool {
                 continue;
             }

@@ -83,7 +83,8 @@ fn one_client_too_many_harms_nobody() {
 fn a_hoarder_gives_way_only_when_the_margin_is_used_up() {
     run(|_, budget| async move {
         let mut hoard = fill(&budget, |_| "hoarder".into());
-        let (other, mut streams) = (budget.account(Pool::Clients, "other"), Vec::new());
+        let other = budget.account(Pool::Clients, "other");
+        let mut streams = Vec::new();
         while let Ok(stream) = other.admit(30 * KIB, STREAM) {
             streams.push(stream);
             assert!(streams.len() > 24 || !hoard.iter().any(is_shed));
@@ -167,7 +168,8 @@ fn more_connections_buy_nothing() {
 #[test]
 fn a_light_connection_survives_a_heavy_one_of_the_same_identity() {
     run(|_, budget| async move {
-        let (light, heavy) = (using(&budget, "a", 2 * MIB), budget.account(Pool::Clients, "a"));
+        let light = using(&budget, "a", 2 * MIB);
+        let heavy = budget.account(Pool::Clients, "a");
         let charge = |_| Some(heavy.claim().charge(MIB)).filter(|it| !is_shed(it.claim()));
         // The earlier victims never free their memory.
         let _flood: Vec<_> = (0..100).filter_map(charge).collect();
@@ -228,7 +230,8 @@ fn higher_limits_never_lower_a_ceiling() {
     run(|runtime, _| async move {
         let ceilings = |(bytes, request): (usize, usize)| {
             let budget = Budget::new(&runtime, bytes * MIB, request * MIB);
-            let (request, tables) = (budget.request_bytes_max(), budget.limit(Pool::Tables));
+            let request = budget.request_bytes_max();
+            let tables = budget.limit(Pool::Tables);
             [request, tables, fill(&budget, |_| "a".into()).len()]
         };
         let all = [(32, 1), (32, 50), (64, 50), (256, 50)].map(ceilings);
@@ -249,9 +252,11 @@ proptest! {
 fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
     let pool = |n| if n < 6 { Pool::Clients } else { Pool::Unauthenticated };
     let accounts = Vec::from_iter((0..8).map(|n| budget.account(pool(n), &(n % 3).to_string())));
-    let (mut claims, mut kept) = (Vec::new(), Vec::<Box<dyn std::any::Any>>::new());
+    let mut claims = Vec::new();
+    let mut kept = Vec::<Box<dyn std::any::Any>>::new();
     for (second, (action, n, size)) in (0..).zip(steps) {
-        let (account, bytes) = (&accounts[n % 8], 1 << size);
+        let account = &accounts[n % 8];
+        let bytes = 1 << size;
         let claim: Claim = claims.get(n / 8 % claims.len().max(1)).cloned().unwrap_or_default();
         let before = budget.usage(Pool::Clients);
         let used = before.used + budget.used(Pool::Tables);

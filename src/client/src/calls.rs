@@ -153,7 +153,8 @@ impl Client {
     /// Rejects a message that is too large, with grpc-go's error. NB: tonic would only notice this
     /// while it sends the message, and would break the stream without a reason.
     fn check_size(&self, message: &impl Message) -> Result<(), Error> {
-        let (size, limit) = (message.encoded_len(), self.shared.send_bytes_max);
+        let size = message.encoded_len();
+        let limit = self.shared.send_bytes_max;
         if size <= limit {
             return Ok(());
         }

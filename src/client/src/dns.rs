@@ -13,7 +13,8 @@ pub async fn servers(
     suffix: &str,
 ) -> Result<Vec<(bool, Service)>, String> {
     let suffix = if suffix.is_empty() { String::new() } else { format!("-{suffix}") };
-    let (mut servers, mut failures) = (Vec::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut failures = Vec::new();
     for (has_tls, service) in [(true, "etcd-client-ssl"), (false, "etcd-client")] {
         match dns.services(&format!("_{service}{suffix}._tcp.{domain}")).await {
             Ok(found) => servers.extend(found.into_iter().map(|server| (has_tls, server))),

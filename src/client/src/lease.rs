@@ -92,7 +92,8 @@ impl KeepAlive {
 
     /// Tries the endpoints in turn. Repeating a renewal does no harm.
     async fn renew_anywhere(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
-        let (client, mut logins) = (self.client.clone(), 0);
+        let client = self.client.clone();
+        let mut logins = 0;
         loop {
             match self.renew(&mut logins).await {
                 Err(Error::Status(status))

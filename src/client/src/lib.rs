@@ -212,7 +212,8 @@ impl Client {
         let tell = Arc::new(tell);
         let failure = Arc::new(Mutex::new(None));
         let channels = endpoints.into_iter().map(|endpoint| {
-            let (tell, failure) = (tell.clone(), failure.clone());
+            let tell = tell.clone();
+            let failure = failure.clone();
             let tls = tls.clone().filter(|_| speaks_tls(&endpoint));
             let interval_min = if tls.is_some() { Duration::ZERO } else { PLAIN_PING_INTERVAL_MIN };
             let channel_options = ChannelOptions {
@@ -334,7 +335,8 @@ impl Client {
     {
         let runtime = &self.shared.runtime;
         let deadline = limit.map(|limit| runtime.now() + limit);
-        let (mut attempts, mut logins) = (0, 0);
+        let mut attempts = 0;
+        let mut logins = 0;
         loop {
             let (channel, token) = self.until(deadline, self.authenticated()).await??;
             let response = call(channel.clone(), token);

@@ -73,7 +73,8 @@ impl Members {
     }
 
     async fn survey_once(&self, given: &[String]) -> Survey {
-        let (mut survey, mut asked) = (Survey::default(), BTreeSet::new());
+        let mut survey = Survey::default();
+        let mut asked = BTreeSet::new();
         let mut next = BTreeSet::from_iter(given.iter().cloned());
         while !next.is_empty() {
             asked.extend(next.iter().cloned());
@@ -141,7 +142,8 @@ impl Members {
     pub async fn pending(&self, plan: &Plan<'_>, chosen: &Report) -> Vec<(String, String)> {
         // Pose as a call of the chosen member, because the others may not know its URL.
         let ask = |it: &&Report| {
-            let (url, name) = (it.url.clone(), it.name.clone());
+            let url = it.url.clone();
+            let name = it.name.clone();
             async move { (name, self.report(&url, vec![chosen.url.clone()]).await) }
         };
         let responses = join_all(plan.followers.iter().map(ask)).await.into_iter();
@@ -174,7 +176,8 @@ impl Members {
     /// Gives `order` to a member. It may restart before it responds, or be in a restart loop, so
     /// try again with its next process, as long as that has the same directory.
     async fn send(&self, to: &Report, order: Order) -> Result<(), RecoverError> {
-        let (until, mut process) = (self.runtime.now() + STOP_TIME, to.process);
+        let until = self.runtime.now() + STOP_TIME;
+        let mut process = to.process;
         loop {
             let request = OrderRequest { process, order: Some(order.into()) };
             let sent = self.call(async { self.client(&to.url)?.order(request).await }).await;

@@ -54,7 +54,8 @@ async fn wait<T>(
     received: impl Fn() -> u64,
     future: impl Future<Output = T>,
 ) -> Result<T, Elapsed> {
-    let (mut future, mut overtaken) = (std::pin::pin!(future), 0);
+    let mut future = std::pin::pin!(future);
+    let mut overtaken = 0;
     loop {
         let start = received();
         let step = poll_fn(|cx| {
@@ -93,7 +94,8 @@ mod tests {
     /// One task polls everything in a fixed order, so the load of the machine changes nothing.
     fn arrives(own: u64, others: u64) -> bool {
         let test = async |runtime: Runtime| {
-            let (received, step) = (Cell::new(0), Duration::from_millis(1));
+            let received = Cell::new(0);
+            let step = Duration::from_millis(1);
             let traffic = async {
                 loop {
                     runtime.sleep(step).await;

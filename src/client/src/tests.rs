@@ -145,8 +145,10 @@ fn a_read_is_sent_again_and_a_write_is_not() {
 #[test]
 fn a_write_that_a_learner_rejects_goes_to_the_next_endpoint() {
     run(|rt| async move {
-        let (learner, voter) = (Moody { is_learner: true, ..Moody::default() }, Moody::default());
-        let (first, second) = (server(&rt, &learner).await, server(&rt, &voter).await);
+        let learner = Moody { is_learner: true, ..Moody::default() };
+        let voter = Moody::default();
+        let first = server(&rt, &learner).await;
+        let second = server(&rt, &voter).await;
         let address = first.address().to_string();
         let both = client(&rt, &[address.clone(), second.address().to_string()]);
         both.put(PutRequest::default(), LIMIT).await.expect("the voter responds");
@@ -189,7 +191,8 @@ fn an_endpoint_that_accepts_and_never_responds_is_skipped() {
 #[test]
 fn a_write_waits_while_a_proxy_closes_its_connections() {
     run(|rt| async move {
-        let (kv, dir) = (Moody::default(), directory());
+        let kv = Moody::default();
+        let dir = directory();
         let address = deserted(&dir);
         let at: Address = address.parse().expect("an address");
         let mut proxy = rt.listen(&at).await.expect("listen");
@@ -212,7 +215,9 @@ fn a_write_waits_while_a_proxy_closes_its_connections() {
 /// open in silence.
 async fn relay(rt: &Runtime, to: &Address, frozen: Arc<Notify>) -> String {
     let mut listener = rt.listen(&Address::tcp("127.0.0.1", 0)).await.expect("listen");
-    let (at, rt, to) = (listener.local_addr().to_string(), rt.clone(), to.clone());
+    let at = listener.local_addr().to_string();
+    let rt = rt.clone();
+    let to = to.clone();
     let relayed = rt.clone();
     drop(rt.spawn(Executor::Serve, "relay", async move {
         let mut from = listener.accept().await.expect("accept");
@@ -283,7 +288,8 @@ fn a_server_that_comes_late_is_found() {
 #[test]
 fn a_connection_to_a_learner_does_not_hide_a_voter_that_has_returned() {
     run(|rt| async move {
-        let (dir, learner) = (directory(), Moody { is_learner: true, ..Moody::default() });
+        let dir = directory();
+        let learner = Moody { is_learner: true, ..Moody::default() };
         let serving = server(&rt, &learner).await;
         let client = client(&rt, &[serving.address().to_string(), deserted(&dir)]);
         client.put(PutRequest::default(), LIMIT).await.expect_err("only the learner is there");
@@ -297,8 +303,8 @@ fn a_connection_to_a_learner_does_not_hide_a_voter_that_has_returned() {
 fn pings_are_not_so_frequent_that_the_server_disconnects() {
     run(|rt| async move {
         let serving = server(&rt, &Moody::default()).await;
-        let (endpoints, keepalive_time) =
-            (vec![serving.address().to_string()], Duration::from_millis(20));
+        let endpoints = vec![serving.address().to_string()];
+        let keepalive_time = Duration::from_millis(20);
         let options = Options { endpoints, keepalive_time, ..Options::default() };
         let client = Client::new(&rt, &options).expect("a client");
         client.put(PutRequest::default(), LIMIT).await.expect("a response");

@@ -91,9 +91,8 @@ fn old_op(old: &OldRequest) -> Result<Option<Op>, DecodeError> {
         // SYNC only expires v2 keys, and QGET only reads them, so both can be dropped.
         ("SYNC" | "QGET", _) => Ok(None),
         ("PUT", Some(member)) => {
-            let member = u64::from_str_radix(member, 16).map(NodeId);
-            let attributes = serde_json::from_str::<OldAttributes>(&old.value);
-            let (Ok(member), Ok(OldAttributes { name, client_urls })) = (member, attributes) else {
+            let Ok(member) = u64::from_str_radix(member, 16).map(NodeId) else { return unknown };
+            let Ok(OldAttributes { name, client_urls }) = serde_json::from_str(&old.value) else {
                 return unknown;
             };
             let client_urls = client_urls.unwrap_or_default();

@@ -107,7 +107,8 @@ impl Later {
     /// # Errors
     /// [`Rejection::Damaged`].
     pub fn read(&self) -> Result<OpOutcome, Rejection> {
-        let (mut range, revision) = (self.begin(), self.revision());
+        let mut range = self.begin();
+        let revision = self.revision();
         let mut read = RangeOutcome::from_chunks(revision, || range.next_chunk())?;
         Ok(match self.of {
             LaterOf::Range => OpOutcome::Range(read),

@@ -63,7 +63,8 @@ impl Txn {
             }
             text
         };
-        let (success, failure) = (ops(&self.success), ops(&self.failure));
+        let success = ops(&self.success);
+        let failure = ops(&self.failure);
         format!("compare:<{}> success:<{success}> failure:<{failure}>", self.compares.len())
     }
 }
@@ -180,7 +181,8 @@ mod tests {
 
     #[test]
     fn a_summary_has_sizes_and_no_keys_or_values() {
-        let (key, value) = (Bytes::from("password"), Bytes::from("secret"));
+        let key = Bytes::from("password");
+        let value = Bytes::from("secret");
         let put = Put { key: key.clone(), value, lease: LeaseId(7), ..Put::default() };
         let text = "put:<key_size:8 value_size:6 lease:7 >";
         assert_eq!(Op::Put(put.clone()).summary(), text);

@@ -157,10 +157,12 @@ fn same_after_lookup(
         found.sort();
         Ok(found)
     };
-    let (a, b) = (look_up(a)?, look_up(b)?);
+    let a = look_up(a)?;
+    let b = look_up(b)?;
     match a.iter().zip(&b).find(|(a, b)| !a.names_same_place(b)) {
         Some((a, b)) => {
-            let (a, b) = (quote(a.as_str()), quote(b.as_str()));
+            let a = quote(a.as_str());
+            let b = quote(b.as_str());
             Err(format!("resolved urls: {a} != {b}"))
         }
         None => Ok(()),

@@ -28,7 +28,8 @@ pub struct Stop {
 /// unknown flag is assumed to take a value.
 pub fn command_first(root: &Command, args: &[OsString]) -> Vec<OsString> {
     let Some((program, rest)) = args.split_first() else { return Vec::new() };
-    let (mut names, mut rest) = (vec![program.clone()], rest.to_vec());
+    let mut names = vec![program.clone()];
+    let mut rest = rest.to_vec();
     let mut at = root;
     while at.has_subcommands()
         && let Some(place) = first_word(root, at, &rest)

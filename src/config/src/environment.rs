@@ -49,7 +49,8 @@ pub(super) fn apply(
         log.push(LogLine::warn(text, fields).early());
     }
     let on_command_line: BTreeSet<String> = raw.given.iter().map(|flag| variable(flag)).collect();
-    let (mut used, mut bad) = (BTreeSet::new(), None);
+    let mut used = BTreeSet::new();
+    let mut bad = None;
     let mut names: Vec<&str> =
         flags::FLAGS.iter().map(|flag| flag.name).chain(legacy::names()).collect();
     names.sort_unstable();

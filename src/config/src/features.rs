@@ -116,7 +116,8 @@ impl FeatureGates {
             let Some((name, value)) = pair.split_once('=') else {
                 return Err(format!("missing bool value for {}", pair.trim()));
             };
-            let (name, value) = (name.trim(), value.trim());
+            let name = name.trim();
+            let value = value.trim();
             let on = parse_bool(value).ok_or_else(|| {
                 let reason = format!("parsing {}: invalid syntax", quote(value));
                 format!("invalid value of {name}={value}, err: strconv.ParseBool: {reason}")

@@ -234,7 +234,8 @@ pub fn described() -> impl Iterator<Item = Described> {
 
 /// Returns the output of `--help`: every flag with its default, in groups.
 pub(super) fn help() -> String {
-    let (mut text, mut headline) = (String::new(), "");
+    let mut text = String::new();
+    let mut headline = "";
     for Described { name, group, default, help, .. } in described() {
         if group != headline {
             headline = group;

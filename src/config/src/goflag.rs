@@ -120,7 +120,8 @@ pub(crate) fn parse_uint(text: &str) -> Result<u64, NotANumber> {
         _ if text.starts_with('0') => (8, &text[1..]),
         _ => (10, text),
     };
-    let (mut value, mut any) = (0_u64, false);
+    let mut value = 0_u64;
+    let mut any = false;
     for c in digits.chars().filter(|c| *c != '_') {
         let digit = c.to_digit(radix).ok_or(NotANumber::Syntax)?;
         any = true;
@@ -217,7 +218,8 @@ fn split_digits(text: &str) -> (&str, &str) {
 /// length in nanoseconds. Eighteen digits are enough, because the largest unit (an hour) has less
 /// than 10¹³ nanoseconds.
 fn part_of(digits: &str, unit: u64) -> u128 {
-    let (mut value, mut scale) = (0_u128, 1_u128);
+    let mut value = 0_u128;
+    let mut scale = 1_u128;
     for digit in digits.bytes().take(18) {
         value = value * 10 + u128::from(digit - b'0');
         scale *= 10;
@@ -242,7 +244,8 @@ pub fn format_duration(nanoseconds: Nanoseconds) -> String {
         1_000..1_000_000 => format!("{sign}{}µs", decimal(n, 1_000)),
         1_000_000..1_000_000_000 => format!("{sign}{}ms", decimal(n, 1_000_000)),
         _ => {
-            let (minutes, seconds) = (n / 60_000_000_000, n % 60_000_000_000);
+            let minutes = n / 60_000_000_000;
+            let seconds = n % 60_000_000_000;
             let seconds = decimal(seconds, 1_000_000_000);
             match (minutes / 60, minutes % 60) {
                 (0, 0) => format!("{sign}{seconds}s"),

@@ -111,7 +111,8 @@ impl Exit {
     /// Returns the complete standard output and standard error. `timestamp` is printed unchanged in
     /// each log line.
     pub fn render(&self, timestamp: &str) -> (String, String) {
-        let (mut stdout, mut stderr) = (self.stdout.clone(), self.stderr.clone());
+        let mut stdout = self.stdout.clone();
+        let mut stderr = self.stderr.clone();
         let log = if self.log_to_stdout { &mut stdout } else { &mut stderr };
         for line in &self.log {
             log.push_str(&line.render(self.log_format, timestamp));

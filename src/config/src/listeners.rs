@@ -147,7 +147,8 @@ fn check_client_listeners(
     if tls.auto_tls && tls.has_files() {
         log.push(LogLine::warn("ignoring client auto TLS since certs given", Vec::new()));
     }
-    let (grpc, http) = (&raw.listen_client_urls.urls, &raw.listen_client_http_urls.urls);
+    let grpc = &raw.listen_client_urls.urls;
+    let http = &raw.listen_client_http_urls.urls;
     for url in grpc.iter().chain(http) {
         let field = || vec![("client-url", url.as_str().into())];
         if url.is_tls() {
@@ -200,7 +201,8 @@ fn check_tls_files(
         None => String::new(),
     };
     if !tls.makes_certificate() && tls.cert_file.is_some() != tls.key_file.is_some() {
-        let (key, cert) = (text(&tls.key_file), text(&tls.cert_file));
+        let key = text(&tls.key_file);
+        let cert = text(&tls.cert_file);
         return Err(ValidationError::Start(format!(
             "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
         )));

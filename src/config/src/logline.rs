@@ -224,7 +224,8 @@ impl serde_json::ser::Formatter for Spaced {
 /// shows the crate's folder instead.
 pub fn caller(file: &str, line: u32) -> String {
     let mut names = file.rsplit('/').filter(|name| *name != "src");
-    let (file, folder) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());
+    let file = names.next().unwrap_or_default();
+    let folder = names.next().unwrap_or_default();
     format!("{folder}/{file}:{line}")
 }
 

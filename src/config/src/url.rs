@@ -169,7 +169,8 @@ impl Url {
         let user = &rest[..rest.find(['/', '?', '#']).unwrap_or(rest.len())];
         let host = authority + user.rfind('@').map_or(0, |at| at + 1);
         let end = host + escaped_zone(&self.address).len();
-        let (before, after) = (&self.text[..host], &self.text[end..]);
+        let before = &self.text[..host];
+        let after = &self.text[end..];
         let text = format!("{before}{}{after}", escaped_zone(address));
         Url { scheme: self.scheme, address: address.to_owned(), path: self.path.clone(), text }
     }
@@ -270,7 +271,8 @@ impl Parts {
         if let Some(fragment) = fragment {
             printed.push_str(&format!("#{fragment}"));
         }
-        let (host, path) = (host.replace("%25", "%"), unescaped(path));
+        let host = host.replace("%25", "%");
+        let path = unescaped(path);
         Ok(Parts { scheme, host, path, text: printed })
     }
 }

@@ -99,7 +99,8 @@ fn parse_rotation(raw: &Raw) -> Result<LogRotation, String> {
 fn audit(raw: &Raw) -> Result<Option<crate::AuditSettings>, String> {
     let [reads, ignored] = [&raw.audit_reads, &raw.audit_ignore]
         .map(|list| Vec::from_iter(list.iter().filter(|it| !it.is_empty()).cloned()));
-    let (output, is_strict) = (raw.audit_log.clone(), raw.audit_strict);
+    let output = raw.audit_log.clone();
+    let is_strict = raw.audit_strict;
     if output.is_empty() {
         let is_unused = reads.is_empty() && ignored.is_empty() && !is_strict;
         return is_unused.then_some(None).ok_or("the other --audit flags need --audit-log".into());
@@ -168,7 +169,8 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
         other => return Err(format!("unknown auto-compaction-mode {}", quote(other)).into()),
     }
     check_tracing(raw)?;
-    let (checkpoint, persist) = (Feature::LeaseCheckpoint, Feature::LeaseCheckpointPersist);
+    let checkpoint = Feature::LeaseCheckpoint;
+    let persist = Feature::LeaseCheckpointPersist;
     match (raw.feature_gates.enabled(checkpoint), raw.feature_gates.enabled(persist)) {
         (true, false) => {
             let text = "Detected that checkpointing is enabled without persistence. Consider \
@@ -302,7 +304,8 @@ fn check_bootstrap_flags(raw: &Raw) -> Result<(), String> {
 const ELECTION_TIMEOUT_MAX: u64 = 50_000;
 
 fn check_timing(raw: &Raw) -> Result<(), String> {
-    let (heartbeat, election) = (raw.heartbeat_interval, raw.election_timeout);
+    let heartbeat = raw.heartbeat_interval;
+    let election = raw.election_timeout;
     if heartbeat == 0 {
         return Err("--heartbeat-interval must be >0 (set to 0ms)".to_owned());
     }
@@ -352,9 +355,11 @@ pub(super) fn tls_version(text: &str) -> Result<Option<TlsVersion>, String> {
 }
 
 fn check_tls_versions(raw: &Raw) -> Result<(), String> {
-    let (oldest, newest) = (tls_version(&raw.tls_min_version)?, tls_version(&raw.tls_max_version)?);
+    let oldest = tls_version(&raw.tls_min_version)?;
+    let newest = tls_version(&raw.tls_max_version)?;
     if newest.is_some() && oldest > newest {
-        let (oldest, newest) = (&raw.tls_min_version, &raw.tls_max_version);
+        let oldest = &raw.tls_min_version;
+        let newest = &raw.tls_max_version;
         return Err(format!("min version ({oldest}) is greater than max version ({newest})"));
     }
     if oldest == Some(TlsVersion::Tls13) && !raw.cipher_suites.is_empty() {

@@ -66,7 +66,8 @@ pub(crate) struct Etcd {
 impl Etcd {
     /// `args` are the arguments of this process, without the program's name.
     pub(crate) fn new(config: &Config, config_text: Option<String>, args: &[String]) -> Self {
-        let (given, config_file) = (config.etcd_programs.clone(), config.file.clone());
+        let given = config.etcd_programs.clone();
+        let config_file = config.file.clone();
         Self {
             given,
             config_file,

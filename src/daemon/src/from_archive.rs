@@ -33,8 +33,11 @@ pub(crate) async fn prepare(
         file if file.is_empty() => ("mainstayctl", "archive restore --from", &config.from_archive),
         file => ("mainstayutl", "snapshot restore", file),
     };
-    let (at, data_dir, mut signal) = (&config.at, &config.data_dir, std::pin::pin!(signal));
-    let (note, source) = (data_dir.join(datadir::FORK_NOTE), format!("{url}\n{at}\n"));
+    let at = &config.at;
+    let data_dir = &config.data_dir;
+    let mut signal = std::pin::pin!(signal);
+    let note = data_dir.join(datadir::FORK_NOTE);
+    let source = format!("{url}\n{at}\n");
     let paths = DataDirPaths::new(data_dir, config.wal_dir.as_deref());
     if note.exists() && datadir::is_restorable(&Files, &paths).unwrap_or(false) {
         // A restore that was killed has left it.
@@ -120,7 +123,8 @@ pub(crate) async fn prepare(
     }
     let mut child = spawn(restore)
         .map_err(|error| format!("{tool} must be beside the server or on the PATH: {error}"))?;
-    let (pid, worker) = (child.id().cast_signed(), runtime.worker("restore"));
+    let pid = child.id().cast_signed();
+    let worker = runtime.worker("restore");
     let mut ended = std::pin::pin!(worker.ask(move || child.wait()));
     let (status, signal) = tokio::select! {
         biased;

@@ -130,7 +130,9 @@ fn main() -> ExitCode {
     let loaded = loaded.or_else(|| std::fs::read_to_string(file?).ok());
     // Configure the allocator now: this must happen before the logger starts its threads.
     let gives_back = memory::leave_to_worker();
-    let (format, level, rotation) = (config.log_format, config.log_level, &config.log_rotation);
+    let format = config.log_format;
+    let level = config.log_level;
+    let rotation = &config.log_rotation;
     let sink = match logging::Sink::new(format, level, &config.log_outputs, rotation.as_ref()) {
         Ok(sink) => Arc::new(sink),
         Err(error) => {
@@ -213,7 +215,8 @@ fn check_config(config::Parsed { config, log }: config::Parsed) -> ExitCode {
 
 /// Runs `mainstay gateway`. Its log always goes to standard error.
 fn gateway(args: &[String]) -> ExitCode {
-    let (format, level) = (LogFormat::Json, LogLevel::Info);
+    let format = LogFormat::Json;
+    let level = LogLevel::Info;
     let sink = logging::Sink::new(format, level, &[LogOutput::Stderr], None);
     let _log = match sink {
         Ok(sink) => logging::install(Arc::new(sink)),

@@ -42,7 +42,8 @@ unsafe impl GlobalAlloc for Allocator {
         if !is_mapped(layout) {
             return unsafe { MiMalloc.alloc_zeroed(layout) };
         }
-        let (null, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        let null = std::ptr::null_mut();
+        let access = ProtFlags::READ | ProtFlags::WRITE;
         unsafe { mmap_anonymous(null, layout.size(), access, MapFlags::PRIVATE) }
             .unwrap_or(null)
             .cast()

@@ -105,7 +105,8 @@ pub fn hash_rows<E>(
     let mut newest = compact.unwrap_or_default().max(Revision(1));
     // Compute two hashes, and choose at the end. `keeping` omits the rows at or below `compact`
     // whose keys were written again later, and `keeping_all` includes them.
-    let (mut keeping, mut keeping_all) = (crc32c::crc32c(KEY), crc32c::crc32c(KEY));
+    let mut keeping = crc32c::crc32c(KEY);
+    let mut keeping_all = crc32c::crc32c(KEY);
     let mut alive = 0;
     rows(&mut |row, kv, value| {
         newest = newest.max(row.main);

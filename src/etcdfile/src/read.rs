@@ -99,7 +99,8 @@ impl Image {
     pub fn open_live(file: Box<dyn DiskFile>, path: String) -> Result<Self, FileError> {
         // The file may grow between a look at its length and one at its meta pages.
         let meta = Meta { page_bytes: 0, root: 0, pages: 0, transaction: 0 };
-        let (body_bytes, has_hash) = (LIVE_BYTES_MAX, false);
+        let body_bytes = LIVE_BYTES_MAX;
+        let has_hash = false;
         let image = Self { file, path, body_bytes, has_hash, is_live: true, meta };
         Ok(Self { meta: image.find_meta()?, ..image })
     }
@@ -531,9 +532,11 @@ impl<'w, 'i> Rows<'w, 'i> {
 impl Node {
     /// Returns the key of the next element, but does not advance.
     fn peek(&mut self, image: &Image) -> Result<Bytes, FileError> {
-        let (next, begins) = (self.next, self.begins);
+        let next = self.next;
+        let begins = self.begins;
         let key = self.element(image)?.key;
-        (self.next, self.begins) = (next, begins);
+        self.next = next;
+        self.begins = begins;
         Ok(key)
     }
 }

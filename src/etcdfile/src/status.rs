@@ -41,8 +41,8 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
         ..FileStatus::default()
     };
     let mut walk = image.walk()?;
-    let (finished, compact) =
-        (facts.finished.unwrap_or_default(), facts.compact().unwrap_or_default());
+    let finished = facts.finished.unwrap_or_default();
+    let compact = facts.compact().unwrap_or_default();
     let mut keys = 0_i64;
     // For each key written between `finished` and `compact`: whether it exists at `compact`.
     let mut between = BTreeMap::new();

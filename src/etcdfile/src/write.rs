@@ -197,7 +197,8 @@ struct Child {
 impl Tree {
     fn add(&mut self, out: &mut Out, key: &[u8], value: &[u8], room: usize, flags: u32) {
         assert!(!key.is_empty() && key.len() <= KEY_BYTES_MAX, "a key of {} bytes", key.len());
-        let (bytes, more) = (self.leaf.bytes(), ELEMENT_BYTES + key_room(key) + room);
+        let bytes = self.leaf.bytes();
+        let more = ELEMENT_BYTES + key_room(key) + room;
         let whole = bytes.next_multiple_of(PAGE_BYTES);
         // End the leaf if the row would need another page, unless that wastes too much space.
         if bytes + more > whole && whole - bytes <= whole / UNUSED_SHARE {
@@ -302,7 +303,8 @@ impl Node {
     }
 
     fn add(&mut self, flags: u32, key: &[u8], value: &[u8], room: usize) {
-        let (key_bytes, value_bytes) = (key.len(), value.len());
+        let key_bytes = key.len();
+        let value_bytes = value.len();
         self.elements.push((Element::Row { flags, key_bytes, value_bytes }, self.content.len()));
         self.room += key_room(key) + room;
         self.content.extend_from_slice(key);
@@ -318,7 +320,8 @@ impl Node {
     /// Appends the encoded node to `image`, padded to [`Self::bytes`]. `id` is its first page, and
     /// `overflow` is the number of further pages.
     fn encode(&self, id: u64, kind: Kind, overflow: u64, image: &mut Vec<u8>) {
-        let (count, end) = (self.elements.len(), image.len() + self.bytes());
+        let count = self.elements.len();
+        let end = image.len() + self.bytes();
         image.extend_from_slice(&Header::new(id, kind, count, overflow).encode());
         for (place, (element, begins)) in self.elements.iter().enumerate() {
             // The position is relative to the element's own record.

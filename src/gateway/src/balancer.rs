@@ -167,7 +167,8 @@ mod tests {
     /// Returns how many of a thousand connections each member gets.
     fn shares(members: &[(u16, u16)], broken: &[usize]) -> Vec<usize> {
         let remote = |(priority, weight): &(u16, u16)| {
-            let (priority, weight) = (*priority, *weight);
+            let priority = *priority;
+            let weight = *weight;
             Remote::new(Service { priority, weight, host: "h".to_owned(), port: 1 })
         };
         let mut balancer = Balancer::new(members.iter().map(remote).collect());

@@ -148,9 +148,11 @@ pub fn replay(script: &str, interpreter: &mut impl Interpreter) -> String {
 
 fn difference(wanted: &str, got: &str) -> String {
     let mut text = String::new();
-    let (wanted, got): (Vec<&str>, Vec<&str>) = (wanted.lines().collect(), got.lines().collect());
+    let wanted: Vec<&str> = wanted.lines().collect();
+    let got: Vec<&str> = got.lines().collect();
     for place in 0..wanted.len().max(got.len()) {
-        let (old, new) = (wanted.get(place), got.get(place));
+        let old = wanted.get(place);
+        let new = got.get(place);
         if old != new {
             let _ = writeln!(text, "line {}:\n  wanted {old:?}\n  got    {new:?}", place + 1);
         }

@@ -210,7 +210,9 @@ fn as_member(own: &Report, settings: &Settings, peer: &Report) -> Class {
     let last = own.history.as_ref().map(|it| it.last);
     let reached = peer.watermarks.iter().find(|(store, _)| Some(*store) == own.store);
     if let Some(((_, reached), last)) = reached.zip(last).filter(|((_, it), last)| it > last) {
-        let (url, reached, last) = (&peer.url, reached.0, last.0);
+        let url = &peer.url;
+        let reached = reached.0;
+        let last = last.0;
         let text = format!(
             "this data directory is an old copy: its log ends at entry {last}, and the member at \
              {url} knows that it had reached {reached}"

@@ -103,7 +103,8 @@ pub fn decide_with<'a>(
         && own.holds == Holds::Everything
         && own.voters().filter(|it| is_here(it.id)).count() > own.voters().count() / 2
     {
-        (class, detail) = (Peer::Ahead, "enough members respond for a quorum".to_owned());
+        class = Peer::Ahead;
+        detail = "enough members respond for a quorum".to_owned();
     }
 
     // A new member must not complete the quorum of a history that is in doubt.
@@ -120,11 +121,14 @@ pub fn decide_with<'a>(
             settings.names(&it.url) && it.has_forked_from(host) && it.has_writes_beyond(host)
         }) {
             let text = format!("the member at {} has writes that {} lacks", other.url, host.url);
-            (class, detail, peer) = (Peer::Starting, text, Some(*other));
+            class = Peer::Starting;
+            detail = text;
+            peer = Some(*other);
         } else if !has_worked && !may_create {
             // The host may just have lost its disk. Its first quorum would create an empty cluster.
             let text = format!("the member at {} is empty, and has never had a quorum", host.url);
-            (class, detail) = (Peer::Starting, text);
+            class = Peer::Starting;
+            detail = text;
         }
     }
 
@@ -135,7 +139,9 @@ pub fn decide_with<'a>(
         && class < Peer::Foreign
         && now - *seen < SILENCE
     {
-        (class, detail, peer) = (Peer::Foreign, text.clone(), None);
+        class = Peer::Foreign;
+        detail = text.clone();
+        peer = None;
     }
     clock.heir_since = is_heir(own, peers).then(|| clock.heir_since.unwrap_or(now));
 
@@ -236,7 +242,9 @@ fn is_heir(own: &Report, peers: &[Report]) -> bool {
     let is_complete = |it: &Report| it.holds.is_whole() && !it.is_stranger_to(own);
     let others = Vec::from_iter(peers.iter().filter(|it| is_complete(it)));
     let complete = || others.iter().copied().chain([own]);
-    let (voters, mut able, mut lost) = (own.voters().count(), Vec::new(), 0);
+    let voters = own.voters().count();
+    let mut able = Vec::new();
+    let mut lost = 0;
     let watermarks = || complete().flat_map(|it| &it.watermarks);
     let mut are_witnessed = true;
     for seat in own.voters() {
@@ -313,7 +321,9 @@ mod tests {
         if holds.is_blank() {
             return blank;
         }
-        let (spans, last, committed) = (vec![span(1, 2)], Index(10), Index(5));
+        let spans = vec![span(1, 2)];
+        let last = Index(10);
+        let committed = Index(5);
         let history = Some(History { spans, last, committed, writes: 10, ..History::default() });
         let seats = vec![seat(1), seat(2)];
         Report { cluster: ClusterId(1), member, store, seats, history, ..blank }
@@ -333,11 +343,13 @@ mod tests {
             ("a later entry", Holds::Lost, |own, _| own.watermarks.push((StoreId(2), Index(11)))),
             ("fewer but later writes", Holds::Fragments, |_, peer| {
                 log(peer).push(span(6, 3));
-                (log(peer).committed, log(peer).writes) = (Index(6), 6);
+                log(peer).committed = Index(6);
+                log(peer).writes = 6;
             }),
         ];
         for (why, holds, change) in doubts {
-            let (mut own, mut peer) = (voter(1, Holds::Everything), voter(2, holds));
+            let mut own = voter(1, Holds::Everything);
+            let mut peer = voter(2, holds);
             own.watermarks.push((StoreId(2), Index(5)));
             assert!(is_heir(&own, std::slice::from_ref(&peer)), "without {why}");
             change(&mut own, &mut peer);
@@ -382,7 +394,8 @@ mod tests {
         restored.seats[0].store = None;
         let mut old = Report { origin: origin(8), url: "3".into(), ..voter(3, Holds::Everything) };
         old.seats = vec![Seat { store: Some(StoreId(9)), ..old.seats[1].clone() }];
-        let (own, peers) = (voter(1, Holds::Nothing), [restored, old]);
+        let own = voter(1, Holds::Nothing);
+        let peers = [restored, old];
         for (listed, expected) in [(1..3, "added"), (1..4, "early")] {
             let listed = listed.map(|it| vec![it.to_string()]).collect();
             let settings = Settings { listed, ..Settings::default() };
@@ -403,13 +416,15 @@ mod tests {
             (Intent::Join, 2, true, "added"),
         ] {
             let mut host = Report { url: "2".into(), ..voter(2, Holds::Everything) };
-            (host.seats[0].store, host.seats[1].has_served) = (None, has_served);
+            host.seats[0].store = None;
+            host.seats[1].has_served = has_served;
             log(&mut host).writes = 0;
             let founding = Founding { cluster: host.cluster, own: NodeId(1), members: Vec::new() };
             let listed = (1..=members).map(|it| vec![it.to_string()]).collect();
             let settings =
                 Settings { intent, listed, founding: Some(founding), ..Settings::default() };
-            let (own, peers) = (voter(1, Holds::Nothing), [host]);
+            let own = voter(1, Holds::Nothing);
+            let peers = [host];
             let found = decide(&own, &settings, &peers, &mut Clock::default()).case.label;
             assert_eq!(found, expected, "{intent:?}, {members} members, {has_served}");
         }
@@ -418,8 +433,10 @@ mod tests {
     #[test]
     fn a_member_with_unreadable_files_gives_an_empty_cluster_no_first_quorum_either() {
         let mut host = Report { url: "2".into(), ..voter(2, Holds::Everything) };
-        (host.seats[0].store, host.seats[0].has_served) = (None, false);
-        (host.seats[1].has_served, log(&mut host).writes) = (false, 0);
+        host.seats[0].store = None;
+        host.seats[0].has_served = false;
+        host.seats[1].has_served = false;
+        log(&mut host).writes = 0;
         let peer_urls = vec!["1".into()];
         let own = Report { holds: Holds::Fragments, peer_urls, ..Report::default() };
         let listed = vec![vec!["1".into()], vec!["2".into()]];
@@ -452,11 +469,13 @@ mod tests {
             let mut own = voter(1, Holds::OldCopy);
             let mut peer = Report { leader: Some(NodeId(2)), ..voter(2, Holds::Everything) };
             peer.removed.push(own.member);
-            (peer.seats[0].id, peer.seats[0].store) = (NodeId(9), None);
+            peer.seats[0].id = NodeId(9);
+            peer.seats[0].store = None;
             log(&mut peer).spans[0].name = Some(HistoryName(7));
             log(&mut own).spans[0].name = name.map(HistoryName);
             own.seats[1].store = store.map(StoreId);
-            let (peers, clock) = ([peer, own.clone()], &mut Clock::default());
+            let peers = [peer, own.clone()];
+            let clock = &mut Clock::default();
             let settings = Settings { listed: vec![vec!["2".into()]], ..Settings::default() };
             assert_eq!(decide(&own, &settings, &peers[..1], clock).case.label, expected);
             // Its member list must not hide the vacancy from a blank member.
@@ -467,12 +486,15 @@ mod tests {
 
     #[test]
     fn an_old_copy_catches_up_only_in_its_own_place_and_if_it_may_repair_itself() {
-        let (mut own, mut peer) = (voter(1, Holds::OldCopy), voter(2, Holds::Everything));
+        let mut own = voter(1, Holds::OldCopy);
+        let mut peer = voter(2, Holds::Everything);
         for it in [&mut own, &mut peer] {
             log(it).spans[0].name = Some(HistoryName(7));
         }
-        (log(&mut own).last, log(&mut own).writes) = (Index(5), 5);
-        (log(&mut peer).committed, peer.is_running) = (Index(10), true);
+        log(&mut own).last = Index(5);
+        log(&mut own).writes = 5;
+        log(&mut peer).committed = Index(10);
+        peer.is_running = true;
         let peers = [peer];
         for (place, permit, expected) in [
             ("the volume", Permit::Allowed, true),
@@ -485,9 +507,11 @@ mod tests {
             assert_eq!(decision.case.step == Step::CatchUp, expected, "{place}, {permit:?}");
         }
         // An intact member fetches only from an old copy. From any other peer, Raft does it.
-        let ([mut peer], settings) =
-            (peers, Settings { may_catch_up: true, ..Settings::default() });
-        (own.holds, own.place, peer.is_running) = (Holds::Everything, peer.place.clone(), false);
+        let [mut peer] = peers;
+        let settings = Settings { may_catch_up: true, ..Settings::default() };
+        own.holds = Holds::Everything;
+        own.place = peer.place.clone();
+        peer.is_running = false;
         for (holds, expected) in [(Holds::OldCopy, "last-holder"), (Holds::Everything, "intact")] {
             let peers = [Report { holds, ..peer.clone() }];
             assert_eq!(decide(&own, &settings, &peers, &mut Clock::default()).case.label, expected);
@@ -496,7 +520,8 @@ mod tests {
 
     #[test]
     fn a_member_rejoins_when_its_volume_is_back_but_not_when_it_is_missing() {
-        let (root, volume) = ("/data on the volume at /", "/data on the volume at /data");
+        let root = "/data on the volume at /";
+        let volume = "/data on the volume at /data";
         for (before, now, expected) in
             [(root, volume, "lost-promises"), (volume, root, "misplaced")]
         {
@@ -510,12 +535,15 @@ mod tests {
 
     #[test]
     fn an_election_among_removed_members_does_not_keep_them_serving() {
-        let (mut own, mut peer) = (voter(1, Holds::Everything), voter(2, Holds::Everything));
+        let mut own = voter(1, Holds::Everything);
+        let mut peer = voter(2, Holds::Everything);
         log(&mut own).push(Span { writes_before: Some(5), ..span(6, 3) });
-        (log(&mut own).committed, log(&mut own).writes) = (Index(6), 5);
+        log(&mut own).committed = Index(6);
+        log(&mut own).writes = 5;
         log(&mut peer).committed = Index(10);
         peer.removed.push(peer.seats.remove(0).id);
-        let (peers, clock) = ([peer], &mut Clock::default());
+        let peers = [peer];
+        let clock = &mut Clock::default();
         assert_eq!(decide(&own, &Settings::default(), &peers, clock).case.label, "forked");
     }
 }

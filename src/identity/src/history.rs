@@ -88,7 +88,8 @@ impl History {
     pub fn compare(&self, other: &Self) -> Comparison {
         let mut starts = Vec::from_iter(self.spans.iter().chain(&other.spans).map(|it| it.first));
         starts.sort_by_key(|it| it.index);
-        let (mut has_agreed, mut split) = (false, None);
+        let mut has_agreed = false;
+        let mut split = None;
         for LogPosition { index, .. } in starts {
             let Some((a, b)) = self.span_at(index).zip(other.span_at(index)) else { continue };
             let is_same_term = a.first.term == b.first.term;
@@ -148,8 +149,8 @@ mod tests {
     fn history(spans: &[(u64, u64, u64)], committed: u64, last: u64) -> History {
         let mut history = History::default();
         for &(index, term, name) in spans {
-            let (first, name) =
-                (LogPosition::new(Index(index), Term(term)), HistoryName::new(name));
+            let first = LogPosition::new(Index(index), Term(term));
+            let name = HistoryName::new(name);
             history.push(Span { first, name, writes_before: name.map(|_| index - 1) });
         }
         History { last: Index(last), committed: Index(committed), writes: committed, ..history }

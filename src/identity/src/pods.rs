@@ -84,11 +84,14 @@ mod tests {
     /// permitted to create a cluster, and `members` is the last known membership.
     fn explore(before: Option<Layout>, volumes: usize, lists: &[usize], members: usize, depth: u8) {
         for choice in 0..12 {
-            let (wanted, restores, exists) = (choice / 4 * 2 + 1, choice & 1 != 0, choice & 2 != 0);
+            let wanted = choice / 4 * 2 + 1;
+            let restores = choice & 1 != 0;
+            let exists = choice & 2 != 0;
             for seen in [None, Some(1), Some(volumes)] {
                 let (layout, start) =
                     lay_out(before, Facts { wanted, restores, exists, volumes, members: seen });
-                let (members, mut lists) = (seen.unwrap_or(members), lists.to_vec());
+                let members = seen.unwrap_or(members);
+                let mut lists = lists.to_vec();
                 assert!(layout.size >= members, "a member has no pod");
                 if start != Start::Join {
                     lists.push(if start == Start::Restore { 1 } else { layout.size });
@@ -110,7 +113,8 @@ mod tests {
     #[test]
     fn a_serving_pod_restarts_only_if_all_serve() {
         let pod = |is_outdated, is_ready| Pod { is_outdated, is_running: true, is_ready };
-        let (old, new) = (pod(true, true), pod(false, true));
+        let old = pod(true, true);
+        let new = pod(false, true);
         assert_eq!(next_restart(&[old, old, new], true), Some(1));
         assert_eq!(next_restart(&[old, old, new], false), None);
         assert_eq!(next_restart(&[Pod::default(), old, old], true), None);

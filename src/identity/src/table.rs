@@ -355,7 +355,8 @@ mod tests {
                 for intent in [Intent::New, Intent::Unanimous, Intent::Existing, Intent::Join] {
                     for permit in [Permit::Allowed, Permit::Exhausted, Permit::Off] {
                         let facts = |peer, bits: u8| {
-                            let (has_quorum, is_everyone_here) = (bits & 1 != 0, bits & 2 != 0);
+                            let has_quorum = bits & 1 != 0;
+                            let is_everyone_here = bits & 2 != 0;
                             Facts {
                                 command,
                                 holds,

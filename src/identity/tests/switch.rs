@@ -73,7 +73,10 @@ impl World {
         // Without a quorum, a member learns nothing.
         let has_quorum = (0..3).filter(|it| self.runs_old_program(*it)).count() > 1;
         match self.log.get(*applied).filter(|_| has_quorum && self.runs_old_program(i))? {
-            Entry::Stop => (status.attempt, status.is_frozen) = (Some(ATTEMPT), true),
+            Entry::Stop => {
+                status.attempt = Some(ATTEMPT);
+                status.is_frozen = true;
+            }
             Entry::Lift => status.lifted = status.attempt.take(),
             Entry::Write | Entry::Release => {}
         }
@@ -153,7 +156,8 @@ impl World {
 fn search(is_way_in: bool, mutant: Mutant) -> Result<usize, String> {
     let mut members = IDS.map(|_| Member::default());
     for (member, id) in members.iter_mut().zip(IDS) {
-        (member.status.member, member.status.ballot.stage) = (id, Stage::Etcd);
+        member.status.member = id;
+        member.status.ballot.stage = Stage::Etcd;
     }
     let mut open = World { is_way_in, log: Vec::new(), members }.commit(Entry::Stop);
     let mut seen = HashSet::new();

@@ -184,9 +184,8 @@ pub fn author(old: Option<&Object>, new: &Object) -> Author {
 /// Tells whether a manager's `fieldsV1` set contains `path`, or an atomic value above it. In that
 /// format, `f:` marks a field and `k:` a list item.
 fn owns(fields: &Value, path: &[Step<'_>]) -> bool {
-    let (Some(parts), [step, rest @ ..]) = (fields.as_object(), path) else {
-        return fields.is_object();
-    };
+    let Some(parts) = fields.as_object() else { return false };
+    let [step, rest @ ..] = path else { return true };
     let leads_there = |name: &str| match step {
         Step::Field(field) => name.strip_prefix("f:") == Some(field),
         Step::Item(item) => {

@@ -96,7 +96,8 @@ impl<'a> Fields<'a> {
 pub(super) fn decode(envelope: &[u8]) -> Result<Value, String> {
     let envelope = Fields::read(envelope)?;
     let type_meta = Fields::read(envelope.bytes(1))?;
-    let (api_version, kind) = (type_meta.text(1), type_meta.text(2));
+    let api_version = type_meta.text(1);
+    let kind = type_meta.text(2);
     if kind.is_empty() || envelope.get(2).is_none() {
         return Err("the envelope has no object".to_owned());
     }
@@ -195,8 +196,8 @@ fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
         }
         "time" | "micro-time" if bytes.is_empty() => Value::Null,
         "time" | "micro-time" => {
-            let (seconds, nanoseconds) =
-                (fields()?.integer(1), fields()?.integer(2).try_into().unwrap_or(0));
+            let seconds = fields()?.integer(1);
+            let nanoseconds = fields()?.integer(2).try_into().unwrap_or(0);
             let format = if kind == "time" { SecondsFormat::Secs } else { SecondsFormat::Micros };
             DateTime::from_timestamp(seconds, nanoseconds)
                 .map(|it| it.to_rfc3339_opts(format, true))

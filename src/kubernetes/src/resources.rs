@@ -58,7 +58,8 @@ impl Resource {
     /// Returns the resource that a CustomResourceDefinition's `spec` defines, if `name` is its
     /// plural, singular, kind or short name. `name` may end in `.GROUP`.
     pub fn custom(name: &str, spec: &Value) -> Option<Self> {
-        let (names, group) = (&spec["names"], string(&spec["group"]));
+        let names = &spec["names"];
+        let group = string(&spec["group"]);
         let name = name.strip_suffix(&format!(".{group}")).unwrap_or(name);
         let long = ["plural", "singular", "kind"].map(|field| &names[field]);
         let mut known = long.into_iter().chain(items(&names["shortNames"]));

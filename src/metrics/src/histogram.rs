@@ -36,7 +36,8 @@ impl Buckets {
 
     const fn from_first(first: u64, count: usize, unit: u64) -> Self {
         let mut bounds = [0; BUCKETS_MAX];
-        let (mut i, mut bound) = (0, first);
+        let mut i = 0;
+        let mut bound = first;
         while i < count {
             bounds[i] = bound;
             bound *= 2;

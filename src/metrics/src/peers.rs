@@ -118,7 +118,8 @@ mod tests {
     #[test]
     fn a_transfer_has_failed_unless_it_says_otherwise() {
         let transfers = Arc::new(Transfers::default());
-        let (first, second) = (Transfer::begin(&transfers), Transfer::begin(&transfers));
+        let first = Transfer::begin(&transfers);
+        let second = Transfer::begin(&transfers);
         assert_eq!(transfers.running.get(), 2);
         first.succeed(Duration::from_secs(1));
         drop(second);

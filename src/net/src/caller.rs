@@ -53,7 +53,8 @@ impl ConnectionInfo {
     /// Completes when the connection must give its memory or its descriptor to another one. After a
     /// WebSocket upgrade, the handler must wait for this.
     pub fn evicted(&self) -> impl Future<Output = ()> + use<> {
-        let (claim, slot) = (self.memory.claim.clone(), self.slot.clone());
+        let claim = self.memory.claim.clone();
+        let slot = self.slot.clone();
         async move {
             let Some(slot) = slot else { return claim.shed().await };
             tokio::select! {

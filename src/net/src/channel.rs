@@ -102,7 +102,8 @@ impl ChannelOptions {
     #[must_use]
     pub fn with_window(mut self, bytes: usize) -> Self {
         let Http2 { stream_window, connection_window, .. } = &mut self.http2;
-        let (streams, most) = (*connection_window / *stream_window, u32::MAX / 2);
+        let streams = *connection_window / *stream_window;
+        let most = u32::MAX / 2;
         *stream_window = u32::try_from(bytes).unwrap_or(most).clamp(WINDOW_MIN, most);
         *connection_window = stream_window.saturating_mul(streams).min(most);
         self
@@ -448,8 +449,10 @@ impl Connector {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let (greet, greeted) = oneshot::channel();
-        let (mut greet, mut frames) = (Some(greet), Frames::default());
-        let (runtime, heard) = (self.runtime.clone(), self.heard.clone());
+        let mut greet = Some(greet);
+        let mut frames = Frames::default();
+        let runtime = self.runtime.clone();
+        let heard = self.heard.clone();
         cork.listen(move |mut bytes| {
             let now = u64::try_from(runtime.now().0.as_millis()).unwrap_or(u64::MAX);
             heard.store(now, Ordering::Relaxed);
@@ -670,7 +673,8 @@ where
             self.has_new_request.store(true, Ordering::Relaxed);
             return self.tasks.execute(future);
         }
-        let (cork, has_new_request) = (self.cork.clone(), self.has_new_request.clone());
+        let cork = self.cork.clone();
+        let has_new_request = self.has_new_request.clone();
         self.tasks.execute(async move {
             let mut future = std::pin::pin!(future);
             let mut waits = false;

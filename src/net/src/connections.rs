@@ -99,7 +99,8 @@ impl Connections {
             Ok(IpAddr::V6(ip)) => format!("{:x}", ip.to_bits() >> 64),
             _ => address.rsplit_once(':').unwrap_or_default().0.to_owned(),
         };
-        let (mut strangers, displaced) = (lock(&self.strangers), Arc::<Notify>::default());
+        let mut strangers = lock(&self.strangers);
+        let displaced = Arc::<Notify>::default();
         strangers.last_id += 1;
         let id = ConnectionId(strangers.last_id);
         let stranger = Stranger { since: runtime.now(), displaced: displaced.clone() };

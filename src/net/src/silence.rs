@@ -34,8 +34,10 @@ pub(crate) struct Watched<S> {
 
 impl<S: AsyncRead + Unpin> Watched<S> {
     pub(crate) fn new(runtime: &Runtime, socket: S, limit: Duration) -> Self {
-        let (heard, timer) = (runtime.now(), runtime.sleep(limit));
-        let (runtime, ahead) = (runtime.clone(), BytesMut::new());
+        let heard = runtime.now();
+        let timer = runtime.sleep(limit);
+        let runtime = runtime.clone();
+        let ahead = BytesMut::new();
         Self { socket, runtime, limit, heard, due: heard + limit, timer, ahead }
     }
 

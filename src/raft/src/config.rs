@@ -142,7 +142,8 @@ impl Restored {
             return Err(RestoreError::CommitBeyondLog { commit: self.hard_state.commit, last });
         }
         if self.applied < self.base.index || self.applied > last.index {
-            let (applied, base) = (self.applied, self.base);
+            let applied = self.applied;
+            let base = self.base;
             return Err(RestoreError::AppliedOutsideLog { applied, base, last });
         }
         if self.hard_state.term < last.term {

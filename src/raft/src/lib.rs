@@ -81,7 +81,8 @@
 //!     committed
 //! }
 //!
-//! let (id, seed) = (NodeId(1), 42);
+//! let id = NodeId(1);
+//! let seed = 42;
 //! let mut node = Node::new(Config::new(id), Restored::bootstrap([id], seed)).unwrap();
 //! for _ in 0..20 {
 //!     drive(&mut node, Input::Tick);

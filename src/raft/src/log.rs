@@ -184,7 +184,8 @@ impl Log {
     ) -> (Vec<Entry>, u64) {
         let Some(start) = self.slot(from) else { return (Vec::new(), 0) };
         let end = self.slot(upto).map_or(0, |slot| slot + 1).min(self.entries.len());
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         for entry in self.entries.range(start.min(end)..end) {
             let more = bytes + entry.bytes();
             if count > 0 && (more > bytes_max || count >= entries_max) {

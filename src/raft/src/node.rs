@@ -346,14 +346,16 @@ impl Node {
 
     /// Queues a message that may be sent at once, without waiting for the disk.
     fn say(&mut self, to: NodeId, message: Message) {
-        let (from, term) = (self.config.id, self.term);
+        let from = self.config.id;
+        let term = self.term;
         self.out.messages_now.push(Envelope { from, to, term, message });
     }
 
     /// Queues a message, such as a vote or an `Accept`, that must not be sent until all writes so
     /// far are durable.
     fn promise(&mut self, to: NodeId, message: Message) {
-        let (from, term) = (self.config.id, self.term);
+        let from = self.config.id;
+        let term = self.term;
         // An `Accept` covers all lower indexes, so merge consecutive ones to the same leader.
         if let Message::AppendResponse(AppendResponse::Accept { matched }) = &message
             && let Some(Envelope {
@@ -496,7 +498,9 @@ impl Node {
         let last = self.log.last();
         self.persist.check(last.index);
         assert!(self.term >= last.term, "the log's end {last} is of a term beyond {}", self.term);
-        let (applied, delivered, commit) = (self.applied, self.delivered, self.commit);
+        let applied = self.applied;
+        let delivered = self.delivered;
+        let commit = self.commit;
         assert!(
             applied <= delivered && delivered <= commit && commit <= last.index,
             "applied {applied}, delivered {delivered}, commit {commit}, last {last}"

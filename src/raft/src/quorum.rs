@@ -60,7 +60,8 @@ pub fn tally(conf: &ConfState, of: impl Fn(NodeId) -> Option<bool>) -> Tally {
         return Tally::Lost;
     }
     let needed = voters.len() / 2 + 1;
-    let (mut yes, mut no) = (0, 0);
+    let mut yes = 0;
+    let mut no = 0;
     for id in voters {
         match of(*id) {
             Some(true) => yes += 1,

@@ -117,7 +117,8 @@ impl Stage {
 
     fn start(&mut self, id: NodeId) {
         self.lives += 1;
-        let (config, seed) = (self.config(id), id.get() * 1_000 + self.lives);
+        let config = self.config(id);
+        let seed = id.get() * 1_000 + self.lives;
         let host = self.host(id);
         let restored = Restored {
             hard_state: host.hard,
@@ -432,7 +433,8 @@ impl Interpreter for Stage {
             ("lost", [node, peer]) => self.step(id(node), Input::PeerConnectionLost(id(peer))),
             ("unreachable", [node, peer]) => self.step(id(node), Input::PeerUnreachable(id(peer))),
             ("snapshot", [from, to]) => {
-                let (from, to) = (id(from), id(to));
+                let from = id(from);
+                let to = id(to);
                 let term = self.node(from).term();
                 let host = self.host(from);
                 let meta = SnapshotMeta { position: host.applied, conf_state: host.conf.clone() };
@@ -441,7 +443,8 @@ impl Interpreter for Stage {
             }
             ("sent", [node, peer, outcome]) => {
                 let at = self.host(id(node)).applied.index;
-                let (to, ok) = (id(peer), *outcome == "ok");
+                let to = id(peer);
+                let ok = *outcome == "ok";
                 self.step(id(node), Input::SnapshotSent { to, ok, at });
             }
             ("install", [node]) => {
@@ -589,7 +592,8 @@ fn a_log_that_lost_committed_entries_is_rejected() {
 fn a_torn_hand_over_lifts_the_term_to_that_of_the_log() {
     let mut restored = Restored::bootstrap([NodeId(1)], 0);
     restored.hard_state.vote = Some(NodeId(7));
-    let (term, index) = (Term(4), Index(2));
+    let term = Term(4);
+    let index = Index(2);
     restored.entries.push(Entry { term, index, payload: Payload::Empty });
     let node = Node::new(Config::new(NodeId(1)), restored).expect("nothing was promised in t4");
     assert_eq!(node.term(), term);

@@ -9,7 +9,8 @@ use time::UtcDateTime;
 pub fn timestamp(since: Duration) -> String {
     let seconds = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
     let time = UtcDateTime::from_unix_timestamp(seconds).unwrap_or(UtcDateTime::MAX);
-    let ((hour, minute, second), micros) = (time.as_hms(), since.subsec_micros());
+    let (hour, minute, second) = time.as_hms();
+    let micros = since.subsec_micros();
     format!("{}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z", time.date())
 }
 

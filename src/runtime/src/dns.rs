@@ -34,7 +34,9 @@ pub(super) async fn services(name: &str) -> io::Result<Vec<Service>> {
     let answer = answer.map_err(|error| failed(name, &error))?;
     let services = answer.answers().iter().filter_map(|record| match &record.data {
         RData::SRV(found) => {
-            let (priority, weight, port) = (found.priority, found.weight, found.port);
+            let priority = found.priority;
+            let weight = found.weight;
+            let port = found.port;
             Some(Service { priority, weight, host: text(&found.target), port })
         }
         _ => None,

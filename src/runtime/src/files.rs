@@ -260,7 +260,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let bytes: Vec<u8> = (0..=250).cycle().take(10_001).collect();
         std::fs::write(&file, &bytes).expect("written");
-        let (uncached, mut buf) = (Files.open_uncached(file.path()).expect("open"), [0; 5000]);
+        let uncached = Files.open_uncached(file.path()).expect("open");
+        let mut buf = [0; 5000];
         for (offset, len) in [(0, 5000), (4095, 5000), (9000, 1001), (10_001, 0)] {
             assert_eq!(uncached.read_at(&mut buf, offset as u64).expect("read"), len);
             assert_eq!(buf[..len], bytes[offset..][..len]);
@@ -280,7 +281,8 @@ mod tests {
     #[test]
     fn an_open_file_may_get_another_number_but_must_not_be_replaced() {
         let dir = tempfile::tempdir().expect("dir");
-        let (path, earlier) = (dir.path().join("f"), FileId::default());
+        let path = dir.path().join("f");
+        let earlier = FileId::default();
         let file = Files.open(&path, OpenMode::CreateNew).expect("create");
         earlier.check_open(&Files, &path, &*file).expect("it is the same file");
         Files.remove_file(&path).expect("remove");

@@ -49,7 +49,8 @@ impl Limits {
     /// If those threads would take more than half of the limit.
     pub(super) fn descriptors_left(self, serving_threads: usize) -> io::Result<usize> {
         let taken = serving_threads.saturating_sub(1) * THREAD_DESCRIPTORS;
-        let (needed, limit) = (2 * taken, self.descriptors);
+        let needed = 2 * taken;
+        let limit = self.descriptors;
         if needed > limit {
             return Err(io::Error::other(format!(
                 "{serving_threads} serving threads need a limit of {needed} open files, but it is \

@@ -62,7 +62,8 @@ impl LogLimit {
     /// were left out since the last one, or `None` if there were none.
     pub fn log(&self, who: &str, why: &str, write: impl FnOnce(&str, Option<u64>)) {
         let why: String = why.chars().filter(|c| !c.is_ascii_digit()).collect();
-        let (key, (now, wall)) = (format!("{who} {why}"), (self.clock)());
+        let key = format!("{who} {why}");
+        let (now, wall) = (self.clock)();
         let is_recent = |at| now.saturating_since(at) < self.interval;
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         recent.problems.retain(|_, problem| {

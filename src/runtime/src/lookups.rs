@@ -85,7 +85,8 @@ mod tests {
     fn a_slow_lookup_serves_later_attempts() {
         let mut lookups = Lookups::default();
         assert!(lookups.join("a", oneshot::channel().0, at(0)));
-        let ((early, first), (late, second)) = (oneshot::channel(), oneshot::channel());
+        let (early, first) = oneshot::channel();
+        let (late, second) = oneshot::channel();
         assert!(!lookups.join("a", early, at(4000)));
         lookups.finish("a".into(), Ok(vec![7]), at(5000));
         assert!(!lookups.join("a", late, at(20_000)));

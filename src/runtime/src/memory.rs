@@ -68,7 +68,8 @@ fn limit_under(mount: &str, groups: &str, file: &dyn Fn(&Path) -> Option<String>
         has(controllers, controller).then_some(group)
     })?;
     let mut paths = paths.split(' ').skip(3).map(Path::new);
-    let (root, top) = (paths.next()?, paths.next()?);
+    let root = paths.next()?;
+    let top = paths.next()?;
     // A container may mount only a subtree of the hierarchy, so make the cgroup's path relative to
     // the root of the mount.
     let own = top.join(Path::new(group).strip_prefix(root).unwrap_or(Path::new("")));

@@ -22,7 +22,8 @@ pub fn width() -> usize {
 /// Calls `compute` for all `parts`, and waits for it. Each should take at least a millisecond,
 /// because it may get a new thread. If the system has none to spare, the caller does the work.
 pub fn for_each<T: Send>(parts: &mut [T], compute: impl Fn(&mut T) + Sync) {
-    let (threads, parts) = (parts.len().min(width()), Mutex::new(parts.iter_mut()));
+    let threads = parts.len().min(width());
+    let parts = Mutex::new(parts.iter_mut());
     let take = || parts.lock().expect("an iterator does not panic").next();
     let work = || std::iter::from_fn(take).for_each(&compute);
     if threads > 1 {

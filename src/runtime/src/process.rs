@@ -92,7 +92,8 @@ fn limit(text: &str, name: &str) -> Option<u64> {
 /// counter names is followed by a line of their values.
 fn octets(text: &str) -> Option<(u64, u64)> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
-    let (names, numbers) = (lines.next()?, lines.next()?);
+    let names = lines.next()?;
+    let numbers = lines.next()?;
     let find = |wanted: &str| {
         let mut pairs = names.split_whitespace().zip(numbers.split_whitespace());
         pairs.find_map(|(name, number)| (name == wanted).then(|| number.parse().ok())?)

@@ -79,7 +79,8 @@ impl BulkLoader {
         let StorageOptions { unsynced, dirty_bytes_max, .. } = options;
         let storage = Storage::open_with(dir, options, /* loading */ true)?;
         let mut loader = Self::new(storage, dirty_bytes_max, unsynced);
-        (loader.is_resumed, loader.has_checkpoints) = (true, true);
+        loader.is_resumed = true;
+        loader.has_checkpoints = true;
         let checkpoint = loader.get(Table::Meta, META_LOADING)?;
         Ok((loader, checkpoint.ok_or_else(|| StorageError::Exists(dir.to_owned()))?))
     }
@@ -89,7 +90,8 @@ impl BulkLoader {
         // page cache is too small. The kernel's read-ahead would then evict even more of the index.
         storage.shared.read().lmdb.advise(/* is_random */ true);
         let bytes = BATCH_BYTES_MAX * (mainstay_runtime::parallel::width() / 2).clamp(1, 4);
-        let (batch, batch_bytes_max) = (Memtable::default(), bytes.min(dirty_bytes_max));
+        let batch = Memtable::default();
+        let batch_bytes_max = bytes.min(dirty_bytes_max);
         Self {
             storage,
             batch,
@@ -223,7 +225,8 @@ impl BulkLoader {
         if let Some(row) = self.batch.get(Table::Rows, key) {
             return Ok(row.is_some());
         }
-        let (view, only) = (self.storage.view(), std::ops::Bound::Included(key));
+        let view = self.storage.view();
+        let only = std::ops::Bound::Included(key);
         Ok(view.try_scan(Table::Rows, only, only).next().transpose()?.is_some())
     }
 
@@ -272,7 +275,8 @@ impl BulkLoader {
         &mut self,
         more: impl FnOnce(&mut super::WriteTxn<'_>),
     ) -> Result<u64, StorageError> {
-        let (batch, blocks) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.blocks));
+        let batch = std::mem::take(&mut self.batch);
+        let blocks = std::mem::take(&mut self.blocks);
         self.block_bytes = 0;
         self.storage.maintenance(|txn| {
             if self.is_copy {

@@ -180,7 +180,9 @@ impl Storage {
         let mut loader =
             BulkLoader::create(dir, StorageOptions { data_bytes, opaque_rows, ..options })?;
         loader.is_copy = true;
-        let (tables, last, changes) = (&Table::ALL[..], None, Vec::new());
+        let tables = &Table::ALL[..];
+        let last = None;
+        let changes = Vec::new();
         *defrag = Defrag::Yes(Box::new(StoreCopy {
             loader,
             repack_from: Some(RowKey::default()),
@@ -225,7 +227,8 @@ impl Storage {
         let Some(from) = from else { return Ok(false) };
         let next = self.maintenance(|txn| txn.repack(&from, /* is_thorough */ true))?;
         if let Defrag::Yes(copy) = &mut *self.shared.defrag() {
-            (copy.repack_from, copy.changes) = (next, Vec::new());
+            copy.repack_from = next;
+            copy.changes = Vec::new();
         }
         Ok(next.is_some())
     }
@@ -285,7 +288,8 @@ impl Storage {
         let copy = Arc::into_inner(copy.shared).expect("the copy has one handle");
         let copy = copy.state.into_inner().expect("nobody panicked while filling it");
         let mut state = self.shared.write();
-        let (from, to) = (state.durable, copy.applied);
+        let from = state.durable;
+        let to = copy.applied;
         assert!(from == to, "the copy stands at {to}, the store at {from}");
         let closing = state.lmdb.closing();
         state.used_bytes = copy.used_bytes;
@@ -297,11 +301,13 @@ impl Storage {
 
     /// Defragments a store that nobody else uses. `stores` is the directory with its generations.
     pub fn defragment(&self, disk: &dyn Disk, stores: &Path) -> Result<(), StorageError> {
-        let (needed, free) = (self.used_bytes(), disk.free_bytes(stores)?);
+        let needed = self.used_bytes();
+        let free = disk.free_bytes(stores)?;
         if free < needed {
             return Err(StorageError::NoSpace { needed, free });
         }
-        let (old, new) = (self.dir(), generations::fresh(disk, stores)?);
+        let old = self.dir();
+        let new = generations::fresh(disk, stores)?;
         let copied = || {
             self.begin_copy(&new, StorageOptions::default())?;
             while self.copy_piece(ALONE_BYTES)? == Copied::Piece {}
@@ -329,11 +335,13 @@ impl Storage {
 /// Checks that each table of the copy has the same digest and number of physical rows as in the
 /// store.
 fn check_rows(store: &Lmdb, copy: &Lmdb) -> Result<(), StorageError> {
-    let (old, new) = (store.new_reader()?, copy.new_reader()?);
+    let old = store.new_reader()?;
+    let new = copy.new_reader()?;
     store.verify(&old, Table::Meta)?;
     // Skip `Meta`, whose reserved rows legitimately differ between the store and the copy.
     for table in Table::ALL.into_iter().filter(|table| *table != Table::Meta) {
-        let (rows, copied) = (store.rows(table)?, copy.rows(table)?);
+        let rows = store.rows(table)?;
+        let copied = copy.rows(table)?;
         if rows != copied {
             let text =
                 format!("table {} has {rows} rows, and {copied} of them are found", table.name());

@@ -116,7 +116,8 @@ impl Meta {
     /// Counts the free pages numbered `first` or higher. Returns `None` if the list of free pages
     /// is incomplete or damaged.
     fn free_pages(&self, file: &File, first: u64) -> Option<u64> {
-        let (mut found, mut unread) = (0, self.pages);
+        let mut found = 0;
+        let mut unread = self.pages;
         let mut next = Vec::from_iter(Some(self.free_root).filter(|&root| root != NO_PAGE));
         while let Some(number) = next.pop() {
             // A damaged tree may have a cycle, so visit at most as many pages as the file has.

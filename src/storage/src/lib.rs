@@ -438,7 +438,8 @@ impl Storage {
         let other = Arc::into_inner(other.shared).expect("the new store has one handle");
         let new = other.state.into_inner().expect("nobody panicked while filling it");
         let mut state = self.shared.write();
-        let (from, to) = (state.applied, new.applied);
+        let from = state.applied;
+        let to = new.applied;
         assert!(to.index >= from.index, "the snapshot at {to} is older than the store at {from}");
         let closing = state.lmdb.closing();
         let kept = state.keep.take();
@@ -606,7 +607,8 @@ impl OpenStore {
     fn sweep_before(&self, layers: &[&Memtable]) -> Result<(), StorageError> {
         loop {
             let state = self.read();
-            let (lmdb, packed) = (state.lmdb.clone(), state.packed.clone());
+            let lmdb = state.lmdb.clone();
+            let packed = state.packed.clone();
             drop(state);
             if !packed.is_behind(layers, self.sizes(&lmdb)) {
                 return Ok(());
@@ -618,7 +620,8 @@ impl OpenStore {
     /// See [`Storage::maintenance`].
     fn maintenance<R>(&self, f: impl FnOnce(&mut WriteTxn<'_>) -> R) -> Result<R, StorageError> {
         self.check_poison()?;
-        let (lmdb, running) = (self.read().lmdb.clone(), Running::default());
+        let lmdb = self.read().lmdb.clone();
+        let running = Running::default();
         let f = |txn: &mut WriteTxn<'_>| {
             txn.outcome = running.outcome();
             f(txn)
@@ -671,7 +674,8 @@ impl OpenStore {
             state.overlay.is_frozen(batch),
             "{position} was written while another store was installed"
         );
-        let (durable, applied) = (state.durable, state.applied);
+        let durable = state.durable;
+        let applied = state.applied;
         assert!(durable < position, "{position} is written after {durable}");
         assert!(position <= applied, "{position} is written at {applied}");
         state.overlay.remove_frozen();

@@ -143,7 +143,8 @@ impl Map {
             // SAFETY: a read transaction returns keys in the map, and the map consists of whole,
             // aligned pages.
             let number = unsafe { page.cast::<usize>().read_unaligned() };
-            (map.start, map.len) = (page.addr() - number * page_bytes, env.info().map_size);
+            map.start = page.addr() - number * page_bytes;
+            map.len = env.info().map_size;
         }
         Ok(map)
     }

@@ -58,7 +58,8 @@ impl<'t> LongKeyList<'t> {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low + (high - low) / 2;
             let (found, value) = self.entry(middle)?;

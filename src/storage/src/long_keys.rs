@@ -117,7 +117,8 @@ impl<'t> Node<'t> {
         };
         let (number, rows) = layer.split_first_chunk().ok_or_else(corruption)?;
         let rows = rows.try_into().map_err(|_| corruption())?;
-        let (number, rows) = (u64::from_le_bytes(*number), u64::from_le_bytes(rows));
+        let number = u64::from_le_bytes(*number);
+        let rows = u64::from_le_bytes(rows);
         Ok(Self::Layer(Layer { number, rows }))
     }
 }

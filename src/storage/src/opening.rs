@@ -163,7 +163,8 @@ impl Storage {
 
 /// Checks the format version of an existing store, and loads its packed state.
 fn load_packed(dir: &Path, lmdb: &Lmdb) -> Result<Packed, StorageError> {
-    let (reader, dir) = (lmdb.new_reader()?, dir.to_owned());
+    let reader = lmdb.new_reader()?;
+    let dir = dir.to_owned();
     let has_applied = lmdb.get(&reader, Table::Meta, META_APPLIED)?.is_some();
     match lmdb.get(&reader, Table::Meta, META_FORMAT)?.and_then(version_of) {
         Some(FORMAT_VERSION_MIN..=FORMAT_VERSION) => {}

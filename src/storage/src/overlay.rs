@@ -231,7 +231,8 @@ impl Overlay {
         let mut spilled = 0;
         let [(frozen_bytes, frozen_dirty), (open_bytes, open_dirty)] =
             [&self.layers[..self.frozen], &self.layers[self.frozen..]].map(|layers| {
-                let (mut bytes, mut pages) = (0, 0);
+                let mut bytes = 0;
+                let mut pages = 0;
                 for layer in layers {
                     if layer.spilled.is_some() {
                         spilled += layer.bytes();
@@ -370,10 +371,13 @@ mod tests {
         fn views_keep_their_state_and_there_are_few_layers(
             steps in proptest::collection::vec((0..40u8, 0..8u8, 1..2000usize), 1..400),
         ) {
-            let (mut overlay, mut now) = (Overlay::default(), BTreeMap::new());
-            let (mut views, mut batch) = (Vec::new(), None);
+            let mut overlay = Overlay::default();
+            let mut now = BTreeMap::new();
+            let mut views = Vec::new();
+            let mut batch = None;
             for (index, (key, act, len)) in (1..).zip(steps) {
-                let (key, value) = (Bytes::from(vec![key + 1]), Some(Bytes::from(vec![act; len])));
+                let key = Bytes::from(vec![key + 1]);
+                let value = Some(Bytes::from(vec![act; len]));
                 let position = LogPosition::new(Index(index), Term(1));
                 let writes =
                     vec![Write { table: Table::Keys, key: key.clone(), value: value.clone() }];

@@ -66,7 +66,8 @@ impl<'a> Page<'a> {
 
     /// Returns the first and the last key.
     pub(super) fn ends(self) -> Option<(&'a [u8], &'a [u8])> {
-        let (first, last) = (self.offsets()?.next()?, self.offsets()?.next_back()?);
+        let first = self.offsets()?.next()?;
+        let last = self.offsets()?.next_back()?;
         Some((self.node(first)?.key, self.node(last)?.key))
     }
 
@@ -77,7 +78,9 @@ impl<'a> Page<'a> {
         let upper = usize::from(u16_at(self.0, 14)?);
         // XOR the start and end offsets of all nodes. If the nodes tile the range from `upper` to
         // the end of the page, each offset occurs twice and the result is 0.
-        let (mut filled, mut boundaries, mut flags) = (upper, upper ^ self.0.len(), 0);
+        let mut filled = upper;
+        let mut boundaries = upper ^ self.0.len();
+        let mut flags = 0;
         for offset in self.offsets()? {
             let header: &[u8; NODE_HEADER] = self.0.get(offset..)?.first_chunk()?;
             let mut len = NODE_HEADER + usize::from(u16_at(header, 6)?);
@@ -158,7 +161,8 @@ impl Trees {
     /// Reads the meta page of transaction `commit`, or of the newest one if that is `None`. Returns
     /// `None` if the file is not in LMDB's 64-bit format.
     pub(crate) fn open(path: &Path, commit: Option<u64>) -> Result<Option<Self>, StorageError> {
-        let (file, path) = (File::open(path)?, path.to_owned());
+        let file = File::open(path)?;
+        let path = path.to_owned();
         Ok(meta_of(&file, commit).map(|(meta, meta_page)| Self { path, file, meta, meta_page }))
     }
 
@@ -194,7 +198,8 @@ impl Trees {
     /// its root is read.
     fn listed(&self, commit: u64, key: &[u8]) -> Option<Vec<u8>> {
         let (meta, page) = meta_of(&self.file, Some(commit))?;
-        let (root, len) = (u64_at(&page, TABLES_AT + 40)?, usize::try_from(meta.page_bytes).ok()?);
+        let root = u64_at(&page, TABLES_AT + 40)?;
+        let len = usize::try_from(meta.page_bytes).ok()?;
         let bytes = meta.page(&self.file, root, 0, len)?;
         let mut nodes = Page(&bytes).offsets()?.filter_map(|offset| Page(&bytes).node(offset));
         Some(nodes.find(|node| node.key == key)?.rest.to_vec())
@@ -247,8 +252,10 @@ impl Walk {
     /// Verifies a tree level by level, and returns `None` if it is damaged. `description` is LMDB's
     /// `MDB_db`, with the flags, the depth, the numbers of pages and rows, and the root.
     fn tree(&mut self, description: &[u8], content: Content) -> Option<()> {
-        let (flags, depth) = (u16_at(description, 4)?, u16_at(description, 6)?);
-        let (leaves, rows) = (u64_at(description, 16)?, u64_at(description, 32)?);
+        let flags = u16_at(description, 4)?;
+        let depth = u16_at(description, 6)?;
+        let leaves = u64_at(description, 16)?;
+        let rows = u64_at(description, 32)?;
         let is_plain = match content {
             Content::FreeList => flags & TREE_FLAGS == INTEGER_KEYS,
             Content::Tables | Content::Rows => flags == 0,

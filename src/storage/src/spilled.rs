@@ -130,7 +130,8 @@ impl fmt::Debug for Spilled {
 
 fn encode(writes: &[Write], mut spool: Spool) -> (Bytes, usize) {
     let number = |it: usize| u32::try_from(it).expect("a segment is small").to_le_bytes();
-    let (mut offsets, mut body) = (vec![number(0)], Vec::new());
+    let mut offsets = vec![number(0)];
+    let mut body = Vec::new();
     for (index, Write { key, value, .. }) in (1..).zip(writes) {
         body.clear();
         body.extend(number(key.len()));
@@ -191,7 +192,8 @@ impl Run {
 
     fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> Result<usize, StorageError> {
         // Most reads are for keys outside the run, so try its ends first.
-        let (mut left, mut ends) = (0..self.len(), [self.len() - 1, 0].into_iter());
+        let mut left = 0..self.len();
+        let mut ends = [self.len() - 1, 0].into_iter();
         while !left.is_empty() {
             let at = ends.next().unwrap_or(left.start.midpoint(left.end));
             left = if is_before(self.record(at)?.0) { at + 1..left.end } else { left.start..at };

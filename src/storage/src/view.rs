@@ -122,7 +122,8 @@ impl<'s> View<'s> {
                 return Ok(said.map(Data::Mapped));
             }
         }
-        let (packed, physical) = (&self.packed, self.physical()?);
+        let packed = &self.packed;
+        let physical = self.physical()?;
         if table == Table::Rows {
             return physical.row(key, detail, &packed.cache);
         } else if !packed.buffer.is_empty()
@@ -312,7 +313,8 @@ impl<'v> Scan<'v> {
         to: Bound<&[u8]>,
         detail: Detail,
     ) -> Result<(), StorageError> {
-        let (view, order) = (self.view, self.order);
+        let view = self.view;
+        let order = self.order;
         for layer in view.layers.iter().rev() {
             self.add(Source::Memtable(layer.range(table, from, to)))?;
             for run in layer.spilled().into_iter().flat_map(|it| it.runs(table)) {

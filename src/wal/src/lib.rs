@@ -305,13 +305,16 @@ impl Wal {
             hard_state: Some(hard_state),
             last: position.index,
         });
-        let (mut batch, mut records, mut before) = (new_pending(), 0, head.clone());
+        let mut batch = new_pending();
+        let mut records = 0;
+        let mut before = head.clone();
         if let Some((last, mark)) = trimmed.last().zip(head.mark.as_ref()) {
             assert_eq!(last.index, mark.position.index, "the trimmed entries end at the mark");
             trimmed.iter().for_each(|entry| record::put_entry(&mut batch, entry));
             record::put_mark(&mut batch, mark);
             records = u32::try_from(trimmed.len() + 1).expect("they fit into one batch");
-            (before.mark, before.last) = (None, Index(0));
+            before.mark = None;
+            before.last = Index(0);
         }
         let first = Begin { number: 1, salt, metadata, first_seq: 1, chain: 0, head: &before };
         let begun = begin_segment(disk, dir, options, &preallocated, first, &batch, records)?;
@@ -466,7 +469,8 @@ impl Wal {
     /// belongs to an installed snapshot.
     pub fn mark(&mut self, mark: Mark) -> Result<(), WalError> {
         self.check_poison()?;
-        let (at, end) = (mark.position.index, self.next.last);
+        let at = mark.position.index;
+        let end = self.next.last;
         assert!(at >= self.next.marked(), "the mark goes back to {at}");
         assert!(mark.installed || at <= end, "the mark {at} passes the end of the log, {end}");
         record::put_mark(&mut self.pending, &mark);
@@ -595,7 +599,8 @@ impl Wal {
     pub fn scrub_job(&self, number: u64) -> Option<ScrubJob> {
         let numbers = self.segment_numbers();
         let end = (number == *numbers.end()).then_some((self.seq, self.chain));
-        let (disk, dir) = (self.disk.clone(), self.dir.clone());
+        let disk = self.disk.clone();
+        let dir = self.dir.clone();
         numbers.contains(&number).then_some(ScrubJob { disk, dir, number, end, reading: None })
     }
 
@@ -721,7 +726,9 @@ impl Wal {
                 chain: self.chain,
                 head: &self.synced,
             };
-            let (disk, dir, preallocated) = (&*self.disk, &self.dir, &self.preallocated);
+            let disk = &*self.disk;
+            let dir = &self.dir;
+            let preallocated = &self.preallocated;
             let more = &self.pending;
             let begun =
                 begin_segment(disk, dir, self.options, preallocated, begin, more, self.records)?;

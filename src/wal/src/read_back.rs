@@ -59,7 +59,8 @@ impl Spans {
     pub(super) fn written(&mut self, segment: u64, seed: u32, bytes: Range<u64>) {
         let first = self.pending.take();
         // Skip a batch without entries, and one that may contain replaced entries.
-        let (false, Some(first)) = (std::mem::take(&mut self.replaces), first) else { return };
+        let false = std::mem::take(&mut self.replaces) else { return };
+        let Some(first) = first else { return };
         let most = buggify!("wal_reads_each_batch", 1, SPAN_BYTES);
         match self.written.back_mut() {
             Some(span) if span.segment == segment && bytes.start - span.bytes.start < most => {

@@ -267,7 +267,8 @@ fn put(out: &mut Vec<u8>, kind: u8, sub: u8, numbers: &[u64], data: &[u8]) {
 /// payload's checksum, so `None` means that a bug wrote a malformed record.
 pub(super) fn take(payload: &mut &[u8]) -> Option<Record> {
     let (head, rest) = payload.split_first_chunk::<8>()?;
-    let (kind, sub) = (head[0], head[1]);
+    let kind = head[0];
+    let sub = head[1];
     let data_len = usize::try_from(u32_at(head, 4)).ok()?;
     let count = match kind {
         METADATA | HARD_STATE => 3,

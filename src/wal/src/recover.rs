@@ -174,7 +174,8 @@ pub(super) fn read_all(
                 // The previous segment was durable when this one was created. If they no longer
                 // connect, it has lost data.
                 let what = "the next segment proves that more was durable here";
-                let (segment, offset) = (segment_path(dir, before.number), before.offset);
+                let segment = segment_path(dir, before.number);
+                let offset = before.offset;
                 return Err(WalError::Corruption { segment, offset, what });
             }
             Some(_) => {}
@@ -199,7 +200,8 @@ pub(super) fn read_all(
         return Err(segment_contradiction(dir, tail.number, "an entry with the index 0"));
     };
     if mark_end != replay.marked() {
-        let (from, upto) = (Index(replay.marked() + 1), Index(mark_end));
+        let from = Index(replay.marked() + 1);
+        let upto = Index(mark_end);
         return Err(WalError::MissingEntries { dir: dir.to_path_buf(), from, upto });
     }
     if replay.metadata.is_none() {
@@ -252,7 +254,8 @@ pub fn salvage_page(
             segments.push_back(Segment { path, window, header, seed });
         }
     }
-    let (mut entries, mut bytes) = (Vec::<WalRecord>::new(), 0);
+    let mut entries = Vec::<WalRecord>::new();
+    let mut bytes = 0;
     let size = |it: &WalRecord| {
         if it.index > after.index { size_of::<WalRecord>() + it.data.len() } else { 0 }
     };
@@ -316,7 +319,8 @@ pub struct SegmentOrigin {
 /// Segments without a readable header are left out.
 pub fn origins(disk: &dyn Disk, dir: &Path) -> Vec<SegmentOrigin> {
     let read = |name: &String| {
-        let (number, path) = (segment_number(name)?, dir.join(name));
+        let number = segment_number(name)?;
+        let path = dir.join(name);
         let mut segment =
             Segment::new(disk.open(&path, OpenMode::Read).ok()?, path, number).ok()?;
         let mut cluster = None;
@@ -458,12 +462,14 @@ impl Segment {
                 contradiction = contradiction.or(added.err());
             }
             if let Some(what) = contradiction {
-                let (segment, offset) = (self.path.clone(), tail.offset);
+                let segment = self.path.clone();
+                let offset = tail.offset;
                 return Err(WalError::Contradiction { segment, offset, what });
             }
             tail.last = tail.offset;
             tail.offset += BATCH_HEADER as u64 + u64::from(header.payload_len);
-            (tail.seq, tail.chain) = (header.seq, header.crc);
+            tail.seq = header.seq;
+            tail.chain = header.crc;
         }
         Ok(())
     }

@@ -66,7 +66,8 @@ pub(super) fn begin_segment(
     };
     let (header, seed) = header.encode();
     bytes[..SEGMENT_HEADER].copy_from_slice(&header);
-    let (first, batch) = (SEGMENT_HEADER as u64, &mut bytes[SEGMENT_HEADER..]);
+    let first = SEGMENT_HEADER as u64;
+    let batch = &mut bytes[SEGMENT_HEADER..];
     let chain = BatchHeader::fill(batch, seed, begin.first_seq, first, begin.chain, records);
     bytes.extend_from_slice(&TERMINATOR);
 

@@ -52,7 +52,8 @@ impl<'a> Suffix<'a> {
             opened => opened.map(Some),
         };
         let mut segments = segment_numbers(disk, dir)?.into_iter().map(open).peekable();
-        let (mut scan, mut last) = (Scan::default(), None::<(Segment, Tail)>);
+        let mut scan = Scan::default();
+        let mut last = None::<(Segment, Tail)>;
         while let Some(segment) = segments.next() {
             let next = segments.peek();
             let Some(mut segment) = segment? else {
@@ -74,9 +75,8 @@ impl<'a> Suffix<'a> {
         }
         let Some((mut segment, tail)) = last else { return Ok(None) };
         let Scan { mut replay, knows_end } = scan;
-        let (Some(owner), Some(hard_state)) = (replay.metadata, replay.hard_state) else {
-            return Ok(None);
-        };
+        let Some(owner) = replay.metadata else { return Ok(None) };
+        let Some(hard_state) = replay.hard_state else { return Ok(None) };
         if !knows_end || hard_state.commit > replay.last() || segment.may_hide_more(&tail)? {
             return Ok(None);
         }
@@ -163,7 +163,9 @@ impl Scan {
             }
             let Some(later) = segment.later_batch(&tail)? else { return Ok(tail) };
             self.restart();
-            (tail.offset, tail.seq, tail.chain) = (later.offset, later.seq - 1, later.chain);
+            tail.offset = later.offset;
+            tail.seq = later.seq - 1;
+            tail.chain = later.chain;
         }
     }
 

@@ -103,7 +103,8 @@ impl Hub {
             && watcher.reported < awaited
             && !watcher.reporting
         {
-            (watcher.reporting, watcher.reported) = (true, revision);
+            watcher.reporting = true;
+            watcher.reported = revision;
             let stream = self.streams.get_mut(&watcher.stream).expect("the stream exists");
             if !stream.closed {
                 stream.push(Item::Progress { watcher: key, revision }, &mut self.ring);

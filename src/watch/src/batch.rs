@@ -95,7 +95,8 @@ impl BatchBuilder {
     pub fn push(&mut self, event: Event) {
         if event.revision() != self.revision {
             self.end_revision();
-            (self.revision, self.deleted_bytes) = (event.revision(), 0);
+            self.revision = event.revision();
+            self.deleted_bytes = 0;
         }
         if let Event::Delete { key, .. } = &event {
             self.deleted_bytes += key.len();
@@ -165,12 +166,15 @@ impl CatchUpBatch {
         let mut places: Vec<_> = wanted.chain(self.bulks.iter().copied()).collect();
         places.sort_unstable();
 
-        let (mut portions, mut last, mut next) = (Vec::<Portion>::new(), None, self.next);
+        let mut portions = Vec::<Portion>::new();
+        let mut last = None;
+        let mut next = self.next;
         let known = Revision(self.next.0 - 1);
         for (revision, change) in
             places.iter().map(|at| &self.changes[*at]).filter(|it| it.0 >= from)
         {
-            let (first, begins) = (*revision, last.replace(*revision) != Some(*revision));
+            let first = *revision;
+            let begins = last.replace(*revision) != Some(*revision);
             if begins && allowance.room == 0 {
                 next = first;
                 break;

@@ -86,7 +86,8 @@ impl Bulk<Spool> {
 
     /// Appends the next event of the revision.
     pub(crate) fn push(&mut self, event: &Event) {
-        let (summary, key) = (&mut self.summary, event.key());
+        let summary = &mut self.summary;
+        let key = event.key();
         summary.is_mixed |= summary.hull.as_ref().is_some_and(|[_, highest]| highest >= key);
         match summary.hull.get_or_insert_with(|| [key.clone(), key.clone()]) {
             [lowest, _] if key < lowest => *lowest = key.clone(),
@@ -103,7 +104,8 @@ impl Bulk<Spool> {
         summary.is_mixed |= !summary.puts.is_empty();
         summary.revision = event.revision();
         let mut encoded = BytesMut::with_capacity(event.key().len() + 32);
-        let (at, key) = (wire.end(), append(event, &mut encoded));
+        let at = wire.end();
+        let key = append(event, &mut encoded);
         let key = at + key.start..at + key.end;
         wire.push(&encoded);
         entries
@@ -156,7 +158,8 @@ impl Bulk {
     /// result shares this buffer if all events match, or at least half of them for sorted deletes.
     /// Otherwise, the matches are copied, so that they do not keep the whole buffer alive.
     pub(crate) fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
-        let (entries, key) = (self.entries(), |entry: &_| &self.wire[Entry::decode(entry).key]);
+        let entries = self.entries();
+        let key = |entry: &_| &self.wire[Entry::decode(entry).key];
         let is_wanted = |at: &usize| {
             let is_filtered =
                 if self.summary.puts.contains_key(at) { spec.no_put } else { spec.no_delete };
@@ -265,7 +268,8 @@ mod tests {
                     prev: None,
                 });
             }
-            let (bulk, elsewhere) = (bulk.finish(), WatchSpec::new(KeyRange::One("z".into())));
+            let bulk = bulk.finish();
+            let elsewhere = WatchSpec::new(KeyRange::One("z".into()));
             assert!(bulk.part(&elsewhere, &mut 0).is_empty());
             let part = bulk.part(&WatchSpec::new(KeyRange::all()), &mut 0);
             assert_eq!((part.is_empty(), part.cost() == UNAFFORDABLE), (false, is_refused));

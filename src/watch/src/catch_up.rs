@@ -204,13 +204,16 @@ impl Hub {
         // Even-numbered plans serve the streams that are furthest behind. Odd-numbered plans go
         // round-robin, from the queue position `first`. That position alternates between the
         // streams that have just fallen behind (`false`) and the others (`true`).
-        let (is_shared, first) = (*plans % 2 == 0, (*plans % 4 == 3, 0));
+        let is_shared = *plans % 2 == 0;
+        let first = (*plans % 4 == 3, 0);
         let order: &mut dyn Iterator<Item = &StreamId> = if is_shared {
             &mut by_revision.iter().map(|(_, id)| id)
         } else {
             &mut turns.range(first..).chain(turns.range(..first)).map(|(_, id)| id)
         };
-        let (mut from, mut streams, mut left) = (None, Vec::new(), self.options.slice);
+        let mut from = None;
+        let mut streams = Vec::new();
+        let mut left = self.options.slice;
         for id in order.take(self.options.slice) {
             let stream = &self.streams[id];
             // Start at the stream's watcher that is furthest behind ("deepest"), or at the one that
@@ -240,7 +243,8 @@ impl Hub {
                 break;
             }
         }
-        let (portion_bytes, steps) = (self.options.stream_bytes / 32, 2 * self.steps_max());
+        let portion_bytes = self.options.stream_bytes / 32;
+        let steps = 2 * self.steps_max();
         Some(Plan {
             from: from?,
             streams,
@@ -301,7 +305,8 @@ impl Hub {
         for mut portion in portions {
             let bytes = portion.cost + ITEM_BYTES;
             if !stream.queue.make_room(bytes) {
-                (need, next) = (Some(Need { watch_id: watcher.spec.id, bytes }), portion.first);
+                need = Some(Need { watch_id: watcher.spec.id, bytes });
+                next = portion.first;
                 break;
             }
             watcher.quiet = false;
@@ -366,7 +371,9 @@ pub fn catch_up(
     let Some(mut plan) = locked.plan() else { return has_tidied };
     let kept = locked.kept_for(&mut plan);
     drop(locked);
-    let (from, younger, is_new) = (plan.from, plan.younger, kept.is_none());
+    let from = plan.from;
+    let younger = plan.younger;
+    let is_new = kept.is_none();
     let history = kept.map_or_else(|| read(&plan).map(Arc::new), Ok);
     if history.as_ref().is_ok_and(|batch| batch.next == from) {
         lock().give_up(&plan);

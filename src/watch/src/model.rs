@@ -302,7 +302,8 @@ impl World {
 
     fn plan(&mut self) {
         self.flag.response();
-        (self.planned, self.read) = (self.hub.plan(), None);
+        self.planned = self.hub.plan();
+        self.read = None;
         self.asleep = self.planned.is_none() && !self.hub.tidy();
     }
 
@@ -314,7 +315,8 @@ impl World {
         }
         flag.response();
         let taken = self.hub.take(*id, events * 165);
-        (*more, *need) = (taken.more, taken.need.map(|need| need.bytes));
+        *more = taken.more;
+        *need = taken.need.map(|need| need.bytes);
         for delivery in taken.deliveries {
             match delivery.listed() {
                 Delivery::Events { watch_id, revision, events, .. } => {

@@ -137,7 +137,8 @@ impl Hub {
     /// Queues the events of the newest revision for their watchers. Queues nothing and breaks if
     /// there are too many matches.
     fn queue_live(&mut self, events: &[Event], steps: &mut usize) -> ControlFlow<()> {
-        let (revision, steps_max) = (self.revision, self.steps_max());
+        let revision = self.revision;
+        let steps_max = self.steps_max();
         // Each match is (watcher, stream, the event's sequence number in the ring). The number is
         // filled in once the event has been pushed.
         let mut matched: Vec<(WatcherKey, StreamId, u64)> = Vec::new();
@@ -207,13 +208,17 @@ impl Hub {
     /// Examines the next watchers of a sweep, and marks the affected ones as unsynced. Returns the
     /// number of work steps.
     fn sweep_on(&mut self, mut sweep: Sweep) -> usize {
-        let (revision, first_missing, range) = (self.revision, sweep.first, &sweep.range);
+        let revision = self.revision;
+        let first_missing = sweep.first;
+        let range = &sweep.range;
         let concerned = |watcher: &Watcher| {
             watcher.state == State::Synced
                 && watcher.next <= revision
                 && watcher.spec.range.meets(range)
         };
-        let (mut steps, mut behind, mut rest) = (0, Vec::new(), None);
+        let mut steps = 0;
+        let mut behind = Vec::new();
+        let mut rest = None;
         for (key, watcher) in self.watchers.from(sweep.at) {
             if steps >= self.steps_max() {
                 rest = Some(*key);

@@ -222,7 +222,8 @@ impl Queue {
         let Some(&Item::Live { watcher: own, place: first }) = self.items.front() else {
             return (0, 0);
         };
-        let (mut count, mut bytes) = (1, ring.event(first).charged(prev_kv));
+        let mut count = 1;
+        let mut bytes = ring.event(first).charged(prev_kv);
         while let Some(&Item::Live { watcher, place }) = self.items.get(count)
             && watcher == own
             && ring.revision(place) == ring.revision(first)

@@ -421,8 +421,9 @@ fn briefly<T>(call: impl FnOnce() -> T) -> T {
 
 #[test]
 fn a_watcher_whose_history_is_damaged_ends_and_the_others_go_on() {
-    let (mut hub, mut store, (_budget, account)) =
-        (hub_with_small_slices(), Store::new(), account(64 << 20));
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
+    let (_budget, account) = account(64 << 20);
     put(&mut hub, &mut store, 1, 1);
     hub.expire_guards();
     let stream = watch_all(&mut hub, &account.claim(), 1, 1);
@@ -437,8 +438,9 @@ fn a_watcher_whose_history_is_damaged_ends_and_the_others_go_on() {
 
 #[test]
 fn each_of_many_watchers_is_told_that_its_history_is_compacted() {
-    let (mut hub, mut store, (_budget, account)) =
-        (hub_with_small_slices(), Store::new(), account(64 << 20));
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
+    let (_budget, account) = account(64 << 20);
     (0..3).for_each(|_| put(&mut hub, &mut store, 1, 1));
     hub.expire_guards();
     store.compact = store.revision();
@@ -454,8 +456,9 @@ fn hub_with_small_slices() -> Hub {
 
 #[test]
 fn a_stream_with_many_watchers_is_closed_in_slices() {
-    let (mut hub, mut store, (budget, account)) =
-        (hub_with_small_slices(), Store::new(), account(64 << 20));
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
+    let (budget, account) = account(64 << 20);
     let stream = watch_all(&mut hub, &account.claim(), 5000, 0);
     put(&mut hub, &mut store, 1, 1);
     briefly(|| hub.close_stream(stream));
@@ -467,7 +470,8 @@ fn a_stream_with_many_watchers_is_closed_in_slices() {
 
 #[test]
 fn a_revision_for_many_watchers_takes_many_short_calls_and_delays_no_other_stream() {
-    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
     let many = watch_all(&mut hub, &Claim::default(), 5000, 0);
     let one = watch_all(&mut hub, &Claim::default(), 1, 0);
     briefly(|| put(&mut hub, &mut store, 10, 1));
@@ -492,7 +496,8 @@ fn a_revision_for_many_watchers_takes_many_short_calls_and_delays_no_other_strea
 
 #[test]
 fn a_read_pushes_reports_to_only_a_few_of_many_watchers() {
-    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
     let stream = hub.open_stream(Arc::new(Silent), &Claim::default());
     let range = KeyRange::from_wire("pods/".into(), "pods0".into());
     for _ in 0..5000 {
@@ -506,7 +511,8 @@ fn a_read_pushes_reports_to_only_a_few_of_many_watchers() {
 
 #[test]
 fn a_new_watcher_gets_its_turn_on_a_lagging_stream() {
-    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
     (0..200).for_each(|_| put(&mut hub, &mut store, 1, 100_000));
     let stream = watch_all(&mut hub, &Claim::default(), 1, 2);
     while round(&mut hub, |from| store.read(from, 10)) {}
@@ -522,8 +528,8 @@ fn a_new_watcher_gets_its_turn_on_a_lagging_stream() {
 
 #[test]
 fn watchers_at_different_revisions_share_their_passes() {
-    let (mut store, mut hub) =
-        (Store::new(), Hub::new(Revision(1), HubOptions::default(), Arc::new(Silent)));
+    let mut store = Store::new();
+    let mut hub = Hub::new(Revision(1), HubOptions::default(), Arc::new(Silent));
     (0..20_000).for_each(|_| put(&mut hub, &mut store, 1, 1));
     for number in 0..200 {
         let stream = hub.open_stream(Arc::new(Silent), &Claim::default());
@@ -538,8 +544,9 @@ fn watchers_at_different_revisions_share_their_passes() {
 
 #[test]
 fn watchers_are_rejected_when_their_memory_is_used_up() {
-    let (mut hub, mut store, (budget, account)) =
-        (hub_with_small_slices(), Store::new(), account(1 << 20));
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
+    let (budget, account) = account(1 << 20);
     let stream = watch_all(&mut hub, &account.claim(), 1, 0);
     let spec = WatchSpec::new(KeyRange::One(vec![1; 100].into()));
     let error = (0..3000).find_map(|_| hub.register(stream, spec.clone()).err());
@@ -617,7 +624,8 @@ fn a_revision_with_many_deletes_is_encoded_once() {
 
 #[test]
 fn a_revision_with_many_changes_in_any_order_is_filtered_for_each_watcher() {
-    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
     let key = |number: usize| Bytes::from(format!("k{:04}", number * 7 % 3000));
     let all = WatchSpec::new(KeyRange::all());
     let specs = [
@@ -652,8 +660,9 @@ fn a_revision_with_many_changes_in_any_order_is_filtered_for_each_watcher() {
 #[test]
 fn streams_take_turns_when_memory_is_short() {
     for start in [0, 2] {
-        let (mut hub, mut store, (budget, account)) =
-            (hub_with_small_slices(), Store::new(), account(8 << 20));
+        let mut hub = hub_with_small_slices();
+        let mut store = Store::new();
+        let (budget, account) = account(8 << 20);
         let claims: Vec<_> = (0..100).map(|_| account.claim()).collect();
         let early = if start == 0 { 0 } else { 5 };
         (0..early).for_each(|_| put(&mut hub, &mut store, 1, 200_000));
@@ -680,8 +689,9 @@ fn streams_take_turns_when_memory_is_short() {
 
 #[test]
 fn queues_that_nobody_reads_keep_to_the_budget() {
-    let (mut hub, mut store, (budget, account)) =
-        (hub_with_small_slices(), Store::new(), account(8 << 20));
+    let mut hub = hub_with_small_slices();
+    let mut store = Store::new();
+    let (budget, account) = account(8 << 20);
     (0..100).for_each(|_| _ = watch_all(&mut hub, &account.claim(), 1, 0));
     (0..1000).for_each(|_| put(&mut hub, &mut store, 1, 1));
     let counts = hub.counts();
@@ -699,7 +709,8 @@ fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
     let small_ring = HubOptions { ring_bytes: 1000, ..default };
     for (options, keys) in [(default, 3000), (small_queue, 10), (small_ring, 10)] {
         for intervals in [1, 2] {
-            let (mut store, guards) = (Store::new(), Arc::new(()));
+            let mut store = Store::new();
+            let guards = Arc::new(());
             let mut hub = Hub::new(store.revision(), options, Arc::new(Silent));
             let counted = Arc::downgrade(&guards);
             hub.guard_history_with(Box::new(move |_| Some(Box::new(counted.upgrade()))));

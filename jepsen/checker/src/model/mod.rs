@@ -416,7 +416,9 @@ impl Etcd {
             Ok(limit) if limit > 0 && range.sort_order == SortOrder::None && by_key => limit + 1,
             _ => usize::MAX,
         };
-        let (mut kvs, mut count, mut truncated) = (Vec::new(), 0, false);
+        let mut kvs = Vec::new();
+        let mut count = 0;
+        let mut truncated = false;
         for kv in found {
             count += 1;
             if bounded(kv.mod_revision, range.min_mod_revision, range.max_mod_revision)

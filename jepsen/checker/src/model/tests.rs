@@ -158,7 +158,8 @@ fn a_branch_may_not_write_a_key_twice() {
     let mut s = store(&[("k", "1")]);
     let mut txn = |success| s.step(&Operation::Txn(Txn { success, ..Txn::default() }));
     let delete = |key: &str, end: &str| {
-        let (key, range_end) = (key.into(), end.into());
+        let key = key.into();
+        let range_end = end.into();
         Operation::DeleteRange(DeleteRange { key, range_end, prev_kv: false })
     };
     assert_eq!(txn(vec![put("a", "1"), put("a", "2")]), Err(Rejection::DuplicateKey));

@@ -26,7 +26,8 @@ fn right_histories_pass_with_and_without_ground_truth() {
 
 #[test]
 fn right_histories_with_many_unknown_outcomes_pass() {
-    let (mut unclaimed, mut undecided) = (0, 0);
+    let mut unclaimed = 0;
+    let mut undecided = 0;
     for seed in 0..120 {
         let plan = Plan { unknown_percent: 30, operations: 200, ..Plan::rich(seed) };
         let run = generate(&plan);

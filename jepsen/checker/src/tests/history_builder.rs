@@ -112,7 +112,8 @@ impl HistoryBuilder {
     }
 
     pub(crate) fn cancel(&mut self, watch: u64, compact_revision: i64) -> usize {
-        let (header, reason) = (self.header(0), String::new());
+        let header = self.header(0);
+        let reason = String::new();
         self.add(99, What::Watch(WatchRecord::Canceled { watch, header, compact_revision, reason }))
     }
 
@@ -169,7 +170,8 @@ pub(crate) fn everything() -> Range {
 }
 
 pub(crate) fn delete(key: &str, range_end: &str) -> Operation {
-    let (key, range_end) = (key.into(), range_end.into());
+    let key = key.into();
+    let range_end = range_end.into();
     Operation::DeleteRange(DeleteRange { key, range_end, prev_kv: true })
 }
 

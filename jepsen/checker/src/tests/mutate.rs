@@ -302,7 +302,8 @@ fn swapped_revisions(run: &mut Generated, random: &mut Random) -> bool {
         is_write(what) && called.is_some_and(|called| called > a)
     };
     let Some(b) = pick(&run.records, random, later) else { return false };
-    let (first, second) = (*revision(&mut run.records, a), *revision(&mut run.records, b));
+    let first = *revision(&mut run.records, a);
+    let second = *revision(&mut run.records, b);
     *revision(&mut run.records, a) = second;
     *revision(&mut run.records, b) = first;
     true
@@ -315,7 +316,8 @@ fn stale_read(run: &mut Generated, random: &mut Random) -> bool {
     };
     let Some(at) = pick(&run.records, random, linearizable) else { return false };
     // Repeat the request at the end of the history, with the old reply.
-    let (question, mut response) = (asked(&run.records, at).clone(), run.records[at].clone());
+    let question = asked(&run.records, at).clone();
+    let mut response = run.records[at].clone();
     if *revision(&mut run.records, at) >= run.revision {
         return false;
     }
@@ -392,7 +394,8 @@ fn ignored_filter(run: &mut Generated, random: &mut Random) -> bool {
             && *request == asked
         {
             let other = if &*key == b"k0" { "k1" } else { "k0" };
-            (request.key, request.range_end) = (other.into(), crate::blob::Blob::default());
+            request.key = other.into();
+            request.range_end = crate::blob::Blob::default();
         }
     }
     true

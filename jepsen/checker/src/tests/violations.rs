@@ -74,7 +74,8 @@ fn stale_linearizable_read_is_found() {
     s.put(1, "a", "2");
     s.assert_valid();
     // The same response, but requested after the second put was acknowledged.
-    let (invoke, response) = (s.records[read - 1].clone(), s.records[read].clone());
+    let invoke = s.records[read - 1].clone();
+    let response = s.records[read].clone();
     s.add(2, invoke.what);
     s.add(2, response.what);
     s.assert_only_with_registers("stale-read");
@@ -426,7 +427,8 @@ fn wrong_replies_inside_a_txn_are_found() {
         // The read inside the txn does not see the put before it.
         let Reply::Txn(reply) = reply else { panic!() };
         let Reply::Range(inner) = &mut reply.responses[1] else { panic!() };
-        (inner.kvs, inner.count) = (Vec::new(), 0);
+        inner.kvs = Vec::new();
+        inner.count = 0;
     });
     s.assert_only("txn-atomic");
 }
@@ -635,7 +637,8 @@ fn implausible_ttl_responses_are_found() {
         s.assert_valid();
         s.edit(response, |reply| {
             let Reply::LeaseTimeToLive(reply) = reply else { panic!() };
-            (reply.ttl, reply.granted_ttl) = (ttl, granted);
+            reply.ttl = ttl;
+            reply.granted_ttl = granted;
         });
         s.assert_only("lease-ttl");
     }

@@ -111,7 +111,8 @@ fn missed_tail_is_found_where_the_end_is_demanded() {
 #[test]
 fn event_delivered_twice_is_found() {
     let mut s = watched(watch_all());
-    let (all, again) = (s.events_of(2..=7), s.events_of(7..=7));
+    let all = s.events_of(2..=7);
+    let again = s.events_of(7..=7);
     s.deliver(1, all);
     s.deliver(1, again);
     s.assert_only("watch-unique");
@@ -261,7 +262,8 @@ fn wrong_create_flag_is_found() {
     let mut all = s.events_of(2..=7);
     let last = all.last_mut().unwrap();
     assert_eq!(last.kv.version, 1, "a was created anew");
-    (last.kv.version, last.kv.create_revision) = (4, 2);
+    last.kv.version = 4;
+    last.kv.create_revision = 2;
     s.deliver(1, all);
     s.assert_only("watch-create-flag");
 }
@@ -293,7 +295,8 @@ fn prev_kv_may_be_absent_once_compacted() {
     s.run(1, compact(5));
     s.watch(1, WatchRequest { start_revision: 5, ..watch_all() });
     let mut all = s.events_of(5..=7);
-    (all[0].prev_kv, all[1].prev_kv) = (None, None);
+    all[0].prev_kv = None;
+    all[1].prev_kv = None;
     let response = s.deliver(1, all);
     s.assert_valid();
     events(&mut s.records[response])[2].prev_kv = None;
@@ -303,7 +306,8 @@ fn prev_kv_may_be_absent_once_compacted() {
 #[test]
 fn bookmark_too_early_is_found() {
     let mut s = watched(watch_all());
-    let (first, rest) = (s.events_of(2..=4), s.events_of(5..=7));
+    let first = s.events_of(2..=4);
+    let rest = s.events_of(5..=7);
     s.deliver(1, first);
     s.progress(1, 5);
     s.options.watch_complete_to = None;

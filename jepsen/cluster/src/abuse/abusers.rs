@@ -244,7 +244,8 @@ fn tree(widths: &[usize], leaf: &mut dyn FnMut() -> Request) -> pb::TxnRequest {
 /// Returns a transaction with 108,000 deletes and 108,000 puts, which would stall a duplicate-key
 /// check that compares every pair.
 fn huge_txn() -> pb::TxnRequest {
-    let (widths, mut number) = ([4, 30, 30, 30], 0_u32);
+    let widths = [4, 30, 30, 30];
+    let mut number = 0_u32;
     let delete = pb::DeleteRangeRequest { key: "d".into(), ..Default::default() };
     let mut all = tree(&widths, &mut || Request::RequestDeleteRange(delete.clone()));
     let puts = tree(&widths, &mut || {

@@ -129,7 +129,8 @@ impl Attack {
             }
             Self::Idle { connections, greeting } => {
                 for _ in 0..connections {
-                    let (target, greeting) = (target.clone(), greeting.clone());
+                    let target = target.clone();
+                    let greeting = greeting.clone();
                     tasks.spawn(async move {
                         target.tally.count(idle(&target.client, &greeting)).await;
                     });
@@ -137,7 +138,8 @@ impl Attack {
             }
             Self::Json { path, connections, body } => {
                 for _ in 0..connections {
-                    let (target, body) = (target.clone(), body.clone());
+                    let target = target.clone();
+                    let body = body.clone();
                     tasks.spawn(async move {
                         let mut socket = None;
                         target.tally.count(post(&target, path, &body, &mut socket)).await;
@@ -175,7 +177,9 @@ impl Calls {
             drop(other_end);
         });
         for _ in 0..self.streams {
-            let (calls, target, sender) = (self.clone(), target.clone(), sender.clone());
+            let calls = self.clone();
+            let target = target.clone();
+            let sender = sender.clone();
             tasks.spawn(async move {
                 loop {
                     if let Some(pause) = calls.repeat {
@@ -218,7 +222,8 @@ impl Calls {
         };
         let mut due = Instant::now();
         while let Some(data) = body.data().await {
-            let (length, now) = (data?.len(), Instant::now());
+            let length = data?.len();
+            let now = Instant::now();
             due = due.max(now) + Duration::from_secs_f64(length as f64 / rate);
             if due > now + Duration::from_millis(10) {
                 sleep_until(due).await;

@@ -99,12 +99,14 @@ impl Bystander {
     }
 
     async fn puts_and_gets(self: &Arc<Self>, channel: Channel) -> Infallible {
-        let (mut ticks, mut requests) = (interval(PERIOD), JoinSet::new());
+        let mut ticks = interval(PERIOD);
+        let mut requests = JoinSet::new();
         loop {
             for kind in [Kind::Put, Kind::Get] {
                 ticks.tick().await;
                 while requests.try_join_next().is_some() {}
-                let (this, kv) = (self.clone(), KvClient::new(channel.clone()));
+                let this = self.clone();
+                let kv = KvClient::new(channel.clone());
                 requests.spawn(async move {
                     match kind {
                         Kind::Put => this.measure(kind, this.put(kv)).await,
@@ -138,7 +140,8 @@ impl Bystander {
     }
 
     async fn watch(&self, channel: Channel) -> Result<Infallible> {
-        let (revision, version) = (&self.watched_revision, &self.watched_version);
+        let revision = &self.watched_revision;
+        let version = &self.watched_version;
         let start_revision = revision.load(Relaxed) + 1;
         let create =
             pb::WatchCreateRequest { key: self.key.clone(), start_revision, ..Default::default() };
@@ -199,7 +202,8 @@ impl Bystander {
         socket.write_all(b"GET /health HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await?;
         let mut response = String::new();
         socket.read_to_string(&mut response).await?;
-        let (first, last) = (response.lines().next(), response.lines().last());
+        let first = response.lines().next();
+        let last = response.lines().last();
         ensure!(
             response.starts_with("HTTP/1.1 200"),
             "{} {}",

@@ -126,7 +126,8 @@ async fn test(binary: &Path, abusers: &[Arc<Abuser>], options: &Options) -> Resu
     std::fs::create_dir_all(&options.directory)?;
     let directory =
         tempfile::Builder::new().disable_cleanup(options.keep).tempdir_in(&options.directory)?;
-    let (seconds, auth) = (options.seconds, if options.auth { "on" } else { "off" });
+    let seconds = options.seconds;
+    let auth = if options.auth { "on" } else { "off" };
     println!(
         "\n== {}: {seconds} s, {} MB each, authentication {auth}",
         binary.display(),
@@ -155,7 +156,8 @@ async fn test(binary: &Path, abusers: &[Arc<Abuser>], options: &Options) -> Resu
         let cpu = || {
             [harness::cpu_time("self"), harness::cpu_time_of_all()].map(|time| time.as_secs_f64())
         };
-        let (mut tasks, before) = (JoinSet::new(), cpu());
+        let mut tasks = JoinSet::new();
+        let before = cpu();
         tasks.spawn(janitor(accesses.clone(), report.clone()));
         for abuser in abusers {
             let tally = lock(&report.abusers).entry(abuser.name).or_default().clone();
@@ -214,7 +216,8 @@ async fn start(binary: &Path, directory: &Path, options: &Options) -> Result<Vec
         plan.arguments.push(format!("--listen-metrics-urls=http://{metrics}"));
         plan.launcher =
             ENDS_WITH_PARENT.map(str::to_owned).into_iter().chain(cgroup.launcher()).collect();
-        let (name, endpoint) = (plan.name.clone(), plan.endpoint.clone());
+        let name = plan.name.clone();
+        let endpoint = plan.endpoint.clone();
         let access = Arc::new(Access { name, endpoint, metrics, tokens: Mutex::default() });
         members.push(Member { process: plan.start()?, cgroup, plan, access, kills: 0 });
     }
@@ -242,7 +245,9 @@ async fn prepare(accesses: &[Arc<Access>], with_auth: bool) -> Result<()> {
     }
     let mut auth = AuthClient::new(channel);
     for (name, prefix) in User::NAMES.into_iter().zip(["", "bystander/", abusers::PREFIX]) {
-        let (user, role, password) = (name.to_owned(), name.to_owned(), PASSWORD.to_owned());
+        let user = name.to_owned();
+        let role = name.to_owned();
+        let password = PASSWORD.to_owned();
         auth.user_add(pb::AuthUserAddRequest {
             name: user.clone(),
             password,

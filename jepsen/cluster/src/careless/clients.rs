@@ -93,7 +93,8 @@ impl Clients {
     /// Reads all keys with `prefix`, and compares them with the writes.
     pub(super) async fn read(&self, member: usize, prefix: &str) -> Result<View> {
         let expected = self.acknowledged(prefix);
-        let (key, range_end) = (format!("{prefix}\0").into(), format!("{prefix}~").into());
+        let key = format!("{prefix}\0").into();
+        let range_end = format!("{prefix}~").into();
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
         let response = ask(member, async move |channel| {
             KvClient::new(channel).max_decoding_message_size(usize::MAX).range(range).await

@@ -61,7 +61,8 @@ impl<'a> Machine<'a> {
             fs::create_dir(disk.path("data"))?;
             Ok(disk)
         };
-        let (root, volume) = (disk("root")?, disk("volume")?);
+        let root = disk("root")?;
+        let volume = disk("volume")?;
         Ok(Self {
             supervisor: None,
             settings,
@@ -84,7 +85,8 @@ impl<'a> Machine<'a> {
         if self.is_stopped || self.supervisor.is_some() {
             return Ok(());
         }
-        let (settings, name) = (&self.settings, name(self.settings.member));
+        let settings = &self.settings;
+        let name = name(self.settings.member);
         let advertised = settings.advertised_host();
         let copy = if self.host == settings.member { "" } else { "-copy" };
         let has = |flag| settings.mistakes.contains(&flag);
@@ -159,7 +161,8 @@ impl<'a> Machine<'a> {
         if std::mem::take(&mut self.settings.is_scratch) {
             return self.wipe();
         }
-        let (data, stray) = (self.data(), self.root.path("wrong-wal"));
+        let data = self.data();
+        let stray = self.root.path("wrong-wal");
         let mut files = fs::read_dir(&stray).into_iter().flatten().flatten();
         if had_wrong_dir
             && files.any(|it| is_segment(&it.path()))

@@ -103,7 +103,8 @@ pub(crate) async fn run(options: Options) -> Result<bool> {
     }
     harness::run(&mut harness::command(&SANDBOX, Path::new("true")))
         .context("this test needs root")?;
-    let (begun, slots) = (Instant::now(), Semaphore::new(options.jobs.into()));
+    let begun = Instant::now();
+    let slots = Semaphore::new(options.jobs.into());
     let runner = Runner { options, slots, launch: Mutex::new(()) };
     let has_passed = match runner.options.damage_trials {
         Some(count) => trials::compare(&runner, count).await?,

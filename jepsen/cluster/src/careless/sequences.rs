@@ -78,7 +78,8 @@ pub(super) async fn compare(runner: &Runner) -> Result<bool> {
         let is_confirmed = case.is_worse() && case.repeats(runner).await?;
         anyhow::Ok((case, is_confirmed))
     });
-    let (mut cases, mut errors) = (Vec::new(), 0);
+    let mut cases = Vec::new();
+    let mut errors = 0;
     for result in join_all(runs).await {
         match result {
             Ok(case) => cases.push(case),
@@ -142,7 +143,8 @@ impl Case {
     }
 
     fn print(&self, runner: &Runner, title: &str) {
-        let (names, options) = (runner.names(), &runner.options);
+        let names = runner.names();
+        let options = &runner.options;
         println!("\n{title}: {}\n\n{}\n", runner.directory(&self.name).display(), self.sequence);
         println!("- {}: {}", names.server, self.outcomes.server);
         println!("- {}: {}\n", names.reference, self.outcomes.reference);
@@ -175,7 +177,8 @@ async fn shrink(runner: &Runner, original: &Case) -> Result<()> {
         let current = &path.last().unwrap_or(original).sequence;
         eprintln!("shrinking {}: {}", original.name, current.spec());
         let worse = worse_among(operator::simplifications(current)).await?;
-        let (mut combined, mut combinations) = (current.clone(), Vec::new());
+        let mut combined = current.clone();
+        let mut combinations = Vec::new();
         for index in (0..current.steps.len()).rev() {
             let mut without = current.clone();
             without.steps.remove(index);

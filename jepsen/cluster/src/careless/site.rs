@@ -59,7 +59,8 @@ impl<'a> Site<'a> {
         let machines = (0..size).map(|member| Machine::create(job, member, settings(member)));
         let mut machines = machines.collect::<Result<Vec<_>>>()?;
         machines.iter_mut().try_for_each(Machine::start)?;
-        let (clients, mut stored_ids) = (Clients::default(), Vec::new());
+        let clients = Clients::default();
+        let mut stored_ids = Vec::new();
         for member in 0..size {
             let written = retry(Duration::from_secs(60), || clients.write(member, "step 1"));
             written.await.context("the cluster does not form")?;
@@ -88,7 +89,9 @@ impl<'a> Site<'a> {
     /// Adds a line to `operator.log`, with the time of day in UTC as in the members' logs.
     pub(super) fn note(&self, text: impl Display) {
         let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let (hour, minute, second) = (now / 3600 % 24, now / 60 % 60, now % 60);
+        let hour = now / 3600 % 24;
+        let minute = now / 60 % 60;
+        let second = now % 60;
         let elapsed = self.begun.elapsed().as_secs_f64();
         println!("{hour:02}:{minute:02}:{second:02} {elapsed:5.1} s  {text}");
     }
@@ -313,7 +316,8 @@ impl<'a> Site<'a> {
             pair.iter_mut().for_each(|machine| machine.kill());
             let [one, other] = &mut pair;
             std::mem::swap(&mut one.volume, &mut other.volume);
-            (one.has_refilled, other.has_refilled) = (false, false);
+            one.has_refilled = false;
+            other.has_refilled = false;
             pair.into_iter().try_for_each(Machine::start)?;
         }
         Ok(())
@@ -322,7 +326,8 @@ impl<'a> Site<'a> {
     fn start_duplicate(&mut self, member: usize, address: Address, is_clone: bool) -> Result<()> {
         self.duplicate = None;
         self.network.end_diversion()?;
-        let (original, host) = (&self.machines[member], self.machines.len());
+        let original = &self.machines[member];
+        let host = self.machines.len();
         let duplicate = Machine::create(self.job, host, original.settings.clone())?;
         if is_clone {
             original.copy_data(&duplicate.data())?;

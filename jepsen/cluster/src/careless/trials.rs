@@ -196,8 +196,8 @@ fn damage_sector(machine: &Machine<'_>, damage: Damage, part: Part) -> Result<()
     let changed: Vec<_> = sectors.filter(|(at, now)| **now != before(*at)[..now.len()]).collect();
     let (sector, _) = *changed.choose(&mut rand::rng()).context("no sector has changed")?;
     println!("damaging sector {sector} of {}", relative.display());
-    let (file, offset) =
-        (File::options().write(true).open(&path)?, u64::try_from(sector * SECTOR)?);
+    let file = File::options().write(true).open(&path)?;
+    let offset = u64::try_from(sector * SECTOR)?;
     match damage {
         Damage::Zeroed | Damage::Stale => file.write_all_at(before(sector), offset)?,
         Damage::Garbled => file.write_all_at(&rand::random::<[u8; SECTOR]>(), offset)?,
@@ -212,7 +212,9 @@ fn damage_sector(machine: &Machine<'_>, damage: Damage, part: Part) -> Result<()
 fn make_unreadable(data: &Path, file: &Path, sector: usize) -> Result<()> {
     const IMAGE: &str = "/run/unreadable.img";
     const LAST: usize = (1 << 30) / SECTOR - 1;
-    let (path, data, file) = (data.join(file), data.display(), file.display());
+    let path = data.join(file);
+    let data = data.display();
+    let file = file.display();
     // Like the real volume, the copy must be a mounted folder, or the member would seem misplaced.
     const ROOT: &str = "/run/unreadable";
     fs::create_dir(ROOT)?;

@@ -200,7 +200,9 @@ pub(crate) fn compare(
 /// Zeroes the cluster ID, member ID and term, and sorts the lists whose order is unspecified.
 fn normalize(response: &mut Response) {
     let own = |header: &mut pb::ResponseHeader| {
-        (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
+        header.cluster_id = 0;
+        header.member_id = 0;
+        header.raft_term = 0;
     };
     response.header_mut().map(own);
     match response {
@@ -315,8 +317,10 @@ fn mask_ties(
 /// Returns a diff of the responses' `Debug` output, marking our lines with `+` and the reference's
 /// with `-`.
 fn difference(ours: &Response, theirs: &Response) -> String {
-    let (ours, theirs) = (format!("{ours:#?}"), format!("{theirs:#?}"));
-    let (ours, theirs): (Vec<_>, Vec<_>) = (ours.lines().collect(), theirs.lines().collect());
+    let ours = format!("{ours:#?}");
+    let theirs = format!("{theirs:#?}");
+    let ours: Vec<_> = ours.lines().collect();
+    let theirs: Vec<_> = theirs.lines().collect();
     let same = ours.iter().zip(&theirs).take_while(|(one, other)| one == other).count();
     let rest = ours.len().min(theirs.len()) - same;
     let tail = ours
@@ -403,7 +407,9 @@ mod tests {
     fn only_ties_may_change_places() {
         let asked = pb::RangeRequest { sort_order: 1, sort_target: 1, ..Default::default() };
         let request = Request::Range(asked.clone());
-        let (a, b, c) = (kv("a", 1), kv("b", 1), kv("c", 2));
+        let a = kv("a", 1);
+        let b = kv("b", 1);
+        let c = kv("c", 2);
         let one = range(vec![a.clone(), b.clone(), c.clone()], false);
         assert!(equal(&request, one.clone(), range(vec![b.clone(), a.clone(), c.clone()], false)));
         assert!(!equal(&request, one.clone(), range(vec![c.clone(), a.clone(), b.clone()], false)));

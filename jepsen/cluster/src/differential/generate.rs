@@ -164,7 +164,8 @@ impl Generator {
                 (prefix.into(), end.into())
             }
             12..18 => {
-                let (one, other) = (self.key(), self.key());
+                let one = self.key();
+                let other = self.key();
                 if self.once_in(10) {
                     (one, other)
                 } else {
@@ -283,8 +284,10 @@ impl Generator {
     fn stream_range(&mut self) -> pb::RangeRequest {
         let mut range = self.range();
         if !self.once_in(8) {
-            (range.min_mod_revision, range.max_mod_revision) = (0, 0);
-            (range.min_create_revision, range.max_create_revision) = (0, 0);
+            range.min_mod_revision = 0;
+            range.max_mod_revision = 0;
+            range.min_create_revision = 0;
+            range.max_create_revision = 0;
             range.sort_target = 0;
             range.sort_order = range.sort_order.min(1);
         }

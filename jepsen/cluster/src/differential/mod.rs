@@ -78,19 +78,22 @@ pub(crate) async fn run(options: Options) -> Result<bool> {
     let temporary = tempfile::tempdir()?;
     let directory = options.keep.clone().unwrap_or_else(|| temporary.path().to_owned());
     let wrong = {
-        let (ours, theirs) = (directory.join("server-bad"), directory.join("reference-bad"));
+        let ours = directory.join("server-bad");
+        let theirs = directory.join("reference-bad");
         let (ours, theirs) = tokio::join!(
             Side::start("server", &options.server, &ours, &options.server_argument, STREAMS),
             Side::start("reference", &options.reference, &theirs, &[], STREAMS),
         );
         rejections::run(&mut ours?, &mut theirs?).await?
     };
-    let (ours, theirs) = (directory.join("server"), directory.join("reference"));
+    let ours = directory.join("server");
+    let theirs = directory.join("reference");
     let (ours, theirs) = tokio::join!(
         Side::start("server", &options.server, &ours, &options.server_argument, STREAMS),
         Side::start("reference", &options.reference, &theirs, &[], STREAMS),
     );
-    let (ours, theirs) = (ours?, theirs?);
+    let ours = ours?;
+    let theirs = theirs?;
     println!("{} beside {}, seed {}", ours.name, theirs.name, options.seed);
     // Only generate requests that both servers support.
     let stream_ranges = theirs.version >= (3, 7, 0);
@@ -210,7 +213,8 @@ impl Run {
         for request in &requests {
             early.push(self.ours.ask(request).await);
         }
-        let (revision, physical) = (self.generator.compacted, true);
+        let revision = self.generator.compacted;
+        let physical = true;
         self.ask(Request::Compact(pb::CompactionRequest { revision, physical })).await;
         for (request, early) in requests.into_iter().zip(early) {
             let late = self.ask(request.clone()).await;
@@ -294,7 +298,8 @@ impl Run {
         // marker, we write a key that every stream's sentinel watcher sees.
         let put = pb::PutRequest { key: "\0sentinel".into(), ..Default::default() };
         self.ask(Request::Put(put)).await;
-        let (revision, compacted) = (self.generator.revision, self.generator.compacted);
+        let revision = self.generator.revision;
+        let compacted = self.generator.compacted;
         self.ask(Request::WatchSync { streams, revision, compacted }).await;
     }
 
@@ -302,7 +307,8 @@ impl Run {
     async fn whole_store(&mut self) {
         let all =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-        let (from, to) = (self.generator.compacted.max(1), self.generator.revision);
+        let from = self.generator.compacted.max(1);
+        let to = self.generator.revision;
         for part in 0..=20 {
             let revision = from + (to - from) * part / 20;
             self.ask(Request::Range(pb::RangeRequest { revision, ..all.clone() })).await;

@@ -42,7 +42,9 @@ pub(crate) async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
             }
         }
     }
-    let (mut wrong, mut older, mut on_purpose) = (0, 0, 0);
+    let mut wrong = 0;
+    let mut older = 0;
+    let mut on_purpose = 0;
     let cases = cases();
     let count = cases.len();
     for Case { what, request, outcome, older: known, ours: own } in cases {
@@ -116,7 +118,8 @@ const COMPACT: i64 = 4;
 fn set_up() -> Vec<Request> {
     let mut requests: Vec<_> = (0..5).map(|_| Request::Put(put("rejections/there"))).collect();
     requests.push(Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 50_000 }));
-    let (revision, physical) = (COMPACT, true);
+    let revision = COMPACT;
+    let physical = true;
     requests.push(Request::Compact(pb::CompactionRequest { revision, physical }));
     let key = "rejections/there".into();
     let request = pb::WatchCreateRequest { key, watch_id: 771, ..Default::default() };

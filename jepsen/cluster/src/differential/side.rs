@@ -203,7 +203,9 @@ impl Connected {
                 return Err(Error { code: Code::Internal, message });
             }
             whole.kvs.extend(chunk.kvs);
-            (whole.header, whole.more, whole.count) = (chunk.header, chunk.more, chunk.count);
+            whole.header = chunk.header;
+            whole.more = chunk.more;
+            whole.count = chunk.count;
         }
         Ok(Response::Range(whole))
     }
@@ -385,8 +387,8 @@ async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
 impl Inbox {
     fn note(&mut self, response: pb::WatchResponse) {
         self.got_message = true;
-        let (watch, revision) =
-            (response.watch_id, response.header.map_or(0, |header| header.revision));
+        let watch = response.watch_id;
+        let revision = response.header.map_or(0, |header| header.revision);
         if response.created || response.canceled {
             self.reached.remove(&watch);
             self.promised.remove(&watch);

@@ -63,7 +63,8 @@ impl Balancer {
             let port = u16::from_be_bytes([port[0], port[1]]);
             SocketAddrV4::new(Ipv4Addr::new(ip[0], ip[1], ip[2], ip[3]), port)
         };
-        let (source, destination) = (socket(&ip[12..], tcp), socket(&ip[16..], &tcp[2..]));
+        let source = socket(&ip[12..], tcp);
+        let destination = socket(&ip[16..], &tcp[2..]);
         if tcp[13] & (SYN | ACK) == SYN {
             match self.rule.filter(|(dialled, _)| *dialled == destination) {
                 Some((_, host)) => self.connections.insert((source, destination), host),
@@ -171,7 +172,8 @@ impl Network {
             }
             self.disturbed.fetch_add(1, Ordering::Relaxed);
             if !lost {
-                let (network, packet) = (self.clone(), packet.to_vec());
+                let network = self.clone();
+                let packet = packet.to_vec();
                 tokio::spawn(async move {
                     tokio::time::sleep(link.delay.mul_f64(rand::random_range(0.5..1.5))).await;
                     network.deliver(to, &packet);

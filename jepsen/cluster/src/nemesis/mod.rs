@@ -209,7 +209,8 @@ impl<'a> Nemesis<'a> {
     /// Restarts the members that are down, and waits until all of them serve reads and a write has
     /// succeeded.
     async fn recover(&mut self) -> Result<()> {
-        let (since, places) = (self.client.recorder.now(), self.members.places());
+        let since = self.client.recorder.now();
+        let places = self.members.places();
         let recovered = eventually(async || {
             // These errors are permanent, so wrap them in `Ok` to stop the retries.
             if let Err(error) = self.check_processes().and_then(|()| self.start(&places)) {

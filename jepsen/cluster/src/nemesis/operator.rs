@@ -136,7 +136,8 @@ async fn change(members: &Members, place: usize, goal: Goal) -> Result<()> {
 /// Makes one attempt to reach `goal`. We list the members first, because an earlier attempt that
 /// timed out may have succeeded.
 async fn try_change(members: &Members, place: usize, goal: Goal) -> Result<()> {
-    let (mut cluster, url) = (other_member(members, place).await?, &members.plans[place].peer_url);
+    let mut cluster = other_member(members, place).await?;
+    let url = &members.plans[place].peer_url;
     let list =
         cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner();
     match (list.members.iter().find(|member| member.peer_urls.contains(url)), goal) {

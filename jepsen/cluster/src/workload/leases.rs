@@ -40,7 +40,8 @@ pub(crate) async fn round(client: &mut Client) -> Option<()> {
 /// Some holders sleep past their lease's expiry. Since the checker replays every comparison, it
 /// detects both a second holder and a write accepted with a stale token.
 pub(crate) async fn lock_round(client: &mut Client) -> Option<()> {
-    let (id, lock) = (grant(client).await?, Blob::from("session/lock"));
+    let id = grant(client).await?;
+    let lock = Blob::from("session/lock");
     let held_since = |revision| vec![equal(&lock, op::Target::Mod(revision))];
     let token = loop {
         let take = leased_put(lock.clone(), client.fresh(), id);

@@ -22,7 +22,8 @@ const PREFIX: &str = "/list/";
 pub(crate) async fn round(client: &mut Client) -> Option<()> {
     let [first, second, third, ..] = keys(client);
     let read = client.paced(txn(Vec::new(), vec![get(&first), get(&second)])).await?;
-    let (mut compare, mut success) = (Vec::new(), vec![get(&third)]);
+    let mut compare = Vec::new();
+    let mut success = vec![get(&third)];
     for key in [first, second] {
         let (revision, longer) = appended(&read, &key, client.unique());
         compare.push(equal(&key, op::Target::Mod(revision)));
@@ -59,7 +60,8 @@ fn find(reply: &Reply, key: &Blob) -> op::KeyValue {
 /// Checks the list transactions for dependency cycles, reads that disagree on the order, and
 /// elements that no client appended.
 pub(crate) fn check(records: &[Record]) -> Vec<Violation> {
-    let (mut open, mut transactions) = (BTreeMap::new(), Vec::new());
+    let mut open = BTreeMap::new();
+    let mut transactions = Vec::new();
     for (number, record) in records.iter().enumerate() {
         let reply = match &record.what {
             What::Invoke(operation) => {

@@ -74,7 +74,8 @@ async fn probe(client: &mut Client, place: usize) -> Option<()> {
 
 /// Returns a read of all keys under `{name}/`.
 pub(crate) fn prefix(name: &str) -> Operation {
-    let (key, range_end) = (format!("{name}/").into(), format!("{name}0").into());
+    let key = format!("{name}/").into();
+    let range_end = format!("{name}0").into();
     Operation::Range(op::Range { key, range_end, ..Default::default() })
 }
 

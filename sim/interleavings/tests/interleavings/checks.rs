@@ -47,7 +47,8 @@ fn every_job_runs_once() {
     let pool = Arc::new(WorkerPool::new(vec![worker(), worker()]));
     let done = Arc::new(AtomicUsize::new(0));
     let clients = (0..3).map(|of| {
-        let (pool, done) = (pool.clone(), done.clone());
+        let pool = pool.clone();
+        let done = done.clone();
         thread::spawn(move || {
             for number in 0..2 {
                 let done = done.clone();
@@ -102,9 +103,11 @@ fn a_receiver_sees_the_last_state() {
 
 fn a_connection_polls_what_others_start() {
     let mut streams = Streams::new(Instant::default);
-    let (starter, done) = (streams.starter(), Arc::new(AtomicUsize::new(0)));
+    let starter = streams.starter();
+    let done = Arc::new(AtomicUsize::new(0));
     let others = (0..2).map(|_| {
-        let (starter, done) = (starter.clone(), done.clone());
+        let starter = starter.clone();
+        let done = done.clone();
         thread::spawn(move || {
             for _ in 0..2 {
                 let done = done.clone();
@@ -142,7 +145,8 @@ fn a_watcher_misses_no_event() {
     let hub = Arc::new(RealMutex::new(hub));
     let last = Arc::new(AtomicUsize::new(0));
     let engine = {
-        let (hub, last) = (hub.clone(), last.clone());
+        let hub = hub.clone();
+        let last = last.clone();
         thread::spawn(move || {
             for revision in 1..=REVISIONS {
                 last.store(usize::try_from(revision).expect("it is small"), Ordering::SeqCst);
@@ -151,7 +155,9 @@ fn a_watcher_misses_no_event() {
         })
     };
     let history = {
-        let (hub, last, behind) = (Arc::downgrade(&hub), last.clone(), behind.clone());
+        let hub = Arc::downgrade(&hub);
+        let last = last.clone();
+        let behind = behind.clone();
         thread::spawn(move || {
             loop {
                 block_on(behind.notified());

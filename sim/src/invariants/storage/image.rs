@@ -155,7 +155,8 @@ impl Opened {
         let storage = Storage::open(&dir, StorageOptions::default());
         let storage = storage.map_err(|error| describe(&error))?;
         let tables = Tables::read(&storage);
-        let (applied, loaded) = (storage.applied(), storage.loaded());
+        let applied = storage.applied();
+        let loaded = storage.loaded();
         let options = MachineOptions { cluster_id: ClusterId(recovered.metadata.cluster) };
         let machine = Machine::open(storage, options).map_err(|error| describe(&error))?;
         let image = DiskImage {

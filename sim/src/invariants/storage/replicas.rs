@@ -33,7 +33,8 @@ pub(crate) fn replay(opened: &mut [Opened]) -> Vec<Replica> {
     // The term of each entry that some member knows to be committed, by cluster id and index.
     let mut committed: BTreeMap<(u64, Index), Term> = BTreeMap::new();
     for one in opened.iter() {
-        let (cluster, log) = (one.image.log.metadata.cluster, &one.image.log);
+        let cluster = one.image.log.metadata.cluster;
+        let log = &one.image.log;
         let upto = log.hard_state.commit.max(one.image.applied.index);
         let known = log.entries.iter().filter(|entry| entry.index <= upto);
         committed.extend(known.map(|entry| ((cluster, entry.index), entry.term)));
@@ -104,12 +105,14 @@ impl<'a> ReplicatedData<'a> {
             return format!("row {id}: none and {:?}", other.rows[id]);
         }
         for table in Table::ALL {
-            let (ours, theirs) = (self.replicated.get(&table), other.replicated.get(&table));
+            let ours = self.replicated.get(&table);
+            let theirs = other.replicated.get(&table);
             if ours != theirs {
                 return format!("table {}: {ours:?} and {theirs:?}", table.name());
             }
         }
-        let (revision, compact) = (self.revision, self.compact);
+        let revision = self.revision;
+        let compact = self.compact;
         format!("{revision:?}, {compact:?} and {:?}, {:?}", other.revision, other.compact)
     }
 }
@@ -118,10 +121,12 @@ pub(crate) fn check(replicas: &[Replica]) -> Option<Violation> {
     let mut first: BTreeMap<(u64, LogPosition), &Replica> = BTreeMap::new();
     for replica in replicas {
         let other = first.entry((replica.cluster, replica.at)).or_insert(replica);
-        let (here, there) =
-            (ReplicatedData::of(&replica.tables), ReplicatedData::of(&other.tables));
+        let here = ReplicatedData::of(&replica.tables);
+        let there = ReplicatedData::of(&other.tables);
         if here != there {
-            let (name, by, at) = (&replica.name, &other.name, replica.at);
+            let name = &replica.name;
+            let by = &other.name;
+            let at = replica.at;
             let text = format!("{name} and {by} at {at}: {}", here.first_difference(&there));
             return Some(Violation::new("equal-tables", text));
         }
@@ -170,7 +175,8 @@ mod tests {
     fn a_member_is_brought_forward_by_its_log() {
         member(|host| {
             let mut all = vec![opened(host)];
-            let (stored, commit) = (all[0].image.applied, all[0].image.log.hard_state.commit);
+            let stored = all[0].image.applied;
+            let commit = all[0].image.log.hard_state.commit;
             assert!(stored.index < commit, "the store lags behind");
             let replicas = replay(&mut all);
             assert_eq!(replicas[0].at.index, commit);

@@ -58,8 +58,10 @@ impl History {
         };
         command(Op::LeaseGrant { id: LeaseId(7), ttl: 60 });
         let put = |n: u32, lease| {
-            let (key, value) = (format!("k{:02}", n % 8), format!("value-{n}"));
-            let (key, value) = (Bytes::from(key), Bytes::from(value));
+            let key = format!("k{:02}", n % 8);
+            let value = format!("value-{n}");
+            let key = Bytes::from(key);
+            let value = Bytes::from(value);
             Op::Put(Put { key, value, lease: LeaseId(lease), ..Put::default() })
         };
         (0..16).for_each(|n| command(put(n, if n % 8 == 5 { 7 } else { 0 })));
@@ -76,7 +78,8 @@ impl History {
 
     /// Writes the WAL and the store to `host`, and closes them.
     fn write_to(&self, host: &Arc<HostDisk>) {
-        let (disk, paths) = (host.boot(), paths(host));
+        let disk = host.boot();
+        let paths = paths(host);
         let lock = datadir::take(&disk, &paths).expect("nobody has it");
         datadir::create(&disk, &paths, &self.new_member, LOG, || 0x5eed, |_| ())
             .expect("bootstrapped");

@@ -131,13 +131,17 @@ impl fmt::Display for Line {
             Event::Receive(wire) => write!(f, "Receive{}", wire.kind.names().1)?,
         }
         let View { id, term, vote, commit, applied, role, last, .. } = view;
-        let (nid, vote) = (id.get(), vote.map_or(0, NodeId::get));
-        let (term, commit, applied) = (term.get(), commit.get(), applied.get());
+        let nid = id.get();
+        let vote = vote.map_or(0, NodeId::get);
+        let term = term.get();
+        let commit = commit.get();
+        let applied = applied.get();
         write!(
             f,
             r#"","nid":"{nid}","state":{{"term":{term},"vote":"{vote}","commit":{commit}}}"#
         )?;
-        let (role, log) = (role_name(*role), last.get());
+        let role = role_name(*role);
+        let log = last.get();
         write!(f, r#","role":"{role}","log":{log},"applied":{applied},"conf":["#)?;
         write_ids(f, &view.voters)?;
         // The second list is for joint consensus, which Mainstay doesn't use.
@@ -163,10 +167,15 @@ impl fmt::Display for Wire {
             Kind::Heartbeat { commit } => (none, 0, commit, false),
             Kind::HeartbeatResponse => (none, 0, Index(0), false),
         };
-        let (kind, term, from, to) = (self.kind.names().0, self.term, self.from, self.to);
+        let kind = self.kind.names().0;
+        let term = self.term;
+        let from = self.from;
+        let to = self.to;
         write!(f, r#"{{"type":"{kind}","term":{},"#, term.get())?;
         write!(f, r#""from":"{}","to":"{}","entries":{entries},"#, from.get(), to.get())?;
-        let (log_term, index, commit) = (at.term.get(), at.index.get(), commit.get());
+        let log_term = at.term.get();
+        let index = at.index.get();
+        let commit = commit.get();
         write!(f, r#""logTerm":{log_term},"index":{index},"commit":{commit},"#)?;
         write!(f, r#""vote":"0","reject":{reject},"rejectHint":0}}"#)
     }

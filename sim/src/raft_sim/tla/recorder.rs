@@ -134,7 +134,8 @@ impl Recorder {
     /// Records the spec actions that correspond to the step just taken.
     pub(in crate::raft_sim) fn after(&mut self, node: &Node, before: Before) {
         let Before { view, heard, from_leader } = before;
-        let (was, term) = (view.role, view.term);
+        let was = view.role;
+        let term = view.term;
         // If the node didn't adopt the message's higher term, it ignored it (leader stickiness).
         if let Some(wire) = heard.filter(|wire| wire.term <= node.term()) {
             self.take_from_bag(wire);
@@ -200,7 +201,8 @@ impl Recorder {
     /// leader's acknowledgement of its own entries. We deliver it once the write is durable, since
     /// that is when the core counts it.
     fn note_to_self(&self, node: &Node, ready: &Ready) -> Option<Wire> {
-        let (id, term) = (node.id(), node.term());
+        let id = node.id();
+        let term = node.term();
         let kind = match node.role() {
             Role::Candidate if ready.hard_state.is_some() => Kind::VoteResponse { granted: true },
             Role::Leader if !ready.entries.is_empty() => {

@@ -89,7 +89,8 @@ impl HostDisk {
     /// Lists all files outside the quarantine directory, sorted so that the result is
     /// deterministic.
     fn files(&self) -> Vec<PathBuf> {
-        let (mut found, mut dirs) = (Vec::new(), vec![self.root.clone()]);
+        let mut found = Vec::new();
+        let mut dirs = vec![self.root.clone()];
         while let Some(dir) = dirs.pop() {
             for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
                 let path = entry.path();
@@ -134,8 +135,11 @@ impl HostDisk {
     /// Cancels pending read errors, read and write damage, and crashes in syncs.
     pub fn spare(&self) {
         let mut state = lock(&self.state);
-        (state.fail_reads, state.read_damage, state.write_damage) = (0, None, None);
-        (state.crash_in_sync, state.crash_in_log_sync) = (None, None);
+        state.fail_reads = 0;
+        state.read_damage = None;
+        state.write_damage = None;
+        state.crash_in_sync = None;
+        state.crash_in_log_sync = None;
     }
 
     pub(super) fn inject_read_error(&self) -> io::Result<()> {

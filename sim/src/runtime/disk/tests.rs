@@ -80,7 +80,8 @@ fn each_persistence_model_leaves_what_it_says() {
 fn lengths_and_names_are_rolled_back_too() {
     check(|host| {
         let disk = host.boot();
-        let (f, g) = (host.root().join("f"), host.root().join("g"));
+        let f = host.root().join("f");
+        let g = host.root().join("g");
         let file = disk.open(&f, OpenMode::CreateNew).unwrap();
         file.write_at(b"0123456789", 0).unwrap();
         file.sync_data().unwrap();

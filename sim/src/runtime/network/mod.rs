@@ -265,7 +265,8 @@ impl State {
     /// Sends a packet from `side` of connection `id`, queueing it if the link has a bandwidth.
     fn send(&mut self, id: u64, side: usize, payload: Payload) {
         let Some(hosts) = self.connections.get(&id).map(|c| c.hosts) else { return };
-        let (from, to) = (hosts[side], hosts[1 - side]);
+        let from = hosts[side];
+        let to = hosts[1 - side];
         if self.powered_off.contains(&from) {
             return;
         }
@@ -307,7 +308,8 @@ impl State {
             let bytes = if let Payload::Data(data) = &payload { data.len() } else { 0 };
             let takes =
                 Duration::from_nanos(bytes as u64 * 1_000_000_000 / link.bandwidth.rate as u64);
-            (link.is_busy, link.sent) = (true, link.sent + bytes);
+            link.is_busy = true;
+            link.sent = link.sent + bytes;
             self.launch(id, side, payload, takes);
             self.schedule(self.now() + takes, Due::Free(from, to));
             return;
@@ -316,7 +318,8 @@ impl State {
 
     /// Puts a packet in flight. `takes` is its transmission time, which adds to the latency.
     fn launch(&mut self, id: u64, side: usize, payload: Payload, takes: Duration) {
-        let (hosts, now) = (self.connections[&id].hosts, self.now());
+        let hosts = self.connections[&id].hosts;
+        let now = self.now();
         let due = now + takes + self.delay(hosts[side], hosts[1 - side]);
         let connection = self.connections.get_mut(&id).expect("it was there a moment ago");
         let pipe = &mut connection.pipes[side];
@@ -351,8 +354,10 @@ impl State {
     /// Delivers the first in-flight packet from `side`, or backs off if the link is cut.
     fn deliver(&mut self, id: u64, side: usize, now: Instant) {
         let Some(hosts) = self.connections.get(&id).map(|c| c.hosts) else { return };
-        let (from, to) = (hosts[side], hosts[1 - side]);
-        let (cut, reverse_cut) = (self.is_cut(from, to), self.is_cut(to, from));
+        let from = hosts[side];
+        let to = hosts[1 - side];
+        let cut = self.is_cut(from, to);
+        let reverse_cut = self.is_cut(to, from);
         let give_up = self.params.give_up;
         let connection = self.connections.get_mut(&id).expect("it was there a moment ago");
         let pipe = &mut connection.pipes[side];
@@ -367,7 +372,8 @@ impl State {
                 self.give_up(id, side);
                 return;
             }
-            let (shortest, longest) = (Duration::from_millis(50), Duration::from_secs(2));
+            let shortest = Duration::from_millis(50);
+            let longest = Duration::from_secs(2);
             packet.backoff = (packet.backoff * 2).clamp(shortest, longest);
             packet.arrives = now + packet.backoff;
             let at = packet.arrives;
@@ -376,7 +382,8 @@ impl State {
             return;
         }
         let packet = pipe.queue.pop_front().expect("it was just looked at");
-        let (payload, took) = (packet.payload, now - packet.sent);
+        let payload = packet.payload;
+        let took = now - packet.sent;
         let next = pipe.queue.front().map(|packet| packet.arrives.max(now));
         let (kind, len) = match &payload {
             Payload::Data(data) => ("data", data.len()),
@@ -493,7 +500,8 @@ impl Network {
             counters: Counters::default(),
         };
         let network = Self { state: Arc::new(Mutex::new(state)) };
-        let (pumped, alarm) = (network.clone(), lock(&network.state).pump.clone());
+        let pumped = network.clone();
+        let alarm = lock(&network.state).pump.clone();
         drop(madsim::task::spawn(std::future::poll_fn(move |cx| {
             alarm.set(cx.waker());
             lock(&pumped.state).pump();
@@ -661,7 +669,8 @@ impl State {
         }
         let id = self.next;
         self.next += 1;
-        let (hosts, sides) = ([from, to], [Side::Open; 2]);
+        let hosts = [from, to];
+        let sides = [Side::Open; 2];
         self.connections
             .insert(id, Connection { hosts, sides, accepted: false, pipes: Default::default() });
         self.counters.connected += 1;

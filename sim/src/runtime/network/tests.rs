@@ -18,7 +18,8 @@ fn check<F: Future<Output = ()> + 'static>(
         let network = Network::new(params, Rng::new(1, "network"), Trace::new());
         network.add_host(A, "a");
         network.add_host(B, "b");
-        let (a, b) = (network.boot(A), network.boot(B));
+        let a = network.boot(A);
+        let b = network.boot(B);
         let mut listener = b.listen(80).unwrap();
         let near = a.connect("b", 80).await.unwrap();
         let far = listener.accept().await.unwrap();

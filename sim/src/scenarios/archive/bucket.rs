@@ -99,7 +99,8 @@ impl Bucket for SimBucket {
     }
 
     async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<Object>> {
-        let (folder, after) = (format!("{folder}/"), after.to_owned());
+        let folder = format!("{folder}/");
+        let after = after.to_owned();
         self.request(move |Content { objects, .. }| {
             let found =
                 objects.iter().filter(|(name, _)| name.starts_with(&folder) && **name > after);

@@ -70,8 +70,8 @@ impl Run {
         }
         let keeps_header = case % 16 == 1;
         lock(&self.bucket.0).objects.retain(|name, _| keeps_header && name == "identity");
-        (self.harm.allows_rejection, self.harm.lost) =
-            (true, Some(Lost { name: None, waiver: None }));
+        self.harm.allows_rejection = true;
+        self.harm.lost = Some(Lost { name: None, waiver: None });
         self.start_archivers(scene);
         for _ in 0..8 {
             self.write(6).await?;
@@ -90,7 +90,8 @@ impl Run {
     /// object's name, and the loss if the status is required to report it.
     pub(super) fn damage(&mut self, bucket: &SimBucket) -> (String, Option<Lost>) {
         let folders = ["log", "log", "log", "bases", "parts", "parts", "identity", "waivers"];
-        let (mut folder, rng) = (*self.rng.pick(&folders), &mut self.rng);
+        let mut folder = *self.rng.pick(&folders);
+        let rng = &mut self.rng;
         if bucket.stored(folder).is_empty() {
             folder = "";
         }
@@ -103,7 +104,9 @@ impl Run {
         let other =
             rng.pick(&bucket.stored(if folder == "identity" { "" } else { folder })).0.clone();
         let content = |name: &str| lock(&bucket.0).objects[name].0.to_vec();
-        let (mut bytes, position, choice) = (content(&name), rng.next_u64() as usize, rng.index(3));
+        let mut bytes = content(&name);
+        let position = rng.next_u64() as usize;
+        let choice = rng.index(3);
         let length = bytes.len();
         let key_file = self.key_file.as_deref().filter(|_| name != "identity");
         let what = match rng.below(if key_file.is_some() && folder == "log" { 7 } else { 4 }) {
@@ -144,7 +147,8 @@ impl Run {
 /// later segments prove that it existed.
 fn is_needed(bucket: &SimBucket, name: &str) -> bool {
     let expiry = bucket.stored("waivers").into_iter().rfind(|it| !it.0.contains('.'));
-    let (log, waiver) = (bucket.stored("log"), expiry.unwrap_or_default().0);
+    let log = bucket.stored("log");
+    let waiver = expiry.unwrap_or_default().0;
     let waived = waiver.strip_prefix("waivers/").unwrap_or("000000000000");
     match name.split('/').collect::<Vec<_>>()[..] {
         ["log", _, sequence] => sequence > waived && log.last().is_some_and(|it| it.0 != name),

@@ -101,8 +101,8 @@ impl Run {
             Err(_) if self.harm.is_damaged => return Ok(false),
             state => state.map_err(violation)?,
         };
-        let (first_ms, last_ms) =
-            (time_ms - TOLERANCE_MS - self.skew_ms.0, time_ms + self.skew_ms.1);
+        let first_ms = time_ms - TOLERANCE_MS - self.skew_ms.0;
+        let last_ms = time_ms + self.skew_ms.1;
         let keys = state.keys(|_| true).map_err(violation)?;
         let mut notes =
             self.source.notes.iter().filter(|it| it.since_ms <= last_ms && it.until_ms >= first_ms);
@@ -120,7 +120,8 @@ impl Run {
             return Ok(());
         }
         let (archive, inventory) = self.survey(bucket).await?;
-        let (problems, name) = (archive.problems(), what.split(' ').next().unwrap_or_default());
+        let problems = archive.problems();
+        let name = what.split(' ').next().unwrap_or_default();
         must(
             problems.iter().all(|it| it.contains(name)),
             format!("{what}, and the report says {problems:?}"),

@@ -159,8 +159,10 @@ fn violation(error: impl std::fmt::Display) -> Violation {
 
 impl Run {
     async fn new(scene: &Scene, seed: u64) -> Result<Self, Violation> {
-        let (rng, themes) = (Rng::new(seed, "archive"), Theme::ALL.len() as u64);
-        let (theme, variant) = (Theme::ALL[(seed % themes) as usize], seed / themes);
+        let rng = Rng::new(seed, "archive");
+        let themes = Theme::ALL.len() as u64;
+        let theme = Theme::ALL[(seed % themes) as usize];
+        let variant = seed / themes;
         let source = Source::new(scene, Rng::new(seed, "source"), variant % 2 == 1).await?;
         let is_encrypted = (variant % 4 == 1) != (theme == Theme::Damage);
         let key_file = is_encrypted.then(Keys::generate);
@@ -209,7 +211,8 @@ impl Run {
 
     fn archiver(&self, client: Client, may_init: bool) -> Archiver {
         let options = archiver::Options { may_init, ..self.options.clone() };
-        let (bucket, scratch) = (self.bucket.clone(), scratch_unless(self.is_full.clone()));
+        let bucket = self.bucket.clone();
+        let scratch = scratch_unless(self.is_full.clone());
         Archiver::new(client, Arc::new(bucket), self.keys.clone(), scratch, options)
     }
 
@@ -365,14 +368,16 @@ impl Run {
             self.start_archivers(scene);
         }
         let awaits_expiry = awaits_expiry && self.theme == Theme::Clocks;
-        let (began_ms, tally) = (self.now_ms(), self.tally);
+        let began_ms = self.now_ms();
+        let tally = self.tally;
         loop {
             if self.ended() > 0 {
                 self.begin_archive(scene).await?;
             }
             self.write(2).await?;
             sleep(Duration::from_secs(2)).await;
-            let (now_ms, bucket) = (self.now_ms(), self.bucket.frozen());
+            let now_ms = self.now_ms();
+            let bucket = self.bucket.frozen();
             let lacks = match self.sample(false).await? {
                 Verdict::Red(problems) => {
                     self.acknowledge().await;
@@ -424,7 +429,8 @@ impl Run {
         self.source.grant().await?;
         sleep(Duration::from_secs(12)).await;
         self.start_archivers(scene);
-        let (last, began_ms) = (self.bucket.stored("log").pop(), self.now_ms());
+        let last = self.bucket.stored("log").pop();
+        let began_ms = self.now_ms();
         while self.bucket.stored("log").pop() == last {
             must(self.now_ms() < began_ms + 10_000, "the archivers do not continue")?;
             sleep(Duration::from_millis(100)).await;

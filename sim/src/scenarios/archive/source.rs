@@ -57,8 +57,9 @@ pub(super) struct Source {
 
 impl Source {
     pub(crate) async fn new(scene: &Scene, rng: Rng, compacts: bool) -> Result<Self, Violation> {
-        let (client, notes, now) =
-            (client(scene, "writer", Default::default()), Vec::new(), Note::default());
+        let client = client(scene, "writer", Default::default());
+        let notes = Vec::new();
+        let now = Note::default();
         let mut source = Self { client, compacts, changes_users: false, notes, now, rng };
         source.note(0).await.map(|()| source)
     }
@@ -89,8 +90,10 @@ impl Source {
             .await
             .map_err(violation)?;
         let now = &mut self.now;
-        (now.since_ms, now.until_ms) = (since_ms, u64::MAX);
-        (now.revision, now.keys) = (all.header.unwrap_or_default().revision, all.kvs);
+        now.since_ms = since_ms;
+        now.until_ms = u64::MAX;
+        now.revision = all.header.unwrap_or_default().revision;
+        now.keys = all.kvs;
         now.hash = (hash.hash, hash.compact_revision);
         self.notes.push(now.clone());
         Ok(())
@@ -98,7 +101,8 @@ impl Source {
 
     /// Makes one random change.
     pub(crate) async fn write(&mut self) -> Act {
-        let (sent_ms, first) = (self.now_ms(), self.rng.below(20));
+        let sent_ms = self.now_ms();
+        let first = self.rng.below(20);
         let key = |number: u64| format!("k{number:02}");
         match self.rng.below(20) {
             0 => return self.grant().await,
@@ -116,7 +120,8 @@ impl Source {
             3 if self.changes_users => return self.change_users().await,
             3..6 => return self.delete(key(first), key(first + 3)).await,
             _ => {
-                let (rng, leases) = (&mut self.rng, &self.now.leases);
+                let rng = &mut self.rng;
+                let leases = &self.now.leases;
                 let puts = (first..=first + rng.below(3)).map(|number| {
                     let lease = leases.iter().nth(rng.index(8) * 2).copied().unwrap_or(0);
                     let value = format!("{MARK}{sent_ms}").repeat(rng.index(12)).into();
@@ -136,8 +141,8 @@ impl Source {
     }
 
     pub(crate) async fn grant(&mut self) -> Act {
-        let (sent_ms, id) =
-            (self.now_ms(), i64::try_from(self.rng.below(1 << 30)).expect("it fits") + 1);
+        let sent_ms = self.now_ms();
+        let id = i64::try_from(self.rng.below(1 << 30)).expect("it fits") + 1;
         self.now.leases.insert(id);
         let request = pb::LeaseGrantRequest { id, ttl: TTL_MIN + id };
         self.client.lease_grant(request, LIMIT).await.map_err(violation)?;
@@ -146,14 +151,17 @@ impl Source {
 
     /// Puts the constant value `MARK`.
     pub(crate) async fn put(&mut self, key: &str) -> Act {
-        let (sent_ms, key) = (self.now_ms(), key.to_owned().into());
+        let sent_ms = self.now_ms();
+        let key = key.to_owned().into();
         let request = pb::PutRequest { key, value: MARK.into(), ..Default::default() };
         self.client.put(request, LIMIT).await.map_err(violation)?;
         self.note(sent_ms).await
     }
 
     async fn delete(&mut self, key: String, end: String) -> Act {
-        let (sent_ms, key, range_end) = (self.now_ms(), key.into(), end.into());
+        let sent_ms = self.now_ms();
+        let key = key.into();
+        let range_end = end.into();
         let request = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
         self.client.delete_range(request, LIMIT).await.map_err(violation)?;
         self.note(sent_ms).await
@@ -169,7 +177,9 @@ impl Source {
 
     /// Adds a role or a user, grants a role, or deletes a user.
     async fn change_users(&mut self) -> Act {
-        let (sent_ms, client, accounts) = (self.now_ms(), &self.client, &mut self.now.accounts);
+        let sent_ms = self.now_ms();
+        let client = &self.client;
+        let accounts = &mut self.now.accounts;
         let last =
             |kind| accounts.iter().rev().find_map(|it| it.strip_prefix(kind)).map(str::to_owned);
         let done = match (self.rng.below(3), last("user "), last("role ")) {
@@ -241,7 +251,8 @@ impl Source {
     /// Restores all members from a backup with their original flags, so the cluster id stays the
     /// same.
     async fn restore(&mut self, scene: &mut Scene, (image, note): (Image, Note)) -> Act {
-        let (sent_ms, world) = (self.now_ms(), scene.world.clone());
+        let sent_ms = self.now_ms();
+        let world = scene.world.clone();
         let members: Vec<_> =
             scene.names.iter().map(|name| (name.clone(), vec![world.peer_url(name)])).collect();
         let token = world.token();
@@ -249,7 +260,8 @@ impl Source {
         for (name, urls) in &members {
             world.wipe(scene.at(name)).await;
             let host = &world.slots[scene.at(name)].disk;
-            let (disk, paths) = (host.boot(), DataDirPaths::new(&host.root().join("data"), None));
+            let disk = host.boot();
+            let paths = DataDirPaths::new(&host.root().join("data"), None);
             let id = bootstrap_member_id(urls, &token);
             let member = NewMember { id, cluster_id, entries: entries.clone() };
             let fill = |dir: &Path| {
@@ -276,7 +288,8 @@ impl Run {
     /// different writes, except that the last ones are identical. In case 2, the keys are the same,
     /// but the roles differ at the same auth revision.
     pub(super) async fn restore_source(&mut self, scene: &mut Scene, case: u64) -> Act {
-        let (backup, has_other_keys) = (self.source.save().await?, case != 2);
+        let backup = self.source.save().await?;
+        let has_other_keys = case != 2;
         let saved = self.source.revision();
         match has_other_keys {
             true => self.source.diverge().await?,
@@ -291,9 +304,10 @@ impl Run {
         let archive = self.open(&self.bucket.frozen()).await.map_err(violation)?;
         let inventory = archive.inventory(false).await.map_err(violation)?;
         let last = inventory.windows.last().filter(|_| inventory.has_latest);
-        let (archived, index) =
-            (last.map_or(0, |it| it.revisions.1), self.source.raft_index().await?);
-        (self.harm.is_restored, self.harm.allows_rejection) = (true, true);
+        let archived = last.map_or(0, |it| it.revisions.1);
+        let index = self.source.raft_index().await?;
+        self.harm.is_restored = true;
+        self.harm.allows_rejection = true;
         self.source.restore(scene, backup).await?;
         let mut compacted = 0;
         if has_other_keys {

@@ -76,7 +76,8 @@ impl Run {
     /// Checks the invariant on a snapshot of the bucket and, with `damages`, on three damaged
     /// copies of it.
     pub(super) async fn sample(&mut self, damages: bool) -> Result<Verdict, Violation> {
-        let (bucket, lost) = (self.bucket.frozen(), self.harm.lost.clone());
+        let bucket = self.bucket.frozen();
+        let lost = self.harm.lost.clone();
         let time_ms = self.now_ms() - self.rng.below(40_000);
         self.restore_time(&bucket, time_ms).await?;
         self.check_expiry(&bucket)?;
@@ -136,7 +137,8 @@ impl Run {
     }
 
     async fn check_promise(&self, bucket: &SimBucket, report: &Report) -> Act {
-        let (now_ms, notes) = (self.now_ms(), &self.source.notes);
+        let now_ms = self.now_ms();
+        let notes = &self.source.notes;
         let Report { restorable_ms, users_ms, .. } = *report;
         // Open the archive afresh: a real restore is a separate process, and can't benefit from
         // anything that the status check has cached.
@@ -207,7 +209,8 @@ impl Run {
     /// Writes `state` as a backup and reads it back. Its keys and hash must match a recorded state,
     /// and every lease that a key refers to must exist.
     pub(super) fn compare(&self, state: &State) -> Result<Restored<'_>, Violation> {
-        let (revision, file) = (state.revision, scratch()().map_err(violation)?);
+        let revision = state.revision;
+        let file = scratch()().map_err(violation)?;
         let keys = state.keys(|_| true).map_err(violation)?;
         let guessed = state.write_backup(&file).map_err(violation)?.guessed_ttls;
         let image = Image::open(Box::new(file), "the backup").map_err(violation)?;

@@ -91,7 +91,8 @@ fn flip(scene: &Scene, i: usize) -> Result<usize, Violation> {
     let fails = |error: std::io::Error| Violation::new("scenario", format!("the store: {error}"));
     let stores = scene.world.slots[i].disk.root().join("data/member/snap/store");
     // The padded value was the scenario's second put.
-    let (padding, mut copies) = (padding(2, PADDING_BYTES), 0);
+    let padding = padding(2, PADDING_BYTES);
+    let mut copies = 0;
     for dir in std::fs::read_dir(stores).map_err(fails)? {
         let path = dir.map_err(fails)?.path().join("data.mdb");
         if !path.exists() {

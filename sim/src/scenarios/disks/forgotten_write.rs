@@ -18,8 +18,10 @@ async fn forget(scene: &mut Scene) -> Act {
     scene.start_all().await?;
     let leader = scene.leader().await?;
     let mut others = scene.names.clone().into_iter().filter(|name| *name != leader);
-    let (victim, third) = (others.next().expect("of three"), others.next().expect("of three"));
-    let (i, third) = (scene.at(&victim), scene.at(&third));
+    let victim = others.next().expect("of three");
+    let third = others.next().expect("of three");
+    let i = scene.at(&victim);
+    let third = scene.at(&third);
     must(scene.put(&leader, "kept").await, "a put fails in a cluster without faults")?;
     sleep(Duration::from_secs(1)).await;
     let id = scene.id(&victim).await;

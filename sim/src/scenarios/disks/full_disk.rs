@@ -132,13 +132,15 @@ pub(crate) fn filling(options: &Options) -> Held {
 /// shrinking the file. The member must accept writes again, because LMDB can reuse those pages.
 pub(crate) fn free_pages(options: &Options) -> Held {
     let mut plan = calm(1, 11);
-    (plan.disk_size, plan.tuning.segment) = (Some(64 << 20), 4 << 20);
+    plan.disk_size = Some(64 << 20);
+    plan.tuning.segment = 4 << 20;
     play(plan, options, async |scene| {
         scene.unrecorded = true;
         scene.start_all().await?;
         let only = scene.names[0].clone();
         let disk = scene.world.slots[scene.at(&only)].disk.clone();
-        let (mut rng, mut revision) = (Rng::new(0, "values"), 0);
+        let mut rng = Rng::new(0, "values");
+        let mut revision = 0;
         disk.set_room(Some(90 << 20));
         while let Ok(put) = scene.admin.put(&only, "k", &rng.text(VALUE_BYTES)).await {
             revision = put.header.map_or(0, |header| header.revision);
@@ -171,8 +173,10 @@ pub(crate) fn filling_one_of_three(options: &Options) -> Held {
         let leader = scene.leader().await?;
         let followers: Vec<String> =
             scene.names.iter().filter(|name| **name != leader).cloned().collect();
-        let (short, other) = (followers[0].clone(), followers[1].clone());
-        let (at_short, at_other) = (scene.at(&short), scene.at(&other));
+        let short = followers[0].clone();
+        let other = followers[1].clone();
+        let at_short = scene.at(&short);
+        let at_other = scene.at(&other);
         scene.world.slots[at_short].disk.set_room(Some(90 << 20));
         for _ in 0..100 {
             let done = scene.put_padded(&short, "k", 0).await;

@@ -65,9 +65,11 @@ impl Scene {
             sleep(Duration::from_millis(200)).await;
         }
         must(self.alarmed(&leader).await, "the runaway client does not reach the quota")?;
-        let (full, mut rejected) = (self.largest_file().await?, 0);
+        let full = self.largest_file().await?;
+        let mut rejected = 0;
         for put in 0..minutes * PUTS_PER_MINUTE {
-            let (key, value) = (format!("k{}", put % 50), format!("{put:010000}"));
+            let key = format!("k{}", put % 50);
+            let value = format!("{put:010000}");
             if let Err(error) = self.admin.put(&leader, &key, &value).await {
                 let minute = put / PUTS_PER_MINUTE;
                 must(

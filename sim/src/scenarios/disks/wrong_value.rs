@@ -35,7 +35,8 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     for key in ["a", "b"] {
         must(scene.put(&leader, key).await, "a put fails in a cluster without faults")?;
     }
-    let (i, id) = (scene.at(&victim), scene.id(&victim).await);
+    let i = scene.at(&victim);
+    let id = scene.id(&victim).await;
     // Wait for the flush, or replaying the log would rewrite the values.
     sleep(Duration::from_secs(3)).await;
 
@@ -118,7 +119,8 @@ fn corrupt(scene: &Scene, i: usize) -> Act {
         |error: &dyn std::fmt::Display| Violation::new("scenario", format!("the store: {error}"));
     let stores = scene.world.slots[i].disk.root().join("data/member/snap/store");
     let dir = generations::current(&Files, &stores).map_err(|error| fails(&error))?;
-    let (path, copy) = (dir.join("data.mdb"), tempfile::tempdir().map_err(|error| fails(&error))?);
+    let path = dir.join("data.mdb");
+    let copy = tempfile::tempdir().map_err(|error| fails(&error))?;
     let before = std::fs::read(&path).map_err(|error| fails(&error))?;
     let copied = copy.path().join("data.mdb");
     std::fs::write(&copied, &before).map_err(|error| fails(&error))?;

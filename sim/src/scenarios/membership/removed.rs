@@ -53,7 +53,8 @@ pub(crate) fn by_force(options: &Options) -> Held {
         scene.start_all().await?;
         must(scene.put("m1", "k").await, "a put fails in a cluster without faults")?;
         scene.settle().await;
-        let (world, limit) = (scene.world.clone(), Duration::from_secs(10));
+        let world = scene.world.clone();
+        let limit = Duration::from_secs(10);
         for i in 0..3 {
             world.kill(i).await;
         }

@@ -20,7 +20,8 @@ pub(crate) fn run(options: &Options) -> Held {
         let id = scene.id(&leader).await;
         must(scene.put(&leader, "k").await, "a put fails in a cluster without faults")?;
         scene.settle().await;
-        let (i, j) = (scene.at(&leader), scene.at(&other));
+        let i = scene.at(&leader);
+        let j = scene.at(&other);
         let host = |i: usize| scene.world.slots[i].host;
         scene.world.network.slow(host(i), host(j), Duration::from_millis(150));
         let removed = scene.admin.member_remove(&leader, id).await;
@@ -49,10 +50,13 @@ fn miss_the_commit(options: &Options, returns_soon: bool) -> Held {
     play(calm(2, 12), options, async move |scene| {
         scene.start_all().await?;
         scene.settle().await;
-        let (leader, limit) = (scene.leader().await?, Duration::from_secs(20));
-        let (i, id) = (scene.at(&leader), scene.id(&leader).await);
+        let leader = scene.leader().await?;
+        let limit = Duration::from_secs(20);
+        let i = scene.at(&leader);
+        let id = scene.id(&leader).await;
         scene.names.remove(i);
-        let (other, world) = (scene.names[0].clone(), scene.world.clone());
+        let other = scene.names[0].clone();
+        let world = scene.world.clone();
         let delay = |by| world.network.slow(world.slots[i].host, world.slots[1 - i].host, by);
         delay(Duration::from_millis(300));
         let crash = async {
@@ -93,14 +97,16 @@ pub(crate) fn forgets(options: &Options) -> Held {
     play(calm(2, 12), options, async |scene| {
         scene.start_all().await?;
         scene.settle().await;
-        let (leader, world) = (scene.leader().await?, scene.world.clone());
+        let leader = scene.leader().await?;
+        let world = scene.world.clone();
         let added = scene.admin.member_add(&leader, &world.peer_url("m3"), true).await;
         must(added.is_ok(), format!("a learner was not added: {added:?}"))?;
         scene.names.push("m3".to_owned());
         world.prepare_to_join(2, world.cluster_flag(&scene.names));
         scene.start_all().await?;
         scene.settle().await;
-        let (i, id) = (scene.at(&leader), scene.id(&leader).await);
+        let i = scene.at(&leader);
+        let id = scene.id(&leader).await;
         scene.names.remove(i);
         let delay = |by| world.network.slow(world.slots[i].host, world.slots[1 - i].host, by);
         delay(Duration::from_millis(300));

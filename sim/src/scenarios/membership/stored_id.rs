@@ -15,7 +15,8 @@ const LIMIT: Duration = Duration::from_secs(60);
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 49), options, async |scene| {
         scene.start_all().await?;
-        let (stored, url) = (scene.id("m3").await, scene.world.peer_url("m3"));
+        let stored = scene.id("m3").await;
+        let url = scene.world.peer_url("m3");
         rejoin(scene).await?;
         rejoin(scene).await?;
         scene.leader().await?;
@@ -55,12 +56,14 @@ pub(crate) fn run(options: &Options) -> Held {
 pub(crate) fn at_lagging_member(options: &Options) -> Held {
     play(calm(5, 50), options, async |scene| {
         scene.start_all().await?;
-        let (stored, first) = (scene.id("m3").await, scene.id("m1").await);
+        let stored = scene.id("m3").await;
+        let first = scene.id("m1").await;
         let leader = scene.leader().await?;
         must(scene.admin.move_leader(&leader, first).await.is_ok(), "m1 does not lead")?;
         scene.settle().await;
         let host = |name| scene.world.slots[scene.at(name)].host;
-        let (leader, lagging) = (host("m1"), host("m2"));
+        let leader = host("m1");
+        let lagging = host("m2");
         scene.world.network.slow(leader, lagging, Duration::from_millis(800));
         scene.world.wipe(scene.at("m3")).await;
         scene.world.start(scene.at("m3")).await;

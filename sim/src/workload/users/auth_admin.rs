@@ -186,7 +186,8 @@ impl AuthAdmin {
             if !UNKNOWN_CALLER.iter().any(|known| text.contains(known)) {
                 break;
             }
-            let (name, password) = (ROOT.to_owned(), ROOT.to_owned());
+            let name = ROOT.to_owned();
+            let password = ROOT.to_owned();
             let request = pb::AuthenticateRequest { name, password };
             let mut client = self.endpoint.auth(member);
             let authenticated = within(TIMEOUT, client.authenticate(request)).await;
@@ -252,7 +253,8 @@ impl AuthAdmin {
                     return;
                 }
                 let (from, to, _) = *self.rng.pick(&known);
-                let (key, range_end) = (AREAS[from].into(), range_end(from, to).into());
+                let key = AREAS[from].into();
+                let range_end = range_end(from, to).into();
                 let revoke =
                     pb::AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
                 if self
@@ -315,7 +317,8 @@ impl AuthAdmin {
 
     async fn toggle_role(&mut self, user: &str, role: &str) {
         let has = self.state.table.users.get(user).is_some_and(|roles| roles.contains(role));
-        let (name, role) = (user.to_owned(), role.to_owned());
+        let name = user.to_owned();
+        let role = role.to_owned();
         let made = if has {
             let take = pb::AuthUserRevokeRoleRequest { name, role: role.clone() };
             self.send_change(1, async |mut it| it.user_revoke_role(take.clone()).await).await
@@ -337,7 +340,8 @@ impl AuthAdmin {
     }
 
     async fn change_password(&mut self, user: &'static str) {
-        let (asked, password) = (self.now(), self.new_password());
+        let asked = self.now();
+        let password = self.new_password();
         let name = user.to_owned();
         let request = pb::AuthUserChangePasswordRequest {
             name: name.clone(),
@@ -443,7 +447,8 @@ impl AuthAdmin {
             let area = |key: &[u8]| AREAS.iter().position(|area| area.as_bytes() == key);
             let permissions = permissions.perm.into_iter().map(|perm| {
                 let end = if perm.range_end.is_empty() { &perm.key } else { &perm.range_end };
-                let (from, to) = (area(&perm.key), area(end));
+                let from = area(&perm.key);
+                let to = area(end);
                 (from.unwrap_or(usize::MAX), to.unwrap_or(usize::MAX), perm.perm_type)
             });
             table.roles.insert(role, permissions.collect());
@@ -460,12 +465,14 @@ impl AuthAdmin {
             return false;
         }
         if self.state.revision == Some(before) && table != self.state.table {
-            let (known, shown) = (&self.state.table, &table);
+            let known = &self.state.table;
+            let shown = &table;
             let text =
                 format!("after all changes at {before}: {known:?}, but members show {shown:?}");
             self.found.add(Violation::new("change-visible", text));
         }
-        (self.state.table, self.state.revision) = (table, Some(before));
+        self.state.table = table;
+        self.state.revision = Some(before);
         true
     }
 
@@ -499,7 +506,8 @@ impl AuthAdmin {
         sleep(Duration::from_millis(length)).await;
         let end = self.put_marker().await;
         let revision = self.revision().await;
-        let (Some(begin), Some(end)) = (begin, end) else { return };
+        let Some(begin) = begin else { return };
+        let Some(end) = end else { return };
         if revision.is_none() || revision != self.state.revision {
             return;
         }

@@ -103,7 +103,8 @@ impl AuthUser {
     }
 
     fn note(&self, session: &Session, areas: Areas, kind: ActionKind) {
-        let (user, authenticated) = (self.user, session.since);
+        let user = self.user;
+        let authenticated = session.since;
         let act = Act { user, authenticated, expired: false, areas, kind };
         lock(&self.book).acts.push(act);
     }
@@ -125,8 +126,10 @@ impl AuthUser {
             if let Some(revision) = response
                 && self.world.starts(place) == starts
             {
-                let (user, authenticated) = (self.user, session.since);
-                let (areas, kind) = (span(area, area + 1), ActionKind::Read(revision));
+                let user = self.user;
+                let authenticated = session.since;
+                let areas = span(area, area + 1);
+                let kind = ActionKind::Read(revision);
                 let act = Act { user, authenticated, expired: true, areas, kind };
                 lock(&self.book).acts.push(act);
                 return;
@@ -163,9 +166,12 @@ impl AuthUser {
         // Record it before sending, because a write that times out may still take effect.
         self.note(session, span(area, area + 1), ActionKind::Write(key));
         let mut client = self.endpoint.kv(member);
-        let (sent, user, world) = (self.now(), Some(self.user), self.world.clone());
+        let sent = self.now();
+        let user = Some(self.user);
+        let world = self.world.clone();
         let expect_line = |revision| {
-            let (member, received) = (member.to_owned(), world.time.elapsed());
+            let member = member.to_owned();
+            let received = world.time.elapsed();
             world.audit.expect(Acknowledged { member, user, revision, sent, received });
         };
         if self.rng.below(4) > 0 {
@@ -241,6 +247,7 @@ impl AuthUser {
 }
 
 fn range(from: usize, to: usize) -> pb::RangeRequest {
-    let (key, range_end) = (AREAS[from].into(), AREAS[to].into());
+    let key = AREAS[from].into();
+    let range_end = AREAS[to].into();
     pb::RangeRequest { key, range_end, limit: 3, ..Default::default() }
 }

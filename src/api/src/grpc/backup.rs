@@ -31,7 +31,9 @@ pub(super) fn stream(
 ) -> Receiver<Message> {
     let (messages, stream) = mpsc::channel(MESSAGES_MAX);
     let runtime = handle.runtime().clone();
-    let (version, stall_check, rest) = (backup.version(), backup.stall_check(), BytesMut::new());
+    let version = backup.version();
+    let stall_check = backup.stall_check();
+    let rest = BytesMut::new();
     let mut sending = Sending { messages, version, runtime, guard, stall_check, rest, left: None };
     handle.runtime().spawn(Executor::Serve, "backup", async move {
         if let Err(Some(status)) = sending.run(backup).await {
@@ -100,8 +102,8 @@ impl Sending {
     /// Sends one message, after checking that the caller is still an administrator.
     async fn send(&mut self, blob: Bytes) -> Result<(), Ended> {
         self.guard.check(Auth::permits_admin).map_err(|error| Some(fail(error)))?;
-        let (left, bytes) =
-            (self.left.as_mut().expect("bytes come after the store was measured"), blob.len());
+        let left = self.left.as_mut().expect("bytes come after the store was measured");
+        let bytes = blob.len();
         *left = left.saturating_sub(bytes as u64);
         let version = self.version.clone();
         let response = pb::SnapshotResponse { header: None, remaining_bytes: *left, blob, version };

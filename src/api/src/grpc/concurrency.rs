@@ -140,7 +140,9 @@ pub(super) fn delete(key: &Bytes) -> DeleteRange {
 
 /// A put without options.
 pub(super) fn put(key: &Bytes, value: Bytes, lease: LeaseId) -> Put {
-    let (prev_kv, ignore_value, ignore_lease) = (false, false, false);
+    let prev_kv = false;
+    let ignore_value = false;
+    let ignore_lease = false;
     Put { key: key.clone(), value, lease, prev_kv, ignore_value, ignore_lease }
 }
 

@@ -173,7 +173,8 @@ fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
     // transactions. A nested delete is not compared with the puts of earlier ones.
     for op in ops {
         let Some(Request::RequestTxn(txn)) = &op.request else { continue };
-        let (success, failure) = (branch_writes(&txn.success)?, branch_writes(&txn.failure)?);
+        let success = branch_writes(&txn.success)?;
+        let failure = branch_writes(&txn.failure)?;
         for key in success.puts.union(&failure.puts) {
             writes.put(key)?;
         }
@@ -300,7 +301,8 @@ mod tests {
 
     #[test]
     fn nested_deletes_meet_later_puts_only() {
-        let (delete, put) = (delete_op("a", "b"), put_op("a"));
+        let delete = delete_op("a", "b");
+        let put = put_op("a");
         assert!(!accepted(vec![
             nested(vec![delete.clone()], vec![]),
             nested(vec![put.clone()], vec![])

@@ -46,7 +46,8 @@ impl Election for Api {
         let queue = Queue::new(&name);
         let owned = self.queue_up(caller, queue, lease, Some(value), NOT_LEADER).await;
         let (place, _) = owned.map_err(relayed)?;
-        let (rev, lease) = (place.created.0, place.lease.0);
+        let rev = place.created.0;
+        let lease = place.lease.0;
         let leader = pb::LeaderKey { name, key: place.key, rev, lease };
         // As in etcd, the header has the revision at which the candidate wrote its key, not the one
         // at which it won.

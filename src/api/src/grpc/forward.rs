@@ -115,11 +115,8 @@ impl PeerCalls for Forward {
         for peer in connected.into_keys() {
             let permits =
                 pushes.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(PUSHES_MAX)));
-            let (Ok(permit), Some(mut client)) =
-                (permits.clone().try_acquire_owned(), self.transport.client(peer))
-            else {
-                continue;
-            };
+            let Some(mut client) = self.transport.client(peer) else { continue };
+            let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
             let transport = self.transport.clone();
             // Copy the key, because a shared slice would keep the client's whole request in memory.
             let key = Bytes::copy_from_slice(key);

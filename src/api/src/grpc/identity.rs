@@ -37,8 +37,8 @@ impl Identity for IdentityApi {
     ) -> Result<Response<wire::OrderResponse>, Status> {
         // NB: Any peer certificate will do, because the halves of a split cluster do not know each
         // other's names.
-        let ((_, extensions, wire::OrderRequest { process, order }), own) =
-            (request.into_parts(), self.repairs.report());
+        let (_, extensions, wire::OrderRequest { process, order }) = request.into_parts();
+        let own = self.repairs.report();
         let order =
             Order::from(order.ok_or_else(|| Status::invalid_argument("there is no order"))?);
         if process != own.process || own.holds == Holds::Unknown {

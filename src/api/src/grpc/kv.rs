@@ -235,7 +235,8 @@ impl Api {
         response: &Result<Response<M>, Status>,
         describe: impl FnOnce(&M) -> String,
     ) {
-        let (expected, metrics) = (self.handle.limits().slow_read, self.handle.metrics());
+        let expected = self.handle.limits().slow_read;
+        let metrics = self.handle.metrics();
         let took = self.handle.runtime().now() - began;
         let is_txn = prefix == READ_ONLY_TXN;
         metrics.requests.observe(
@@ -279,7 +280,8 @@ fn chunk(response: pb::RangeResponse) -> pb::RangeStreamResponse {
 /// count and `more`.
 fn cut(mut response: pb::RangeResponse, bytes_max: usize) -> Vec<pb::RangeResponse> {
     let mut chunks = Vec::new();
-    let (mut chunk, mut bytes) = (Vec::new(), 0);
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     for kv in std::mem::take(&mut response.kvs) {
         if bytes >= bytes_max {
             let kvs = std::mem::take(&mut chunk);
@@ -355,7 +357,8 @@ async fn send_chunks(
     charge.set(part.iter().map(weight).sum());
     for response in part {
         permit()?;
-        let (bytes, charge) = (response.encoded_len(), charge.split(weight(&response)));
+        let bytes = response.encoded_len();
+        let charge = charge.split(weight(&response));
         match send_timeout.send(to, bytes, Ok((chunk(response), charge))).await {
             Ok(()) => {}
             Err(Some(status)) => return Err(status),

@@ -195,8 +195,10 @@ impl Api {
         let has_spare = || !buggify!("responses_do_not_fit") && caller.claim.has_spare(CHUNK_BYTES);
         // Keep the first chunk only if it is already paid for or there is spare memory, because a
         // transaction may have thousands of ranges.
-        let (mut fits, mut has_rest) = (first.is_some() || has_spare(), false);
-        let (mut range, mut has_begun) = (self.chunked(caller, range, first).await?, false);
+        let mut fits = first.is_some() || has_spare();
+        let mut has_rest = false;
+        let mut range = self.chunked(caller, range, first).await?;
+        let mut has_begun = false;
         loop {
             // Fork the read before the first chunk that is not kept, so that `stream` can reread
             // from this position.
@@ -243,7 +245,8 @@ impl Api {
             return encoded_response(Encoded::new(pieces.collect()));
         }
         let (pieces, stream) = mpsc::channel(1);
-        let (api, caller) = (self.clone(), caller.clone());
+        let api = self.clone();
+        let caller = caller.clone();
         self.handle.runtime().spawn(Executor::Serve, "large response", async move {
             let sent = tokio::select! {
                 biased;
@@ -445,7 +448,8 @@ mod tests {
             drafted.push(keys(LaterOf::Range, vec![kv]));
         }
         drafted.push(end(9, true));
-        let (mut op, mut txn) = (Draft::default(), Draft::default());
+        let mut op = Draft::default();
+        let mut txn = Draft::default();
         op.field(RESPONSE_RANGE, drafted);
         let head = pb::TxnResponse { header, succeeded: true, responses: Vec::new() };
         txn.push(head.encode_to_vec().into());

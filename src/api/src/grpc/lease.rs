@@ -68,7 +68,8 @@ impl Lease for Api {
         let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
         let mut requests = request.into_inner().take_until(ending).peekable();
         let has_request = Pin::new(&mut requests).peek().now_or_never().is_some();
-        let (shared, handle) = (Arc::new((self.clone(), caller)), self.handle.clone());
+        let shared = Arc::new((self.clone(), caller));
+        let handle = self.handle.clone();
         let renew = move |request| {
             let shared = shared.clone();
             async move { shared.0.renew(&shared.1, request).await }
@@ -124,7 +125,8 @@ impl Lease for Api {
             // for a large response again before it awaits anything.
             if let Some((keys, _charge)) = keys {
                 response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
-                (response.granted_ttl, response.keys) = (lease.granted_seconds, keys);
+                response.granted_ttl = lease.granted_seconds;
+                response.keys = keys;
             }
         }
         let weight = response.keys.iter().map(|key| key.len() + KeyValue::OVERHEAD_BYTES).sum();
@@ -137,7 +139,8 @@ impl Lease for Api {
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let leases = self.handle.leases(&caller).await.map_err(fail)?;
-        let (header, weight) = (self.header_now(), leases.len() * LEASE_BYTES);
+        let header = self.header_now();
+        let weight = leases.len() * LEASE_BYTES;
         let make = move || pb::LeaseLeasesResponse {
             header,
             leases: leases.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),

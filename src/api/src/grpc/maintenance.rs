@@ -44,7 +44,8 @@ impl Maintenance for Api {
                 )));
             }
         };
-        let (member, kind) = (request.member_id, request.alarm);
+        let member = request.member_id;
+        let kind = request.alarm;
         let outcome = match action {
             AlarmAction::Activate => self.handle.raise_alarm(&caller, Alarm { kind, member }).await,
             AlarmAction::Deactivate => {

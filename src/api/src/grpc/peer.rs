@@ -62,7 +62,8 @@ impl PeerApi {
 
     /// Rejects a request whose certificate does not name the member `id`, or any member for `None`.
     fn check_speaker<T>(&self, request: &Request<T>, id: Option<u64>) -> Result<(), Status> {
-        let (speaker, members) = (Speaker::of(request), self.local.reader().members());
+        let speaker = Speaker::of(request);
+        let members = self.local.reader().members();
         match id {
             Some(id) => speaker.check(&members, NodeId(id)),
             None => speaker.check_among(&seats(&members)),
@@ -130,8 +131,10 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::DescribeResponse>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        let (reader, state) = (self.local.reader(), self.local.status());
-        let (membership, levels) = (reader.members(), Levels::of(&self.local));
+        let reader = self.local.reader();
+        let state = self.local.status();
+        let membership = reader.members();
+        let levels = Levels::of(&self.local);
         Ok(Response::new(wire::DescribeResponse {
             cluster_id: self.local.cluster_id().0,
             member_id: self.local.id().0,
@@ -205,7 +208,8 @@ impl Peer for PeerApi {
         self.check_speaker(&request, Some(request.get_ref().member_id))?;
         let (_, extensions, request) = request.into_parts();
         self.same_cluster(request.cluster_id)?;
-        let (own, to) = (self.local.id(), NodeId(request.member_id));
+        let own = self.local.id();
+        let to = NodeId(request.member_id);
         if !self.local.reader().members().members().any(|member| member.id == to) {
             return Err(fail(&ServeError::UnsafeChange(UnsafeChange::Unknown)));
         }
@@ -241,7 +245,8 @@ impl Peer for PeerApi {
         self.check_speaker(&request, Some(request.get_ref().member_id))?;
         let wire::RenewLeasesRequest { cluster_id, member_id, term, ids } = request.into_inner();
         self.same_cluster(cluster_id)?;
-        let (local, via) = (self.local.clone(), Some((NodeId(member_id), Term(term))));
+        let local = self.local.clone();
+        let via = Some((NodeId(member_id), Term(term)));
         let renewals = stream::iter((0..).zip(ids)).map(move |(position, id)| {
             let local = local.clone();
             async move {
@@ -280,7 +285,8 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::PushProgressResponse>, Status> {
         let wire::PushProgressRequest { cluster_id, key, revision } = request.into_inner();
         self.same_cluster(cluster_id)?;
-        let (local, (done, pushed)) = (self.local.clone(), oneshot::channel::<()>());
+        let local = self.local.clone();
+        let (done, pushed) = oneshot::channel::<()>();
         // Lock the watch hub in a task on a serving thread. Peer calls run on the driver's thread,
         // which handles heartbeats and must not block.
         drop(self.local.runtime().spawn(Executor::Serve, "push progress", async move {

@@ -32,7 +32,8 @@ pub(super) async fn replace(
     };
     let address = call_back(local, request).await;
     local.read_barrier().await.map_err(later)?;
-    let (own, connected) = (identity::report(local), local.cluster().connected());
+    let own = identity::report(local);
+    let connected = local.cluster().connected();
     let seat = own.seat_at(&request.peer_urls);
     let is_connected = |id| id == local.id() || connected.contains_key(&id);
     let others = own.voters().filter(|it| Some(*it) != seat);
@@ -60,11 +61,14 @@ pub(super) async fn replace(
     // This member may have been lost before all members agreed on one, so try without it. If
     // further members are missing, the level has to wait, but the repair must not.
     let _ = first_level::attempt(local, Some(old)).await;
-    let (new, has_started) = (random_id(), seat.is_some_and(|it| !it.name.is_empty()));
+    let new = random_id();
+    let has_started = seat.is_some_and(|it| !it.name.is_empty());
     let promote = request.wants_vote && !has_started;
     change(Change::Replace { old, new, store_id: request.store_id, promote }).await?;
     if has_started {
-        let (name, old_member_id, new_member_id) = (&request.name, hex(old), hex(new));
+        let name = &request.name;
+        let old_member_id = hex(old);
+        let new_member_id = hex(new);
         warn!(name, old_member_id, new_member_id, "a member has lost its data and rejoins");
     }
     Ok(new)

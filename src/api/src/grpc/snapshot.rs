@@ -98,8 +98,8 @@ impl Arrivals {
         }
         let (attempts, later) = mpsc::channel(1);
         *latest = Some((id, attempts));
-        let (arrival, driver) =
-            (Arrival::new(self.target.clone(), speaker), self.target.events.clone());
+        let arrival = Arrival::new(self.target.clone(), speaker);
+        let driver = self.target.events.clone();
         let runtime = self.target.local.runtime().for_peers();
         drop(runtime.spawn(Executor::Serve, "receive snapshot", async move {
             tokio::select! {
@@ -159,7 +159,8 @@ impl Arrival {
 
     /// Reopens the partial store of an interrupted transfer, and returns how many chunks it has.
     async fn resume(&mut self) -> Option<u64> {
-        let (id, to) = (self.id?, self.target.destination());
+        let id = self.id?;
+        let to = self.target.destination();
         let (dir, label) =
             Label::find(&*to.runtime.disk(), &to.stores).filter(|(_, label)| label.id == id)?;
         let message = label.envelope.clone();
@@ -306,7 +307,9 @@ impl Arrival {
 
     /// Hands the complete snapshot to the driver, and waits until it is staged for installation.
     async fn finish(&mut self) -> Result<(), Status> {
-        let (Some(incoming), Some(message)) = (self.incoming.take(), self.message.take()) else {
+        let incoming = self.incoming.take();
+        let message = self.message.take();
+        let Some((incoming, message)) = incoming.zip(message) else {
             return Err(Status::invalid_argument("a snapshot without a header"));
         };
         if let Err(error) = incoming.stage(message, &self.target.events).await {

@@ -56,9 +56,11 @@ impl Copies {
         StateCopy { sender, cancelled }: StateCopy,
         to: NodeId,
     ) -> (u64, mpsc::Receiver<Part>) {
-        let (id, index) = (local.runtime().random_u64(), sender.header().position.index);
+        let id = local.runtime().random_u64();
+        let index = sender.header().position.index;
         tracing::info!(to = format!("{:x}", to.0), index = index.0, "sending a copy of the state");
-        let ((parts, stream), (attempts, later)) = (mpsc::channel(PARTS_MAX), mpsc::channel(1));
+        let (parts, stream) = mpsc::channel(PARTS_MAX);
+        let (attempts, later) = mpsc::channel(1);
         let mut copies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         copies.retain(|_, copy| !copy.attempts.is_closed());
         copies.insert(to, Running { id, index, attempts });
@@ -99,7 +101,8 @@ async fn send(
     mut parts: mpsc::Sender<Part>,
     mut later: mpsc::Receiver<Attempt>,
 ) -> Option<()> {
-    let (runtime, envelope) = (local.runtime(), copy_envelope(sender.header(), local.id(), to));
+    let runtime = local.runtime();
+    let envelope = copy_envelope(sender.header(), local.id(), to);
     let mut copy = Chunked::new(&local, Origin::Internal, sender);
     let is_away = || {
         !transport.connected().contains_key(&to)

@@ -41,7 +41,8 @@ const REQUEST_TXN: u32 = 4;
 fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
     // `open` is a stack with the unread bytes of each nested message. Its levels alternate between
     // `TxnRequest` and `RequestOp`.
-    let (mut open, mut count) = (vec![txn], 0);
+    let mut open = vec![txn];
+    let mut count = 0;
     while let (depth, Some(rest)) = (open.len(), open.last_mut()) {
         if rest.is_empty() {
             open.pop();
@@ -131,7 +132,8 @@ impl Api {
         request: Request<Bytes>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let (message, handle) = (request.into_inner(), &self.handle);
+        let message = request.into_inner();
+        let handle = &self.handle;
         let counted = count_operations(&message, INLINE_FIELDS_MAX)
             .filter(|count| *count <= INLINE_OPERATIONS_MAX);
         let count = if let Some(count) = counted {

@@ -153,7 +153,8 @@ impl Api {
         let mut member = self.handle.watch_status();
         let mut since: Option<Instant> = None;
         loop {
-            let (now, leaderless) = (clock.now(), member.borrow_and_update().leader.is_none());
+            let now = clock.now();
+            let leaderless = member.borrow_and_update().leader.is_none();
             since = leaderless.then(|| since.unwrap_or(now));
             let left = since.map(|since| (since + leaderless_max).saturating_since(now));
             tokio::select! {
@@ -429,7 +430,8 @@ impl Session {
         backlog: &mut Backlog,
     ) -> Result<(), Gone> {
         let has = |filter: FilterType| create.filters.contains(&(filter as i32));
-        let (no_put, no_delete) = (has(FilterType::Noput), has(FilterType::Nodelete));
+        let no_put = has(FilterType::Noput);
+        let no_delete = has(FilterType::Nodelete);
         // An empty key means the smallest key. Only watch requests have this rule.
         let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key };
         let spec = WatchSpec {
@@ -495,7 +497,8 @@ impl Session {
         if backlog.deliveries.is_empty() {
             let most = mainstay_runtime::buggify!("watch_takes_little", 1, TAKE_BYTES);
             let (taken, ended) = self.watchers.take(most).await;
-            (backlog.deliveries, backlog.charge) = (taken.deliveries.into(), taken.charge);
+            backlog.deliveries = taken.deliveries.into();
+            backlog.charge = taken.charge;
             backlog.more = taken.more;
             // Check again before sending events: the member's status may have changed since `run`
             // last saw it.
@@ -536,13 +539,12 @@ impl Session {
             Delivery::Events { watch_id, revision, events, prev_kv: false, fragment: false }
                 if events.len() <= EVENTS_PER_TURN =>
             {
-                let (began, count) = (self.api.handle.runtime().now(), events.len());
+                let began = self.api.handle.runtime().now();
+                let count = events.len();
                 let charge =
                     backlog.charge.split(events.iter().map(|event| event.charged(false)).sum());
-                let (head, events) = (
-                    self.head(watch_id, revision),
-                    events.iter().map(|event| event.wire().clone()).collect(),
-                );
+                let head = self.head(watch_id, revision);
+                let events = events.iter().map(|event| event.wire().clone()).collect();
                 self.send_charged(
                     EncodedWatchResponse { head, events, fields: Bytes::new() },
                     charge,
@@ -552,8 +554,8 @@ impl Session {
                 Ok(())
             }
             Delivery::Events { watch_id, revision, events, prev_kv, fragment } => {
-                let (head, mut events) =
-                    (self.head(watch_id, revision), events.into_iter().peekable());
+                let head = self.head(watch_id, revision);
+                let mut events = events.into_iter().peekable();
                 self.send_events(
                     head,
                     &mut events,
@@ -577,8 +579,8 @@ impl Session {
             }
             // A single revision with many events.
             Delivery::Bulk { watch_id, revision, part, prev_kv, fragment } => {
-                let (head, charge) =
-                    (self.head(watch_id, revision), backlog.charge.split(part.cost()));
+                let head = self.head(watch_id, revision);
+                let charge = backlog.charge.split(part.cost());
                 if prev_kv || fragment || self.is_compressed {
                     let mut events = part.events().peekable();
                     return self
@@ -593,7 +595,8 @@ impl Session {
                         .await;
                 }
                 let began = self.api.handle.runtime().now();
-                let (fields, events) = (part.wire(), Vec::new());
+                let fields = part.wire();
+                let events = Vec::new();
                 self.send_charged(EncodedWatchResponse { head, fields, events }, charge).await?;
                 self.sent_events(part.len(), began);
                 Ok(())
@@ -633,7 +636,8 @@ impl Session {
         let most = self.api.handle.limits().request_bytes_max + (512 << 10);
         let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
         let mut draft = Draft::new(head, backlog.charge.split(0));
-        let (mut count, mut work) = (0, 0);
+        let mut count = 0;
+        let mut work = 0;
         while let Some(event) = events.next() {
             let mut charge =
                 backlog.charge.split(if are_charged { event.charged(prev_kv) } else { 0 });
@@ -655,7 +659,8 @@ impl Session {
             }
             backlog.encoded += if prev_kv { bytes.len() } else { 0 };
             // For deciding when to yield, each 4 KiB counts as one more event.
-            (count, work) = (count + 1, work + 1 + bytes.len() / 4096);
+            count = count + 1;
+            work = work + 1 + bytes.len() / 4096;
             draft.push(bytes, charge);
             let revision = event.event().revision();
             if backlog.encoded >= TAKE_BYTES
@@ -711,7 +716,8 @@ impl Session {
     /// Sends `draft` as one response. `fragment` tells the client that more fragments follow.
     async fn send_draft(&self, draft: Draft, fragment: bool) -> Result<(), Gone> {
         let Draft { head, events, fields, charge, .. } = draft;
-        let (head, fields) = (WatchHead { fragment, ..head }, fields.freeze());
+        let head = WatchHead { fragment, ..head };
+        let fields = fields.freeze();
         self.send_charged(EncodedWatchResponse { head, events, fields }, charge).await
     }
 

@@ -162,7 +162,8 @@ async fn checks(
 ) -> Response {
     let exclude = values(query, "exclude");
     let verbose = !values(query, "verbose").is_empty();
-    let (mut lines, mut failed) = (String::new(), false);
+    let mut lines = String::new();
+    let mut failed = false;
     for (name, check) in all {
         if exclude.contains(name) {
             continue;

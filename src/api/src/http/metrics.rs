@@ -64,11 +64,13 @@ pub(super) fn text(local: &LocalMember) -> String {
 
 /// Writes what `mainstayctl top` and `doctor` need beyond etcd's metrics.
 fn diagnosis(page: &mut Page, local: &LocalMember) {
-    let (metrics, runtime) = (local.metrics(), local.runtime());
+    let metrics = local.metrics();
+    let runtime = local.runtime();
     page.fact("mainstay_version", "The version of Mainstay.", "version", env!("CARGO_PKG_VERSION"));
     let is_fenced = u8::from(local.status().is_fenced);
     page.gauge("mainstay_fenced", "1 while the cluster is returning to etcd.", is_fenced);
-    let (cluster, levels) = (local.reader().members().level(), Levels::of(local));
+    let cluster = local.reader().members().level();
+    let levels = Levels::of(local);
     page.gauge("mainstay_format_level_cluster", "The format level of the cluster.", cluster);
     page.gauge(
         "mainstay_format_level_store",
@@ -370,7 +372,8 @@ fn disk(page: &mut Page, local: &LocalMember) {
 }
 
 fn store(page: &mut Page, local: &LocalMember) {
-    let (metrics, store) = (local.metrics(), local.reader().store());
+    let metrics = local.metrics();
+    let store = local.reader().store();
     page.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
         "Size of the store's file in bytes.",
@@ -491,7 +494,8 @@ fn leases(page: &mut Page, metrics: &Metrics) {
     let mut counter = |name: &str, help: &str, counter: &Counter| {
         page.counter(name, help, counter.get());
     };
-    let (granted, revoked) = (&metrics.leases_granted, &metrics.leases_revoked);
+    let granted = &metrics.leases_granted;
+    let revoked = &metrics.leases_revoked;
     counter("etcd_debugging_lease_granted_total", "Leases granted.", granted);
     counter("etcd_debugging_lease_revoked_total", "Leases that ended.", revoked);
     let help = "Leases renewed by this member.";
@@ -518,7 +522,8 @@ fn process(page: &mut Page, local: &LocalMember) {
     let Some(process) = local.runtime().process() else { return };
     let help = "Log lines that could not be written.";
     page.counter("mainstay_log_lines_lost_total", help, process.lost_lines);
-    let (open, most) = (process.descriptors, process.descriptors_max);
+    let open = process.descriptors;
+    let most = process.descriptors_max;
     page.gauge("os_fd_used", "Open descriptors.", open);
     page.gauge("os_fd_limit", "The most descriptors that may be open.", most);
     let cpu = seconds(process.cpu);

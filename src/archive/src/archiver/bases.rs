@@ -40,7 +40,8 @@ impl WriterEpoch<'_> {
     /// Makes a base (a full backup) whenever one is needed. It starts once this writer has stored
     /// its first segment, because each base must refer to a stored segment.
     pub(super) async fn keep_bases(&self) -> Result<Infallible, End> {
-        let (runtime, mut pause) = (&self.archiver.runtime, RETRY_PAUSE);
+        let runtime = &self.archiver.runtime;
+        let mut pause = RETRY_PAUSE;
         let mut users_at = runtime.now();
         while !self.collected().has_written {
             runtime.sleep(RETRY_PAUSE / 5).await;
@@ -91,7 +92,8 @@ impl WriterEpoch<'_> {
                 Err(error) => self.archiver.failed("delete old objects", &error).await,
             }
         }
-        let (until, name) = (runtime.now() + LIST_INTERVAL, newest.name());
+        let until = runtime.now() + LIST_INTERVAL;
+        let name = newest.name();
         // `list` returns only names greater than its argument. Drop the last character of the
         // newest base's name, so that the listing includes that base.
         let from_newest = async || archive.list(BASES, &name[..name.len() - 1]).await;
@@ -149,7 +151,8 @@ impl WriterEpoch<'_> {
         let found = archive.survey(end, first, /* verify */ false).await?;
         let has_other_users = self.has_other_users(found.newest.as_ref()).await?;
         let mut collected = self.collected();
-        (collected.is_surveyed, collected.has_losses) = (true, !found.losses.is_empty());
+        collected.is_surveyed = true;
+        collected.has_losses = !found.losses.is_empty();
         if let Some((label, text)) = found.last_loss() {
             error!(loss = text, "history is lost; see `archive status`");
             collected.upkeep.note_loss(label, text);
@@ -179,8 +182,8 @@ impl WriterEpoch<'_> {
 
     /// Returns why a new base is needed, or `None` if `newest` is still good enough.
     fn reason_for_new_base(&self, newest: &Base) -> Option<&'static str> {
-        let (Archiver { options, keys, owes_base, .. }, collected) =
-            (self.archiver, self.collected());
+        let Archiver { options, keys, owes_base, .. } = self.archiver;
+        let collected = self.collected();
         let age = Duration::from_millis(self.archiver.wall_ms().abs_diff(newest.time_ms));
         let grown = collected.head.position.event_bytes.saturating_sub(newest.after.event_bytes);
         let reasons = [
@@ -213,10 +216,11 @@ impl WriterEpoch<'_> {
     /// Downloads and checks a backup, and uploads it in parts. The base's description is stored
     /// last, so readers never see an incomplete base.
     async fn make_base(&self) -> Result<(), End> {
-        let (archiver, head) = (self.archiver, self.collected().head.clone());
+        let archiver = self.archiver;
+        let head = self.collected().head.clone();
         assert!(!head.hash.is_empty(), "the base would be tied to no stored segment");
-        let (users_ms, auth_version) =
-            (archiver.wall_ms(), cluster::auth_version(&archiver.client).await?);
+        let users_ms = archiver.wall_ms();
+        let auth_version = cluster::auth_version(&archiver.client).await?;
         let accounts = accounts_hash(&archiver.client).await;
         // `probe` is a linearizable read. It makes the member apply all archived revisions before
         // it takes the backup.
@@ -243,8 +247,9 @@ impl WriterEpoch<'_> {
             ..Base::default()
         };
         for offset in (0..base.file_bytes).step_by(PART_BYTES) {
-            let (file, name, keys) =
-                (file.clone(), base.part_name(base.parts.len()), archiver.keys.clone());
+            let file = file.clone();
+            let name = base.part_name(base.parts.len());
+            let keys = archiver.keys.clone();
             let pack = move || {
                 let part = keys.encrypt(format::compress(&file.read(offset, PART_BYTES)?));
                 std::io::Result::Ok((format::hash(&part), part))
@@ -277,7 +282,8 @@ impl WriterEpoch<'_> {
             .map(Base::name)
             .collect();
         let name = base.name();
-        let (logged, parts) = (self.collected().head.position.revision, base.parts.len() as u64);
+        let logged = self.collected().head.position.revision;
+        let parts = base.parts.len() as u64;
         assert!(revision <= logged, "{name} has revision {revision}, and the log only {logged}");
         assert_eq!(parts, base.file_bytes.div_ceil(PART_BYTES as u64), "{name} lacks parts");
         if !archiver.store(&name, &archiver.keys.seal(&name, encode_object(&base))).await {
@@ -286,12 +292,14 @@ impl WriterEpoch<'_> {
         info!(name, revision, file_bytes = base.file_bytes, "stored a base");
         archiver.owes_base.store(false, Ordering::Relaxed);
         let collected = &mut *self.collected();
-        (collected.upkeep.base, collected.upkeep.base_failure) = (name, String::new());
+        collected.upkeep.base = name;
+        collected.upkeep.base_failure = String::new();
         // Do not overwrite a newer auth version that `note_users` has seen during the backup.
         if collected.upkeep.auth_version <= auth_version || collected.base.is_none() {
             collected.upkeep.auth_version = auth_version;
         }
-        (collected.users_ms, collected.base) = (users_ms, Some(base));
+        collected.users_ms = users_ms;
+        collected.base = Some(base);
         Ok(())
     }
 
@@ -300,7 +308,8 @@ impl WriterEpoch<'_> {
     async fn download(&self) -> Result<(Spool, u64), Error> {
         let Archiver { client, scratch, base_worker, .. } = self.archiver;
         let stalled = |_| Error::Cluster("the backup has stalled".into());
-        let (file, mut time_ms) = (scratch()?, None);
+        let file = scratch()?;
+        let mut time_ms = None;
         let mut snapshot = client
             .unless_silent(STALL_LIMIT, client.snapshot(CALL_LIMIT))
             .await

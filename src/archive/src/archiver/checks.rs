@@ -92,7 +92,8 @@ impl WriterEpoch<'_> {
     /// `keep_bases` only lists the segments since the newest base.
     pub(super) async fn list_often(&self) -> Infallible {
         let Archiver { runtime, options, bucket, has_old_losses, .. } = self.archiver;
-        let (mut next, mut waivers) = (runtime.now(), Vec::new());
+        let mut next = runtime.now();
+        let mut waivers = Vec::new();
         let mut list = async || {
             // An operator acknowledges a loss by writing a waiver. So while there is a loss, list
             // again as soon as the waivers change, to update the metrics quickly.
@@ -129,7 +130,8 @@ impl WriterEpoch<'_> {
             runtime.sleep(RETRY_PAUSE).await;
             let is_due = {
                 let collected = self.collected();
-                let (upkeep, base) = (&collected.upkeep, collected.base.as_ref());
+                let upkeep = &collected.upkeep;
+                let base = collected.base.as_ref();
                 let age =
                     Duration::from_millis(self.archiver.wall_ms().abs_diff(upkeep.verified_ms));
                 base.is_some_and(|base| base.label() >= upkeep.loss_label())
@@ -141,8 +143,9 @@ impl WriterEpoch<'_> {
             let began_ms = self.archiver.wall_ms();
             let Err(error) = self.verify().await else {
                 let upkeep = &mut self.collected().upkeep;
-                (upkeep.verified_ms, upkeep.verify_failure, pause) =
-                    (began_ms, String::new(), VERIFY_PAUSE);
+                upkeep.verified_ms = began_ms;
+                upkeep.verify_failure = String::new();
+                pause = VERIFY_PAUSE;
                 continue;
             };
             self.collected().upkeep.verify_failure = error.to_string();

@@ -253,7 +253,8 @@ impl WriterEpoch<'_> {
     /// its running hash. Returns `false` if the revisions are not consecutive.
     fn take(&self, events: &[Event], repeated: &mut (i64, Bytes)) -> Result<bool, Error> {
         let number = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        let (now_ms, mut collected) = (self.archiver.wall_ms(), self.collected());
+        let now_ms = self.archiver.wall_ms();
+        let mut collected = self.collected();
         for events in events.chunk_by(|a, b| number(a) == number(b)) {
             match (number(&events[0]), collected.has_repeated) {
                 (number, true) if number == collected.revision + 1 => {

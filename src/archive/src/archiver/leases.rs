@@ -42,7 +42,8 @@ impl WriterEpoch<'_> {
     /// Keeps the log's leases current: lists them periodically, and fetches TTLs in between.
     pub(super) async fn note_leases(&self) -> Infallible {
         let runtime = &self.archiver.runtime;
-        let (mut leases, mut list_at) = (Leases::default(), runtime.now());
+        let mut leases = Leases::default();
+        let mut list_at = runtime.now();
         loop {
             let done = if runtime.now() >= list_at {
                 list_at = runtime.now() + LIST_INTERVAL;
@@ -63,8 +64,8 @@ impl WriterEpoch<'_> {
     async fn list_leases(&self, leases: &mut Leases) -> Result<(), Error> {
         let listed =
             self.archiver.client.lease_leases(LeaseLeasesRequest {}, Some(CALL_LIMIT)).await?;
-        let (alive, seen_ms): (BTreeSet<i64>, _) =
-            (listed.leases.iter().map(|it| it.id).collect(), self.archiver.wall_ms());
+        let alive: BTreeSet<i64> = listed.leases.iter().map(|it| it.id).collect();
+        let seen_ms = self.archiver.wall_ms();
         let ended = leases.noted.keys().filter(|id| !alive.contains(id)).map(|id| LeaseNote {
             id: *id,
             ttl: 0,

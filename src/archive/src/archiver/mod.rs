@@ -186,7 +186,8 @@ impl Archiver {
         &self,
         mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
     ) -> Result<(), Error> {
-        let (mut is_deposed, mut gap) = (false, None);
+        let mut is_deposed = false;
+        let mut gap = None;
         loop {
             let begun = tokio::select! {
                 biased;
@@ -244,8 +245,8 @@ impl Archiver {
         // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive
         // seem ahead of the cluster.
         let mut probe = self.probe(identity, head.position.revision).await?;
-        let (mut upkeep, has_history) =
-            (self.upkeep(&archive, &head.position, probe.asked_ms), !archive.bases.is_empty());
+        let mut upkeep = self.upkeep(&archive, &head.position, probe.asked_ms);
+        let has_history = !archive.bases.is_empty();
         let proof = match gap.filter(|gap| gap.0 == head.position.sequence) {
             Some((_, reason)) => Proof::Gap(reason.clone()),
             None if head.hash.is_empty() => Proof::Gap("the last segment is not usable".to_owned()),
@@ -256,7 +257,8 @@ impl Archiver {
             went_back?;
             self.check_last_hash(&head.position).await?;
             probe = self.probe(identity, head.position.revision).await?;
-            let (after, until) = (head.position.revision, probe.revision);
+            let after = head.position.revision;
+            let until = probe.revision;
             if has_history {
                 warn!(after, until, reason, "the archive gets a gap and a new base");
                 let text = format!(
@@ -286,7 +288,8 @@ impl Archiver {
         if let Some(identity) = archive.identity.filter(|_| archive.bases.is_empty()) {
             // Write an empty segment 0, to distinguish a new archive from one that has lost
             // everything but its header.
-            let (name, first) = (segment_name(0), Segment { identity, ..Segment::default() });
+            let name = segment_name(0);
+            let first = Segment { identity, ..Segment::default() };
             let stored = self.keys.seal(&name, encode_object(&first));
             self.bucket.create(&name, stored).await.map_err(Error::Bucket)?;
         }
@@ -362,7 +365,8 @@ impl Archiver {
     /// Returns the `Upkeep` record for a new epoch: the one stored at `end`, updated with this
     /// archiver's intervals and the newest base.
     fn upkeep(&self, archive: &Archive, end: &Position, now_ms: u64) -> Upkeep {
-        let (mut upkeep, newest) = (end.upkeep.clone().unwrap_or_default(), archive.bases.last());
+        let mut upkeep = end.upkeep.clone().unwrap_or_default();
+        let newest = archive.bases.last();
         if upkeep.began_ms == 0 {
             upkeep.began_ms = now_ms;
             upkeep.promised_after = archive.bases.first().map_or(0, |base| base.after.sequence);
@@ -382,14 +386,17 @@ impl Archiver {
     /// it takes at least three times `IDLE_INTERVAL`.
     async fn stand_by(&self) -> Result<(), Error> {
         let archive = self.open().await?;
-        let (mut position, interval) = (archive.head().await?.position, self.options.interval);
-        let (mut grown_at, mut synced_at) = (self.runtime.now(), self.runtime.now());
+        let mut position = archive.head().await?.position;
+        let interval = self.options.interval;
+        let mut grown_at = self.runtime.now();
+        let mut synced_at = self.runtime.now();
         loop {
             let now = self.runtime.now();
             match archive.segment(position.sequence + 1).await {
                 Ok((segment, _)) => {
-                    (position, grown_at, synced_at) =
-                        (segment.end, self.runtime.now(), self.runtime.now());
+                    position = segment.end;
+                    grown_at = self.runtime.now();
+                    synced_at = self.runtime.now();
                     *self.seen() = Some((segment.identity, position.clone()));
                     set(&self.metrics.revision, position.revision);
                     continue;
@@ -473,10 +480,13 @@ impl Head {
     /// revision.
     fn begin_run(&mut self, probe: &Probe) {
         let position = &mut self.position;
-        let (after, next) = (position.revision, probe.revision);
+        let after = position.revision;
+        let next = probe.revision;
         assert!(next >= after, "a new run goes back from revision {after} to {next}");
-        (position.run, position.revision) = (position.sequence + 1, next);
-        (position.checkpoint, self.hash) = (None, Bytes::new());
+        position.run = position.sequence + 1;
+        position.revision = next;
+        position.checkpoint = None;
+        self.hash = Bytes::new();
     }
 }
 

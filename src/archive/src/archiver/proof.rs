@@ -112,7 +112,8 @@ impl WriterEpoch<'_> {
         {
             let mut collected = self.collected();
             assert!(!collected.has_written, "the epoch has stored a segment before its proof");
-            (collected.checkpoint, collected.has_equal_hash) = (Some(found), true);
+            collected.checkpoint = Some(found);
+            collected.has_equal_hash = true;
         }
         std::future::pending().await
     }

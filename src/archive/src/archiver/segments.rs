@@ -44,8 +44,9 @@ impl WriterEpoch<'_> {
                 continue;
             };
             last_cut = runtime.now();
-            let (position, name, keys) =
-                (segment.end.clone(), segment_name(segment.end.sequence), keys.clone());
+            let position = segment.end.clone();
+            let name = segment_name(segment.end.sequence);
+            let keys = keys.clone();
             let (hash, stored) = offload(&self.archiver.segment_worker, move || {
                 let encoded = encode_object(&segment);
                 (hash_in(&encoded), keys.seal(&name, encoded))
@@ -78,7 +79,8 @@ impl WriterEpoch<'_> {
     /// Sets the metrics that describe the stored archive.
     pub(super) fn publish(&self, collected: &Collected) {
         debug_assert!(collected.is_surveyed, "the base and the losses are not known yet");
-        let (metrics, end) = (&self.archiver.metrics, &collected.head.position);
+        let metrics = &self.archiver.metrics;
+        let end = &collected.head.position;
         let has_losses =
             collected.has_losses || self.archiver.has_old_losses.load(Ordering::Relaxed);
         let Some(base) = &collected.base else {
@@ -121,8 +123,9 @@ impl Collected {
     /// Builds the next segment, and removes its revisions and lease changes from the buffer.
     fn cut(&mut self, identity: Identity) -> Segment {
         assert!(self.is_verified(), "the cluster has not shown that it continues the log");
-        let (mut revisions, mut bytes, mut digest) =
-            (Vec::new(), 0, self.head.position.digest.clone());
+        let mut revisions = Vec::new();
+        let mut bytes = 0;
+        let mut digest = self.head.position.digest.clone();
         while bytes < SEGMENT_BYTES
             && let Some((revision, after)) = self.revisions.pop_front()
         {

@@ -66,7 +66,8 @@ impl State {
         let is_later =
             MetaBucket::read(&self.base)?.compact().unwrap_or_default().0 < self.compacted;
         let compacted = Revision(if is_later { self.compacted } else { 0 });
-        let (mut kept, mut leased) = (BTreeMap::new(), BTreeMap::new());
+        let mut kept = BTreeMap::new();
+        let mut leased = BTreeMap::new();
         self.rows(|row, kv| {
             if row.main <= compacted && row.tombstone {
                 kept.remove(&kv.key[..]);
@@ -79,7 +80,8 @@ impl State {
             };
             Ok(())
         })?;
-        let (mut small, mut walk) = (BTreeMap::<Bytes, Rows>::new(), self.base.walk()?);
+        let mut small = BTreeMap::<Bytes, Rows>::new();
+        let mut walk = self.base.walk()?;
         for name in walk.names().into_iter().filter(|name| name != rows::KEY) {
             let rows = walk.bucket(&name)?.map(|row| row.map(|(key, value, _)| (key, value)));
             small.insert(name, rows.collect::<Result<_, _>>()?);

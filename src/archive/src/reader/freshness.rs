@@ -67,7 +67,8 @@ impl Archive {
         let limit = ARRIVAL_LIMIT + self.interval();
         let until = runtime.now() + limit;
         loop {
-            let ((revision, complete_ms), now_ms) = (self.end().await?, millis(runtime.wall()));
+            let (revision, complete_ms) = self.end().await?;
+            let now_ms = millis(runtime.wall());
             match point {
                 RestorePoint::Time(time) if time > now_ms => return Ok(false),
                 RestorePoint::Time(time) if time > complete_ms => {}

@@ -58,7 +58,9 @@ impl Archive {
         let before =
             self.bases_before(&end, from).ok().and_then(|(bases, _)| bases.last().copied());
         let first = self.bases.iter().position(|base| Some(base) == before).unwrap_or(0);
-        let (mut left_out, mut reached, mut broken_at) = (Vec::new(), 0, 0);
+        let mut left_out = Vec::new();
+        let mut reached = 0;
+        let mut broken_at = 0;
         if first > 0 {
             left_out.push(format!(
                 "the archive also has changes before {}",
@@ -80,7 +82,8 @@ impl Archive {
                 }
                 Ok(())
             })?;
-            (reached, broken_at) = (reached.max(base.revision), base.after.sequence + 1);
+            reached = reached.max(base.revision);
+            broken_at = base.after.sequence + 1;
             let mut segments = self.segments(base, end.sequence);
             while let Some(read) = segments.next().await {
                 if let Err(error @ (Error::RestorePoint(_) | Error::Object { .. })) = &read {
@@ -97,7 +100,8 @@ impl Archive {
                         each(Change { is_exact, ..Change::new(row.main.0, &kv, seen_ms) }, &kv);
                     }
                 }
-                (reached, broken_at) = (reached.max(segment.end.revision), broken_at + 1);
+                reached = reached.max(segment.end.revision);
+                broken_at = broken_at + 1;
             }
         }
         Ok(left_out)

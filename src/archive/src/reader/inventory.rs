@@ -133,7 +133,8 @@ impl Archive {
         // NB: List segments, parts, bases and (in `find_losses`) waivers in this order, so that a
         // concurrent expiry does not look like a loss. An expiry writes its waiver first, then
         // deletes the base, and only then the base's segments and parts.
-        let (parts, bases) = (self.list(PARTS, "").await?, self.list(BASES, "").await?);
+        let parts = self.list(PARTS, "").await?;
+        let bases = self.list(BASES, "").await?;
         let sizes: BTreeMap<&String, u64> =
             parts.iter().chain(&bases).map(|it| (&it.name, it.bytes)).collect();
         let foreign = sizes.keys().filter(|name| label_of(name).is_none());
@@ -146,7 +147,8 @@ impl Archive {
             if !self.has_parts(base, &sizes, verify).await? {
                 continue;
             }
-            (inventory.bases, inventory.newest) = (inventory.bases + 1, Some(base.clone()));
+            inventory.bases = inventory.bases + 1;
+            inventory.newest = Some(base.clone());
             if covered < Some(base.after.sequence) && base.after.sequence >= first {
                 let reached = if verify {
                     self.read_to_end(base, end.sequence).await?
@@ -182,7 +184,8 @@ impl Archive {
         first: u64,
         inventory: &mut Inventory,
     ) -> Result<BTreeSet<u64>, Error> {
-        let (mut sequences, last) = (BTreeSet::new(), inventory.end.sequence);
+        let mut sequences = BTreeSet::new();
+        let last = inventory.end.sequence;
 
         let last_group = last / GROUP_SEGMENTS;
         for group in (first / GROUP_SEGMENTS).min(last_group)..=last_group {
@@ -216,7 +219,8 @@ impl Archive {
     ) -> Result<(Label, Vec<(Label, Vec<Names>)>), Error> {
         let oldest = self.bases.first().map_or(0, |base| base.after.sequence);
         let start = (inventory.end.upkeep.as_ref().map_or(oldest, |it| it.promised_after), 0);
-        let (mut expired, mut acknowledged) = (None, Vec::new());
+        let mut expired = None;
+        let mut acknowledged = Vec::new();
         for Object { name, .. } in self.list(WAIVERS, "").await?.iter().rev() {
             match (waiver_label(name), self.waiver(name).await) {
                 (Some((label, true)), Ok(waiver)) => acknowledged.push((label, waiver.lost)),
@@ -306,7 +310,8 @@ impl Archive {
         if verify {
             self.tolerate(self.parts(base, |_, _| Ok(())).await)?;
         }
-        let (mut unusable, mut has_all) = (self.unusable(), true);
+        let mut unusable = self.unusable();
+        let mut has_all = true;
         for number in 0..base.parts.len() {
             let name = base.part_name(number);
             match (sizes.get(&name), base.part_bytes.get(number)) {
@@ -323,7 +328,8 @@ impl Archive {
 
     /// Returns the last log position that can be restored from `base`, by reading all segments.
     async fn read_to_end(&self, base: &Base, last: u64) -> Result<Position, Error> {
-        let (mut end, mut segments) = (base.after.clone(), self.segments(base, last));
+        let mut end = base.after.clone();
+        let mut segments = self.segments(base, last);
         while let Some(read) = segments.next().await {
             match self.tolerate(read) {
                 Ok(Some(segment)) => end = segment.end,

@@ -85,7 +85,8 @@ impl Archive {
         let names: Vec<String> = listed.filter(|name| format::label_of(name).is_some()).collect();
         let fetched =
             stream::iter(names).map(|name| async move { (this.record(&name).await, name) });
-        let (mut found, mut is_locked) = (Vec::<(String, Base)>::new(), false);
+        let mut found = Vec::<(String, Base)>::new();
+        let mut is_locked = false;
         for (read, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
             is_locked |= matches!(read, Err(Error::Object { problem: Defect::NoKey, .. }));
             // Skip a missing base silently: an expiry may have deleted it since the listing.
@@ -267,7 +268,8 @@ impl Archive {
             }
         }
         while sequences.binary_search(&(head.position.sequence + 1)).is_ok() {
-            (head.position.sequence, head.hash) = (head.position.sequence + 1, Bytes::new());
+            head.position.sequence = head.position.sequence + 1;
+            head.hash = Bytes::new();
         }
         Ok(head)
     }
@@ -275,7 +277,8 @@ impl Archive {
     /// Streams the segments after `base`, up to number `last`. It checks that the hash chain and
     /// the revisions are unbroken, and yields an error at a gap.
     fn segments<'a>(&'a self, base: &Base, last: u64) -> BoxStream<'a, Result<Segment, Error>> {
-        let (mut before, mut previous) = (base.after.clone(), base.after_hash.clone());
+        let mut before = base.after.clone();
+        let mut previous = base.after_hash.clone();
         let fetched =
             stream::iter(before.sequence + 1..=last).map(|sequence| self.segment(sequence));
         let checked = fetched.buffered(FETCHES).map(move |read| {
@@ -295,7 +298,8 @@ impl Archive {
                     Defect::Disconnected,
                 ));
             }
-            (before, previous) = (segment.end.clone(), hash);
+            before = segment.end.clone();
+            previous = hash;
             (self.progress)(&format!("read the changes up to {}", crate::date(before.complete_ms)));
             Ok(segment)
         });

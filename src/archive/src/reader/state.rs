@@ -198,7 +198,8 @@ impl Archive {
                         // The clock may have jumped before this segment. Zero the earlier
                         // timestamps, so that everything applied so far counts as older, even if
                         // the previous clock was ahead.
-                        (state.time_ms, least_ms) = (0, 0);
+                        state.time_ms = 0;
+                        least_ms = 0;
                         state.leases.iter_mut().for_each(|note| note.seen_ms = 0);
                     }
                     (complete_ms, obstacle) = state.add(segment, point)?;
@@ -250,7 +251,8 @@ impl State {
             segment.revisions.iter().take_while(|it| point.includes(it.number, it.seen_ms)).count();
         let later = segment.revisions.split_off(wanted);
         if let Some(last) = segment.revisions.last() {
-            (self.revision, self.time_ms) = (last.number, last.seen_ms);
+            self.revision = last.number;
+            self.time_ms = last.seen_ms;
             let events = segment.revisions.iter().flat_map(|revision| &revision.events);
             self.named_leases.extend(events.filter_map(|event| Some(event.kv.as_ref()?.lease)));
             let encoded = segment.encode_to_vec();
@@ -360,7 +362,8 @@ impl State {
         mut each: impl FnMut(RowKey, KeyValue) -> Result<(), Error>,
     ) -> Result<(), Error> {
         base_rows(&self.base, &mut each)?;
-        let (file, mut offset) = (&self.changes.0, 0);
+        let file = &self.changes.0;
+        let mut offset = 0;
         for length in &self.changes.1 {
             let segment = Segment::decode(Bytes::from(file.read(offset, *length)?))
                 .map_err(std::io::Error::other)?;
@@ -411,7 +414,8 @@ pub(super) fn base_rows(
 pub(super) fn rows_of(revision: Revision) -> impl Iterator<Item = (RowKey, KeyValue)> {
     let main = types::Revision(revision.number);
     (0..).zip(revision.events).map(move |(sub, event)| {
-        let (tombstone, kv) = (event.r#type() == EventType::Delete, event.kv.unwrap_or_default());
+        let tombstone = event.r#type() == EventType::Delete;
+        let kv = event.kv.unwrap_or_default();
         let kv = if tombstone { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
         (RowKey { main, sub, tombstone }, kv)
     })
@@ -432,7 +436,8 @@ mod tests {
             writer.bucket(rows::LEASE);
             writer.finish().expect("both passes are equal")
         };
-        let (base, (layout, _)) = (spool(), write(Writer::measure()));
+        let base = spool();
+        let (layout, _) = write(Writer::measure());
         base.append(&write(Writer::write(layout)).1).expect("written");
         State {
             revision: 1,

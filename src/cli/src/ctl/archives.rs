@@ -120,7 +120,8 @@ pub(super) async fn open(shell: &Shell, url: &str, shows_progress: bool) -> Outc
             archive.problems().join(", ")
         )));
     }
-    let (runtime, last) = (shell.runtime.clone(), Mutex::new(shell.runtime.now()));
+    let runtime = shell.runtime.clone();
+    let last = Mutex::new(shell.runtime.now());
     Ok(archive.with_progress(move |text| {
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         if shows_progress && runtime.now() - *last >= PROGRESS_INTERVAL {

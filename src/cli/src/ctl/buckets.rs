@@ -75,7 +75,8 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
 /// Reads each provider's settings from the environment, and lifts the library's time limit for a
 /// whole request.
 fn builders() -> (AmazonS3Builder, GoogleCloudStorageBuilder, MicrosoftAzureBuilder) {
-    let (limit, day) = (ClientConfigKey::Timeout, "24h");
+    let limit = ClientConfigKey::Timeout;
+    let day = "24h";
     (
         AmazonS3Builder::from_env().with_config(AmazonS3ConfigKey::Client(limit), day),
         GoogleCloudStorageBuilder::from_env().with_config(GoogleConfigKey::Client(limit), day),
@@ -116,7 +117,8 @@ impl Store {
 #[tonic::async_trait]
 impl Bucket for Store {
     async fn create(&self, name: &str, content: Bytes) -> io::Result<bool> {
-        let (path, bytes) = (name.into(), content.len());
+        let path = name.into();
+        let bytes = content.len();
         match self
             .step(name, bytes, self.objects.put_opts(&path, content.into(), PutMode::Create.into()))
             .await?
@@ -170,8 +172,8 @@ impl Bucket for Store {
 /// certificate look the same.
 fn explained(error: Error) -> io::Error {
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
-    let (text, cause) =
-        (error.to_string(), causes.last().map(|it| it.to_string()).unwrap_or_default());
+    let text = error.to_string();
+    let cause = causes.last().map(|it| it.to_string()).unwrap_or_default();
     let cause =
         cause.replace("scheme is not allowed", "scheme needs AWS_ALLOW_HTTP=true or its like");
     io::Error::other(if text.contains(&cause) { text } else { format!("{text}: {cause}") })
@@ -216,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_large_object_has_time_to_pass_a_slow_link() {
-        let (dir, (sender, limits)) = (tempfile::tempdir().expect("dir"), mpsc::channel());
+        let dir = tempfile::tempdir().expect("dir");
+        let (sender, limits) = mpsc::channel();
         let url = format!("file://{}", dir.path().display());
         let bucket = open(&Runtime::new(Limits(sender)), &url, false).expect("it exists");
         let content = Bytes::from(vec![7; 4_000_000]);
@@ -233,7 +236,8 @@ mod tests {
 
     #[test]
     fn no_provider_ends_a_request_that_makes_progress() {
-        let ((s3, gs, az), key) = (builders(), ClientConfigKey::Timeout);
+        let (s3, gs, az) = builders();
+        let key = ClientConfigKey::Timeout;
         let limits = [
             s3.get_config_value(&AmazonS3ConfigKey::Client(key)),
             gs.get_config_value(&GoogleConfigKey::Client(key)),

@@ -59,7 +59,8 @@ pub(super) fn compare(
     });
     // Without a member list, the probe has only the given endpoints. They may not cover all voters,
     // so nothing is compared.
-    let (voters, is_listed) = (voters.collect(), probe.is_listed);
+    let voters = voters.collect();
+    let is_listed = probe.is_listed;
     async move {
         if is_listed { rounds(voters, limit).await } else { undone("No member lists the members.") }
     }
@@ -90,7 +91,8 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
         }
         let asked = if asks_for_current { 0 } else { newest };
         let responses = join_all(voters.iter().map(|it| hash(it, newest, asked, limit))).await;
-        let (mut hashes, mut left_out) = (BTreeMap::new(), Vec::new());
+        let mut hashes = BTreeMap::new();
+        let mut left_out = Vec::new();
         let mut was_compacted = false;
         for (voter, response) in voters.iter().zip(responses) {
             match response {
@@ -100,7 +102,8 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
             }
         }
         let all = |of: fn(&Hash) -> i64| hashes.values().flatten().map(of).collect::<Vec<_>>();
-        let (revisions, compactions) = (all(|it| it.revision), all(|it| it.compact_revision));
+        let revisions = all(|it| it.revision);
+        let compactions = all(|it| it.compact_revision);
         let is_uniform = compactions.windows(2).all(|pair| pair[0] == pair[1]);
         // Different compact revisions may only mean that a compaction raced with the requests. But
         // compactions are replicated, so if two attempts see the same difference, it is real.
@@ -140,7 +143,8 @@ async fn hash(
     if revision(voter, limit).await.map_err(NoHash::Failed)? < newest {
         return Ok(None);
     }
-    let (request, limit) = (HashKvRequest { revision: asked }, limit.max(HASH_LIMIT));
+    let request = HashKvRequest { revision: asked };
+    let limit = limit.max(HASH_LIMIT);
     let client = voter.client.as_ref().expect("the voter has just served a read");
     let response = client.hash_kv(request, Some(limit)).await;
     let it = response.map_err(|error| match error.rejection() {

@@ -90,8 +90,8 @@ mod tests {
 
     #[test]
     fn each_command_is_in_one_group_and_each_example_parses() {
-        let (root, mut grouped) =
-            (root(), Vec::from_iter(GROUPS.iter().flat_map(|it| it.1.split(' '))));
+        let root = root();
+        let mut grouped = Vec::from_iter(GROUPS.iter().flat_map(|it| it.1.split(' ')));
         grouped.sort_unstable();
         assert_eq!(grouped, Vec::from_iter(root.get_subcommands().map(Command::get_name)));
         for example in EXAMPLES {

@@ -135,7 +135,8 @@ impl Seen {
     /// Returns the server's name and version, such as `etcd 3.6.0`. Returns `None` if the member's
     /// status or metrics are missing.
     pub(crate) fn version(&self) -> Option<String> {
-        let (api, scrape) = (&self.status.as_ref().ok()?.version, self.scrape()?);
+        let api = &self.status.as_ref().ok()?.version;
+        let scrape = self.scrape()?;
         Some(units::printable(&match scrape.by_label("mainstay_version", "version").pop_first() {
             Some((version, _)) => format!("Mainstay {version}"),
             None if scrape.is_mainstay() => "Mainstay".to_owned(),
@@ -232,7 +233,8 @@ impl Responses {
     /// Returns the start time of the member's process. Returns `None` if the metrics came from
     /// another member than the status, which can happen behind a load balancer.
     fn started(&self) -> Option<f64> {
-        let (scrape, id) = (&self.metrics.as_ref()?.scrape, format!("{:x}", self.ids()?.1));
+        let scrape = &self.metrics.as_ref()?.scrape;
+        let id = format!("{:x}", self.ids()?.1);
         scrape.sum("etcd_server_id", Some(("server_id", &[&id])))?;
         scrape.value("process_start_time_seconds")
     }
@@ -260,8 +262,10 @@ impl Responses {
         // The clusters are separate if one member leads, and the other is neither in its member
         // list nor follows it. A member that was just removed may look the same, but it soon exits.
         let disowns = |one: &Self, other: &Self| {
-            let (status, members) = (one.status.as_ref().ok()?, one.members.as_ref()?);
-            let (id, its_leader) = (other.ids()?.1, other.status.as_ref().ok()?.leader);
+            let status = one.status.as_ref().ok()?;
+            let members = one.members.as_ref()?;
+            let id = other.ids()?.1;
+            let its_leader = other.status.as_ref().ok()?.leader;
             let leads = status.leader == one.ids()?.1;
             Some(leads && its_leader != status.leader && members.iter().all(|it| it.id != id))
         };
@@ -341,8 +345,8 @@ impl<'s> Prober<'s> {
                 client.member_list(MemberListRequest { linearizable: false }, Some(limit)),
                 read(client, limit),
             );
-            let (status, members) =
-                (status.map_err(Silence::from), members.ok().map(|it| it.members));
+            let status = status.map_err(Silence::from);
+            let members = members.ok().map(|it| it.members);
             Responses { endpoint: endpoint.clone(), status, members, metrics }
         });
         join_all(each).await
@@ -450,7 +454,8 @@ async fn read(client: &Client, limit: Duration) -> Option<Reading> {
     let runtime = client.runtime();
     let asked = runtime.wall().as_secs_f64();
     let page = client.page("/metrics", Some(limit)).await.ok()?;
-    let (at, arrived) = (runtime.now(), runtime.wall().as_secs_f64());
+    let at = runtime.now();
+    let arrived = runtime.wall().as_secs_f64();
     let scrape = Scrape::parse(&String::from_utf8_lossy(&page.body));
     let exact = scrape.value("mainstay_time_seconds").map(|time| (time, time));
     // Fall back on the HTTP `Date` header, which is truncated to whole seconds.

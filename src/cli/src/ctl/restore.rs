@@ -131,8 +131,9 @@ impl Restore {
         check_level(matches)?;
         // The token is not final yet, but mistakes in the list of members should show now.
         new_member(&config)?;
-        let (disk, wal_dir, replaces) =
-            (&*runtime.disk(), config.wal_dir.as_deref(), matches.flag("replace"));
+        let disk = &*runtime.disk();
+        let wal_dir = config.wal_dir.as_deref();
+        let replaces = matches.flag("replace");
         let paths = DataDirPaths::new(&config.data_dir, wal_dir);
         datadir::check_format(disk, &paths).map_err(failed)?;
         check_room(disk, &paths, &config.data_dir, wal_dir, replaces).map_err(|failure| {
@@ -197,7 +198,8 @@ impl Restore {
         skips_hash: bool,
         unfinished: &Unfinished,
     ) -> Outcome {
-        let (data_dir, wal_dir) = (self.config.data_dir.clone(), self.config.wal_dir.clone());
+        let data_dir = self.config.data_dir.clone();
+        let wal_dir = self.config.wal_dir.clone();
         let paths = DataDirPaths::new(&data_dir, wal_dir.as_deref());
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
@@ -246,7 +248,8 @@ impl Restore {
             let fields = serde_json::json!({ "revision": revision });
             log(runtime, LogLevel::Info, "marking revision compacted", &fields);
         }
-        let (cluster, own) = (format!("{:x}", member.cluster_id.0), format!("{:x}", member.id.0));
+        let cluster = format!("{:x}", member.cluster_id.0);
+        let own = format!("{:x}", member.id.0);
         for (_, urls) in &config.initial_cluster {
             let id = bootstrap_member_id(&texts(urls), &config.initial_cluster_token);
             let fields = serde_json::json!({
@@ -371,7 +374,8 @@ fn lock_old(disk: &dyn Disk, paths: &DataDirPaths) -> Outcome<Option<Lock>> {
 
 /// Renames `member` to `member.old.TIME`. The rename is undone if the restore does not finish.
 fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) -> Outcome {
-    let (disk, member) = (runtime.disk(), paths.member.clone());
+    let disk = runtime.disk();
+    let member = paths.member.clone();
     let old = member.with_file_name(format!("{OLD_MEMBER}{}", timestamp(runtime.wall())));
     disk.rename(&member, &old).map_err(|error| failed(format!("{}: {error}", old.display())))?;
     let fields = serde_json::json!({ "path": old.display().to_string() });
@@ -410,7 +414,8 @@ fn occupy(
 /// Writes `note`, or removes an old one if it is empty. This must precede the data, because the
 /// server rejects a fork without its note.
 fn note_fork(runtime: &Runtime, dir: &Path, note: &str, removals: &mut Removals) -> io::Result<()> {
-    let (disk, path) = (runtime.disk(), dir.join(datadir::FORK_NOTE));
+    let disk = runtime.disk();
+    let path = dir.join(datadir::FORK_NOTE);
     if let Ok(old) = std::fs::read(&path) {
         disk.remove_file(&path)?;
         let path = path.clone();
@@ -442,7 +447,8 @@ fn make(
     let mut held = Some(unfinished.hold());
     let fill = |dir: &Path| -> Result<_, MakeError> {
         held = None;
-        let (mut hashed, mut restored) = (Ok(()), None);
+        let mut hashed = Ok(());
+        let mut restored = None;
         let mut jobs: [&mut (dyn FnMut() + Send); 2] =
             [&mut || hashed = if checks_hash { image.check_hash() } else { Ok(()) }, &mut || {
                 restored = Some(restore(image, dir, bump_revision))

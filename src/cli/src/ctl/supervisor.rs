@@ -174,7 +174,8 @@ impl Supervisor {
             // Test the directory first, so that a wrong path does not leave the member stopped.
             (_, Action::Rebuild(dir)) => {
                 let copy = format!("cp -a {dir} {dir}.$(date +%s)");
-                let (stop, start) = (also(Action::Stop), also(Action::Start));
+                let stop = also(Action::Stop);
+                let start = also(Action::Start);
                 format!(
                     "test -d {dir}/member && {stop} && {copy} && mainstayutl rebuild {dir} && \
                      {start}"

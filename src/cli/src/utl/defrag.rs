@@ -42,10 +42,12 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
 
 /// Defragments the store, and reports it with etcd's messages.
 fn defragment(runtime: &Runtime, dir: &Path) -> Outcome {
-    let (disk, began) = (runtime.disk(), runtime.now());
+    let disk = runtime.disk();
+    let began = runtime.now();
     let storage = member_store(&*disk, dir)?;
     storage.compress_by(mainstay_store::mvcc::ROW_FORMAT);
-    let (before, used_before) = (storage.file_bytes(), storage.used_bytes());
+    let before = storage.file_bytes();
+    let used_before = storage.used_bytes();
     let fields = serde_json::json!({
         "path": storage.dir().display().to_string(),
         "current-db-size-bytes": before,
@@ -56,7 +58,8 @@ fn defragment(runtime: &Runtime, dir: &Path) -> Outcome {
     log(runtime, LogLevel::Info, "defragmenting", &fields);
     finish_compaction(&storage)?;
     storage.defragment(&*disk, &DataDirPaths::new(dir, None).stores).map_err(failed)?;
-    let (after, used) = (storage.file_bytes(), storage.used_bytes());
+    let after = storage.file_bytes();
+    let used = storage.used_bytes();
     let took = runtime.now() - began;
     let fields = serde_json::json!({
         "path": storage.dir().display().to_string(),

@@ -49,7 +49,8 @@ pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
 
 /// Hashes the keys of a stopped member.
 fn hash_of_directory(disk: &dyn Disk, dir: &Path, revision: i64) -> Outcome<HashKv> {
-    let (storage, shown) = (member_store(disk, dir)?, dir.display());
+    let storage = member_store(disk, dir)?;
+    let shown = dir.display();
     let store = Store::open(storage).map_err(failed)?;
     store.hash_kv(revision).map_err(|rejection| {
         failed(match rejection {

@@ -92,7 +92,9 @@ pub(super) fn run_status(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u
 /// Gets a backup into or out of a container, whose image has neither `cat` nor `tar`.
 pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
-    let (from, to, disk) = (paths[0].as_path(), paths[1].as_path(), &*runtime.disk());
+    let from = paths[0].as_path();
+    let to = paths[1].as_path();
+    let disk = &*runtime.disk();
     let verify = |path: &Path| match open(disk, path)? {
         image if image.has_hash() => image.check_hash().map_err(failed),
         _ => Err(failed("the backup is incomplete, or is not from `snapshot save`")),
@@ -108,7 +110,8 @@ pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u
     if to == Path::new("-") {
         return io::copy(&mut source, &mut io::stdout()).map(|_| Vec::new()).map_err(failed);
     }
-    let (to, unfinished) = (std::path::absolute(to).map_err(failed)?, Unfinished::new(runtime)?);
+    let to = std::path::absolute(to).map_err(failed)?;
+    let unfinished = Unfinished::new(runtime)?;
     let dir = to.parent().unwrap_or(&to);
     let mut part = tempfile::NamedTempFile::new_in(dir).map_err(failed)?;
     let name = part.path().to_owned();
@@ -125,7 +128,8 @@ struct Status(FileStatus);
 impl Status {
     fn row(&self) -> Vec<String> {
         let FileStatus { hash, revision, keys, used_bytes, version } = &self.0;
-        let (revision, keys) = (revision.to_string(), keys.to_string());
+        let revision = revision.to_string();
+        let keys = keys.to_string();
         vec![format!("{hash:x}"), revision, keys, size(*used_bytes), version.clone()]
     }
 }
@@ -168,7 +172,8 @@ pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Ve
     let path = path(matches, "restore")?;
     let needs_token = matches.contains_id("config-file");
     let mut restore = Restore::plan(runtime, matches, &BTreeMap::new())?;
-    let (disk, unfinished) = (&*runtime.disk(), Unfinished::new(runtime)?);
+    let disk = &*runtime.disk();
+    let unfinished = Unfinished::new(runtime)?;
     let wal_dir =
         Some(matches.string("source-wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
     match Source::find(disk, path, wal_dir).map_err(|error| unsalvaged(path, error))? {
@@ -209,7 +214,8 @@ fn salvage(
         ));
     }
     let mut removals = unfinished.hold();
-    let (disk, scratch) = (runtime.disk(), tempfile::tempdir().map_err(failed)?);
+    let disk = runtime.disk();
+    let scratch = tempfile::tempdir().map_err(failed)?;
     let dir = scratch.path().to_owned();
     removals.add(move || std::fs::remove_dir_all(&dir));
     drop(removals);
@@ -240,10 +246,12 @@ fn salvage(
 /// Writes a backup of a stopped member. Its scratch files lie beside the backup, so that the file
 /// appears by a rename, and only when it is complete.
 pub(super) fn run_export(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
-    let (target, dir) = (path(matches, "export")?, Path::new(matches.string("data-dir")));
+    let target = path(matches, "export")?;
+    let dir = Path::new(matches.string("data-dir"));
     let version = etcd_minor(matches.string("etcd-version"))?.map(|it| Version::new(3, it, 0));
     let wal_dir = Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
-    let (disk, unfinished) = (&*runtime.disk(), Unfinished::new(runtime)?);
+    let disk = &*runtime.disk();
+    let unfinished = Unfinished::new(runtime)?;
     if belongs_to_etcd(disk, &DataDirPaths::new(dir, wal_dir)).unwrap_or(false) {
         return Err(failed("this directory is etcd's, so etcd's own tools can use it"));
     }
@@ -260,7 +268,8 @@ pub(super) fn run_export(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec
     }
     let folder = std::path::absolute(target).map_err(failed)?.with_file_name("");
     let scratch = tempfile::tempdir_in(&folder).map_err(failed)?;
-    let (backup, leftover) = (scratch.path().join("backup"), scratch.path().to_owned());
+    let backup = scratch.path().join("backup");
+    let leftover = scratch.path().to_owned();
     unfinished.hold().add(move || std::fs::remove_dir_all(&leftover));
     log(runtime, LogLevel::Info, "exporting", &serde_json::json!({ "data-dir": dir }));
     let saved = source.save(disk, scratch.path(), &backup, version);

@@ -195,7 +195,8 @@ impl Op {
             Self::DeleteRange(delete) => request.delete_range = Some(delete.to_wire()),
             Self::Txn(txn) => request.txn = Some(txn.to_wire()),
             Self::Compact { revision, physical } => {
-                let (revision, physical) = (*revision, *physical);
+                let revision = *revision;
+                let physical = *physical;
                 request.compaction = Some(pb::CompactionRequest { revision, physical });
             }
             Self::LeaseGrant { id, ttl } => {
@@ -285,11 +286,13 @@ impl Op {
                 })
             }
             Self::MemberStoreSet { member, store_id } => {
-                let (member, store_id) = (member.0, *store_id);
+                let member = member.0;
+                let store_id = *store_id;
                 Ours::MemberStoreSet(internal::MemberStoreSet { member, store_id })
             }
             Self::MemberPlaceSet { member, place } => {
-                let (member, place) = (member.0, place.clone());
+                let member = member.0;
+                let place = place.clone();
                 Ours::MemberPlaceSet(internal::MemberPlaceSet { member, place })
             }
             Self::RevisionJump { revision } => Ours::RevisionJump(revision.0),
@@ -357,7 +360,8 @@ impl Op {
         }
         if let Some(set) = request.cluster_member_attr_set.take() {
             let attributes = set.member_attributes.unwrap_or_default();
-            let (name, client_urls) = (attributes.name, attributes.client_urls);
+            let name = attributes.name;
+            let client_urls = attributes.client_urls;
             let member = NodeId(set.member_id);
             add("cluster_member_attr_set", Self::MemberAttributes { member, name, client_urls })?;
         }

@@ -294,14 +294,17 @@ fn other_value(flag: &flags::Flag) -> String {
 
 /// Formats each field of a configuration. The fields of the TLS settings are separate.
 fn fields(config: &Config) -> BTreeMap<String, String> {
-    let (mut fields, mut outer, mut name) = (BTreeMap::new(), String::new(), String::new());
+    let mut fields = BTreeMap::new();
+    let mut outer = String::new();
+    let mut name = String::new();
     let start = |line: &str, indent: &str| {
         let (field, _) = line.strip_prefix(indent)?.split_once(": ")?;
         (!field.starts_with(' ')).then(|| field.to_owned())
     };
     for line in format!("{config:#?}").lines() {
         if let Some(field) = start(line, "    ") {
-            (outer, name) = (field.clone(), field);
+            outer = field.clone();
+            name = field;
         } else if outer.ends_with("_tls")
             && let Some(field) = start(line, "        ")
         {
@@ -326,7 +329,8 @@ fn every_flag_does_what_its_row_says() {
         let line = format!("{company} --{name}={value}");
         let kind = match flag.handling {
             Handling::Fills(field) => {
-                let (before, after) = (fields(&config(company)), fields(&config(&line)));
+                let before = fields(&config(company));
+                let after = fields(&config(&line));
                 assert!(before.contains_key(field), "{name}: there is no field {field}");
                 assert_ne!(before.get(field), after.get(field), "{line} does not change {field}");
                 "fill a field"
@@ -423,7 +427,8 @@ fn the_server_reads_the_public_fields_of_the_configuration() {
             let files = std::fs::read_dir(source.join(dir)).expect("the folder exists").flatten();
             files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect::<String>()
         });
-    let (users, settings) = (users.concat(), read("config/src/settings.rs"));
+    let users = users.concat();
+    let settings = read("config/src/settings.rs");
     let fields = settings.split_once("pub struct Config {").expect("it is there").1;
     let fields = fields.split_once("\n}").expect("the struct ends").0;
     for line in fields.lines() {

@@ -201,7 +201,8 @@ mod tests {
     /// Starts an output that writes a line only when the test takes it. The test decides whether
     /// this succeeds.
     fn slow() -> (Output, mpsc::Receiver<String>, mpsc::Sender<bool>) {
-        let ((lines, written), (results, result)) = (mpsc::sync_channel(0), mpsc::channel());
+        let (lines, written) = mpsc::sync_channel(0);
+        let (results, result) = mpsc::channel();
         let write = move |line: &Line| {
             // After the test, nobody takes lines any more.
             let _ = lines.send(line.text.clone());

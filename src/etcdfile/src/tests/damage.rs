@@ -54,7 +54,8 @@ fn a_backup_with_any_flipped_bit_is_rejected_by_its_hash() {
 fn a_flipped_bit_in_the_tree_is_found_or_changes_one_row() {
     let sound = small();
     let content = try_all(&sound).expect("sound");
-    let (mut rejected, mut changed) = (0, 0);
+    let mut rejected = 0;
+    let mut changed = 0;
     for at in 0..sound.len() {
         // Keys and values are the largest part of the file, and their bytes are all alike. So try
         // only some of them.
@@ -80,7 +81,8 @@ fn a_flipped_bit_in_the_tree_is_found_or_changes_one_row() {
                     };
                     content.iter().flat_map(of).collect()
                 };
-                let (found, content) = (rows(&found), rows(&content));
+                let found = rows(&found);
+                let content = rows(&content);
                 assert_eq!(found.len(), content.len(), "byte {at}: rows are missing");
                 let differ = found.iter().zip(&content).filter(|(a, b)| a != b).count();
                 // If the name of a bucket changes, all its rows differ.

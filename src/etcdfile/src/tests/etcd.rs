@@ -65,7 +65,8 @@ fn what_etcd_wrote_reads_back_from_what_we_write() {
 #[test]
 fn a_live_database_is_read_only_until_its_next_commit() {
     use mainstay_runtime::{Disk as _, OpenMode};
-    let (disk, path) = (mainstay_runtime::mem_disk::MemDisk::default(), "/snap/db".as_ref());
+    let disk = mainstay_runtime::mem_disk::MemDisk::default();
+    let path = "/snap/db".as_ref();
     disk.create_dir_all("/snap".as_ref()).unwrap();
     let file = disk.open(path, OpenMode::Create).unwrap();
     let bytes = include_bytes!("../fixtures/etcd-3.6.db");

@@ -146,8 +146,8 @@ impl EtcdWal {
         if options.is_live {
             // The kill before a barrier may have torn the last record of the real log.
             names.pop_if(|last| {
-                let (mut head, file) =
-                    ([0; 256], disk.open(&dir.join(last.text()), OpenMode::Read));
+                let mut head = [0; 256];
+                let file = disk.open(&dir.join(last.text()), OpenMode::Read);
                 file.and_then(|it| it.read_at(&mut head, 0)).is_ok() && Self::is_barrier(&head)
             });
         }
@@ -256,7 +256,8 @@ fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
     /// Enough bytes for a record's length prefix and its fields before the data.
     const HEAD_BYTES: usize = 24;
     let file = disk.open(path, OpenMode::Read).ok()?;
-    let (len, mut head) = (file.len().ok()?, [0; HEAD_BYTES]);
+    let len = file.len().ok()?;
+    let mut head = [0; HEAD_BYTES];
     file.read_at(&mut head, offset).ok()?;
     let (size, mut rest) = head.split_first_chunk()?;
     let size = u64::from_le_bytes(*size) & ((1 << 56) - 1);
@@ -275,7 +276,8 @@ fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
 fn writes_v2_key(request: &[u8]) -> Option<bool> {
     let mut fields = Fields::new(request);
     fields.number(1)?;
-    let (method, path) = (fields.bytes(2)??, fields.bytes(3)??);
+    let method = fields.bytes(2)??;
+    let path = fields.bytes(3)??;
     Some(matches!(method, b"PUT" | b"POST") && path.starts_with(b"/1"))
 }
 
@@ -318,7 +320,8 @@ impl Reading {
         let file = disk.open(path, OpenMode::Read).map_err(io)?;
         let len = file.len().map_err(io)?;
         let mut window = Window { file, len, start: 0, bytes: Vec::new() };
-        let (mut offset, mut place) = (0, 0);
+        let mut offset = 0;
+        let mut place = 0;
         loop {
             let damaged = |why| FileError::Damaged { path: shown.clone(), offset, why };
             if offset == len {
@@ -421,7 +424,8 @@ impl Reading {
     fn entry(&mut self, data: &[u8]) -> Result<(), Why> {
         let mut fields = Fields::new(data);
         let kind = fields.number(1).ok_or(FORM)?;
-        let (term, index) = (fields.number(2).ok_or(FORM)?, fields.number(3).ok_or(FORM)?);
+        let term = fields.number(2).ok_or(FORM)?;
+        let index = fields.number(3).ok_or(FORM)?;
         let data = fields.bytes(4).ok_or(FORM)?.unwrap_or_default();
         fields.end().ok_or(FORM)?;
         // Reject type 2 (`EntryConfChangeV2`) too, because etcd never writes it.
@@ -458,7 +462,8 @@ impl Reading {
 
     fn snapshot(&mut self, data: &[u8]) -> Result<(), Why> {
         let mut fields = Fields::new(data);
-        let (index, term) = (fields.number(1).ok_or(FORM)?, fields.number(2).ok_or(FORM)?);
+        let index = fields.number(1).ok_or(FORM)?;
+        let term = fields.number(2).ok_or(FORM)?;
         let conf_state = fields.bytes(3).ok_or(FORM)?;
         fields.end().ok_or(FORM)?;
         // etcd 3.4 writes no configuration, and its records stay until their segment is purged.
@@ -508,7 +513,8 @@ impl Window {
     /// Returns a part of the file, or `None` if the file ends before.
     fn get(&mut self, offset: u64, size: u64) -> std::io::Result<Option<&[u8]>> {
         let end = offset.checked_add(size).filter(|end| *end <= self.len);
-        let (Some(end), Ok(size)) = (end, usize::try_from(size)) else { return Ok(None) };
+        let Some(end) = end else { return Ok(None) };
+        let Ok(size) = usize::try_from(size) else { return Ok(None) };
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
             let left = usize::try_from(self.len - offset).unwrap_or(usize::MAX);
             self.bytes.resize(size.max(BUFFER_BYTES.min(left)), 0);

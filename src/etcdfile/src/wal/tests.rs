@@ -20,7 +20,8 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(disk: &MemDisk, dir: &str) -> Self {
-        let (disk, dir) = (disk.clone(), PathBuf::from(dir));
+        let disk = disk.clone();
+        let dir = PathBuf::from(dir);
         disk.create_dir_all(&dir).expect("made");
         let name = SegmentName { number: 0, index: 0 };
         let mut writer =
@@ -179,7 +180,8 @@ fn a_missing_segment_is_an_error() {
         }
     }
     let disk = sample(false);
-    let (from, to) = (Path::new(DIR).join(&names[1]), SegmentName { number: 2, index: 6 });
+    let from = Path::new(DIR).join(&names[1]);
+    let to = SegmentName { number: 2, index: 6 };
     disk.rename(&from, &Path::new(DIR).join(to.text())).expect("renamed");
     let error = read(&disk, 3).expect_err("number 1 is missing").to_string();
     assert!(error.contains("segment before this one is missing"), "{error}");

@@ -32,7 +32,8 @@ impl Beginning {
         let LogPosition { index, term } = self.position;
         let mut snapshot = numbers(&[index.0, term.0]);
         put_bytes(&mut snapshot, 3, &self.conf_state.encode_to_vec());
-        let (mut bytes, mut checksum) = (frame(CHECKSUM, 0, None), 0);
+        let mut bytes = frame(CHECKSUM, 0, None);
+        let mut checksum = 0;
         let records = [
             (METADATA, numbers(&[self.member.0, self.cluster.0])),
             (SNAPSHOT, numbers(&[0, 0])),
@@ -51,7 +52,8 @@ impl Beginning {
         // A node with `Children` is a directory. `/1` holds the keys of clients.
         let mut root = json!({"Path": "/", "Children": {"1": {"Path": "/1", "Children": {}}}});
         for (key, value) in &self.v2_keys {
-            let (mut node, mut path) = (&mut root, String::new());
+            let mut node = &mut root;
+            let mut path = String::new();
             for name in key.split('/').skip(1) {
                 path = format!("{path}/{name}");
                 node = &mut node["Children"][name];
@@ -59,7 +61,8 @@ impl Beginning {
             }
             node["Value"] = Value::from(value.as_str());
         }
-        let (index, term) = (self.position.index.0, self.position.term.0);
+        let index = self.position.index.0;
+        let term = self.position.term.0;
         let conf_state = Some(self.conf_state.clone());
         let snapshot = raftpb::Snapshot {
             data: Some(json!({"Root": root, "CurrentVersion": 2}).to_string().into()),

@@ -115,8 +115,10 @@ impl Members {
             }
             Op::Publish { id, store, is_mounted } => {
                 let seat = self.seat_mut(id);
-                (seat.name, seat.has_served) = (seat.peer_urls[0].clone(), true);
-                (seat.store, seat.place) = (Some(store), place(is_mounted));
+                seat.name = seat.peer_urls[0].clone();
+                seat.has_served = true;
+                seat.store = Some(store);
+                seat.place = place(is_mounted);
             }
             Op::Add { id, host, is_learner } => {
                 self.seats.push(Seat { is_learner, ..new_seat(id, host) });
@@ -124,7 +126,8 @@ impl Members {
             Op::Replace { old, new, store, promote } => {
                 let is_promoted = promote || self.is_voter(old) || self.rejoining.contains(&old);
                 let seat = self.seat_mut(old);
-                (seat.id, seat.is_learner) = (new, true);
+                seat.id = new;
+                seat.is_learner = true;
                 let old_store = seat.store.replace(store);
                 self.replaced.extend(old_store.map(|it| (old, it)));
                 self.removed.push(old);
@@ -163,19 +166,22 @@ impl Log {
     pub(crate) fn with(&self, term: Term, op: Op) -> Self {
         let mut next = Applied::clone(self);
         next.last = LogPosition::new(self.last.index.next(), term);
-        (next.digest, next.before) = (fingerprint(&(self.digest, term, op)), Some(self.clone()));
+        next.digest = fingerprint(&(self.digest, term, op));
+        next.before = Some(self.clone());
         match op {
             Op::Name(name) => {
                 let writes_before = Some(self.writes.count_ones().into());
                 next.spans.push(Span { first: next.last, name: Some(name), writes_before });
             }
             Op::Write(write) => {
-                (next.writes, next.last_write) = (self.writes | write, next.last.index)
+                next.writes = self.writes | write;
+                next.last_write = next.last.index;
             }
             _ => Rc::make_mut(&mut next.members).apply(op),
         }
         if let Op::Found { writes, .. } = op {
-            (next.writes, next.spans) = (writes, vec![Span::unnamed(next.last)]);
+            next.writes = writes;
+            next.spans = vec![Span::unnamed(next.last)];
         }
         Self(Rc::new(next))
     }

@@ -51,13 +51,15 @@ impl World {
             return Ok(None);
         }
         // As in the server, a running member decides only if some peer does not follow its leader.
-        let (peers, is_running) = (self.peers(host), self.is_running(host));
+        let peers = self.peers(host);
+        let is_running = self.is_running(host);
         let agrees = |peer: &usize| self.hosts[*peer].process.leader == process.leader;
         if is_running && process.leader.is_some() && peers.iter().all(agrees) && !has_timers {
             return Ok(None);
         }
         let reports = Vec::from_iter(peers.iter().map(|it| self.report(*it)));
-        let (own, settings) = (self.report(host), self.settings(host, !peers.is_empty()));
+        let own = self.report(host);
+        let settings = self.settings(host, !peers.is_empty());
         let mut clock = process.clock.clone();
         clock.now = Duration::from_secs(if is_late { 3600 } else { 0 });
         let decision = decide_with(&rules.cases, &own, &settings, &reports, &mut clock);
@@ -164,7 +166,8 @@ impl World {
     /// Returns the files of a bootstrap, or of a restore of `writes`.
     pub(crate) fn found(&mut self, host: usize, token: u64, hosts: Hosts, writes: Writes) -> Files {
         let log = Log::default().with(Term(1), Op::Found { token, hosts, writes });
-        let (member, store) = (founder(token, address(host)), StoreId(self.draw(host)));
+        let member = founder(token, address(host));
+        let store = StoreId(self.draw(host));
         let applied = log.clone();
         Files { term: Term(1), log, applied, ..empty(cluster_id(token, hosts), member, store) }
     }
@@ -183,8 +186,10 @@ impl World {
     }
 
     fn rejoin(&mut self, rules: &Rules, host: usize, own: &Report, peer: &Report) -> Verdict {
-        let (leader, listener) = (self.route(host_of(&peer.url)), self.route(address(host)));
-        let (seat, group) = (peer.seat_at(&own.peer_urls), self.group(leader));
+        let leader = self.route(host_of(&peer.url));
+        let listener = self.route(address(host));
+        let seat = peer.seat_at(&own.peer_urls);
+        let group = self.group(leader);
         let is_seated = |it: &usize| Some(self.files(*it).member) == seat.map(|it| it.id);
         let heard = each(group).find(is_seated);
         let mut granted = self.clone();
@@ -221,7 +226,8 @@ impl World {
         let wants_vote = own.order.is_some()
             || matches!(self.hosts[host].flags.intent, Intent::Join | Intent::Unanimous);
         let promote = wants_vote && seat.is_none_or(|it| it.name.is_empty());
-        let (new, store) = (NodeId(granted.draw(host)), application.store);
+        let new = NodeId(granted.draw(host));
+        let store = application.store;
         granted.commit(leader, Op::Replace { old, new, store, promote })?;
         granted.create(host, empty(peer.cluster, new, store), peer.origin, peer.contains(own));
         *self = granted;
@@ -237,7 +243,8 @@ impl World {
         let Some(files) = &mut self.hosts[host].dir.files else { return };
         files.is_store_damaged = false;
         if !files.log.begins_with(&copy) {
-            (files.log, files.term) = (copy.clone(), files.term.max(copy.last.term));
+            files.log = copy.clone();
+            files.term = files.term.max(copy.last.term);
         }
         if !files.applied.begins_with(&copy) {
             files.applied = copy;
@@ -250,27 +257,33 @@ impl World {
             Some(Order::Lead { origin, .. }) => origin,
             _ => HistoryName(self.draw(host)),
         };
-        (self.truth.has_begun_again, self.truth.harmed) = (true, ALL);
+        self.truth.has_begun_again = true;
+        self.truth.harmed = ALL;
         if own.seat(own.member).is_none() {
             let files = self.found(host, origin.0, 1 << address(host), 0);
             return self.create(host, files, Some(origin), false);
         }
         let files = self.files_mut(host);
         if std::mem::take(&mut files.is_log_damaged) {
-            (files.log, files.term) = (files.applied.clone(), files.applied.last.term);
+            files.log = files.applied.clone();
+            files.term = files.applied.last.term;
         }
         self.take_over(host, |world, old| {
-            let (new, store) = (NodeId(world.draw(host)), StoreId(world.draw(host)));
+            let new = NodeId(world.draw(host));
+            let store = StoreId(world.draw(host));
             Op::Replace { old, new, store, promote: false }
         });
         let dir = &mut self.hosts[host].dir;
-        (dir.origin, dir.order, dir.finding) = (Some(origin), None, None);
+        dir.origin = Some(origin);
+        dir.order = None;
+        dir.finding = None;
     }
 
     /// Commits the whole log, and makes the member the only voter.
     fn take_over(&mut self, host: usize, dismiss: impl Fn(&mut Self, NodeId) -> Op) {
         let Files { member, term, mut log, .. } = self.files(host).clone();
-        let (members, term) = (log.members.clone(), term.next());
+        let members = log.members.clone();
+        let term = term.next();
         if members.seat(member).is_none() {
             return;
         }
@@ -280,7 +293,9 @@ impl World {
             log = log.with(term, dismiss(self, other.id));
         }
         let files = self.files_mut(host);
-        (files.term, files.applied, files.log) = (term, log.clone(), log);
+        files.term = term;
+        files.applied = log.clone();
+        files.log = log;
     }
 }
 

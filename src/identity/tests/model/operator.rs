@@ -105,14 +105,24 @@ impl World {
     fn act_on(&mut self, action: Action, host: usize) -> Verdict {
         let leader = self.leaders().next();
         let machine = &mut self.hosts[host];
-        let (usual, mut stage) = (Flags::usual(self.intent), Some(Stage::Deciding));
+        let usual = Flags::usual(self.intent);
+        let mut stage = Some(Stage::Deciding);
         match (action, &mut machine.dir.files, machine.snapshot.clone()) {
             (Action::Start, ..) => {}
             (Action::Stop, ..) => stage = Some(Stage::Stopped),
             (Action::StartSlowly, ..) => stage = Some(Stage::Reading),
-            (Action::Isolate, ..) => (machine.is_isolated, stage) = (true, None),
-            (Action::Reconnect, ..) => (machine.is_isolated, stage) = (false, None),
-            (Action::PauseClients, ..) => (self.has_clients, stage) = (false, None),
+            (Action::Isolate, ..) => {
+                machine.is_isolated = true;
+                stage = None;
+            }
+            (Action::Reconnect, ..) => {
+                machine.is_isolated = false;
+                stage = None;
+            }
+            (Action::PauseClients, ..) => {
+                self.has_clients = false;
+                stage = None;
+            }
             (Action::CrashAfterWrite, ..) if leader == Some(host) => {
                 self.write(host, /* tells_commit */ false)?;
                 stage = Some(Stage::Stopped);
@@ -138,10 +148,12 @@ impl World {
                 let hidden = std::mem::replace(&mut machine.dir, shown);
                 let has_run_without_volume = !machine.is_mounted && hidden.files.is_some();
                 self.truth.harmed |= u8::from(has_run_without_volume) << host;
-                (machine.hidden, machine.is_mounted) = (Some(Rc::new(hidden)), !machine.is_mounted);
+                machine.hidden = Some(Rc::new(hidden));
+                machine.is_mounted = !machine.is_mounted;
             }
             (Action::Snapshot, Some(_), _) if machine.is_mounted => {
-                (machine.snapshot, stage) = (Some(Rc::new(machine.dir.clone())), None);
+                machine.snapshot = Some(Rc::new(machine.dir.clone()));
+                stage = None;
             }
             (Action::Revert, _, Some(snapshot)) if machine.is_mounted => {
                 machine.dir = Rc::unwrap_or_clone(snapshot);
@@ -155,18 +167,22 @@ impl World {
                 let origin = if writes == 0 { EMPTY_ORIGIN } else { HistoryName(writes << 32) };
                 self.hosts[host].dir =
                     Directory { files, origin: Some(origin), ..Directory::default() };
-                (self.truth.has_begun_again, self.truth.is_overruled) = (true, true);
+                self.truth.has_begun_again = true;
+                self.truth.is_overruled = true;
             }
             (Action::Force, ..) => {
-                (machine.flags.is_forced, self.truth.is_overruled) = (true, true)
+                machine.flags.is_forced = true;
+                self.truth.is_overruled = true;
             }
             (Action::Limit(permit), ..) => machine.flags.permit = permit,
             (Action::CorrectFlags, ..) if machine.flags != usual => machine.flags = usual,
             (Action::Duplicate { is_blank, is_rerouted }, ..) => {
                 let dir = if is_blank { Directory::default() } else { machine.dir.clone() };
                 let flags = machine.flags;
-                (self.hosts[SPARE].dir, self.hosts[SPARE].flags) = (dir, flags);
-                (self.is_rerouted, stage) = (is_rerouted, None);
+                self.hosts[SPARE].dir = dir;
+                self.hosts[SPARE].flags = flags;
+                self.is_rerouted = is_rerouted;
+                stage = None;
                 // The duplicate may take the seat, and the operator deletes its data in the end.
                 self.truth.harmed |= u8::from(is_rerouted) << host;
                 self.restart(SPARE, Stage::Deciding);
@@ -191,7 +207,8 @@ impl World {
     fn wipe(&mut self, host: usize, flags: Option<Flags>) {
         let machine = &mut self.hosts[host];
         self.truth.harmed |= u8::from(machine.dir.files.is_some()) << host;
-        (machine.dir, machine.flags) = (Directory::default(), flags.unwrap_or(machine.flags));
+        machine.dir = Directory::default();
+        machine.flags = flags.unwrap_or(machine.flags);
     }
 
     /// Like the server, it rejects a change after which the connected voters are no quorum.
@@ -216,13 +233,15 @@ impl World {
     /// Undoes what can be undone, and starts all members.
     pub(crate) fn clean_up(&mut self) -> Verdict {
         self.restart(SPARE, Stage::Stopped);
-        (self.hosts[SPARE].dir, self.is_rerouted) = (Directory::default(), false);
+        self.hosts[SPARE].dir = Directory::default();
+        self.is_rerouted = false;
         for action in [Action::Reconnect, Action::Mount, Action::CorrectFlags, Action::PauseClients]
         {
             self.act(action, ALL)?;
         }
         for host in each(ALL) {
-            (self.hosts[host].snapshot, self.hosts[host].hidden) = (None, None);
+            self.hosts[host].snapshot = None;
+            self.hosts[host].hidden = None;
             if matches!(self.hosts[host].process.stage, Stage::Stopped | Stage::Reading) {
                 self.restart(host, Stage::Deciding);
             }

@@ -44,8 +44,8 @@ impl World {
             let of_dir = |it: &Directory| it.files.as_ref().map_or(0, of) | it.kept | it.contained;
             world.directories().fold(0, |all, it| all | of_dir(it)) & self.truth.acknowledged
         };
-        let (before, after) =
-            (copies(self, &|it| self.protected(it)), copies(next, &Files::writes));
+        let before = copies(self, &|it| self.protected(it));
+        let after = copies(next, &Files::writes);
         ensure(before & !after == 0, "2: the server destroys the last copy of a write")?;
 
         let is_sound = |leader| {
@@ -70,7 +70,8 @@ impl World {
     /// Checks a decision of `host` against the real state of the `peers` that it has reached.
     pub(crate) fn check_step(&self, host: usize, peers: &[usize], it: &Decision<'_>) -> Verdict {
         let machine = &self.hosts[host];
-        let (flags, step) = (machine.flags, it.case.step);
+        let flags = machine.flags;
+        let step = it.case.step;
         if machine.dir.order.is_some() {
             return ensure(step != Step::Open, "3: a member runs against the order of `recover`");
         }
@@ -159,7 +160,8 @@ impl World {
             return Ok(());
         }
         for &peer in peers.iter().filter(|it| self.is_running(**it)) {
-            let (other, has_leader) = (self.files(peer), self.hosts[peer].process.leader.is_some());
+            let other = self.files(peer);
+            let has_leader = self.hosts[peer].process.leader.is_some();
             let lists = |a: &Files, b: &Files| {
                 a.applied.members.seat(b.member).is_some_and(|it| it.store == Some(b.store))
             };
@@ -189,7 +191,8 @@ impl World {
     }
 
     fn check_bootstrap(&self, host: usize, peers: &[usize]) -> Verdict {
-        let (flags, own) = (self.hosts[host].flags, address(host));
+        let flags = self.hosts[host].flags;
+        let own = address(host);
         let cluster = cluster_id(flags.token, flags.listed);
         ensure(self.hosts[host].dir.files.is_none(), "2: a member with data begins again")?;
         let files = |peer: &usize| self.hosts[*peer].dir.files.as_ref();

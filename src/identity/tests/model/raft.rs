@@ -11,7 +11,8 @@ use crate::world::{SPARE, Stage, World, address};
 impl World {
     /// Mirrors the handshake: does the member on `host` accept messages from the one on `peer`?
     fn admits(&self, host: usize, peer: usize) -> bool {
-        let (own, other) = (self.files(host), self.files(peer));
+        let own = self.files(host);
+        let other = self.files(peer);
         let bound = own.applied.members.seat(other.member).and_then(|it| it.store);
         let expected = other.applied.members.seat(own.member).and_then(|it| it.store);
         let has_forked = || {
@@ -32,7 +33,8 @@ impl World {
 
     /// Whether `host` has a watermark that the log on `peer` does not reach.
     pub(crate) fn knows_rollback(&self, host: usize, peer: usize) -> bool {
-        let (files, known) = (self.files(peer), &self.hosts[host].process.watermarks);
+        let files = self.files(peer);
+        let known = &self.hosts[host].process.watermarks;
         known.iter().any(|(store, index)| *store == files.store && *index > files.log.last.index)
     }
 
@@ -130,12 +132,15 @@ impl World {
 
     /// Commits the leader's whole log, and passes the watermarks on.
     fn replicate(&mut self, leader: usize, tells_commit: bool) -> Verdict {
-        let (group, log) = (self.group(leader), self.files(leader).log.clone());
-        let (term, mut marks) = (self.files(leader).term, Vec::new());
+        let group = self.group(leader);
+        let log = self.files(leader).log.clone();
+        let term = self.files(leader).term;
+        let mut marks = Vec::new();
         for host in each(group) {
             let files = self.files_mut(host);
             ensure(log.begins_with(&files.applied), "2: a leader overwrites committed entries")?;
-            (files.log, files.term) = (log.clone(), term);
+            files.log = log.clone();
+            files.term = term;
             if tells_commit || host == leader {
                 files.applied = log.clone();
             }
@@ -166,7 +171,8 @@ impl World {
 
     /// Returns the entry that a member must commit before it serves clients.
     fn publication(&self, host: usize) -> Op {
-        let (files, is_mounted) = (self.files(host), self.hosts[host].is_mounted);
+        let files = self.files(host);
+        let is_mounted = self.hosts[host].is_mounted;
         Op::Publish { id: files.member, store: files.store, is_mounted }
     }
 
@@ -187,7 +193,8 @@ impl World {
         let is_free = |it: usize| self.is_running(it) && self.hosts[it].process.leader.is_none();
         let own = self.hosts[host].dir.files.as_ref().filter(|_| is_free(host))?;
         let grants = |voter: &usize| {
-            let (files, commits) = (self.files(*voter), &self.hosts[*voter].process.commits);
+            let files = self.files(*voter);
+            let commits = &self.hosts[*voter].process.commits;
             let is_lacking = |(id, commit): &(_, LogPosition)| {
                 *commit > own.log.last && files.applied.members.seat(*id).is_some()
             };
@@ -210,7 +217,8 @@ impl World {
     /// promotes one that has rejoined.
     pub(crate) fn chores(&self, leader: usize) -> Vec<Op> {
         let members = &self.files(leader).applied.members;
-        let (mut publish, mut promote) = (Vec::new(), Vec::new());
+        let mut publish = Vec::new();
+        let mut promote = Vec::new();
         for host in each(self.group(leader)) {
             let id = self.files(host).member;
             if (!self.hosts[host].dir.has_served && !members.rejoining.contains(&id))
@@ -230,7 +238,8 @@ impl World {
             self.commit(leader, op)?;
             for host in each(self.group(leader)) {
                 if matches!(op, Op::Publish { id, .. } if id == self.files(host).member) {
-                    (self.hosts[host].dir.has_served, self.hosts[host].dir.contained) = (true, 0);
+                    self.hosts[host].dir.has_served = true;
+                    self.hosts[host].dir.contained = 0;
                 }
             }
         }

@@ -89,7 +89,8 @@ impl Search {
         let (visited, healing, failures) = Default::default();
         let seeds = vec![Vec::new(); GRANT + 1];
         let mut search = Self { rules, visited, healing, seeds, failures };
-        let (mut queue, mistakes) = (VecDeque::from(roots), mistakes());
+        let mut queue = VecDeque::from(roots);
+        let mistakes = mistakes();
         while let Some(node) = queue.pop_front()
             && (!stops_early || search.failures.is_empty())
         {
@@ -121,13 +122,15 @@ impl Search {
     fn expand(&mut self, node: &Node, mistakes: &[(Action, Hosts)], queue: &mut VecDeque<Node>) {
         let Bound { mistakes: mistakes_left, races } = node.bound;
         let may_race = races > 0 && node.script.is_empty();
-        let (mut bound, mut is_quiet) = (node.bound, true);
+        let mut bound = node.bound;
+        let mut is_quiet = true;
         for event in schedule() {
             if self.follow(node, event, bound, queue) {
                 if !may_race {
                     return;
                 }
-                (bound.races, is_quiet) = (races - 1, false);
+                bound.races = races - 1;
+                is_quiet = false;
             }
         }
         if let [(action, hosts), rest @ ..] = &node.script[..] {
@@ -200,7 +203,8 @@ impl Search {
     fn check_healing(&mut self, world: &World, events: &mut Vec<Event>) -> Verdict {
         events.push(Event::CleanUp);
         let mut world = self.apply(world, Event::CleanUp)?.expect("a clean-up is always possible");
-        let (debt, mut passed) = (world.debt(), Vec::new());
+        let debt = world.debt();
+        let mut passed = Vec::new();
         let mut has_recovered = false;
         loop {
             let key = fingerprint(&(&world, debt, has_recovered));
@@ -240,7 +244,8 @@ impl Search {
         }
         let mut events = Vec::from_iter(node.events());
         events.reverse();
-        let (mut world, mut text) = (World::new(node.world.intent), String::new());
+        let mut world = World::new(node.world.intent);
+        let mut text = String::new();
         for event in events.iter().chain(last) {
             world = self.apply(&world, *event).ok().flatten().unwrap_or(world);
             let step = match event {

@@ -44,7 +44,8 @@ impl Files {
 
     pub(crate) fn history(&self, is_running: bool) -> Option<History> {
         let log = if self.is_log_damaged { &self.applied } else { &self.log };
-        let (last, committed) = (log.last.index, self.applied.last.index);
+        let last = log.last.index;
+        let committed = self.applied.last.index;
         let applied = if self.is_store_damaged { Index(0) } else { committed };
         let mut spans = log.spans.clone();
         for span in spans.iter_mut().filter(|it| it.first.index > applied) {
@@ -190,7 +191,8 @@ impl World {
             process: Process { stage: Stage::Stopped, ..Process::default() },
             draws: 0,
         };
-        let (hosts, truth) = (std::array::from_fn(host), Truth::default());
+        let hosts = std::array::from_fn(host);
+        let truth = Truth::default();
         Self { hosts, intent, has_clients: true, is_rerouted: false, truth }
     }
 
@@ -303,15 +305,20 @@ impl World {
         let Some(files) = dir.files.as_ref().filter(|_| report.holds != Holds::Unknown) else {
             return report;
         };
-        (report.origin, report.has_served) = (dir.origin, dir.has_served);
-        (report.store, report.history) = (Some(files.store), files.history(report.is_running));
+        report.origin = dir.origin;
+        report.has_served = dir.has_served;
+        report.store = Some(files.store);
+        report.history = files.history(report.is_running);
         if !files.is_store_damaged {
             let members = &files.applied.members;
-            (report.cluster, report.seats) = (files.cluster, members.seats.clone());
-            (report.replaced, report.removed) = (members.replaced.clone(), members.removed.clone());
+            report.cluster = files.cluster;
+            report.seats = members.seats.clone();
+            report.replaced = members.replaced.clone();
+            report.removed = members.removed.clone();
         }
         if !files.is_log_damaged {
-            (report.cluster, report.member) = (files.cluster, files.member);
+            report.cluster = files.cluster;
+            report.member = files.member;
         } else if let Some(seat) = report.seats.iter().find(|it| it.store == report.store) {
             report.member = seat.id;
         }
@@ -354,7 +361,8 @@ impl fmt::Display for World {
             let leads = if self.leads(host) { "*" } else { "" };
             write!(f, " [{host}{leads} {:?} {:?}", process.stage, self.holds(host))?;
             if let Some(Files { member, log, applied, .. }) = &dir.files {
-                let (last, applied) = (log.last.index.0, applied.last.index.0);
+                let last = log.last.index.0;
+                let applied = applied.last.index.0;
                 write!(f, " id={} log={applied}/{last} writes={:b}", member.0, log.writes)?;
             }
             write!(f, "]")?;

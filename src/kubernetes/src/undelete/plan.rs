@@ -159,7 +159,8 @@ pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<Strin
             if let [first, ..] = entry.owners()
                 && entry.owners().iter().all(is_missing)
             {
-                let (kind, name) = (string(&first["kind"]), string(&first["name"]));
+                let kind = string(&first["kind"]);
+                let name = string(&first["name"]);
                 entry.action = Action::LeaveOut(format!(
                     "its owner {kind} {name} is gone, so Kubernetes would delete it again"
                 ));
@@ -211,7 +212,8 @@ pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     while std::mem::take(&mut has_changed) {
         for (at, owners) in owners.iter().enumerate() {
             let above: Option<Vec<Rank>> = owners.iter().map(|owner| ranks[*owner]).collect();
-            let (None, Some(above)) = (ranks[at], above) else { continue };
+            let None = ranks[at] else { continue };
+            let Some(above) = above else { continue };
             let depth = above.iter().map(|it| it.depth + 1).max().unwrap_or(0);
             let family = above.iter().map(|it| it.family).max().unwrap_or(if heads.contains(&at) {
                 at + 1

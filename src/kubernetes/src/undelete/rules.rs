@@ -114,7 +114,8 @@ pub async fn decide_objects<C: Cluster>(
         namespaces.insert(key.clone(), content_of(cluster, key).await?);
     }
     for entry in entries.iter_mut().filter(|it| it.is_put()) {
-        let (mut now, mut is_live) = (find(present, &entry.kv.key), true);
+        let mut now = find(present, &entry.kv.key);
+        let mut is_live = true;
         if entry.content.is_terminating() {
             // The old version was already terminating, so it is not restored. That is a failure
             // (`LeaveOut`) only if the user chose the restore point. It never is for a pod, because
@@ -201,7 +202,8 @@ async fn existing_owners<C: Cluster>(
         .filter_map(|it| it.uid.as_deref())
         .collect();
     // `wanted` maps the name of each owner to look for to the UIDs that the references give for it.
-    let (mut wanted, mut roots) = (BTreeMap::<&str, BTreeSet<&str>>::new(), BTreeSet::new());
+    let mut wanted = BTreeMap::<&str, BTreeSet<&str>>::new();
+    let mut roots = BTreeSet::new();
     for entry in puts() {
         for owner in entry.owners().iter().filter(|it| !returning.contains(string(&it["uid"]))) {
             wanted.entry(string(&owner["name"])).or_default().insert(string(&owner["uid"]));
@@ -360,7 +362,8 @@ fn allocations(service: &Entry) -> Vec<Allocation> {
 /// Returns the key of another object that `entry` needs, and the warning to show if it is missing.
 /// A volume claim needs its PersistentVolume, and a custom resource needs its definition.
 fn needed_beside(entry: &Entry) -> Option<(Bytes, String)> {
-    let (ObjectKey { root, resource, .. }, (_, name)) = (entry.key()?, entry.title());
+    let ObjectKey { root, resource, .. } = entry.key()?;
+    let (_, name) = entry.title();
     if resource == "persistentvolumeclaims" {
         let volume = entry.content.object()?.tree["spec"]["volumeName"].as_str()?;
         let warning = format!(

@@ -93,7 +93,8 @@ pub(crate) fn count_read_only(metrics: &Metrics, txn: &TxnOutcome) {
 /// There is one difference. etcd also counts a range when a put or a delete returns the previous
 /// value. Here, an outcome does not show that.
 pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
-    let (mut deleted, mut put_bytes) = (0, 0);
+    let mut deleted = 0;
+    let mut put_bytes = 0;
     for (_, changes) in &applied.events {
         let events = match changes {
             Changes::Listed(events) => events,
@@ -164,8 +165,8 @@ mod tests {
     use super::*;
 
     fn put(key: &'static str, value: &'static str) -> Event {
-        let (key, value) =
-            (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
+        let key = Bytes::from_static(key.as_bytes());
+        let value = Bytes::from_static(value.as_bytes());
         Event::Put { kv: KeyValue { key, value, ..KeyValue::default() }, sub: 0, prev: None }
     }
 

@@ -315,7 +315,8 @@ mod tests {
     fn an_alarm_that_the_store_does_not_hold_yet_is_found_in_the_log() {
         let entry = |action, member, alarm| {
             let op = Op::Alarm { action, member, alarm };
-            let (id, user) = (RequestId::anonymous(1), String::new());
+            let id = RequestId::anonymous(1);
+            let user = String::new();
             Payload::Command(Command { user, ..Command::unmarked(id, op) }.encode())
         };
         let raised = entry(AlarmAction::Activate, 7, NOSPACE);
@@ -327,7 +328,8 @@ mod tests {
             entry(AlarmAction::Activate, 7, NOSPACE + 1),
             entry(AlarmAction::Get, 7, NOSPACE),
         ];
-        let (own, on) = (NodeId(7), [Alarm { kind: NOSPACE, member: 7 }]);
+        let own = NodeId(7);
+        let on = [Alarm { kind: NOSPACE, member: 7 }];
         assert!(!is_alarm_raised(own, &[], &others) && is_alarm_raised(own, &on, &others));
         assert!(is_alarm_raised(own, &[], others.iter().chain([&raised]).chain(&others)));
         assert!(

@@ -42,23 +42,27 @@ impl Lineage {
     /// up to date.
     pub fn restore(&self, history: History) {
         let mut state = self.state();
-        (state.history, state.version) = (history, state.version + 1);
+        state.history = history;
+        state.version = state.version + 1;
     }
 
     /// Notes the new `entries` of `node`. Call it before any message about them is sent.
     pub(crate) fn follow(&self, node: &Node, entries: &[Entry]) {
         let state = &mut *self.state();
-        let (history, last) = (&mut state.history, node.last());
+        let history = &mut state.history;
+        let last = node.last();
         for entry in entries {
             state.version += u64::from(history.push(terms::span(entry)));
             if matches!(entry.payload, Payload::ConfChange(_)) {
                 history.last_change = entry.index;
             }
         }
-        (history.last, history.committed) = (last.index, node.commit());
+        history.last = last.index;
+        history.committed = node.commit();
         if history.position(last.index) != last {
             // A snapshot has replaced the log, so the terms before its end are not known here.
-            (history.spans, state.version) = (vec![Span::unnamed(last)], state.version + 1);
+            history.spans = vec![Span::unnamed(last)];
+            state.version = state.version + 1;
         }
         state.watermark = state.watermark.max(node.commit().min(node.persisted()));
     }

@@ -130,7 +130,9 @@ impl Repairs {
     pub async fn update(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let _writing = self.writing.lock().await;
         change(&mut self.state().record);
-        let (record, disk, paths) = (self.record(), self.runtime.disk(), self.paths.clone());
+        let record = self.record();
+        let disk = self.runtime.disk();
+        let paths = self.paths.clone();
         let worker = self.runtime.worker("repair");
         let written = worker.ask(move || record.write(&*disk, &paths)).await;
         written
@@ -323,7 +325,8 @@ impl Repairs {
         progress.obstacle = None;
         match chunk {
             Chunk::Header(header) => {
-                (progress.received_bytes, progress.expected_bytes) = (0, header.store_bytes)
+                progress.received_bytes = 0;
+                progress.expected_bytes = header.store_bytes;
             }
             Chunk::Rows(rows) => {
                 progress.received_bytes +=

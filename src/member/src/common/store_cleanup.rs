@@ -32,13 +32,17 @@ pub(crate) fn remove_when_closed(
     closing: Option<Closing>,
     dir: PathBuf,
 ) {
-    let (clock, disk, worker) = (runtime.clone(), runtime.disk(), worker.clone());
+    let clock = runtime.clone();
+    let disk = runtime.disk();
+    let worker = worker.clone();
     drop(runtime.spawn(Executor::Serve, "remove old store", async move {
         while closing.as_ref().is_some_and(|closing| !closing.is_closed()) {
             clock.sleep(CLOSED_POLL).await;
         }
         loop {
-            let (disk, dir, began) = (disk.clone(), dir.clone(), clock.now());
+            let disk = disk.clone();
+            let dir = dir.clone();
+            let began = clock.now();
             match worker.ask(move || remove_a_part(&*disk, &dir)).await {
                 Some(Ok(true)) => clock.sleep(clock.now() - began).await,
                 // Give up. The next start of this member deletes the directory.
@@ -78,7 +82,8 @@ mod tests {
 
     #[test]
     fn a_large_file_becomes_shorter_before_it_is_deleted() {
-        let (disk, all) = (Files, tempfile::tempdir().expect("a directory"));
+        let disk = Files;
+        let all = tempfile::tempdir().expect("a directory");
         let dir = &all.path().join("old");
         disk.create_dir_all(dir).expect("made");
         let file = disk.open(&dir.join("data.mdb"), OpenMode::Create).expect("made");
@@ -97,7 +102,8 @@ mod tests {
         let dir = all.path().join("old");
         let old = Storage::create(&dir, StorageOptions::default()).expect("created");
         let test = Tokio::start(Settings::default(), async move |runtime| {
-            let (reader, worker) = (old.clone(), runtime.worker("store"));
+            let reader = old.clone();
+            let worker = runtime.worker("store");
             remove_when_closed(&runtime, &worker, Some(old.close()), dir.clone());
             // The task of the removal runs during the first job, so its jobs would come before the
             // second.

@@ -115,13 +115,15 @@ mod tests {
 
     #[test]
     fn no_work_waits_for_one_worker_while_another_one_is_free() {
-        let ((busy, first), (free, second)) = (queue(), queue());
+        let (busy, first) = queue();
+        let (free, second) = queue();
         let pool = Arc::new(WorkerPool::new(vec![first, second]));
         let done = Arc::new(AtomicUsize::new(0));
         let mut context = Context::from_waker(Waker::noop());
         let mut works: Vec<_> = (0..6)
             .map(|of| {
-                let (pool, done) = (pool.clone(), done.clone());
+                let pool = pool.clone();
+                let done = done.clone();
                 Box::pin(async move {
                     let work = move || done.fetch_add(1, Ordering::Relaxed);
                     pool.run(client(of), work).await

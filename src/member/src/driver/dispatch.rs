@@ -140,8 +140,8 @@ impl Driver {
                             }]);
                             continue;
                         }
-                        let (message, load) =
-                            (Message::Propose { proposals: vec![proposal] }, self.load());
+                        let message = Message::Propose { proposals: vec![proposal] };
+                        let load = self.load();
                         let message = Envelope { from, to, term, message };
                         self.consensus.receive(
                             self.pending_requests.requests().enqueue_forwarded(message, load),

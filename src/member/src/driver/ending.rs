@@ -50,7 +50,8 @@ impl Driver {
     /// it, such as those that `--force-new-cluster` has left behind. A member that has the entry
     /// goes on, because the remaining voters may need it to commit that entry.
     pub(super) fn has_missed_its_removal(&self) -> bool {
-        let (id, node) = (self.settings.id, self.consensus.node());
+        let id = self.settings.id;
+        let node = self.consensus.node();
         let removal = ConfChangeKind::Member(ConfChangeItem::Remove(id));
         let mut unapplied = (node.applied().0 + 1..).map_while(|index| node.entry_at(index.into()));
         self.member.ends_at().is_some()
@@ -70,7 +71,8 @@ impl Driver {
     /// Records a finding for the next start if this member stops because of a fault in its data.
     /// Returns the stop reason to publish.
     pub(super) async fn record_finding(&mut self, reason: StopReason) -> StopReason {
-        let (reader, repairs) = (self.applier.reader().clone(), self.settings.repairs.clone());
+        let reader = self.applier.reader().clone();
+        let repairs = self.settings.repairs.clone();
         let storage = reader.store().storage().clone();
         let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
         let finding = match (&reason, self.member.finding()) {

@@ -165,12 +165,14 @@ impl Driver {
         };
         let node = raft::Node::new(config, restored)?;
         let reports = events.clone();
-        let (disk_space, metrics) = (settings.disk_space.clone(), settings.metrics.clone());
+        let disk_space = settings.disk_space.clone();
+        let metrics = settings.metrics.clone();
         let wal = WalWriter::new(runtime, wal, disk_space, metrics.clone(), move |report| {
             // An error means that the driver has ended, so nobody needs the report.
             let _ = reports.send(Event::Wal(report));
         });
-        let (disk, dir) = (runtime.disk(), stores.clone());
+        let disk = runtime.disk();
+        let dir = stores.clone();
         let store_writer = StoreWriter::new(
             runtime.worker("store"),
             events.clone(),
@@ -227,7 +229,8 @@ impl Driver {
                 break reason;
             }
             let now = self.runtime.now();
-            let (wake, load) = (self.wake_at(), self.load());
+            let wake = self.wake_at();
+            let load = self.load();
             let is_idle = is_done && self.inbox.is_empty() && self.requests.is_empty();
             if wake > now && is_idle && !self.pending_requests.requests().has_next(load) {
                 if timer.0 != wake {
@@ -268,10 +271,8 @@ impl Driver {
 
     /// Returns the earliest time at which the driver has work without a new event.
     fn wake_at(&self) -> Instant {
-        let (store, pending_requests) = (
-            self.applier.wake_at(self.consensus.node().persisted()),
-            self.pending_requests.wake_at(),
-        );
+        let store = self.applier.wake_at(self.consensus.node().persisted());
+        let pending_requests = self.pending_requests.wake_at();
         let others = [store, pending_requests, self.member.ends_at(), self.release_at()];
         others.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
@@ -363,8 +364,8 @@ impl Driver {
         if self.file_check.start_if_due(now) {
             self.consensus.wal().check_files();
         }
-        let (reader, tokens) =
-            (self.applier.reader(), self.settings.authentication.token_bytes(None));
+        let reader = self.applier.reader();
+        let tokens = self.settings.authentication.token_bytes(None);
         self.settings
             .budget
             .report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
@@ -385,7 +386,8 @@ impl Driver {
 
     /// Asserts the invariants of all parts at the end of a turn.
     fn check(&self) {
-        let (node, applied) = (self.consensus.node(), self.applier.applied().index);
+        let node = self.consensus.node();
+        let applied = self.applier.applied().index;
         self.consensus.check();
         self.applier.check();
         self.pending_requests.check(node);
@@ -514,7 +516,8 @@ impl Driver {
         if let Some(soft) = ready.soft_state {
             self.on_soft_state(soft, now);
         }
-        let (reader, applied) = (self.applier.reader(), self.applier.applied().index);
+        let reader = self.applier.reader();
+        let applied = self.applier.applied().index;
         self.pending_requests.leases().look_ahead(reader, self.consensus.node(), applied, now);
         self.sends_first |= ready.committed.len()
             > buggify!("driver_sends_first", 0, ENTRIES_BEFORE_SEND_MAX)

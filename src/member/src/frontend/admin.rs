@@ -82,7 +82,8 @@ impl<'a> Admin<'a> {
     pub async fn defragment(&self) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
         // Use a separate task so that, as in etcd, the work continues if the client times out.
-        let (local, claim) = (self.local.clone(), self.caller.claim.clone());
+        let local = self.local.clone();
+        let claim = self.caller.claim.clone();
         let (done, result) = tokio::sync::oneshot::channel();
         self.local.runtime().spawn(mainstay_runtime::Executor::Serve, "erase", async move {
             let _ = done.send(erase(&local).await);

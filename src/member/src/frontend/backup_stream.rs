@@ -43,7 +43,8 @@ impl BackupStream {
             }
             local.runtime().sleep(PAUSE_MAX).await;
         }
-        let (reader, began) = (local.reader().clone(), local.runtime().now());
+        let reader = local.reader().clone();
+        let began = local.runtime().now();
         let backup = local.resources().background().chunk(of, move || Backup::new(&reader)).await?;
         let backup = backup.map_err(|why| failed(&local, &why))?;
         let revision = backup.revision();

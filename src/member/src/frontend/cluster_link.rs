@@ -148,8 +148,9 @@ impl ClusterLink {
         let batch = waiting.entry(leader).or_default();
         batch.push((id, reply));
         if batch.len() == 1 {
-            let (waiting, context, peers) =
-                (self.renewals.clone(), self.context.clone(), self.peers.clone());
+            let waiting = self.renewals.clone();
+            let context = self.context.clone();
+            let peers = self.peers.clone();
             drop(self.runtime.spawn(Executor::Serve, "forward renewals", async move {
                 let batch =
                     waiting.lock().expect("nobody panics with this lock held").remove(&leader);

@@ -69,7 +69,8 @@ pub struct MemberContext {
 impl MemberContext {
     pub(super) fn availability(&self) -> Availability {
         let status = self.status.borrow();
-        let (stopped, has_leader) = (status.stopped.is_some(), status.leader.is_some());
+        let stopped = status.stopped.is_some();
+        let has_leader = status.leader.is_some();
         Availability { stopped, is_learner: status.is_learner, has_leader }
     }
 }

@@ -123,7 +123,8 @@ impl DriverLink {
         charge: Charge,
         audited: Option<Arc<Entry>>,
     ) -> Result<Outcome, ServeError> {
-        let (id, op) = (command.id, &command.op);
+        let id = command.id;
+        let op = &command.op;
         // As in etcd, a revocation may overtake other proposals, because it can free many keys.
         let urgent = matches!(op, Op::LeaseRevoke { .. });
         let kind = op.kind();

@@ -78,7 +78,8 @@ impl LocalMember {
             let (streams_due, due) = mpsc::unbounded_channel();
             drop(runtime.spawn(Executor::Serve, "watch streams", wake_round_robin(due)));
             let driver = driver.for_thread(thread, runtime.clone());
-            let (context, resources) = (context.clone(), resources.clone());
+            let context = context.clone();
+            let resources = resources.clone();
             let cluster =
                 ClusterLink::new(runtime.clone(), context.clone(), driver.clone(), peers.clone());
             Self(Arc::new(Parts { driver, context, cluster, resources, runtime, streams_due }))
@@ -266,7 +267,8 @@ impl LocalMember {
 fn lives(reader: &Reader) -> Vec<(LeaseId, Duration)> {
     let mut lives: Vec<(LeaseId, Duration)> = Vec::new();
     loop {
-        let (before, after) = (lives.len(), lives.last().map(|(id, _)| *id));
+        let before = lives.len();
+        let after = lives.last().map(|(id, _)| *id);
         reader.with_leases(|leases| {
             let life = |(id, lease): (LeaseId, &Lease)| (id, lease.life(leases.time()));
             lives.extend(leases.after(after).take(LEASES_PER_PAGE).map(life));

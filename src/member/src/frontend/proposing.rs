@@ -58,7 +58,8 @@ pub(super) async fn encode(
     let (data, walk) = if size.is_small() {
         prepare(command)
     } else {
-        let (command, background) = (command.clone(), local.resources().background());
+        let command = command.clone();
+        let background = local.resources().background();
         Box::pin(background.job(caller.origin, move || prepare(&command))).await?
     };
     let cost = if walk.is_done() {
@@ -95,9 +96,11 @@ async fn afford(
     caller: &Caller,
     mut walk: CostWalk,
 ) -> Result<Cost, ServeError> {
-    let (store, most) = (local.reader().store(), local.budget().entry_bytes_max());
+    let store = local.reader().store();
+    let most = local.budget().entry_bytes_max();
     walk.begin(&store);
-    let (mut cost, mut is_done) = (walk.cost(), walk.is_done());
+    let mut cost = walk.cost();
+    let mut is_done = walk.is_done();
     let mut walk = Chunked::new(local, caller.origin, (walk, store.clone()));
     loop {
         // Tombstones need space twice: in their temporary files, and in the store.
@@ -137,7 +140,8 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
         Op::Auth(AuthOp::Authenticate { .. }) => (2, "tokens"),
         _ => return Ok(()),
     };
-    let (reader, authentication) = (local.reader(), local.resources().authentication());
+    let reader = local.reader();
+    let authentication = local.resources().authentication();
     let used = [
         reader.lease_bytes(),
         reader.auth_bytes(),

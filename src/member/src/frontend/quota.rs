@@ -67,7 +67,8 @@ pub(super) async fn check_write(
     if bytes == 0 {
         return Ok(());
     }
-    let (quota, used) = (quota(context), context.reader.store().storage().quota_bytes());
+    let quota = quota(context);
+    let used = context.reader.store().storage().quota_bytes();
     let over = used + bytes >= quota;
     if !over && !disk_space.rejects() {
         return Ok(());

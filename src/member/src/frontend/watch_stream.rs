@@ -233,7 +233,8 @@ impl WatchStream {
         let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
         let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));
         wait.take_if(|_| outcome.is_some());
-        let (mut hub, mut refused) = (self.hub(), None);
+        let mut hub = self.hub();
+        let mut refused = None;
         match outcome {
             Some((_, Ok(charge))) => hub.grant(self.id, charge),
             Some((need, Err(shortage))) => refused = Some((need, shortage)),
@@ -254,7 +255,8 @@ impl WatchStream {
 
     /// Spawns a task that reserves the memory for `need` and then wakes the stream.
     fn start_waiting(&self, need: Need) -> Wait {
-        let (claim, due) = (self.claim().clone(), self.due.clone());
+        let claim = self.claim().clone();
+        let due = self.due.clone();
         let clock = self.handle.runtime().clone();
         let (mut grant, granted) = oneshot::channel();
         let task = async move {
@@ -288,7 +290,9 @@ impl WatchStream {
             }
         };
         // Go through the watchers in batches. `next` is the first watcher id of the next batch.
-        let (mut user, mut ended, mut next) = (None, Vec::new(), Some(i64::MIN));
+        let mut user = None;
+        let mut ended = Vec::new();
+        let mut next = Some(i64::MIN);
         while let Some(from) = next {
             let ranges;
             (ranges, next) = self.hub().ranges(self.id, from);

@@ -70,18 +70,21 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     let runtime = member.runtime().clone();
     // A member of another cluster may have the same name, and must not write into our file.
     let part = settings.dir.join(format!("{}{:016x}.part", prefix(&name), runtime.random_u64()));
-    let (interval, usual_pause) = (settings.interval, PAUSE.min(settings.interval));
+    let interval = settings.interval;
+    let usual_pause = PAUSE.min(settings.interval);
     let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
     let saver = Saver { worker: runtime.worker("backup"), folder };
     let folder = saver.folder.clone();
     // If this fails, so does the first backup, which reports the reason.
     saver.worker.run(move || drop(folder.remove_old_parts()));
-    let (mut pause, mut first_due) = (Duration::ZERO, runtime.wall());
+    let mut pause = Duration::ZERO;
+    let mut first_due = runtime.wall();
     // Set `backup_due` now, so that the backup shows as late even if the first listing hangs.
     member.now().inspect(|it| show(it, Duration::ZERO, first_due));
     while let Some(local) = member.after(pause).await {
         let round = async {
-            let (now, revision) = (runtime.wall(), local.reader().revision().0);
+            let now = runtime.wall();
+            let revision = local.reader().revision().0;
             // An unreadable directory fails the backup, which must then show as late.
             let old = saver.ask(move |it| it.replaceable(revision)).await.unwrap_or_default();
             // A file from the future must not put off the backups.
@@ -140,8 +143,8 @@ impl Saver {
 
     /// Returns what must stay free, which is 0 unless the directory is on a disk of the member.
     async fn spare_bytes(&self, local: &LocalMember) -> io::Result<u64> {
-        let (paths, store) =
-            (&local.repairs().paths, local.reader().store().storage().file_bytes());
+        let paths = &local.repairs().paths;
+        let store = local.reader().store().storage().file_bytes();
         let own = [paths.stores.clone(), paths.log.clone()];
         let is_shared = self.ask(move |Folder { disk, settings, .. }| {
             // Device numbers would differ between the subvolumes of one file system.
@@ -161,14 +164,17 @@ impl Saver {
         let spare = self.spare_bytes(local).await?;
         let backup = BackupStream::open(local.clone(), Origin::Internal).await;
         let mut backup = backup.map_err(Error::other)?;
-        let (revision, stall_check, mut at) = (backup.revision().0, backup.stall_check(), 0);
+        let revision = backup.revision().0;
+        let stall_check = backup.stall_check();
+        let mut at = 0;
         loop {
             let (bytes, is_last) = match backup.next().await.map_err(Error::other)? {
                 Piece::Nothing => continue,
                 Piece::Bytes(bytes) => (bytes, false),
                 Piece::Hash(hash) => (hash.to_vec(), true),
             };
-            let (file, end) = (file.clone(), at + bytes.len() as u64);
+            let file = file.clone();
+            let end = at + bytes.len() as u64;
             let needed = spare + backup.file_bytes().unwrap_or_default().max(end) - at;
             let write = self.ask(move |folder| {
                 folder.make_room(needed, revision)?;
@@ -205,8 +211,8 @@ struct Folder {
 impl Folder {
     /// Returns the backups that one of `revision` can replace, oldest first.
     fn replaceable(&self, revision: i64) -> io::Result<Vec<Saved>> {
-        let (all, mut stores) =
-            (saved(&*self.disk, &self.settings.dir, &self.name)?, BTreeSet::from([self.store]));
+        let all = saved(&*self.disk, &self.settings.dir, &self.name)?;
+        let mut stores = BTreeSet::from([self.store]);
         let newest_first =
             all.into_iter().rev().filter(|it| !stores.insert(it.store) && it.revision <= revision);
         let mut found = Vec::from_iter(newest_first);
@@ -217,7 +223,8 @@ impl Folder {
 
     /// Deletes the unfinished backups of earlier processes.
     fn remove_old_parts(&self) -> io::Result<()> {
-        let (dir, prefix) = (&self.settings.dir, prefix(&self.name));
+        let dir = &self.settings.dir;
+        let prefix = prefix(&self.name);
         for name in self.disk.list(dir)? {
             let number = name.strip_prefix(&prefix).and_then(|it| it.strip_suffix(".part"));
             if number.is_some_and(|it| it.len() == 16) {
@@ -253,7 +260,8 @@ impl Folder {
     }
 
     fn finish(&self, revision: i64, time: Duration) -> io::Result<PathBuf> {
-        let (disk, Backups { dir, count, .. }) = (&self.disk, &self.settings);
+        let disk = &self.disk;
+        let Backups { dir, count, .. } = &self.settings;
         let image = Image::open(disk.open(&self.part, OpenMode::Read)?, "the file");
         let image = image.map_err(Error::other)?;
         image.check_hash().map_err(Error::other)?;

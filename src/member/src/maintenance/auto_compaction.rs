@@ -146,7 +146,8 @@ mod tests {
     fn compactions(retention: Retention, minutes: i64, failing: i64) -> Vec<(i64, i64)> {
         let start = Instant::default();
         let mut schedule = Schedule::new(retention, start);
-        let (mut now, mut found) = (start, Vec::new());
+        let mut now = start;
+        let mut found = Vec::new();
         let minute = |now: Instant| i64::try_from((now - start).as_secs() / 60).expect("small");
         while minute(now) < minutes {
             schedule.record(minute(now) + 1);

@@ -193,9 +193,12 @@ pub async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
     // `compared` has the connections at the last verdict, and `ends` is when that verdict expires.
     // `hash_at` is the earliest time for the next hash.
     let start = member.runtime().now();
-    let (mut compared, mut ends, mut hash_at) = (None, start, start);
+    let mut compared = None;
+    let mut ends = start;
+    let mut hash_at = start;
     while let Some(local) = member.after(POLL_INTERVAL).await {
-        let (connected, now) = (local.cluster().connected(), local.runtime().now());
+        let connected = local.cluster().connected();
+        let now = local.runtime().now();
         let voters: Vec<NodeId> = local.reader().members().voters().collect();
         if voters == [local.id()] {
             publish(Some(Verdict::Equal));
@@ -219,7 +222,8 @@ pub async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
             Some(responses.verdict()).filter(|it| is_complete || *it != Verdict::Equal)
         });
         hash_at = local.runtime().now() + pause(POLL_INTERVAL, hashing);
-        (compared, ends) = (verdict.is_some().then_some(connected), now + OBSERVE_INTERVAL);
+        compared = verdict.is_some().then_some(connected);
+        ends = now + OBSERVE_INTERVAL;
         publish(verdict);
     }
 }
@@ -260,7 +264,8 @@ pub async fn step_aside(runtime: Runtime, local: LocalMember) {
 
 /// Returns another connected voter that has no CORRUPT alarm.
 fn transferee(local: &LocalMember) -> Option<NodeId> {
-    let (members, connected) = (local.reader().members(), local.cluster().connected());
+    let members = local.reader().members();
+    let connected = local.cluster().connected();
     members
         .voters()
         .filter(|id| *id != local.id() && connected.contains_key(id))
@@ -443,7 +448,8 @@ async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<
     );
     for member in wrong {
         if !local.reader().is_corrupt(member) {
-            let (action, member) = (AlarmAction::Activate, member.0);
+            let action = AlarmAction::Activate;
+            let member = member.0;
             local.propose(Op::Alarm { action, member, alarm: CORRUPT }).await?;
         }
     }

@@ -43,7 +43,8 @@ pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], cle
     let mut member = Watched { member: local.downgrade(), clears, absent_since: None };
     drop(local);
     let worker = runtime.worker("disk-space");
-    let (mut is_failing, mut has_warned) = (false, false);
+    let mut is_failing = false;
+    let mut has_warned = false;
     loop {
         match ask(&worker, runtime.disk(), dirs.clone()).await {
             Some(Ok(free)) => {
@@ -115,7 +116,8 @@ impl Watched {
     /// Warns if the data fits the quota only because it is compressed. Returns whether it warned.
     fn warn_of_backups(&self) -> bool {
         let Some(local) = self.member.upgrade() else { return false };
-        let (store, quota) = (local.reader().store(), quota(local.context()));
+        let store = local.reader().store();
+        let quota = quota(local.context());
         let storage = store.storage();
         let bytes = storage.logical_bytes();
         let is_larger = bytes > quota && storage.used_bytes() < quota;
@@ -137,7 +139,8 @@ impl Watched {
         let own = local.id();
         let alarms = local.reader().alarms();
         let on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
-        let (need, free) = (self.need(&local), disk_space.free_bytes());
+        let need = self.need(&local);
+        let free = disk_space.free_bytes();
         let rejects = match need {
             Need::Needed => disk_space.is_short(),
             Need::Spare => false,
@@ -194,7 +197,8 @@ impl Watched {
     /// Judges by this member's connections whether the other voters form a quorum without it. Call
     /// it at every check, so that a peer's absence is already established when the disk gets short.
     fn need(&mut self, local: &LocalMember) -> Need {
-        let (members, reachable) = (local.reader().members(), local.cluster().reachable());
+        let members = local.reader().members();
+        let reachable = local.cluster().reachable();
         let voters: BTreeSet<NodeId> = members.voters().collect();
         let is_quorum = |peers| voters.intersection(peers).count() > voters.len() / 2;
         let now = local.runtime().now();

@@ -46,9 +46,11 @@ struct Found {
 
 /// Logs problems for as long as the member runs.
 pub async fn run(mut member: Periodic) {
-    let (mut known, mut leaders) = (Known::default(), VecDeque::new());
+    let mut known = Known::default();
+    let mut leaders = VecDeque::new();
     while let Some(local) = member.after(INTERVAL).await {
-        let (now, wall) = (member.runtime().now(), member.runtime().wall());
+        let now = member.runtime().now();
+        let wall = member.runtime().wall();
         leaders.push_back((now, local.status().leader_changes));
         while let Some((_, old)) = leaders.front().filter(|(at, _)| now - *at >= ELECTIONS_WINDOW) {
             local.metrics().old_leaders.set(usize::try_from(*old).unwrap_or(usize::MAX));
@@ -57,7 +59,8 @@ pub async fn run(mut member: Periodic) {
         for found in find_problems(&local, now) {
             if let Some(began) = known.note(&found, now, wall) {
                 let Found { problem, reason, waited, .. } = found;
-                let (since, waited) = (timestamp(began), waited.map(tracing::field::debug));
+                let since = timestamp(began);
+                let waited = waited.map(tracing::field::debug);
                 warn!(problem, reason, waited, since, "this member has a problem");
             }
         }
@@ -68,7 +71,8 @@ pub async fn run(mut member: Periodic) {
 }
 
 fn find_problems(local: &LocalMember, now: Instant) -> impl Iterator<Item = Found> + use<> {
-    let (metrics, election_timeout) = (local.metrics(), local.limits().election_timeout);
+    let metrics = local.metrics();
+    let election_timeout = local.limits().election_timeout;
     let found = [
         no_leader(local),
         stalled_writes(local),
@@ -89,7 +93,8 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
     let connected = local.cluster().connected();
     let (reached, missing): (Vec<NodeId>, Vec<NodeId>) =
         voters.iter().partition(|id| **id == local.id() || connected.contains_key(id));
-    let (reached, all) = (reached.len(), voters.len());
+    let reached = reached.len();
+    let all = voters.len();
     let reason = if voters.is_empty() {
         "this member is new, and no leader has contacted it".to_owned()
     } else if reached <= all / 2 {
@@ -216,7 +221,8 @@ mod tests {
 
     /// Returns the lines of two minutes, with their seconds.
     fn lines(look: impl Fn(u64) -> Option<Found>) -> Vec<String> {
-        let (mut known, mut lines) = (Known::default(), Vec::new());
+        let mut known = Known::default();
+        let mut lines = Vec::new();
         for second in 0..120 {
             let now = Instant(Duration::from_secs(second));
             let since = look(second).and_then(|found| known.note(&found, now, now.0));
@@ -252,7 +258,8 @@ mod tests {
 
     #[test]
     fn a_sync_that_has_not_returned_is_a_problem() {
-        let (waits, limit) = (Waits::default(), Duration::from_secs(1));
+        let waits = Waits::default();
+        let limit = Duration::from_secs(1);
         let is_slow = |second| slow_disk("", &waits, limit, Instant(limit * second)).is_some();
         waits.during(|| limit * 10, || assert!(!is_slow(11) && is_slow(12)));
         assert!(!is_slow(13));

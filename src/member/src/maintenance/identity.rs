@@ -23,10 +23,13 @@ const HEARD_MAX: usize = 32;
 
 /// Returns the report of a running member.
 pub fn report(local: &LocalMember) -> Report {
-    let (repairs, mut state) = (local.repairs(), of_state(local.reader()));
-    let (stored, mut history) = (state.history.unwrap_or_default(), repairs.lineage.history());
+    let repairs = local.repairs();
+    let mut state = of_state(local.reader());
+    let stored = state.history.unwrap_or_default();
+    let mut history = repairs.lineage.history();
     // Only the store counts writes, and only the log has the newest terms.
-    (history.writes, history.last_write) = (stored.writes, history.last);
+    history.writes = stored.writes;
+    history.last_write = history.last;
     if history.last_change <= stored.last {
         history.last_change = Index(0);
     }
@@ -43,7 +46,8 @@ pub fn report(local: &LocalMember) -> Report {
         let applied = stored.spans.iter().find(|it| (it.first, it.name) == (span.first, span.name));
         span.writes_before = applied.and_then(|it| it.writes_before);
     }
-    let (leader, members) = (local.status().leader, local.reader().members());
+    let leader = local.status().leader;
+    let members = local.reader().members();
     let has_seat =
         members.member(local.id()).is_some() && !members.rejoining().contains(&local.id());
     Report {
@@ -87,7 +91,8 @@ pub async fn check(mut member: Periodic, settings: Settings) {
     // it lists.
     let mut heard = BTreeSet::new();
     while let Some(local) = member.after(INTERVAL).await {
-        let (runtime, repairs) = (local.runtime().clone(), local.repairs().clone());
+        let runtime = local.runtime().clone();
+        let repairs = local.repairs().clone();
         let mut urls = repairs.take_callers();
         if !urls.is_empty() {
             let members = local.reader().members();
@@ -146,8 +151,9 @@ pub async fn check(mut member: Periodic, settings: Settings) {
 /// Tells the cluster where this member's data lies, once it has a format level. Returns `true` if
 /// the cluster knows it now.
 pub async fn publish_place(local: &LocalMember) -> bool {
-    let (members, member, place) =
-        (local.reader().members(), local.id(), local.repairs().report().place);
+    let members = local.reader().members();
+    let member = local.id();
+    let place = local.repairs().report().place;
     members.place_of(member) == place
         || (members.level().is_set()
             && local.propose(Op::MemberPlaceSet { member, place }).await.is_ok())

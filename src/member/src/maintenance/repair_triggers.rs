@@ -40,7 +40,8 @@ pub async fn watch_damage(mut member: Periodic) {
     let has_failed =
         member.now().is_some_and(|local| local.repairs().finding() == Some(Finding::Damaged));
     let earliest = runtime.now() + if has_failed { RETRY_AFTER } else { Duration::ZERO };
-    let (mut pause, mut is_noted) = (INTERVAL, false);
+    let mut pause = INTERVAL;
+    let mut is_noted = false;
     while let Some(local) = member.after(pause).await {
         let repairs = local.repairs();
         let Some(damage) = local.reader().store().storage().damage().map(|it| it.to_string())
@@ -114,9 +115,12 @@ async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
 /// peers confirm the difference, stops it for a rebuild. If its store is an unverified copy and all
 /// voters agree, records the copy as confirmed.
 pub async fn watch_divergence(mut member: Periodic) {
-    let (mut next, mut was_named, mut backoff) = (INTERVAL, false, COMPARE_AFTER);
+    let mut next = INTERVAL;
+    let mut was_named = false;
+    let mut backoff = COMPARE_AFTER;
     while let Some(local) = member.after(std::mem::replace(&mut next, INTERVAL)).await {
-        let (is_named, copy) = (local.status().is_corrupt, local.unconfirmed_copy());
+        let is_named = local.status().is_corrupt;
+        let copy = local.unconfirmed_copy();
         if std::mem::replace(&mut was_named, is_named) && !is_named {
             local.repairs().show(None);
         }
@@ -179,7 +183,8 @@ pub async fn promote_rejoined(mut member: Periodic) {
     let mut learners: BTreeMap<NodeId, (Index, Duration)> = BTreeMap::new();
     let interval = 2 * INTERVAL;
     while let Some(local) = member.after(interval).await {
-        let (members, before) = (local.reader().members(), std::mem::take(&mut learners));
+        let members = local.reader().members();
+        let before = std::mem::take(&mut learners);
         for &id in members.rejoining() {
             let Ok((Some(matched), commit)) = local.driver().progress(id).await else { continue };
             let is_connected = local.cluster().connected().contains_key(&id);
@@ -199,9 +204,11 @@ pub async fn promote_rejoined(mut member: Periodic) {
 /// Deletes the quarantined files whose history the cluster has, and watches the others until an
 /// operator has deleted them. Start this task only after the member has caught up.
 pub async fn release_quarantine(mut member: Periodic) {
-    let (worker, mut pause) = (member.runtime().worker("quarantine"), Duration::ZERO);
+    let worker = member.runtime().worker("quarantine");
+    let mut pause = Duration::ZERO;
     while let Some(local) = member.after(std::mem::replace(&mut pause, 10 * INTERVAL)).await {
-        let (disk, repairs) = (local.runtime().disk(), local.repairs().clone());
+        let disk = local.runtime().disk();
+        let repairs = local.repairs().clone();
         let paths = repairs.paths.clone();
         drop(local);
         match worker.ask(move || findings::release(&*disk, &paths)).await {

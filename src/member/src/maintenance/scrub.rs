@@ -85,7 +85,8 @@ impl Scrubber {
     /// Scrubs once per interval, continuing from the saved progress.
     async fn repeat(&mut self, interval: Duration) -> Option<()> {
         let metrics = self.member.now()?.metrics().clone();
-        let (disk, path) = (self.member.runtime().disk(), self.path.clone());
+        let disk = self.member.runtime().disk();
+        let path = self.path.clone();
         let saved = self.worker.ask(move || Progress::load(&*disk, &path)).await?;
         let mut progress =
             saved.unwrap_or(Progress { ended: self.seconds(), ..Progress::default() });
@@ -108,7 +109,8 @@ impl Scrubber {
             self.scrub_wal().await?;
             self.scrub_store(progress).await?;
             self.verify(PAUSE_FACTOR).await?;
-            (progress.ended, progress.offset) = (self.seconds(), 0);
+            progress.ended = self.seconds();
+            progress.offset = 0;
             if !std::mem::take(&mut self.has_gaps) {
                 progress.completed = progress.ended;
             }
@@ -216,7 +218,8 @@ impl Scrubber {
     }
 
     async fn read_chunk(&mut self, path: &Path, offset: u64) -> Option<Vec<Flaw>> {
-        let (disk, path) = (self.member.runtime().disk(), path.to_owned());
+        let disk = self.member.runtime().disk();
+        let path = path.to_owned();
         let compared = self.paced(PAUSE_FACTOR, 1, move || compare(&*disk, &path, offset)).await?;
         // A missing file is not an error: a snapshot or a defragmentation may have replaced it.
         if let Err(error) = &compared
@@ -261,7 +264,8 @@ impl Scrubber {
     }
 
     async fn count_repair(&self, reason: &str) -> Option<()> {
-        let (repairs, now) = (self.member.now()?.repairs().clone(), self.seconds());
+        let repairs = self.member.now()?.repairs().clone();
+        let now = self.seconds();
         // Ignore a write error, because the repair has already been logged.
         let _ = repairs.update(|record| record.count(Repair::Rewrite, reason, now)).await;
         Some(())
@@ -323,7 +327,8 @@ impl Scrubber {
 
     async fn save(&mut self, progress: Progress) -> Option<()> {
         self.member.after(Duration::ZERO).await?;
-        let (disk, path) = (self.member.runtime().disk(), self.path.clone());
+        let disk = self.member.runtime().disk();
+        let path = self.path.clone();
         // Ignore a write error. At worst, a restart loses the progress.
         self.worker.ask(move || drop(progress.save(&*disk, &path))).await
     }
@@ -431,7 +436,8 @@ mod tests {
         let hours = [0, 1, 2].map(|rank| {
             Progress::default().save(&Files, &path).expect("saved");
             let scrubs = |hour: &u64| {
-                let (saved, ended) = (Progress::load(&Files, &path).expect("saved"), hour * 3600);
+                let saved = Progress::load(&Files, &path).expect("saved");
+                let ended = hour * 3600;
                 saved.is_due(ended, DAY.as_secs(), (rank, 3))
                     && Progress { ended, ..saved }.save(&Files, &path).is_ok()
             };

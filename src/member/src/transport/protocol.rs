@@ -38,7 +38,8 @@ pub(super) fn check(
     supported: FormatLevel,
     cluster: FormatLevel,
 ) -> Result<(), String> {
-    let (own, own_min) = (version(supported), version(cluster.max(FormatLevel::OLDEST)));
+    let own = version(supported);
+    let own_min = version(cluster.max(FormatLevel::OLDEST));
     let reaches = |version, least| parse(version).zip(parse(least)).is_some_and(|(a, b)| a >= b);
     if reaches(&hello.version, &own_min) && reaches(&own, &hello.min_version) {
         return Ok(());
@@ -77,7 +78,8 @@ mod tests {
             ("4", "3.7.0", 4, 4, false),
             ("3.7.4", "", 4, 4, false),
         ] {
-            let (version, min_version) = (version.to_owned(), least.to_owned());
+            let version = version.to_owned();
+            let min_version = least.to_owned();
             let hello = PeerHello { version, min_version, ..PeerHello::default() };
             let checked = check(&hello, FormatLevel::new(supported), FormatLevel::new(cluster));
             assert_eq!(checked.is_ok(), works, "{hello:?}");

@@ -161,7 +161,8 @@ impl Receiver {
             Some(next) => next,
             None => self.waiting.recv().await?,
         };
-        let (mut batch, mut bytes) = (vec![first], held.bytes);
+        let mut batch = vec![first];
+        let mut bytes = held.bytes;
         while let Ok((message, held)) = self.waiting.try_recv() {
             bytes += held.bytes;
             if bytes > BATCH_BYTES || buggify!("transport_sends_one_by_one") {
@@ -201,8 +202,8 @@ mod tests {
     use super::*;
 
     fn propose(count: usize, bytes: usize) -> Envelope {
-        let (id, payload) =
-            (ProposalId { boot: 1, sequence: 1 }, Payload::Command(vec![0; bytes].into()));
+        let id = ProposalId { boot: 1, sequence: 1 };
+        let payload = Payload::Command(vec![0; bytes].into());
         let message = Message::Propose { proposals: vec![Proposal { id, payload }; count] };
         Envelope { from: NodeId(1), to: NodeId(2), term: Term(1), message }
     }

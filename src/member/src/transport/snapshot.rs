@@ -77,7 +77,8 @@ impl Outgoing<'_> {
     /// Retries the transfer until it succeeds, is rejected, or makes no progress for too long.
     async fn run(&self) -> Result<(), Status> {
         let runtime = self.transport.runtime();
-        let (mut arrived, mut gives_up_at) = (None, Instant::default());
+        let mut arrived = None;
+        let mut gives_up_at = Instant::default();
         loop {
             let before = arrived;
             let Err(status) = self.attempt(&mut arrived).await else { return Ok(()) };

@@ -113,7 +113,8 @@ impl Elections {
 
     /// Returns a warning if even the lower bound exceeds `ELECTIONS_MAX`.
     pub fn problem(self, name: &str) -> Option<String> {
-        let (count, window) = (self.least, units::time(ELECTIONS_WINDOW.as_secs_f64()));
+        let count = self.least;
+        let window = units::time(ELECTIONS_WINDOW.as_secs_f64());
         (count > ELECTIONS_MAX)
             .then(|| format!("{name} has seen {count} changes of the leader in the last {window}"))
     }

@@ -109,7 +109,8 @@ impl Prefixes {
 
     /// Combines samples that span `seconds` into rates per prefix, busiest first.
     pub fn busiest<'p>(samples: impl IntoIterator<Item = &'p Self>, seconds: f64) -> Vec<Busy> {
-        let (mut loads, mut total) = (BTreeMap::<&[u8], Load>::new(), Load::default());
+        let mut loads = BTreeMap::<&[u8], Load>::new();
+        let mut total = Load::default();
         let mut is_estimate = false;
         for sample in samples.into_iter().filter(|_| seconds > 0.0) {
             is_estimate |= sample.left_out > 0.0;
@@ -120,7 +121,8 @@ impl Prefixes {
                 }
             }
         }
-        let (mut rows, mut previous) = (Vec::new(), None::<&[u8]>);
+        let mut rows = Vec::new();
+        let mut previous = None::<&[u8]>;
         // Reverse key order visits children before their parent, so a quiet prefix can be merged
         // into its parent before that is reported.
         while let Some((prefix, load)) = loads.pop_last() {

@@ -83,7 +83,8 @@ impl Scrape {
         for (labels, below) in self.samples(&format!("{name}_bucket"), filter) {
             *buckets.entry(label(labels, "le")?).or_default() += below;
         }
-        let (mut lower, mut upper) = (0.0_f64, f64::INFINITY);
+        let mut lower = 0.0_f64;
+        let mut upper = f64::INFINITY;
         for (bound, below) in buckets {
             let bound = bound.parse().ok()?;
             if below >= 0.99 * count {
@@ -161,7 +162,8 @@ mod tests {
                  {all}\nh_bucket{{le=\"+Inf\"}} {all}\nh_sum {sum}\nh_count {all}"
             ))
         };
-        let (before, now) = (scrape(5000, 5000, 100), scrape(5005, 5010, 150));
+        let before = scrape(5000, 5000, 100);
+        let now = scrape(5005, 5010, 150);
         let latency = |before| now.since(before)?.latency("h", None);
         assert_eq!(latency(&before), Some(Latency { count: 10.0, mean: 5.0, p99: (2.0, 16.0) }));
         assert_eq!(latency(&now), None);

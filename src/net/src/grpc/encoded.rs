@@ -106,7 +106,8 @@ impl Pieces {
     /// Ends the body: drops any unsent chunks, and returns the trailers for `status`.
     fn end(&mut self, status: &Status) -> Frame<Bytes> {
         self.ended = true;
-        (self.pieces, self.rest) = (VecDeque::new(), None);
+        self.pieces = VecDeque::new();
+        self.rest = None;
         Frame::trailers(trailers(status))
     }
 }

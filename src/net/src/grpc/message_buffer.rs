@@ -119,9 +119,11 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
 
     /// The slow path. Reads the next message, and waits for its data and its memory as needed.
     async fn take(&mut self) -> Result<Bytes, BoxError> {
-        let (mut message, most) = (Vec::new(), self.intake.bytes_max);
+        let mut message = Vec::new();
+        let most = self.intake.bytes_max;
         self.collect(&mut message, HEAD).await?;
-        let (flag, length) = (message[0], (&message[1..]).get_u32() as usize);
+        let flag = message[0];
+        let length = (&message[1..]).get_u32() as usize;
         // The flag is 0 for a plain message and 1 for a compressed one.
         if flag > u8::from(self.accepts_gzip) {
             return Err(Status::internal(match flag {
@@ -193,7 +195,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         };
         let length =
             u32::from_le_bytes(*packed.last_chunk().ok_or_else(|| invalid(&"unexpected EOF"))?);
-        let (head, length, most) = (length.to_be_bytes(), length as usize, self.intake.bytes_max);
+        let head = length.to_be_bytes();
+        let length = length as usize;
+        let most = self.intake.bytes_max;
         if length > most {
             let words =
                 format!("grpc: received message after decompression larger than max {most}");

@@ -155,7 +155,8 @@ impl Call {
         let error: String = status.message().chars().take(REASON_CHARS_MAX).collect();
         let Method { service, name, .. } = self.method();
         limit.log(name, &error, |since, left_out| {
-            let (remote, method) = (warning.remote(), format!("/{service}/{name}"));
+            let remote = warning.remote();
+            let method = format!("/{service}/{name}");
             tracing::warn!(remote, method, error, since, left_out, "a request failed");
         });
     }
@@ -435,7 +436,8 @@ mod tests {
         let calls =
             Arc::new(Calls::new(&[("s", "A", Streams::Unary), ("s", "B", Streams::Both)], false));
         let logged = |path: &str, millis: u64| {
-            let (lines, time) = (Lines::default(), AtomicU64::new(0));
+            let lines = Lines::default();
+            let time = AtomicU64::new(0);
             // The clock advances by the same time at each call.
             let clock =
                 move || Instant(Duration::from_millis(time.fetch_add(millis, Ordering::Relaxed)));

@@ -55,7 +55,8 @@ impl Tracer {
     /// Creates a tracer and the receiving end of its span queue.
     pub fn new(runtime: &Runtime, per_million: u32) -> (Arc<Self>, mpsc::Receiver<Item>) {
         let (queue, items) = mpsc::channel(SPANS_MAX);
-        let (random, clock) = (runtime.clone(), runtime.clone());
+        let random = runtime.clone();
+        let clock = runtime.clone();
         let tracer = Self {
             per_million,
             random: Box::new(move || random.random_u64()),
@@ -157,7 +158,8 @@ mod tests {
             Parent::parse(text).map(|parent| (parent.trace, parent.span, parent.sampled))
         };
         let id = "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331";
-        let (trace, span) = (0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c, 0xb7ad_6b71_6920_3331);
+        let trace = 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c;
+        let span = 0xb7ad_6b71_6920_3331;
         assert_eq!(parse(&format!("00-{id}-01")), Some((trace, span, true)));
         assert_eq!(parse(&format!("00-{id}-00")), Some((trace, span, false)));
         assert_eq!(parse(&format!("01-{id}-03-more")), Some((trace, span, true)));

@@ -241,7 +241,8 @@ mod tests {
 
     /// Returns the pieces of data, and the final code.
     fn sent(response: Response<Body>) -> (Vec<Bytes>, String) {
-        let (mut body, mut pieces) = (response.into_body(), Vec::new());
+        let mut body = response.into_body();
+        let mut pieces = Vec::new();
         let cx = &mut Context::from_waker(Waker::noop());
         loop {
             let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut body).poll_frame(cx) else {

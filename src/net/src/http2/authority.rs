@@ -180,7 +180,8 @@ fn framed(first: Head, priority: &[u8], mut block: &[u8]) -> Vec<u8> {
             return frames;
         }
         head = Head { kind: CONTINUATION, flags: 0, ..first };
-        (priority, block) = (&[], later);
+        priority = &[];
+        block = later;
     }
 }
 
@@ -190,7 +191,8 @@ fn authority_of(url: &[u8]) -> Option<Vec<u8>> {
     /// The conventional authority for a Unix socket, whose path is not a valid host.
     const NOWHERE: &[u8] = b"localhost";
     let at = url.windows(3).position(|three| three == b"://")?;
-    let (scheme, rest) = (url[..at].to_ascii_lowercase(), &url[at + 3..]);
+    let scheme = url[..at].to_ascii_lowercase();
+    let rest = &url[at + 3..];
     let host = rest.split(|byte| b"/?#".contains(byte)).next().unwrap_or_default();
     match (&scheme[..], host) {
         (b"unix" | b"unixs", b"") if NOWHERE.len() <= url.len() => Some(NOWHERE.to_vec()),
@@ -237,7 +239,8 @@ mod tests {
     /// Passes bytes in pieces. Returns the resulting bytes, and whether the rest of the connection
     /// needs no check.
     fn passed(bytes: &[u8], piece: usize) -> (Vec<u8>, bool) {
-        let (mut authorities, mut out) = (Authorities::new(), BytesMut::new());
+        let mut authorities = Authorities::new();
+        let mut out = BytesMut::new();
         for piece in bytes.chunks(piece) {
             authorities.pass(piece, &mut out);
         }
@@ -247,7 +250,8 @@ mod tests {
 
     /// Checks the result for frames that arrive in pieces of any size.
     fn check(frames: &[Vec<u8>], expected: &[Vec<u8>], fine: bool) {
-        let (frames, expected) = (sent(frames), sent(expected));
+        let frames = sent(frames);
+        let expected = sent(expected);
         for piece in [1, 2, 3, 7, 10, 33, 100, usize::MAX] {
             let (came, are_fine) = passed(&frames, piece.min(frames.len()));
             assert!(came == expected, "in pieces of {piece}: {came:?}, not {expected:?}");
@@ -365,7 +369,8 @@ mod tests {
 
     #[test]
     fn a_block_without_end_is_not_held_back_for_ever() {
-        let (mut authorities, mut out) = (Authorities::new(), BytesMut::new());
+        let mut authorities = Authorities::new();
+        let mut out = BytesMut::new();
         let begin = sent(&[frame(HEADERS, 0, 1, &block(CODED))]);
         let empty = frame(CONTINUATION, 0, 1, b"");
         authorities.pass(&begin, &mut out);
@@ -440,7 +445,8 @@ mod tests {
             let urls = authority_of(requests[0].url.as_bytes()).is_some();
             let streams = (1..).step_by(2).zip(&requests);
             let data = |stream| frame(0, 1, stream, b"\0\0\0\0\0");
-            let (mut all, mut expected) = (Vec::new(), Vec::new());
+            let mut all = Vec::new();
+            let mut expected = Vec::new();
             for (stream, request) in streams {
                 all.extend([request.frames(stream), data(stream)]);
                 let come = if urls { request.corrected(stream) } else { request.frames(stream) };

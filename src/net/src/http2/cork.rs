@@ -193,7 +193,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     pub(crate) fn end_turn(&self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut shared = lock(&self.0);
         shared.read_before = shared.read_before.saturating_add(shared.read_in_turn);
-        (shared.read_in_turn, shared.written_in_turn) = (0, 0);
+        shared.read_in_turn = 0;
+        shared.written_in_turn = 0;
         drop(shared);
         if buggify!("cork_writes_a_turn_later") {
             cx.waker().wake_by_ref();
@@ -450,7 +451,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
             }
             let mut done = false;
             if shared.ahead.is_empty() {
-                let (incoming, read) = (&mut shared.incoming, &mut shared.read_in_turn);
+                let incoming = &mut shared.incoming;
+                let read = &mut shared.read_in_turn;
                 let mut take = |bytes: &[u8]| {
                     *read += bytes.len();
                     done = incoming.hand_on(bytes, &mut put);
@@ -458,7 +460,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
                 if let Err(error) =
                     ready!((shared.read_from)(&mut shared.socket, cx, room, &mut take))
                 {
-                    let (kind, error) = (error.kind(), Arc::new(error));
+                    let kind = error.kind();
+                    let error = Arc::new(error);
                     shared.read_error = Some(error.clone());
                     return Poll::Ready(Err(io::Error::new(kind, error)));
                 }
@@ -672,7 +675,8 @@ mod tests {
         let socket = tokio::io::join(tokio::io::repeat(0x82), tokio::io::sink());
         let (cork, mut corked) = cork(socket, Bytes::from_static(head));
         cork.correct_authorities();
-        let (cx, mut room) = (&mut Context::from_waker(Waker::noop()), vec![0; READ_MAX]);
+        let cx = &mut Context::from_waker(Waker::noop());
+        let mut room = vec![0; READ_MAX];
         let mut read = || {
             AsyncRead::poll_read(Pin::new(&mut corked), cx, &mut tokio::io::ReadBuf::new(&mut room))
         };

@@ -103,7 +103,8 @@ mod tests {
             bytes.extend(vec![0xff; usize::try_from(len).expect("small")]);
         }
         for cut in [1, 2, 8, 9, 10, 1000, usize::MAX] {
-            let (mut frames, mut found) = (Frames::default(), Vec::new());
+            let mut frames = Frames::default();
+            let mut found = Vec::new();
             for mut piece in bytes.chunks(cut.min(bytes.len())) {
                 while let Some(head) = frames.next(&mut piece) {
                     assert_eq!(head.stream, 7);

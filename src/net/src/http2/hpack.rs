@@ -147,7 +147,10 @@ fn unhuffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(coded.len() * 2);
     // `code` holds the `len` bits read since the last symbol. `first` is the smallest code of that
     // length, and `place` is its index in `SYMBOLS`.
-    let (mut code, mut len, mut first, mut place) = (0, 0, 0, 0);
+    let mut code = 0;
+    let mut len = 0;
+    let mut first = 0;
+    let mut place = 0;
     let bits = coded.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
     for bit in bits {
         code = code << 1 | usize::from(bit);
@@ -155,7 +158,10 @@ fn unhuffman(coded: &[u8]) -> Option<Vec<u8>> {
         let codes = *CODES_OF_LEN.get(len)?;
         if code < first + codes {
             decoded.push(SYMBOLS[place + code - first]);
-            (code, len, first, place) = (0, 0, 0, 0);
+            code = 0;
+            len = 0;
+            first = 0;
+            place = 0;
         } else {
             first = (first + codes) << 1;
             place += codes;

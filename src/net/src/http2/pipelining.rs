@@ -38,7 +38,8 @@ impl Pipeline {
         // NB: Do not use `FuturesOrdered` here. It wakes itself whenever it has polled all its
         // futures. When two streams do that, the connection's task yields early, and so flushes
         // tiny packets.
-        let (mut running, mut has_ended) = (VecDeque::new(), false);
+        let mut running = VecDeque::new();
+        let mut has_ended = false;
         stream::poll_fn(move |cx| {
             while !has_ended {
                 let permit = (!running.is_empty()).then(|| self.0.clone().try_acquire_owned());
@@ -78,7 +79,8 @@ mod tests {
 
     #[test]
     fn streams_share_the_permits_of_their_connection_and_keep_their_order() {
-        let (pipeline, begun) = (Pipeline::default(), RefCell::new(Vec::new()));
+        let pipeline = Pipeline::default();
+        let begun = RefCell::new(Vec::new());
         let open = || {
             pipeline.clone().run(stream::iter(0..1000).map(|number| {
                 let (end, ended) = oneshot::channel::<()>();

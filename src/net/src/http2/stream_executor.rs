@@ -211,7 +211,9 @@ mod tests {
         let polls: Arc<[AtomicU32]> = (0..futures).map(|_| AtomicU32::new(0)).collect();
         let wakers = Arc::<Mutex<Vec<Waker>>>::default();
         for future in 0..futures {
-            let (time, polls, wakers) = (time.clone(), polls.clone(), wakers.clone());
+            let time = time.clone();
+            let polls = polls.clone();
+            let wakers = wakers.clone();
             streams.starter().start(Box::pin(std::future::poll_fn(move |cx| {
                 time.fetch_add(nanos(Instant(poll_takes)), Ordering::Relaxed);
                 polls[future].fetch_add(1, Ordering::Relaxed);
@@ -235,7 +237,8 @@ mod tests {
             wakers.lock().expect("nobody panicked").drain(..).for_each(Waker::wake);
         }
         let counts = counts();
-        let (least, most) = (counts.iter().min(), counts.iter().max());
+        let least = counts.iter().min();
+        let most = counts.iter().max();
         assert!(least >= Some(&1) && most <= Some(&4), "between {least:?} and {most:?} polls");
     }
 

@@ -38,12 +38,14 @@ impl Window {
         bytes_max: u32,
     ) {
         if now - self.since > 2 * round_trip {
-            (self.since, self.arrived) = (now, 0);
+            self.since = now;
+            self.arrived = 0;
         }
         self.arrived += bytes;
         if self.arrived >= self.bytes as usize / 4 * 3 {
             self.bytes = self.bytes.saturating_mul(GROWTH).min(bytes_max).max(self.bytes);
-            (self.since, self.arrived) = (now, 0);
+            self.since = now;
+            self.arrived = 0;
         }
     }
 }

@@ -73,8 +73,10 @@ mod tests {
 
     #[test]
     fn bytes_leave_in_their_order_and_a_large_buffer_is_left_for_the_next_connection() {
-        let (mut one, mut other) = (WriteBuffer::default(), WriteBuffer::default());
-        let (mut written, mut taken) = (0_u32, Vec::new());
+        let mut one = WriteBuffer::default();
+        let mut other = WriteBuffer::default();
+        let mut written = 0_u32;
+        let mut taken = Vec::new();
         for round in 0..1000 {
             for _ in 0..20 {
                 one.push(&written.to_be_bytes());

@@ -43,7 +43,8 @@ pub(crate) async fn connection(
     phases: &mut latest::Receiver<Phase>,
     open: Arc<Open>,
 ) {
-    let (address, options) = (stream.peer_addr(), &shared.options);
+    let address = stream.peer_addr();
+    let options = &shared.options;
     let memory = ConnectionMemory::open(
         options.budget.as_ref(),
         options.endpoint.connection_pool(),

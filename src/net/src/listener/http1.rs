@@ -44,7 +44,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let call = admitted.map(|claim| {
             (claim, handler.clone().call(Request::from_parts(head, RequestBody::http1(body))))
         });
-        let (queued, responding) = (queued.clone(), responding.clone());
+        let queued = queued.clone();
+        let responding = responding.clone();
         async move {
             let mut response = None;
             if let Ok((claim, call)) = call {

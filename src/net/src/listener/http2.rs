@@ -95,11 +95,13 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         awaits_pong: false,
         timer: runtime.sleep(options.http2.keepalive_interval),
     };
-    let (mut backlog, starter) = (Backlog::default(), streams.starter());
+    let mut backlog = Backlog::default();
+    let starter = streams.starter();
     let queued = backlog.queued.clone();
     let mut start = |request: Request<RecvStream>, respond: SendResponse<Piece>| {
         let (mut head, body) = request.into_parts();
-        let (is_grpc, admitted) = (is_grpc(&head), admit(shared, &caller, &mut head));
+        let is_grpc = is_grpc(&head);
+        let admitted = admit(shared, &caller, &mut head);
         let Ok(claim) = admitted else { return reject(respond, is_grpc, &queued) };
         let (body, feeder) = RequestBody::http2(body, &claim);
         let call = handler.call(Request::from_parts(head, body));
@@ -199,7 +201,9 @@ impl Link {
                 let round_trip = *self.round_trip.get_or_insert(now - self.began);
                 self.window.on_read(state.read - self.bytes_read, now, round_trip, window_max);
             }
-            (self.bytes_read, self.last_read, self.pinged) = (state.read, now, None);
+            self.bytes_read = state.read;
+            self.last_read = now;
+            self.pinged = None;
             // Announce a changed window. This fails until the client has acknowledged the previous
             // change, so a later read tries again.
             let window = self.window.bytes();
@@ -366,7 +370,9 @@ impl Exchange {
         is_last: bool,
         deadline: Option<Deadline>,
     ) -> Result<(), Abort> {
-        let (whole, mut charge, mut timer) = (data.len(), None, None);
+        let whole = data.len();
+        let mut charge = None;
+        let mut timer = None;
         self.claim.note_progress();
         poll_fn(|cx| {
             loop {

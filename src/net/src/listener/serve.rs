@@ -290,7 +290,9 @@ async fn accept<S: Handler>(
         }
         let place = threads.choose();
         let Site { shared, service } = &sites[place.number];
-        let (shared, service, mut phases) = (shared.clone(), service.clone(), phases.clone());
+        let shared = shared.clone();
+        let service = service.clone();
+        let mut phases = phases.clone();
         let moves = place.number != 0;
         let open = Arc::new(Open::new(stats, &alive, slot, place));
         let runtime = shared.runtime.clone();

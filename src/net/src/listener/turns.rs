@@ -112,7 +112,8 @@ impl Gate {
         if self.holder.is_none()
             && let Some((ticket, waker)) = self.waiting.pop_first()
         {
-            (self.holder, self.clock.0) = (Some(ticket), ticket.0.max(self.clock.0));
+            self.holder = Some(ticket);
+            self.clock.0 = ticket.0.max(self.clock.0);
             waker.wake();
         }
     }
@@ -196,7 +197,8 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
     mut turn: impl FnMut(&mut Context<'_>, bool) -> Poll<Result<(), BoxError>>,
     phases: &mut latest::Receiver<Phase>,
 ) -> Result<(), BoxError> {
-    let (mut draining, mut goes_away) = (false, false);
+    let mut draining = false;
+    let mut goes_away = false;
     let mut weight = Weight::new(&shared.runtime, &shared.gate, caller.memory.claim().clone());
     loop {
         let turns = poll_fn(|cx| {
@@ -206,8 +208,10 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
         });
         tokio::select! {
             biased;
-            () = reached(phases, Phase::Drain), if !draining => (draining, goes_away) =
-                (true, true),
+            () = reached(phases, Phase::Drain), if !draining => {
+            draining = true;
+            goes_away = true;
+            },
             ended = turns => {
                 // Uncork the socket. After a WebSocket upgrade, a handler keeps writing to it, and
                 // nobody calls `end_turn` to flush it.

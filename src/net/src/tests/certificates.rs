@@ -40,7 +40,8 @@ fn tls_clients_are_known_by_their_certificate() {
             let (cert, key) = ca.sign("client", &Ask { cn: "mallory", ..Ask::default() });
             (ca, cert, key)
         };
-        let (same_name, other_name) = (foreign("ca"), foreign("other"));
+        let same_name = foreign("ca");
+        let other_name = foreign("other");
         let unauthenticated = [
             (None, "the server requires a client certificate"),
             (Some(&same_name), "rejected the certificate of this client: its signature is wrong"),
@@ -166,7 +167,8 @@ fn revocation_and_names_are_checked_in_both_directions() {
             let hosts = vec!["localhost".to_owned(), host.to_owned()];
             ca.sign(host, &Ask { cn, hosts, serial: Some(serial), ..Ask::default() })
         };
-        let (ours, other) = (sign("ours", "ours.test", 1), sign("other", "other.test", 2));
+        let ours = sign("ours", "ours.test", 1);
+        let other = sign("other", "other.test", 2);
         let connects = async |server: (&(PathBuf, PathBuf), &Allowed),
                               client: (&(PathBuf, PathBuf), &Allowed)| {
             let (cert_file, key_file) = server.0.clone();
@@ -298,9 +300,11 @@ fn a_tls_port_closes_on_plaintext_unless_it_accepts_both() {
 #[test]
 fn a_renewed_certificate_is_used_and_a_broken_one_rejects() {
     run(|rt| async move {
-        let (old, new) = (Authority::new("old"), Authority::new("new"));
+        let old = Authority::new("old");
+        let new = Authority::new("new");
         let options = old.server();
-        let (cert_file, key_file) = (options.cert_file.clone(), options.key_file.clone());
+        let cert_file = options.cert_file.clone();
+        let key_file = options.key_file.clone();
         let server = secure(&rt, options).await;
         let to = server.serving.address();
         let trusts = async |ca: &Authority| {

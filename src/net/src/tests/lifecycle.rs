@@ -36,7 +36,8 @@ fn shutdown_lets_running_requests_end_and_takes_no_new_ones() {
         for _ in 0..2 {
             server.entered.recv().await.expect("a request has begun");
         }
-        let (runtime, go) = (rt.clone(), server.go.clone());
+        let runtime = rt.clone();
+        let go = server.go.clone();
         let address = to.clone();
         rt.spawn(Executor::Serve, "later", async move {
             while runtime.connect(&address).await.is_ok() {
@@ -137,7 +138,8 @@ fn many_calls_at_once_share_one_connection() {
         let channel = channel(&rt, server.serving.address());
         let (tell, mut told) = mpsc::channel(1);
         for i in 0..500_u32 {
-            let (channel, tell) = (channel.clone(), tell.clone());
+            let channel = channel.clone();
+            let tell = tell.clone();
             rt.spawn(Executor::Serve, "call", async move {
                 let body = Bytes::from(i.to_be_bytes().repeat(100));
                 let response = call(&channel, "/test.Echo/Unary", body.clone()).await;

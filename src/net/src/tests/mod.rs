@@ -102,7 +102,8 @@ impl tonic::server::UnaryService<Bytes> for Method {
     type Future = BoxFuture<'static, Result<tonic::Response<Bytes>, Status>>;
 
     fn call(&mut self, request: tonic::Request<Bytes>) -> Self::Future {
-        let (go, method) = (self.this.go.clone(), self.method.clone());
+        let go = self.this.go.clone();
+        let method = self.method.clone();
         let entered = self.this.entered.clone();
         let authority = self.authority.clone().unwrap_or_default();
         Box::pin(async move {
@@ -651,7 +652,8 @@ fn every_stage_before_a_request_has_a_deadline() {
     run(|rt| async move {
         let ca = Authority::new("ca");
         let tls = Arc::new(ServerTls::load(ca.server(), platform()).expect("tls"));
-        let (only, either) = (Security::Tls(tls.clone()), Security::Either(tls));
+        let only = Security::Tls(tls.clone());
+        let either = Security::Either(tls);
         let listen = async |security: &Security, protocols, in_handshake| {
             let mut options = Options::new(Endpoint::Client, security.clone());
             options.protocols = protocols;
@@ -662,7 +664,8 @@ fn every_stage_before_a_request_has_a_deadline() {
             } = SHORT;
             server(&rt, &Address::tcp("127.0.0.1", 0), options).await
         };
-        let (both, http2) = (options::Protocols::Both, options::Protocols::Http2);
+        let both = options::Protocols::Both;
+        let http2 = options::Protocols::Http2;
         for (stage, security, protocols, in_handshake, sent) in [
             ("silence", &Security::Plain, both, false, &[][..]),
             ("silence before TLS", &only, both, true, &[]),

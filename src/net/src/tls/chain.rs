@@ -191,7 +191,8 @@ fn check_dates(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), w
         UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)))
     };
     let validity = certificate.validity();
-    let (not_before, not_after) = (time(validity.not_before), time(validity.not_after));
+    let not_before = time(validity.not_before);
+    let not_after = time(validity.not_after);
     if now < not_before {
         return Err(webpki::Error::CertNotValidYet { time: now, not_before });
     }

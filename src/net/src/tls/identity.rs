@@ -155,7 +155,8 @@ pub(super) async fn check_address(
     remote: IpAddr,
 ) -> io::Result<()> {
     let remote = remote.to_canonical();
-    let (addresses, names) = (identity.ip_addresses(), identity.dns_names());
+    let addresses = identity.ip_addresses();
+    let names = identity.dns_names();
     if addresses.is_empty() && names.is_empty() || addresses.contains(&remote) {
         return Ok(());
     }

@@ -475,7 +475,8 @@ impl ClientTls {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let roots = self.bundle.as_deref().map(Bundle::roots);
         if current.pair != pair || !are_same(roots.as_ref(), current.roots.as_ref()) {
-            let (trusted, own) = (roots.as_ref(), pair.as_ref());
+            let trusted = roots.as_ref();
+            let own = pair.as_ref();
             let config =
                 client_config(&self.options, &self.platform, &self.provider, trusted, own)?;
             *current = CurrentClient { pair, roots, config };

@@ -68,7 +68,8 @@ fn read(path: &Path) -> Result<Serials, TlsError> {
             der.extend_from_slice(&list.map_err(|_| malformed())?);
         }
     }
-    let (mut unread, mut revoked) = (&der[..], Serials::new());
+    let mut unread = &der[..];
+    let mut revoked = Serials::new();
     loop {
         let (rest, list) = parse_x509_crl(unread).map_err(|_| malformed())?;
         revoked.extend(list.iter_revoked_certificates().map(|it| it.serial().clone()));
@@ -120,7 +121,9 @@ pub(super) fn watch(
     runtime: &Runtime,
     chain: Option<&[CertificateDer<'_>]>,
 ) -> Revocation {
-    let (list, serials, runtime) = (list?.clone(), serials(chain?).ok()?, runtime.clone());
+    let list = list?.clone();
+    let serials = serials(chain?).ok()?;
+    let runtime = runtime.clone();
     Some(Box::pin(async move {
         loop {
             runtime.sleep(INTERVAL).await;

@@ -91,7 +91,8 @@ fn a_leaf_that_is_no_ca_signs_nothing() {
 
 #[test]
 fn a_foreign_ca_of_the_same_name_signs_nothing() {
-    let (ours, foreign) = (Authority::new("root"), Authority::new("root"));
+    let ours = Authority::new("root");
+    let foreign = Authority::new("root");
     let (leaf, _) = foreign.sign("leaf", &Ask { cn: "leaf", ..Ask::default() });
     assert_eq!(verify(&leaf, &[], &ours.ca_file(), Usage::Client), Err(NoChain));
     assert_eq!(verify(&leaf, &[&foreign.ca_file()], &ours.ca_file(), Usage::Client), Err(NoChain));
@@ -108,7 +109,8 @@ fn a_leaf_in_the_ca_file_is_its_own_chain_for_its_own_uses_only() {
 
 #[test]
 fn a_version_1_certificate_is_accepted_within_its_dates() {
-    let (leaf, root) = (version_1("v1-client.pem"), version_1("v1-ca.pem"));
+    let leaf = version_1("v1-client.pem");
+    let root = version_1("v1-ca.pem");
     assert_eq!(verify(&leaf, &[], &root, Usage::Client), Ok(()));
     let early = UnixTime::since_unix_epoch(Duration::from_secs(1_000_000_000));
     assert_eq!(verify_at(&leaf, &[], &root, Usage::Client, early), Err(NoChain));
@@ -131,7 +133,8 @@ fn intermediates_that_sign_each_other_do_not_keep_a_thread_busy() {
     let between: Vec<_> = (1..100).map(middle).collect();
     let (leaf, _) = foreign.sign("leaf", &Ask { cn: "leaf", ..Ask::default() });
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-    let (roots, now) = ([der(&root.ca_file())], platform().unix_time());
+    let roots = [der(&root.ca_file())];
+    let now = platform().unix_time();
     let verdict = chain::verify(&der(&leaf), &between, &roots, now, Usage::Client, algorithms.all);
     assert_eq!(verdict, Err(NoChain));
 }
@@ -247,13 +250,15 @@ fn every_signer_obeys_the_rules_of_go_and_so_does_the_root() {
         host(params);
         ca(params);
     };
-    let (good_root, good_middle) = (signed(root, root, ca), signed(middle, root, ca));
+    let good_root = signed(root, root, ca);
+    let good_middle = signed(middle, root, ca);
     for (what, change, expected) in SIGNER_RULES {
         let change = |params: &mut CertificateParams| {
             ca(params);
             change(params);
         };
-        let (root_so, middle_so) = (signed(root, root, change), signed(middle, root, change));
+        let root_so = signed(root, root, change);
+        let middle_so = signed(middle, root, change);
         let leaves = [signed(leaf, root, host), signed(leaf, root, odd)];
         let deep = [signed(leaf, middle, host), signed(leaf, middle, odd)];
         for i in 0..2 {
@@ -289,8 +294,10 @@ fn an_expired_root_does_no_harm_beside_a_valid_one() {
         params.subject_alt_names =
             vec![rcgen::SanType::DnsName("node.test".try_into().expect("a name"))];
     };
-    let (expired, valid) = (signed(old, old, expired), signed(new, new, ca));
-    let (of_old, of_new) = (signed(leaf, old, host), signed(leaf, new, host));
+    let expired = signed(old, old, expired);
+    let valid = signed(new, new, ca);
+    let of_old = signed(leaf, old, host);
+    let of_new = signed(leaf, new, host);
     for roots in [[&expired, &valid], [&valid, &expired]] {
         assert_eq!(accepted(&of_old, &[], &roots), (false, false));
         assert_eq!(accepted(&of_new, &[], &roots), (true, true));
@@ -315,7 +322,8 @@ fn a_client_signs_nothing_whatever_its_certificate_looks_like() {
     client.distinguished_name.push(DnType::CommonName, "old client");
     let client = Issuer::new(client, KeyPair::from_pem(&key).expect("key"));
     let forged = CertificateParams::default().signed_by(&own, &client).expect("signed");
-    let (between, root) = ([der(&version_1("v1-client.pem"))], der(&version_1("v1-ca.pem")));
+    let between = [der(&version_1("v1-client.pem"))];
+    let root = der(&version_1("v1-ca.pem"));
     assert!(accepted(&between[0], &[], &[&root]).0);
     assert!(!accepted(forged.der(), &between, &[&root]).0, "version 1 has no constraints");
     // An operator may trust a single client by its own certificate.
@@ -400,7 +408,8 @@ fn generated_certificates_are_kept_and_load() {
 
 #[test]
 fn keys_on_p521_work_on_both_sides_and_in_both_versions() {
-    let (ca, cert_file) = (fixture("p521-ca.pem"), fixture("p521.pem"));
+    let ca = fixture("p521-ca.pem");
+    let cert_file = fixture("p521.pem");
     for version in [Version::Tls12, Version::Tls13] {
         let protocol =
             Protocol { version_min: version, version_max: Some(version), ..Protocol::default() };
@@ -421,7 +430,8 @@ fn keys_on_p521_work_on_both_sides_and_in_both_versions() {
         let client = ClientTls::load(client, platform()).expect("a key in PKCS#8");
         let (here, there) = tokio::io::duplex(64 << 10);
         let settings = mainstay_runtime::tokio::Settings::default();
-        let (client, server) = (&client, &server);
+        let client = &client;
+        let server = &server;
         let both = mainstay_runtime::tokio::Tokio::start(settings, |_| async move {
             tokio::join!(client.connect("localhost", here), server.accept(there, false))
         });
@@ -440,7 +450,8 @@ fn signatures_that_ring_lacks_are_verified() {
 
 fn only_the_real_signature_passes(name: &str) {
     let [leaf, ca] = ["", "-ca"].map(|end| der(&fixture(&format!("{name}{end}.pem"))));
-    let (algorithms, now) = (platform().cryptography.signature_verification_algorithms, platform());
+    let algorithms = platform().cryptography.signature_verification_algorithms;
+    let now = platform();
     let verdict = |leaf: &CertificateDer<'_>| {
         let roots = [ca.clone()];
         chain::verify(leaf, &[], &roots, now.unix_time(), Usage::Client, algorithms.all)

@@ -87,7 +87,8 @@ impl Validity {
             if let Some(chain) = tls.peer_certificates() {
                 return Self::of_chain(chain).ok_or_else(|| io::ErrorKind::InvalidData.into());
             }
-            let (mut outgoing, mut incoming) = (Vec::new(), [0; 1024]);
+            let mut outgoing = Vec::new();
+            let mut incoming = [0; 1024];
             tls.write_tls(&mut outgoing)?;
             stream.write_all(&outgoing).await?;
             let length = stream.read(&mut incoming).await?;

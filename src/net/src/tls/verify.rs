@@ -66,7 +66,8 @@ fn check_chain(
             let signers = path.intermediate_certificates().map(|signer| signer.der());
             chain::check_signers(signers, root, now, usage)
         };
-        let (anchors, allowed) = (&roots.anchors, Some(&allowed as _));
+        let anchors = &roots.anchors;
+        let allowed = Some(&allowed as _);
         leaf.verify_for_usage(all, anchors, intermediates, now, needed, None, allowed).map(drop)
     });
     first.or_else(|error| {
@@ -110,7 +111,8 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let (roots, usage) = (&self.roots, Usage::Client);
+        let roots = &self.roots;
+        let usage = Usage::Client;
         check_chain(leaf, intermediates, roots, now, usage, &self.algorithms)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -153,7 +155,8 @@ impl ServerCertVerifier for Servers {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (roots, usage) = (&self.roots, Usage::Server);
+        let roots = &self.roots;
+        let usage = Usage::Server;
         check_chain(leaf, intermediates, roots, now, usage, &self.algorithms)?;
         rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         Ok(ServerCertVerified::assertion())

@@ -178,7 +178,8 @@ impl Node {
         self.restart_timer();
         self.votes.clear();
         self.votes.insert(self.config.id, true);
-        let (last, commit) = (self.log.last(), self.committed());
+        let last = self.log.last();
+        let commit = self.committed();
         let message = Message::PreVote { next_term: self.term.next(), last, commit };
         for to in self.other_voters() {
             self.say(to, message.clone());
@@ -195,7 +196,8 @@ impl Node {
         self.vote = Some(self.config.id);
         self.restart_timer();
         self.votes.clear();
-        let (last, commit) = (self.log.last(), self.committed());
+        let last = self.log.last();
+        let commit = self.committed();
         let message = Message::Vote { last, commit, transfer };
         for to in self.other_voters() {
             self.promise(to, message.clone());

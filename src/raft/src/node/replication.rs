@@ -116,7 +116,8 @@ impl Node {
                 let to = *to;
                 match sent {
                     Sent::Append(message) => {
-                        let (from, term) = (config.id, *term);
+                        let from = config.id;
+                        let term = *term;
                         out.messages_now.push(Envelope { from, to, term, message });
                     }
                     Sent::ReadNeeded(from) => out.log_reads.push(LogRead { to, term: *term, from }),
@@ -134,7 +135,8 @@ impl Node {
     /// appends. The first entry only supplies the `prev` position. Falls back to a snapshot if
     /// there is no further entry, or if there is a gap.
     pub(super) fn on_log_read(&mut self, read: LogRead, mut entries: Vec<Entry>) {
-        let (is_current, base) = (read.term == self.term, self.log.base().index);
+        let is_current = read.term == self.term;
+        let base = self.log.base().index;
         let Some(peer) = self.peers.get_mut(&read.to).filter(|_| is_current) else { return };
         peer.reading = false;
         entries.retain(|entry| entry.index <= base);
@@ -232,7 +234,8 @@ impl Node {
     }
 
     pub(super) fn on_append_response(&mut self, from: NodeId, response: AppendResponse) {
-        let (base, last) = (self.log.base(), self.log.last());
+        let base = self.log.base();
+        let last = self.log.last();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.active = true;
         match response {

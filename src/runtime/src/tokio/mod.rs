@@ -392,7 +392,8 @@ impl System for Tokio {
 
     fn for_peers(&self) -> Runtime {
         let shared = self.shared.clone();
-        let (serve, source) = (shared.engine.clone(), shared.settings.peer_source);
+        let serve = shared.engine.clone();
+        let source = shared.settings.peer_source;
         Runtime::new(Self { serve, source, shared })
     }
 

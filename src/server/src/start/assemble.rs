@@ -209,7 +209,8 @@ fn budget(config: &Config, runtime: &Runtime) -> Budget {
 /// Resizes the budget when the memory limit changes, as in Kubernetes' in-place resize. `chosen` is
 /// the value of `--memory-budget-bytes`.
 pub(super) async fn follow_memory_limit(mut member: Periodic, chosen: Option<usize>) {
-    let (worker, mut last) = (member.runtime().worker("memory limit"), None);
+    let worker = member.runtime().worker("memory limit");
+    let mut last = None;
     while let Some(budget) = member.after(LIMIT_INTERVAL).await.map(|it| it.budget().clone()) {
         let runtime = member.runtime().clone();
         let Some(memory) = worker.ask(move || runtime.memory()).await else { return };
@@ -223,7 +224,8 @@ pub(super) async fn follow_memory_limit(mut member: Periodic, chosen: Option<usi
 }
 
 fn log_budget(budget: &Budget) {
-    let (budget_bytes, usable_bytes) = (budget.bytes(), budget.usable());
+    let budget_bytes = budget.bytes();
+    let usable_bytes = budget.usable();
     if budget_bytes > usable_bytes / 5 * 4 {
         tracing::warn!(
             budget_bytes,
@@ -249,7 +251,9 @@ fn start_catching_up(
     reader: &Reader,
     unsynced: Arc<Notify>,
 ) {
-    let (hub, reader, clock) = (Arc::downgrade(hub), reader.clone(), runtime.clone());
+    let hub = Arc::downgrade(hub);
+    let reader = reader.clone();
+    let clock = runtime.clone();
     let worker = runtime.computer("history", false);
     let task = async move {
         loop {
@@ -260,7 +264,8 @@ fn start_catching_up(
             loop {
                 // If the hub is gone, the member has stopped.
                 let Some(hub) = hub.upgrade() else { return };
-                let (reader, (done, more)) = (reader.clone(), oneshot::channel());
+                let reader = reader.clone();
+                let (done, more) = oneshot::channel();
                 worker.run(move || {
                     let more = catch_up(&hub, |plan| read_history(&reader, plan));
                     // An error means that the member has stopped.
@@ -277,7 +282,8 @@ fn start_catching_up(
 
 /// Starts a task that limits how long slow watchers keep compacted history.
 fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
-    let (hub, clock) = (Arc::downgrade(hub), runtime.clone());
+    let hub = Arc::downgrade(hub);
+    let clock = runtime.clone();
     let task = async move {
         loop {
             clock.sleep(CATCH_UP_GRACE).await;
@@ -291,9 +297,10 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
 /// Reads one batch of events for the watchers of `plan`. If those events are compacted,
 /// the error is the compact revision.
 fn read_history(reader: &Reader, plan: &Plan) -> Result<CatchUpBatch, Revision> {
-    let (store, from) = (reader.store(), plan.from);
-    let (budget, mut batch) =
-        (mainstay_store::mvcc::Budget::default(), BatchBuilder::new(store.storage().swap()));
+    let store = reader.store();
+    let from = plan.from;
+    let budget = mainstay_store::mvcc::Budget::default();
+    let mut batch = BatchBuilder::new(store.storage().swap());
     let next = match store.skip_unwanted(from, |key| plan.may_want(key)) {
         Some(next) => Ok(next),
         None => store.retained_history(from, budget, &mut |event| batch.push(event)),
@@ -313,7 +320,8 @@ fn read_history(reader: &Reader, plan: &Plan) -> Result<CatchUpBatch, Revision> 
 /// Returns the flags for `mainstay_flag_info`. Relative paths are omitted, because a reader of the
 /// metrics does not know the working directory.
 fn reported_flags(config: &Config) -> Vec<(&'static str, String)> {
-    let (client, peer) = (&config.client_tls, &config.peer_tls);
+    let client = &config.client_tls;
+    let peer = &config.peer_tls;
     let dial = peer.dial_cert_and_key_files.as_ref();
     let paths = [
         ("data-dir", Some(&config.data_dir)),

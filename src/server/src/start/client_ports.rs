@@ -41,7 +41,8 @@ pub(super) struct ClientPort {
 }
 
 pub(super) fn client_ports(config: &Config, tls: &Certificates) -> Vec<ClientPort> {
-    let (grpc, http) = (&config.listen_client_urls, &config.listen_client_http_urls);
+    let grpc = &config.listen_client_urls;
+    let http = &config.listen_client_http_urls;
     let traffic = if http.is_empty() { Traffic::Both } else { Traffic::Grpc };
     let mut ports = Vec::new();
     for (urls, traffic) in [(grpc, traffic), (http, Traffic::Http)] {
@@ -69,7 +70,8 @@ fn by_address(urls: &[Url]) -> Vec<Vec<&Url>> {
 
 impl ClientPort {
     pub(super) fn log(&self, bound: &Address) {
-        let (traffic, bound) = (self.traffic.as_str(), bound.to_string());
+        let traffic = self.traffic.as_str();
+        let bound = bound.to_string();
         // With port 0, only the log can tell which port the system has chosen.
         let address = if self.url.port() == Some(0) { &bound } else { self.url.address() };
         if matches!(self.security, Security::Plain | Security::Either(_)) {

@@ -97,7 +97,8 @@ impl Registry {
     /// `--initial-cluster`, and each member's peer URLs.
     async fn join(&self, own: &str) -> Result<(String, Vec<Vec<Url>>), String> {
         self.found().await?;
-        let (key, value) = (self.own_key.clone().into(), own.to_owned().into());
+        let key = self.own_key.clone().into();
+        let value = own.to_owned().into();
         let put = PutRequest { key, value, ..PutRequest::default() };
         self.repeated("register member itself", || self.client.put(put.clone(), self.limit()))
             .await;
@@ -251,7 +252,8 @@ fn size_of(entries: &[Entry]) -> Result<usize, String> {
 fn members_of(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.retain(|entry| {
         let valid = entry.value.contains('=');
-        let (key, value) = (&entry.key, &entry.value);
+        let key = &entry.key;
+        let value = &entry.value;
         if valid {
             info!("memberKey" = key, "memberInfo" = value, "found peer from discovery service");
         } else {

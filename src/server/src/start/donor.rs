@@ -70,7 +70,8 @@ impl Donor {
         let Some((own, machine)) = offer.and_then(open) else {
             return drop(parts.try_send(Err(Status::unavailable("the member is starting"))));
         };
-        let (speaker, (_, extensions, request)) = (Speaker::of(&request), request.into_parts());
+        let speaker = Speaker::of(&request);
+        let (_, extensions, request) = request.into_parts();
         if let Err(status) = speaker.check(&machine.reader().members(), NodeId(request.member_id)) {
             drop(parts.try_send(Err(status)));
         } else if fits(&machine, &request) {
@@ -93,7 +94,8 @@ impl Donor {
 
 /// Makes the checks that a running member makes before it sends its state.
 fn fits(machine: &Machine, request: &CopyStateRequest) -> bool {
-    let (reader, members) = (machine.reader(), machine.reader().members());
+    let reader = machine.reader();
+    let members = machine.reader().members();
     members.cluster_id().0 == request.cluster_id
         && members.member(NodeId(request.member_id)).is_some()
         && machine.applied().index.0 >= request.least_index
@@ -109,7 +111,8 @@ impl ServerStreamingService<CopyStateRequest> for Donor {
     fn call(&mut self, request: Request<CopyStateRequest>) -> Self::Future {
         let this = self.clone();
         Box::pin(async move {
-            let (offer, runtime) = (this.offer.clone().lock_owned().await, this.runtime.clone());
+            let offer = this.offer.clone().lock_owned().await;
+            let runtime = this.runtime.clone();
             let (parts, mut received) = mpsc::channel(2);
             let sent = this.send(offer, request, parts);
             drop(runtime.spawn(Executor::Serve, "send old copy", sent));

@@ -51,18 +51,21 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
     if sources.is_empty() {
         return;
     }
-    let (runtime, mut member) = (local.runtime(), Periodic::new(local));
+    let runtime = local.runtime();
+    let mut member = Periodic::new(local);
     let checked = sources.into_iter().map(|(flag, source)| Checked {
         flag,
         source,
         warnings: LogLimit::new(runtime, REPEAT_INTERVAL),
     });
     let checked: Arc<[Checked]> = checked.collect();
-    let (worker, metrics) = (runtime.worker("certificates"), local.metrics().clone());
+    let worker = runtime.worker("certificates");
+    let metrics = local.metrics().clone();
     drop(runtime.spawn(Executor::Serve, "certificates", async move {
         loop {
-            let (checked, runtime, metrics) =
-                (checked.clone(), member.runtime().clone(), metrics.clone());
+            let checked = checked.clone();
+            let runtime = member.runtime().clone();
+            let metrics = metrics.clone();
             worker.ask(move || checked.iter().for_each(|it| it.check(&runtime, &metrics))).await;
             if member.after(INTERVAL).await.is_none() {
                 return;

@@ -29,8 +29,10 @@ pub(super) fn options(config: &Config, runtime: &Runtime) -> Options {
 impl Recovery<'_> {
     /// Imports the data directory if it is etcd's.
     pub(super) async fn import(&mut self) -> Result<(), StartError> {
-        let (config, runtime) = (self.config, self.runtime);
-        let (disk, paths) = (runtime.disk(), self.repairs.paths.clone());
+        let config = self.config;
+        let runtime = self.runtime;
+        let disk = runtime.disk();
+        let paths = self.repairs.paths.clone();
         if !exchange::belongs_to_etcd(&*disk, &paths)? {
             return Ok(());
         } else if matches!(exchange::ballot(&*disk, &paths)?.stage, Stage::Promised(_)) {
@@ -38,7 +40,8 @@ impl Recovery<'_> {
         }
         exchange::unlock_etcd(&*disk, &paths)?;
         self.answer_probes();
-        let (worker, options) = (runtime.worker("import"), options(config, runtime));
+        let worker = runtime.worker("import");
+        let options = options(config, runtime);
         let stopped = || StartError::Stopped(StopReason::Stopped);
         let opened = worker.ask(move || Import::open(&*disk, &paths, options, None));
         let mut import = opened.await.ok_or_else(stopped)??;
@@ -49,7 +52,8 @@ impl Recovery<'_> {
         let urls = texts(&config.initial_advertise_peer_urls);
         let seats = datadir::report::seats(membership);
         datadir::check_owner(&self.repairs.paths, &seats, *id, (&config.name, &urls))?;
-        let (log, file_bytes) = (LogLimit::new(runtime, PROGRESS_INTERVAL), import.source_bytes());
+        let log = LogLimit::new(runtime, PROGRESS_INTERVAL);
+        let file_bytes = import.source_bytes();
         while !import.is_converted() {
             let &Pass { converted_bytes, reused_bytes, .. } = import.pass();
             log.log("", "", |_, _| {
@@ -59,7 +63,9 @@ impl Recovery<'_> {
         }
         let &Pass { converted_bytes, reused_bytes, .. } = import.pass();
         info!(converted_bytes, reused_bytes, "converted the data of etcd");
-        let (disk, paths, runtime) = (runtime.disk(), self.repairs.paths.clone(), runtime.clone());
+        let disk = runtime.disk();
+        let paths = self.repairs.paths.clone();
+        let runtime = runtime.clone();
         let exchanged = worker.ask(move || {
             import.stage(|| runtime.random_u64())?;
             exchange::commit(&*disk, &paths)?;

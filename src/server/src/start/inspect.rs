@@ -44,7 +44,8 @@ impl Recovery<'_> {
     /// If the directory cannot be used although its data may be intact, for example for lack of
     /// permission.
     pub(super) async fn inspect(&mut self, distrusts_store: bool) -> Result<Found, StartError> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         let mut offer = self.donor.withdraw().await;
         let mut opened = self.open(distrusts_store).await;
         if let Err(StartError::Boot(error)) = &opened
@@ -117,7 +118,8 @@ impl Recovery<'_> {
         let lacks_store = match error {
             // The member must not vote, but its log may still be the best one that is left.
             StartError::Recorded(Loss::Promises, _) => {
-                let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+                let disk = &*self.runtime.disk();
+                let paths = &self.repairs.paths;
                 !has_store(disk, paths) && datadir::read_store_id(disk, paths).is_ok()
             }
             _ => error.loss() == Some(Loss::CurrentStore),
@@ -127,11 +129,14 @@ impl Recovery<'_> {
         }
         let Ok(log) = self.identity() else { return false };
         self.answer_probes();
-        let (runtime, paths) = (self.runtime, self.repairs.paths.clone());
-        let (disk, worker) = (runtime.disk(), runtime.worker("replay"));
+        let runtime = self.runtime;
+        let paths = self.repairs.paths.clone();
+        let disk = runtime.disk();
+        let worker = runtime.worker("replay");
         match worker.ask(move || replay::run(&*disk, &paths, log)).await {
             Some(Ok(true)) => {
-                let (reason, now) = (error.to_string(), runtime.wall().as_secs());
+                let reason = error.to_string();
+                let now = runtime.wall().as_secs();
                 warn!(reason, "rebuilt the store from the log of this member");
                 // A write error only leaves the repair uncounted.
                 let _ = self.repairs.update(|it| it.count(Repair::Rebuild, &reason, now)).await;
@@ -148,7 +153,8 @@ impl Recovery<'_> {
     /// Returns the member, or `None` if the directory is blank. Fails if a part of the data is
     /// lost, or if a recorded fault forbids using it.
     async fn open(&mut self, distrusts_store: bool) -> Result<Option<Booted>, StartError> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         let new_store = self.repairs.record().new_store;
         let is_new = new_store != 0 && datadir::read_store_id(disk, paths).ok() == Some(new_store);
         if !datadir::exists(disk, paths) {
@@ -218,9 +224,11 @@ impl Recovery<'_> {
 
     /// Reads the member from its files, whatever is recorded about them.
     pub(super) async fn boot(&mut self) -> Result<Booted, StartError> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         let lock = Lock::new(self.lock.clone());
-        let (seed, skips_damage) = (self.runtime.random_u64(), self.repairs.refusal().is_none());
+        let seed = self.runtime.random_u64();
+        let skips_damage = self.repairs.refusal().is_none();
         let mut booted = datadir::boot(disk, paths, lock, self.log_options, seed, skips_damage)?;
         if let Some(damage) = &booted.skipped_damage {
             let now = self.runtime.wall().as_secs();
@@ -242,7 +250,8 @@ impl Recovery<'_> {
         info!(reason = self.repairs.record().reason, "verifying the store");
         self.show(None);
         let mut verification = Verification::new(&reader);
-        let (finding, deadline) = (self.repairs.finding(), self.runtime.now() + VERIFY_TIME);
+        let finding = self.repairs.finding();
+        let deadline = self.runtime.now() + VERIFY_TIME;
         let damage = loop {
             match verification.step() {
                 // `false` means not finished. A store recorded as `Unusable` gets no time limit.

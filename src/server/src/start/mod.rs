@@ -321,8 +321,8 @@ pub fn start_with(
     launcher: Option<Arc<dyn Launcher>>,
     audit: Audit,
 ) -> BoxFuture<'static, Result<Server, StartError>> {
-    let (disk, paths) =
-        (runtime.disk(), DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
+    let disk = runtime.disk();
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
     Box::pin(async move {
         let was_etcds = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
         assemble_server(config, runtime, launcher, audit).await.map_err(|error| {
@@ -410,10 +410,12 @@ async fn assemble_server(
     let add_remedy =
         |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
     let [for_clients, for_peers, for_metrics] = connection_limits(runtime.descriptors_max());
-    let (dial, flags) = (tls.dial.clone(), remedy::recover_flags(&config));
+    let dial = tls.dial.clone();
+    let flags = remedy::recover_flags(&config);
     let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags, audit));
-    let (mut peer_sockets, mut metrics_sockets, mut client_sockets) =
-        (Vec::new(), Vec::new(), Vec::new());
+    let mut peer_sockets = Vec::new();
+    let mut metrics_sockets = Vec::new();
+    let mut client_sockets = Vec::new();
     let donor = donor::Donor::new(&runtime, &repairs.paths, repairs.audit.clone());
     for (url, listener) in config.listen_peer_urls.iter().zip(peer_listeners) {
         let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
@@ -627,7 +629,8 @@ fn connection_limits(descriptors: usize) -> [Arc<Connections>; 3] {
 /// Starts the tasks that detect when this member needs a repair, and the one that promotes rejoined
 /// learners.
 fn start_repair_tasks(local: &LocalMember, settings: Settings) {
-    let (runtime, member) = (local.runtime(), || Periodic::new(local));
+    let runtime = local.runtime();
+    let member = || Periodic::new(local);
     drop(runtime.spawn(Executor::Serve, "identity", identity::check(member(), settings)));
     drop(runtime.spawn(Executor::Serve, "damage", repair_triggers::watch_damage(member())));
     drop(runtime.spawn(Executor::Serve, "divergence", repair_triggers::watch_divergence(member())));
@@ -679,7 +682,8 @@ async fn listen(runtime: &Runtime, urls: &[Url]) -> Result<Vec<Box<dyn Listener>
 /// starts with the store as it is.
 fn defragment(config: &Config, disk: &dyn Disk, paths: &DataDirPaths, storage: &Storage) {
     let threshold = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
-    let (size, used) = (storage.file_bytes(), storage.used_bytes());
+    let size = storage.file_bytes();
+    let used = storage.used_bytes();
     if threshold == 0 {
         return;
     }
@@ -723,7 +727,8 @@ fn log_members(booted: &Booted, is_new: bool) {
         commit_index = booted.restored.hard_state.commit.0,
         "restarting local member"
     );
-    let (storage, members) = (booted.machine.storage(), booted.machine.reader().members());
+    let storage = booted.machine.storage();
+    let members = booted.machine.reader().members();
     info!(
         backend_size_bytes = storage.file_bytes(),
         backend_size_in_use_bytes = storage.used_bytes(),
@@ -745,7 +750,8 @@ fn log_members(booted: &Booted, is_new: bool) {
 /// `--force-new-cluster`. Fails if the member's own data says that it was removed.
 async fn boot(recovery: Recovery<'_>) -> Result<(Booted, Settings), StartError> {
     let Recovery { config, runtime, repairs, .. } = recovery;
-    let (disk, paths) = (&*runtime.disk(), &repairs.paths);
+    let disk = &*runtime.disk();
+    let paths = &repairs.paths;
     if config.unsafe_no_fsync {
         warn!(
             "--unsafe-no-fsync is set: files are not synced, and a power loss or a crash of the \

@@ -56,7 +56,8 @@ impl Recovery<'_> {
         own: &Report,
         peer: Option<&Report>,
     ) -> Result<(), Obstacle> {
-        let (config, token) = (self.config, &self.config.initial_cluster_token);
+        let config = self.config;
+        let token = &self.config.initial_cluster_token;
         let id = bootstrap_member_id(&texts(config.initial_self().unwrap_or_default()), token);
         if let Some(settings) = config.discovery.as_ref().filter(|_| self.initial.is_empty()) {
             // The other members are known only now, so decide again after they were asked.
@@ -81,7 +82,8 @@ impl Recovery<'_> {
         own: &Report,
         origin: HistoryName,
     ) -> Result<(), Obstacle> {
-        let (urls, token) = (self.own_urls(), format!("{origin}"));
+        let urls = self.own_urls();
+        let token = format!("{origin}");
         let id = bootstrap_member_id(&urls, &token);
         let (cluster_id, _, entries) =
             bootstrap_entries(&[(self.config.name.clone(), urls)], &token)
@@ -132,7 +134,10 @@ impl Recovery<'_> {
         }
         let reason = cause.unwrap_or_default().to_owned();
         self.repairs
-            .update(|it| (it.unfinished, it.reason) = (Some(Repair::Rejoin), reason))
+            .update(|it| {
+                it.unfinished = Some(Repair::Rejoin);
+                it.reason = reason;
+            })
             .await?;
         let member = NewMember { id, cluster_id: leader.cluster, entries: Vec::new() };
         self.create(&member, own, Some(leader), leader.origin).await
@@ -175,7 +180,8 @@ impl Recovery<'_> {
         peer: &Report,
     ) -> Result<(PathBuf, Report), Obstacle> {
         self.answer_probes();
-        let (disk, stores) = (self.runtime.disk(), &self.repairs.paths.stores);
+        let disk = self.runtime.disk();
+        let stores = &self.repairs.paths.stores;
         let store = StoreId(self.repairs.record().new_store);
         if let Ok(Some(dir)) = generations::peek(&*disk, stores)
             && own.seat(member.id).is_some_and(|it| it.store == Some(store))
@@ -185,7 +191,8 @@ impl Recovery<'_> {
         }
         // The disk may have no room for a third store, so delete the copy of an earlier attempt.
         let _ = generations::current(&*disk, stores);
-        let (id, cluster_id) = (member.id, member.cluster_id);
+        let id = member.id;
+        let cluster_id = member.cluster_id;
         let identity = rebuild::Identity { id, cluster_id, base: LogPosition::default() };
         let storage = self.copy_from(&[peer], &identity).await?;
         let dir = storage.dir();
@@ -223,7 +230,9 @@ impl Recovery<'_> {
             Some(peer) => Some(self.fetch_state(member, own, peer).await?),
             None => None,
         };
-        let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
+        let runtime = self.runtime;
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         let has_files = !own.holds.is_blank();
         // A wrong `--wal-dir` may be that of a running member, which holds this lock.
         let has_log = has_files && disk.exists(&paths.log);
@@ -255,14 +264,16 @@ impl Recovery<'_> {
             Some(_) => Obstacle::Temporary(error.to_string()),
             None => error.into(),
         })?;
-        let (cluster_id, local_member_id) = (hex(member.cluster_id.0), hex(member.id.0));
+        let cluster_id = hex(member.cluster_id.0);
+        let local_member_id = hex(member.id.0);
         info!(cluster_id, local_member_id, "starting local member");
         if has_files {
             // NB: Withdraw the report before the order ends. The history that is given up may have
             // replaced the chosen member, which would believe that and retire.
             self.repairs.set_report(Report::default());
         }
-        (self.settings.is_new, self.identity) = (true, None);
+        self.settings.is_new = true;
+        self.identity = None;
         Ok(())
     }
 

@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn an_entry_that_a_snapshot_has_swallowed_is_proposed_again_soon() {
-        let (waited, proposals) = (Cell::new(Duration::ZERO), Cell::new(0));
+        let waited = Cell::new(Duration::ZERO);
+        let proposals = Cell::new(0);
         let sleep = |limit| -> BoxFuture<'static, ()> {
             waited.set(waited.get() + limit);
             Box::pin(std::future::ready(()))

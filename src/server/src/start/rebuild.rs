@@ -69,13 +69,15 @@ impl Recovery<'_> {
         sources: &[&Report],
         reason: &str,
     ) -> Result<(), Obstacle> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         let identity = self.identity()?;
         let (storage, is_from_peer) = match self.copy_from(sources, &identity).await {
             Ok(storage) => (storage, true),
             Err(obstacle) => (self.copy_own_rows(&identity).await.ok_or(obstacle)?, false),
         };
-        let (dir, copied) = (storage.dir(), terms::stored(&storage));
+        let dir = storage.dir();
+        let copied = terms::stored(&storage);
         storage.close().wait();
         // The source may have been rolled back since its report, so compare the copy too.
         if own.history.as_ref().is_some_and(|it| matches!(it.compare(&copied), Forked { .. })) {
@@ -106,8 +108,10 @@ impl Recovery<'_> {
         // The repair counts as unfinished until the member has caught up (`finish`).
         let now = self.runtime.wall().as_secs();
         let repaired = |record: &mut Record| {
-            (record.finding, record.unfinished) = (None, Some(Repair::Rebuild));
-            (record.confirmed, record.write_failed) = (0, 0);
+            record.finding = None;
+            record.unfinished = Some(Repair::Rebuild);
+            record.confirmed = 0;
+            record.write_failed = 0;
             record.count(Repair::Rebuild, reason, now);
         };
         self.repairs.update(repaired).await?;
@@ -126,8 +130,10 @@ impl Recovery<'_> {
         self.answer_probes();
         identity.base.index = history.committed.max(history.last_write).next();
         let storage = self.copy_from(sources, &identity).await?;
-        let (disk, stores) = (&*self.runtime.disk(), &self.repairs.paths.stores);
-        let (dir, copied) = (storage.dir(), terms::stored(&storage));
+        let disk = &*self.runtime.disk();
+        let stores = &self.repairs.paths.stores;
+        let dir = storage.dir();
+        let copied = terms::stored(&storage);
         storage.close().wait();
         self.runtime.crash_point("copy_complete");
         // Another process may have taken the source's place since its report.
@@ -147,7 +153,8 @@ impl Recovery<'_> {
     /// Builds a new store from this member's own rows, which repairs a damaged index. Does nothing
     /// if the keys may have diverged, or if this start has already tried it.
     async fn copy_own_rows(&mut self, identity: &Identity) -> Option<Storage> {
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         if std::mem::replace(&mut self.has_tried_own_rows, true)
             || self.repairs.finding() == Some(Finding::Diverged)
         {
@@ -202,7 +209,8 @@ impl Recovery<'_> {
         if let Some(identity) = self.identity {
             return Ok(identity);
         }
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         // Called for its side effect: if the current store is known, it deletes the incomplete
         // copies of earlier starts.
         let _ = generations::current(disk, &paths.stores);

@@ -126,7 +126,8 @@ impl<'a> Recovery<'a> {
         probe_ports: Vec<&'a mut Port>,
         donor: Donor,
     ) -> Result<Self, StartError> {
-        let (disk, paths) = (&*runtime.disk(), &repairs.paths);
+        let disk = &*runtime.disk();
+        let paths = &repairs.paths;
         let lock = Arc::new(datadir::take(disk, paths)?);
         repairs.load();
         let segment_bytes =
@@ -184,7 +185,9 @@ impl<'a> Recovery<'a> {
         // A member with recorded damage tries one rebuild, and otherwise serves what it can read.
         let mut distrusts_store = matches!(finding, Some(Finding::Damaged | Finding::Unusable));
         let mut found = self.inspect(distrusts_store).await?;
-        let (mut clock, mut rounds, mut last_step) = (Clock::default(), 0_u32, None);
+        let mut clock = Clock::default();
+        let mut rounds = 0_u32;
+        let mut last_step = None;
         loop {
             let own = self.publish(&found);
             // The peers have just been asked, so a new member need not ask them again.
@@ -244,7 +247,8 @@ impl<'a> Recovery<'a> {
 
     /// Brings the repair record up to date with the directory, and creates its file if necessary.
     async fn review_record(&self) {
-        let (disk, paths) = (self.runtime.disk(), &self.repairs.paths);
+        let disk = self.runtime.disk();
+        let paths = &self.repairs.paths;
         if !datadir::exists(&*disk, paths) {
             return;
         }
@@ -262,7 +266,9 @@ impl<'a> Recovery<'a> {
 
     /// Completes the member's report and its settings, and lets the peer port respond with it.
     fn publish(&mut self, found: &Found) -> Report {
-        let (config, disk, record) = (self.config, self.runtime.disk(), self.repairs.record());
+        let config = self.config;
+        let disk = self.runtime.disk();
+        let record = self.repairs.record();
         let mut holds = found.report.holds;
         if holds.is_blank() && !config.force_new_cluster {
             // A restore may have been killed just after it has moved the old data aside.
@@ -328,7 +334,8 @@ impl<'a> Recovery<'a> {
         found: &mut Found,
         peers: &Peers,
     ) -> Result<(), Obstacle> {
-        let (step, detail) = (decision.case.step, &decision.detail);
+        let step = decision.case.step;
+        let detail = &decision.detail;
         let peer = || decision.peer.expect("the table names this step only with a peer");
         let cause = match (&found.loss, own.order) {
             (Some(loss), _) => loss.to_string(),
@@ -504,7 +511,8 @@ impl<'a> Recovery<'a> {
             }
             None => return StartError::Bootstrap(why.to_owned()),
         };
-        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         let loss = error.loss().unwrap_or(Loss::Promises);
         let remedy = remedy(loss, self.config, has_store(disk, paths));
         let remedy = format!("There is no automatic repair: {why}. {remedy}");
@@ -531,11 +539,14 @@ impl<'a> Recovery<'a> {
         // From here on, the member must not run as before, whatever fails.
         let reason = "this member has begun to go on alone";
         self.repairs.update(|record| record.note(Finding::LostPromises, reason)).await?;
-        let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
+        let runtime = self.runtime;
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
         let urls = self.own_urls();
         let has_moved = !seat.is_at(&own.peer_urls) && urls != [DEFAULT_URL];
         let urls = if has_moved { urls } else { seat.peer_urls.clone() };
-        let (options, random) = (self.log_options, || runtime.random_u64());
+        let options = self.log_options;
+        let random = || runtime.random_u64();
         let led = async {
             if own.holds == Holds::Fragments {
                 let store = seat.store.or(own.store).unwrap_or(StoreId(random().max(1)));
@@ -551,7 +562,9 @@ impl<'a> Recovery<'a> {
         let end = |record: &mut Record| {
             record.order = None;
             if led.is_ok() {
-                (record.origin, record.finding, record.unfinished) = (origin.0, None, None);
+                record.origin = origin.0;
+                record.finding = None;
+                record.unfinished = None;
             }
         };
         self.repairs.update(end).await?;
@@ -594,7 +607,9 @@ impl<'a> Recovery<'a> {
 /// Returns `true`, and logs why, unless `--backup-dir` is known to have no backup of this member.
 async fn may_have_backup(config: &Config, runtime: &Runtime) -> bool {
     let Some(backups) = &config.backups else { return false };
-    let (disk, dir, name) = (runtime.disk(), backups.dir.clone(), config.name.clone());
+    let disk = runtime.disk();
+    let dir = backups.dir.clone();
+    let name = config.name.clone();
     // A file server that hangs must not keep the member from rejoining.
     let worker = runtime.worker("backup");
     let listing = worker.ask(move || auto_backup::saved(&*disk, &dir, &name));
@@ -644,7 +659,10 @@ pub(super) async fn finish(local: &LocalMember) {
     }
     if unfinished.is_some() || !has_served {
         // Ignore write errors: the next start then finishes the repair again.
-        let finish = |record: &mut Record| (record.unfinished, record.has_served) = (None, true);
+        let finish = |record: &mut Record| {
+            record.unfinished = None;
+            record.has_served = true;
+        };
         let _ = local.repairs().update(finish).await;
     }
     remove_unfinished_stores(local).await;
@@ -658,7 +676,8 @@ pub(super) async fn finish(local: &LocalMember) {
 /// Deletes the partial stores of interrupted transfers, which a member that has caught up no longer
 /// needs.
 async fn remove_unfinished_stores(local: &LocalMember) {
-    let (disk, stores) = (local.runtime().disk(), local.repairs().paths.stores.clone());
+    let disk = local.runtime().disk();
+    let stores = local.repairs().paths.stores.clone();
     if generations::labelled(&*disk, &stores).is_empty() {
         return;
     }

@@ -23,7 +23,8 @@ pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartE
 pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     // Drop any trailing slash, so that appending ".new" gives a sibling directory.
     let data_dir: PathBuf = config.data_dir.components().collect();
-    let (old, new) = (path(&data_dir), word(&format!("{}.new", data_dir.display())));
+    let old = path(&data_dir);
+    let new = word(&format!("{}.new", data_dir.display()));
     let with_quorum = match loss {
         Loss::Promises => REPLACE.to_owned(),
         Loss::CurrentStore | Loss::Store => {

@@ -36,7 +36,8 @@ pub(super) async fn find_members(
         "" => String::new(),
         name => format!("-{name}"),
     };
-    let (mut members, mut failures) = (Members::new(), Vec::new());
+    let mut members = Members::new();
+    let mut failures = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let name = format!("_{service}._tcp.{}", config.discovery_srv);
@@ -129,7 +130,8 @@ mod tests {
 
     #[test]
     fn the_records_of_both_services_share_one_numbering() {
-        let (tls, plain) = (["https://m1:1", "https://m2:1"], ["http://m1:2", "http://m2:2"]);
+        let tls = ["https://m1:1", "https://m2:1"];
+        let plain = ["http://m1:2", "http://m2:2"];
         let expected = ["0=https://m2:1", "1=http://m2:2", "2=http://m1:2", "m1=https://m1:1"];
         // The second record of this member belongs to a URL that it does not advertise, as in etcd.
         assert_eq!(found(&[&tls, &["http://m2:2", "http://m1:2"]], "https://m1:1"), expected);

@@ -166,8 +166,8 @@ impl Recovery<'_> {
             self.heard.clear();
         }
         self.heard.extend(self.repairs.take_callers());
-        let (advertised, listed) =
-            (&self.config.initial_advertise_peer_urls, self.config.initial_self());
+        let advertised = &self.config.initial_advertise_peer_urls;
+        let listed = self.config.initial_self();
         let own = [texts(advertised), texts(listed.unwrap_or_default())].concat();
         let all = self.settings.listed.iter().flatten().chain(&self.heard);
         BTreeSet::from_iter(all.filter(|url| !own.contains(url)).cloned()).into_iter().collect()
@@ -185,7 +185,8 @@ impl Recovery<'_> {
     /// every running peer has had time to redial. A member with the default URL does not wait,
     /// because no other machine dials `localhost`.
     async fn listen(&mut self) {
-        let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL_MAX);
+        let known = self.peer_urls().len();
+        let until = self.began + 2 * REDIAL_MAX;
         while self.own_urls() != [DEFAULT_URL]
             && self.runtime.now() < until
             && self.peer_urls().len() == known

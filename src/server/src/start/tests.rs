@@ -33,7 +33,8 @@ pub(super) fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
 fn metrics_urls_speak_tls_beside_clients_in_plain_text() {
     let authority = Authority::new("root");
     let tls = authority.server();
-    let (cert, key) = (tls.cert_file.display(), tls.key_file.display());
+    let cert = tls.cert_file.display();
+    let key = tls.key_file.display();
     let flags = [
         &format!("--cert-file={cert}")[..],
         &format!("--key-file={key}"),

@@ -50,7 +50,8 @@ pub(super) fn token_kind(config: &Config, runtime: &Runtime) -> Result<TokenKind
         let read = |path| std::fs::read(path).map_err(|error| invalid(format!("{path}: {error}")));
         path.map(read).transpose()
     };
-    let (public, private) = (file("pub-key")?, file("priv-key")?);
+    let public = file("pub-key")?;
+    let private = file("priv-key")?;
     let method = option("sign-method").unwrap_or_default();
     let cryptography = Platform::of(runtime).cryptography();
     let signed = Jwt::new(method, public.as_deref(), private.as_deref(), ttl, cryptography);

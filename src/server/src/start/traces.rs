@@ -57,7 +57,8 @@ async fn run(
 ) {
     let mut fails = false;
     loop {
-        let (mut spans, mut waiting) = (Vec::new(), None);
+        let mut spans = Vec::new();
+        let mut waiting = None;
         let mut due = None;
         while spans.len() < BATCH_SPANS_MAX {
             let item = match &mut due {

@@ -197,7 +197,8 @@ impl Member {
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
         let mut grpc = tonic::client::Grpc::new(self.channel.clone());
         grpc.ready().await?;
-        let (path, codec) = (path.parse().expect("a path"), Codec::<DynamicMessage, M>::default());
+        let path = path.parse().expect("a path");
+        let codec = Codec::<DynamicMessage, M>::default();
         let response = grpc.server_streaming(with_token(message, token), path, codec).await?;
         response.into_inner().message().await
     }
@@ -392,7 +393,8 @@ fn a_long_response_ends_with_the_permissions_of_its_user_and_not_before() {
         let mut kv = KvClient::new(member.channel.clone());
         // All buffers together hold much less.
         for n in 0..24 {
-            let (key, value) = (format!("k{n}").into(), vec![0; 1 << 20].into());
+            let key = format!("k{n}").into();
+            let value = vec![0; 1 << 20].into();
             kv.put(pb::PutRequest { key, value, ..Default::default() }).await.expect("put");
         }
         member.add_user("root", "root", "").await;
@@ -406,7 +408,8 @@ fn a_long_response_ends_with_the_permissions_of_its_user_and_not_before() {
         ] {
             member.add_user(user, "root", root).await;
             let token = &member.token(user).await;
-            let (key, range_end) = ("k".into(), "l".into());
+            let key = "k".into();
+            let range_end = "l".into();
             let all = pb::RangeRequest { key, range_end, ..Default::default() };
             let range = kv.range_stream(with_token(all, token)).await.expect("a stream");
             let mut maintenance = MaintenanceClient::new(member.channel.clone());
@@ -428,7 +431,8 @@ fn a_name_that_no_backup_can_hold_is_rejected_and_an_old_one_is_reported() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
         let member = Member::start(&rt, dir.path(), &[]).await;
-        let (longest, long) = ("n".repeat(32_768), "n".repeat(32_769));
+        let longest = "n".repeat(32_768);
+        let long = "n".repeat(32_769);
         for method in ["Auth.RoleAdd", "Auth.UserAdd"] {
             member.must(method, "", &format!(r#"{{"name":"{longest}"}}"#)).await;
             let error = member.error_of(method, "", &format!(r#"{{"name":"{long}"}}"#)).await;

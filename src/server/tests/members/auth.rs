@@ -21,12 +21,14 @@ fn client_of(rt: &Runtime, server: &Server, credentials: Credentials) -> Client 
 
 /// Authenticates as a user whose password is the name.
 pub(super) fn user(rt: &Runtime, server: &Server, name: &str) -> Client {
-    let (user, password) = (name.to_owned(), name.to_owned());
+    let user = name.to_owned();
+    let password = name.to_owned();
     client_of(rt, server, Credentials::Password { user, password })
 }
 
 async fn add_user(client: &Client, name: &str, role: &str) {
-    let (name, password) = (name.to_owned(), name.to_owned());
+    let password = name.to_owned();
+    let name = name.to_owned();
     let request = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
     client.user_add(request, None).await.expect("a user");
     let request = pb::AuthUserGrantRoleRequest { user: name, role: role.to_owned() };
@@ -107,7 +109,8 @@ fn a_watch_sees_its_own_range_and_ends_with_the_permission() {
     run(|rt| async move {
         let server = start(config(dir.path(), &[CHEAP]), rt.clone()).await.expect("started");
         set_up(&client(&rt, &server)).await;
-        let (root, alice) = (user(&rt, &server, "root"), user(&rt, &server, "alice"));
+        let root = user(&rt, &server, "root");
+        let alice = user(&rt, &server, "alice");
         // An open end is another range than the one key that it begins with.
         for end in ["\0", "d"] {
             let spec = WatchSpec { key: "a".into(), range_end: end.into(), ..Default::default() };

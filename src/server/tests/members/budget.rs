@@ -139,8 +139,8 @@ fn compares_are_weighed_by_the_values_that_they_read() {
         for key in ["k1", "k2", "k3"] {
             kv.put(put(key, 1 << 20)).await.expect("a put");
         }
-        let (target, result) =
-            (pb::compare::CompareTarget::Value.into(), pb::compare::CompareResult::NotEqual.into());
+        let target = pb::compare::CompareTarget::Value.into();
+        let result = pb::compare::CompareResult::NotEqual.into();
         let compare = pb::Compare {
             key: "k".into(),
             range_end: "l".into(),
@@ -167,7 +167,8 @@ fn a_flood_of_grants_leaves_leases_for_other_users() {
     run(|rt| async move {
         let server = start(config(dir.path(), &[SMALL, CHEAP]), rt.clone()).await.expect("started");
         set_up(&client(&rt, &server)).await;
-        let (flooder, other) = (user(&rt, &server, "alice"), user(&rt, &server, "root"));
+        let flooder = user(&rt, &server, "alice");
+        let other = user(&rt, &server, "root");
         let grant = pb::LeaseGrantRequest { id: 0, ttl: 600 };
         flooder.lease_grant(grant, None).await.expect("the first one");
         let flood = || async {
@@ -296,7 +297,9 @@ fn the_quota_bounds_data_that_compresses_to_nothing() {
     run(|rt| async move {
         let flags = ["--quota-backend-bytes=1000000", "--backend-batch-interval=1ms"];
         let server = start(config(dir.path(), &flags), rt.clone()).await.expect("started");
-        let (mut kv, store, mut puts) = (kv(&rt, &server), server.local().reader().store(), 0);
+        let mut kv = kv(&rt, &server);
+        let store = server.local().reader().store();
+        let mut puts = 0;
         while puts < 250 && kv.put(put("k", 250_000)).await.is_ok() {
             puts += 1;
             while store.storage().overlay_bytes() > 0 {

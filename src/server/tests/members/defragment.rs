@@ -18,7 +18,8 @@ fn incompressible(seed: usize, bytes: usize) -> Vec<u8> {
 
 async fn fill(client: &Client, keys: std::ops::Range<usize>) {
     for n in keys {
-        let (key, value) = (format!("k{n:04}").into(), incompressible(n, 9_000).into());
+        let key = format!("k{n:04}").into();
+        let value = incompressible(n, 9_000).into();
         let put = pb::PutRequest { key, value, ..Default::default() };
         client.put(put, None).await.expect("put");
     }

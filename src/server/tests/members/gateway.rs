@@ -38,7 +38,9 @@ fn a_client_without_grpc_writes_reads_and_gets_errors() {
         let flags = ["--max-request-bytes=100000"];
         let server = start(config(dir.path(), &flags), rt.clone()).await.expect("started");
         let post = |path, body: &str| {
-            let (rt, server, body) = (&rt, &server, body.to_owned());
+            let rt = &rt;
+            let server = &server;
+            let body = body.to_owned();
             async move { post(rt, server, path, &body).await }
         };
         let (status, put) = post("kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).await;
@@ -215,8 +217,8 @@ fn a_member_that_stops_ends_its_streams_and_finishes_accepted_writes() {
         let watch = watch.watch(futures_util::stream::pending()).await;
         let mut lease = pb::lease_client::LeaseClient::new(channel);
         let renewals = lease.lease_keep_alive(futures_util::stream::pending()).await;
-        let (mut watch, mut renewals) =
-            (watch.expect("a stream").into_inner(), renewals.expect("a stream").into_inner());
+        let mut watch = watch.expect("a stream").into_inner();
+        let mut renewals = renewals.expect("a stream").into_inner();
 
         // The member asks for the body of the put, so it has accepted the request.
         let body = r#"{"key":"YQ=="}"#;

@@ -125,7 +125,8 @@ fn a_streamed_range_in_another_order_is_the_plain_one() {
         let server = start(config, rt.clone()).await.expect("started");
         let client = client(&rt, &server);
         for n in (0..KEYS).rev() {
-            let (key, value) = (format!("k{n:02}").into(), vec![b'v'; 300].into());
+            let key = format!("k{n:02}").into();
+            let value = vec![b'v'; 300].into();
             let put = pb::PutRequest { key, value, ..Default::default() };
             client.put(put, None).await.expect("put");
         }
@@ -208,7 +209,8 @@ fn two_processes_are_never_one_member() {
     // A member with the same flags has the same ids, but it is no copy.
     runs_alone(member("c", "1"));
     let separate = member("c", "3");
-    let (original, copy) = (member("b", "1"), member("a", "2"));
+    let original = member("b", "1");
+    let copy = member("a", "2");
     run(|rt| async move {
         let original = start(original, rt.clone()).await.expect("started");
         let rejected = start(copy, rt.clone()).await.err().expect("it is already running");
@@ -281,7 +283,8 @@ fn a_discovered_member_that_lost_its_data_is_rejected() {
     run(|rt| async move {
         let registry = start(config(&dir.path().join("registry"), &[]), rt.clone()).await;
         let registry = registry.expect("started");
-        let (key, value) = ("/_etcd/registry/t/_config/size".into(), "2".into());
+        let key = "/_etcd/registry/t/_config/size".into();
+        let value = "2".into();
         let put = pb::PutRequest { key, value, ..Default::default() };
         client(&rt, &registry).put(put, None).await.expect("put");
         let address = registry.client_addresses()[0].to_string();
@@ -294,7 +297,8 @@ fn a_discovered_member_that_lost_its_data_is_rejected() {
         let member = |name| start(neighbour(dir.path(), name, &flags), rt.clone());
         // Both have the default name.
         let (one, two) = tokio::join!(member("1"), member("2"));
-        let (one, two) = (one.expect("started"), two.expect("started"));
+        let one = one.expect("started");
+        let two = two.expect("started");
         two.stop().await;
         std::fs::remove_dir_all(dir.path().join("2")).expect("deleted");
         let rejected = member("2").await.err().expect("its votes are lost").to_string();

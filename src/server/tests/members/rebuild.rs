@@ -12,7 +12,8 @@ use mainstay_store::datadir::findings::{Record, Repair};
 use super::*;
 
 async fn raise_alarm(local: &LocalMember) {
-    let (action, member) = (AlarmAction::Activate, local.id().0);
+    let action = AlarmAction::Activate;
+    let member = local.id().0;
     local.propose(Op::Alarm { action, member, alarm: CORRUPT }).await.expect("the alarm is on");
 }
 

@@ -27,7 +27,8 @@ async fn exchange(
     kind: Kind,
 ) -> Result<tonic::Streaming<wire::PeerBatch>, tonic::Status> {
     let member = server.local();
-    let (to, term) = (member.id().0, member.status().term.0);
+    let to = member.id().0;
+    let term = member.status().term.0;
     let hello = wire::PeerHello {
         cluster_id: member.cluster_id().0,
         member_id: NEWER,
@@ -143,9 +144,11 @@ fn members_know_each_others_release() {
             start(neighbour(dir.path(), name, &flags), rt.clone())
         };
         let (a, b) = tokio::join!(member("a"), member("b"));
-        let (a, b) = (a.expect("started"), b.expect("started"));
+        let a = a.expect("started");
+        let b = b.expect("started");
         let metrics = gateway::ask(&rt, &a, "GET /metrics", "").await;
-        let (id, version) = (b.local().id().0, env!("CARGO_PKG_VERSION"));
+        let id = b.local().id().0;
+        let version = env!("CARGO_PKG_VERSION");
         let line = format!("mainstay_member_version{{member=\"{id:x}\",version=\"{version}\"}} 1");
         assert!(metrics.contains(&line), "{metrics}");
     });

@@ -12,8 +12,8 @@ async fn breaking_relay(listener: UnixListener, to: &Path, bytes: u64) {
     });
     let pass_on = |near: UnixStream| async move {
         let Ok(far) = UnixStream::connect(to).await else { return };
-        let ((from_near, mut to_near), (mut from_far, mut to_far)) =
-            (near.into_split(), far.into_split());
+        let (from_near, mut to_near) = near.into_split();
+        let (mut from_far, mut to_far) = far.into_split();
         let mut from_near = from_near.take(bytes);
         tokio::select! {
             biased;
@@ -39,7 +39,8 @@ async fn write_megabytes(rt: &Runtime, client: &Client, megabytes: usize) -> i64
 fn a_snapshot_arrives_over_connections_that_break_before_any_report_of_progress() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
-        let (dir, url) = (dir.path(), |name| peer_url(dir.path(), name));
+        let dir = dir.path();
+        let url = |name| peer_url(dir, name);
         let flags = |own: &[String]| {
             let shared = ["--heartbeat-interval=100", "--election-timeout=1000"];
             shared.map(str::to_owned).iter().chain(own).cloned().collect::<Vec<_>>()

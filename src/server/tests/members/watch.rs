@@ -45,7 +45,8 @@ fn keys() -> pb::WatchCreateRequest {
 }
 
 async fn put(client: &Client, number: usize, bytes: usize) {
-    let (key, value) = (format!("k{number}").into(), vec![7; bytes].into());
+    let key = format!("k{number}").into();
+    let value = vec![7; bytes].into();
     client.put(pb::PutRequest { key, value, ..Default::default() }, None).await.expect("put");
 }
 
@@ -79,7 +80,8 @@ fn events_that_exceed_the_budget_together_reach_all_streams() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
         let server = start(config(dir.path(), &[SMALL]), rt.clone()).await.expect("started");
-        let (client, channel) = (client(&rt, &server), channel(&rt, &server));
+        let client = client(&rt, &server);
+        let channel = channel(&rt, &server);
         let mut watches = Vec::new();
         for number in 0..40 {
             let request = pb::WatchCreateRequest { prev_kv: number % 2 == 0, ..keys() };
@@ -110,7 +112,8 @@ fn previous_values_that_exceed_the_budget_arrive_in_fragments_or_end_their_watch
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
         let server = start(config(dir.path(), &[SMALL]), rt.clone()).await.expect("started");
-        let (client, channel) = (client(&rt, &server), channel(&rt, &server));
+        let client = client(&rt, &server);
+        let channel = channel(&rt, &server);
         for number in 0..30 {
             put(&client, number, 500_000).await;
         }

@@ -83,10 +83,12 @@ impl<'t> Cursor<'t> {
             _ => None,
         };
         let bounds = (physical(from), physical(to));
-        let (from, to) = (long_bound(from), long_bound(to));
+        let from = long_bound(from);
+        let to = long_bound(to);
         let ends = [&from, &to].map(|bound| key_of(bound).map(Place::top));
         let top = Level::new(tree, bounds, order, missing, ends)?;
-        let (layers_db, map) = (lmdb.layers, lmdb.map);
+        let layers_db = lmdb.layers;
+        let map = lmdb.map;
         Ok(Self {
             table,
             txn,
@@ -182,7 +184,8 @@ impl<'t> Cursor<'t> {
             _ => Ok(None),
         };
         let ends = [end(&outer[0], &self.from)?, end(&outer[1], &self.to)?];
-        let (first, behind) = (layer.number.to_be_bytes(), (layer.number + 1).to_be_bytes());
+        let first = layer.number.to_be_bytes();
+        let behind = (layer.number + 1).to_be_bytes();
         let low = Bound::Included(ends[0].as_ref().map_or(&first[..], |place| &place.key));
         let high = match &ends[1] {
             Some(place) => Bound::Included(&place.key[..]),

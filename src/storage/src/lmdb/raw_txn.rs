@@ -145,7 +145,8 @@ impl<'e> RawTxn<'e> {
             self.digests.replace(owner, key, old, value);
         }
         if let Some(changes) = &mut self.changes {
-            let (key, value) = (Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
+            let key = Bytes::copy_from_slice(key);
+            let value = value.map(Bytes::copy_from_slice);
             changes.push(Write { table, key, value });
         }
     }
@@ -196,7 +197,8 @@ impl<'e> RawTxn<'e> {
         self.dirty_bytes = 0;
         // LMDB has room for 2^17 pages, and reserves twice what a value needs.
         let bytes = (machine_page_bytes() << 16).min(u32::MAX as usize);
-        let (name, refuse) = (Table::Meta.name().as_bytes(), std::io::ErrorKind::Unsupported);
+        let name = Table::Meta.name().as_bytes();
+        let refuse = std::io::ErrorKind::Unsupported;
         match self.lmdb.main.put_reserved(&mut self.txn, name, bytes, |_| Err(refuse.into())) {
             Err(heed::Error::Mdb(MdbError::Incompatible)) => Ok(()),
             other => Ok(other?),

@@ -248,8 +248,8 @@ impl<'t> Block<'t> {
             let widths = [main, sub, end, main + sub + end + 2];
             let rows = Some(usize::from(u16::from_le_bytes([a, b]))).filter(|it| *it > 0)?;
             let (entries, payloads) = rest.split_at_checked(8 + rows * usize::from(widths[3]))?;
-            let (row_bytes, first_revision) =
-                (u64::from_le_bytes(*row_bytes), u64::from_le_bytes(*first_revision));
+            let row_bytes = u64::from_le_bytes(*row_bytes);
+            let first_revision = u64::from_le_bytes(*first_revision);
             let block =
                 Self { rows, first_revision, first: (0, 0), widths, entries, payloads, row_bytes };
             Some(Self { first: block.numbers(0), ..block })
@@ -288,7 +288,8 @@ impl<'t> Block<'t> {
 
     #[inline]
     pub(crate) fn key(&self, at: usize) -> RowKey {
-        let ((main, sub), mut key) = (self.numbers(at), RowKey::default());
+        let (main, sub) = self.numbers(at);
+        let mut key = RowKey::default();
         key[..8].copy_from_slice(&main.to_be_bytes());
         key[8..].copy_from_slice(&sub.to_be_bytes());
         key
@@ -320,10 +321,13 @@ impl<'t> Block<'t> {
     pub(crate) fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
         // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a
         // binary search. `density` is the average number of rows per revision.
-        let (wanted, first, end) = (numbers(key), self.first, numbers(name));
+        let wanted = numbers(key);
+        let first = self.first;
+        let end = numbers(name);
         let between = self.rows() as f64 - 1.0 - (f64::from(end.1) - f64::from(first.1));
         let density = between / (end.0 as f64 - first.0 as f64).max(1.0);
-        let (mut left, mut at) = (0..self.rows(), 0);
+        let mut left = 0..self.rows();
+        let mut at = 0;
         for probe in 0.. {
             let found = if at == 0 { first } else { self.numbers(at) };
             match found.cmp(&wanted) {
@@ -573,8 +577,8 @@ impl Builder {
         }
         let [own, other] =
             [key, other].map(|key| if head >= tail { key } else { &key[key.len() - len..] });
-        let (at, from) =
-            (offset_in(row, own)?, offset_in(&self.rows[usize::from(base)].row, other)?);
+        let at = offset_in(row, own)?;
+        let from = offset_in(&self.rows[usize::from(base)].row, other)?;
         self.frame.clear();
         self.frame.extend_from_slice(&[at, from, u8::try_from(len).unwrap_or(0)]);
         if len > u8::MAX.into() {
@@ -699,8 +703,10 @@ impl Builder {
     /// Encodes the current block, if it has rows, and starts a new one.
     fn close(&mut self) {
         let Some(last) = self.rows.last() else { return };
-        let (key, first_revision) = (physical(BLOCKS, &last.key), numbers(&self.rows[0].key).0);
-        let ([main_bytes, sub_bytes, end_bytes], mut entries) = (self.widths(), Vec::new());
+        let key = physical(BLOCKS, &last.key);
+        let first_revision = numbers(&self.rows[0].key).0;
+        let [main_bytes, sub_bytes, end_bytes] = self.widths();
+        let mut entries = Vec::new();
         for (at, Added { key, head, end, base, .. }) in (0..).zip(&self.rows) {
             let base = if head.bytes.is_empty() { *base } else { HEADED + u16::min(*base, at) };
             entries.extend_from_slice(
@@ -729,7 +735,8 @@ impl Builder {
         self.rows.clear();
         self.bases.clear();
         self.raw.clear();
-        (self.row_bytes, self.sub_max) = (0, 0);
+        self.row_bytes = 0;
+        self.sub_max = 0;
     }
 
     /// Returns the keys and values of all blocks.

@@ -180,7 +180,8 @@ impl ChangeBuffer {
     /// Appends a range of another buffer's changes.
     fn extend(&mut self, other: &Self, run: Range<usize>) {
         if !run.is_empty() {
-            let (from, to) = (other.start(run.start), offset(self.bytes.len()));
+            let from = other.start(run.start);
+            let to = offset(self.bytes.len());
             self.bytes.extend_from_slice(&other.bytes[from..other.start(run.end)]);
             self.slots.extend(
                 other.slots[run]
@@ -201,8 +202,8 @@ impl ChangeBuffer {
     /// Returns a copy of this buffer merged with `newer`, which wins for equal keys. It omits the
     /// changes in the range `swept`, which have been written to the indexes.
     fn merged(&self, swept: &Range<usize>, newer: &Self) -> Self {
-        let (all, swept_bytes) =
-            (self.slots.len(), self.start(swept.end) - self.start(swept.start));
+        let all = self.slots.len();
+        let swept_bytes = self.start(swept.end) - self.start(swept.start);
         assert!(swept.end <= all, "{swept:?} is swept of {all} changes");
         let mut merged = Self {
             bytes: Vec::with_capacity(self.bytes.len() - swept_bytes + newer.bytes.len()),
@@ -298,7 +299,8 @@ impl Journal {
     ) -> Result<(Self, ChangeBuffer), StorageError> {
         let damaged =
             || StorageError::Corruption("the journal of the indexes lacks a piece".into());
-        let (mut pieces, mut position) = (Vec::new(), positions.start);
+        let mut pieces = Vec::new();
+        let mut position = positions.start;
         while position < positions.end {
             let key = piece_key(position);
             let stored = physical.tree.get(&key)?.ok_or_else(damaged)?;
@@ -352,7 +354,8 @@ impl Journal {
         assert!(changes.is_sorted_by(is_before), "the changes of a commit are out of order");
         assert!(changes.iter().all(|it| BUFFERED.contains(&it.0)), "a table is not buffered");
         assert!(old.is_empty() || !self.positions.is_empty(), "the journal lacks the buffer");
-        let (all, bytes) = (old.slots.len(), changes.iter().map(weight).sum::<usize>());
+        let all = old.slots.len();
+        let bytes = changes.iter().map(weight).sum::<usize>();
         let buffer = if pace.is_direct(bytes) && all <= pace.swept_max {
             old.sweep(txn, 0..all);
             txn.write_indexes(changes);
@@ -385,7 +388,9 @@ impl Journal {
 
     /// Writes changes as new journal records, and returns them as a buffer without a filter.
     fn append(&mut self, txn: &mut RawTxn<'_>, changes: &[Change<'_>]) -> ChangeBuffer {
-        let (mut buffer, mut written, mut frame) = (ChangeBuffer::default(), 0, Vec::new());
+        let mut buffer = ChangeBuffer::default();
+        let mut written = 0;
+        let mut frame = Vec::new();
         for (at, change) in changes.iter().enumerate() {
             buffer.push(*change, self.positions.end);
             let piece = &buffer.bytes[written..];
@@ -403,7 +408,8 @@ impl Journal {
     /// Deletes the journal records before position `first`.
     fn trim(&mut self, txn: &mut RawTxn<'_>, first: u64) {
         if first > self.positions.start {
-            let (from, to) = (piece_key(self.positions.start), piece_key(first));
+            let from = piece_key(self.positions.start);
+            let to = piece_key(first);
             let old = txn.scan(
                 Table::Rows,
                 Bound::Included(&from),

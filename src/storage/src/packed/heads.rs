@@ -111,7 +111,8 @@ impl NewHead {
     pub(super) fn of(format: RowFormat, key: &RowKey, row: &[u8]) -> Option<Self> {
         let value = (format.value)(key, row)?;
         let key_at = (format.user_key)(row)?.as_ptr().addr().wrapping_sub(row.as_ptr().addr());
-        let (bytes, key_at) = (head_of(key, row, value.clone()), key_at.min(value.start));
+        let bytes = head_of(key, row, value.clone());
+        let key_at = key_at.min(value.start);
         Some(Self { row_at: bytes.len() + value.len() - row.len(), bytes, key_at, value })
     }
 
@@ -137,7 +138,8 @@ impl NewHead {
         for part in [before, &after[shared..], &self.bytes[..4], &self.bytes[5..self.row_at]] {
             out.extend_from_slice(part);
         }
-        let (tail, bare) = (self.rest().len() - self.value.start, strip_headers(frame));
+        let tail = self.rest().len() - self.value.start;
+        let bare = strip_headers(frame);
         encode_varint(2 * tail as u64 + u64::from(bare.is_some()), &mut out);
         out.extend_from_slice(bare.unwrap_or(frame));
         out
@@ -167,7 +169,9 @@ pub(super) struct StoredValue<'t> {
 impl<'t> StoredValue<'t> {
     #[inline]
     pub(super) fn parse(mut rest: &'t [u8]) -> Option<Self> {
-        let (crc, len, form) = (rest.split_off(..4)?, take_len(&mut rest)?, take_len(&mut rest)?);
+        let crc = rest.split_off(..4)?;
+        let len = take_len(&mut rest)?;
+        let form = take_len(&mut rest)?;
         Some(Self { crc, len, tail: form / 2, lacks_headers: form % 2 == 1, frame: rest })
     }
 
@@ -194,7 +198,9 @@ impl<'t> StoredHead<'t> {
     /// Takes the head off a payload. `shared_max` keeps damage from causing a huge allocation.
     #[inline(always)]
     pub(super) fn take(payload: &mut &'t [u8], shared_max: usize) -> Option<Self> {
-        let (key_at, shared, len) = (take_len(payload)?, take_len(payload)?, take_len(payload)?);
+        let key_at = take_len(payload)?;
+        let shared = take_len(payload)?;
+        let len = take_len(payload)?;
         let (before, after) = payload.split_off(..len)?.split_at_checked(key_at)?;
         (shared <= shared_max).then_some(Self { before, shared, after })
     }

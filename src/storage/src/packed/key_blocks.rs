@@ -83,7 +83,8 @@ fn take_entry<'t>(entries: &mut &'t [u8]) -> Option<(usize, &'t [u8], &'t [u8])>
         [0, 0] => (take_len(entries)?, take_len(entries)?),
         short => (short[0].into(), short[1].into()),
     };
-    let (suffix, len) = (entries.split_off(..len)?, take_len(entries)?);
+    let suffix = entries.split_off(..len)?;
+    let len = take_len(entries)?;
     Some((shared, suffix, entries.split_off(..len)?))
 }
 
@@ -120,7 +121,8 @@ impl<'t> Decoded<'t> {
         };
         // The bound lies between two entries, so it has the bytes that they share.
         bound_key(from).unwrap_or_default().clone_into(&mut self.keys);
-        let (mut rest, mut last) = (&all[start.min(end)..end], 0..self.keys.len());
+        let mut rest = &all[start.min(end)..end];
+        let mut last = 0..self.keys.len();
         self.entries.clear();
         self.entries.reserve(rest.len() / 16);
         self.keys.reserve(2 * rest.len());
@@ -147,7 +149,9 @@ impl<'t> Decoded<'t> {
 #[inline]
 fn search<'t>(all: &'t [u8], key: &[u8]) -> Option<(Range<usize>, Option<&'t [u8]>)> {
     // Invariant: the previous entry is less than `key`, and shares `matched` bytes with it.
-    let (mut matched, mut at, mut rest) = (0, 0, all);
+    let mut matched = 0;
+    let mut at = 0;
+    let mut rest = all;
     while !rest.is_empty() {
         let (shared, suffix, value) = take_entry(&mut rest)?;
         let end = all.len() - rest.len();
@@ -176,8 +180,8 @@ impl<'t> PhysicalRows<'t> {
     /// caller verifies the checksum of a value of [`Table::Keys`].
     pub(super) fn key(self, run: Run, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
         let whole = run.physical(key);
-        let (prefix, start) =
-            (&whole[..whole.len() - key.len()], &whole[..whole.len().min(ROW_KEY_MAX)]);
+        let prefix = &whole[..whole.len() - key.len()];
+        let start = &whole[..whole.len().min(ROW_KEY_MAX)];
         let block = match self.tree.seek(start)? {
             Some((name, _)) if name.len() == ROW_KEY_MAX => self.key_blocks(run, key)?.next()?,
             found => found.filter(|(name, _)| name.starts_with(prefix) && *name >= start),
@@ -206,7 +210,8 @@ impl<'t> PhysicalRows<'t> {
         last: Option<&[u8]>,
         order: Order,
     ) -> Result<Cursor<'t>, StorageError> {
-        let (from, end) = (run.physical(from), run.end());
+        let from = run.physical(from);
+        let end = run.end();
         let to = last.map_or(Bound::Excluded(&end[..]), Bound::Included);
         Ok(self.tree.cursor(Bound::Included(&from), to, order)?.without_read_ahead())
     }
@@ -224,7 +229,8 @@ impl<'t> PhysicalRows<'t> {
             (Order::Descending, Some(to)) => self.key_blocks(run, to)?.next()?,
             _ => None,
         };
-        let (first, last) = (bound_key(from).unwrap_or_default(), last.map(|(name, _)| name));
+        let first = bound_key(from).unwrap_or_default();
+        let last = last.map(|(name, _)| name);
         Ok(KeyScan {
             blocks: Some(self.key_blocks_to(run, first, last, order)?),
             open: Decoded::default(),
@@ -302,7 +308,8 @@ struct Streak {
 impl Streak {
     /// Appends an entry. If it does not fit, it starts a new key block.
     fn add(&mut self, key: &[u8], value: &[u8]) {
-        let (before, shared) = (self.entries.len(), common_prefix(&self.last, key));
+        let before = self.entries.len();
+        let shared = common_prefix(&self.last, key);
         let numbers = [shared, key.len() - shared];
         if let [Ok(shared), Ok(len)] = numbers.map(u8::try_from) {
             self.entries.extend_from_slice(&[shared, len]);
@@ -352,7 +359,8 @@ impl Streak {
             self.new.push((name, stored));
             self.entries.clear();
             self.last.clear();
-            (self.count, self.decoded_bytes) = (0, 0);
+            self.count = 0;
+            self.decoded_bytes = 0;
         }
     }
 
@@ -389,7 +397,8 @@ impl Streak {
             }
             let own = changes.iter().take_while(|it| *it.1 <= name[self.prefix.len()..]).count();
             self.apply(&changes[..own]);
-            (changes, block) = (&changes[own..], blocks.next()?);
+            changes = &changes[own..];
+            block = blocks.next()?;
             if let Some((name, stored)) = block {
                 let is_changed =
                     changes.first().is_some_and(|it| Some(it.1) <= name.get(self.prefix.len()..));

@@ -174,8 +174,8 @@ impl Packed {
 
     /// Computes how fast commits must sweep the change buffer into the indexes.
     fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
-        let (index_bytes, memory) =
-            (index_bytes + self.key_bytes().stored as usize, cache_bytes / 2);
+        let index_bytes = index_bytes + self.key_bytes().stored as usize;
+        let memory = cache_bytes / 2;
         // One full sweep rewrites the whole index. Spreading it over changes of half the index's
         // size gives a write amplification of about two.
         let round_bytes = match index_bytes > DIRECT_BLOCKS * block_bytes || !self.buffer.is_empty()
@@ -241,11 +241,13 @@ impl Packed {
 /// Returns the sum and the key of the last counted row.
 fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8]), StorageError> {
     let mut rows = physical.plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
-    let (mut bytes, mut last) = (0, &[][..]);
+    let mut bytes = 0;
+    let mut last = &[][..];
     while bytes < enough
         && let Some((key, row)) = rows.next()?
     {
-        (bytes, last) = (bytes + row.len(), key);
+        bytes = bytes + row.len();
+        last = key;
     }
     Ok((bytes, last))
 }
@@ -460,7 +462,8 @@ impl<'e> WriteTxn<'e> {
     /// Adds `changes` to the journal and the change buffer, and moves a part of the older buffered
     /// changes into the indexes.
     fn advance_journal(&mut self, changes: &[Change<'_>], pace: Pace) {
-        let (mut journal, old) = (self.packed.journal.clone(), self.packed.buffer.clone());
+        let mut journal = self.packed.journal.clone();
+        let old = self.packed.buffer.clone();
         self.packed.buffer = Arc::new(journal.commit(self, &old, changes, pace));
         self.packed.journal = journal;
     }
@@ -528,8 +531,8 @@ impl<'e> WriteTxn<'e> {
                 None => _ = self.delete_rows(&[row_key(key)?])?,
             }
         }
-        let (new_bytes, block_bytes) =
-            (new.iter().map(|it| it.1.len()).sum::<usize>(), self.sizes.block_bytes);
+        let new_bytes = new.iter().map(|it| it.1.len()).sum::<usize>();
+        let block_bytes = self.sizes.block_bytes;
         let step_bytes = STEP_BLOCKS * block_bytes;
         let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
         let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
@@ -565,7 +568,8 @@ impl<'e> WriteTxn<'e> {
     fn pack(&mut self, bytes_max: usize, new: Vec<(RowKey, Bytes)>) -> Result<(), StorageError> {
         let mut plain =
             self.raw.physical().plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while bytes < bytes_max
             && let Some((key, row)) = plain.next()?
         {
@@ -592,10 +596,11 @@ impl<'e> WriteTxn<'e> {
             self.raw.delete(Table::Rows, &physical(DELETED, name));
         }
         let Sizes { block_bytes, cache_bytes, .. } = self.sizes;
-        let (bytes, most) =
-            (rows.iter().map(|it| it.1.len()).sum::<usize>(), STEP_BLOCKS * block_bytes);
+        let bytes = rows.iter().map(|it| it.1.len()).sum::<usize>();
+        let most = STEP_BLOCKS * block_bytes;
         let cpus = buggify!("store_packs_in_parts", 3, parallel::width());
-        let (needed, mut open) = (bytes.div_ceil(most), self.builder());
+        let needed = bytes.div_ceil(most);
+        let mut open = self.builder();
         let width = needed.min(cache_bytes / 4 / most).clamp(1, cpus);
         let part_bytes =
             if width == 1 { block_bytes } else { bytes.div_ceil(needed.next_multiple_of(width)) };
@@ -626,7 +631,8 @@ impl<'e> WriteTxn<'e> {
         let physical = self.raw.physical();
         let Some((key, stored)) = physical.block_from(from)? else { return Ok(None) };
         unseal(key, stored)?;
-        let (block, mut rows) = (Block::parse(stored)?, Vec::new());
+        let block = Block::parse(stored)?;
+        let mut rows = Vec::new();
         let mut open = OpenBlock::new(block, physical.deleted(&block)?);
         while let Some((key, row)) = open.next(Order::Ascending, Detail::Whole)? {
             rows.push((key, row.to_bytes()));
@@ -665,14 +671,17 @@ impl<'e> WriteTxn<'e> {
                 }
                 continue;
             };
-            let (name, before, mut deleted) = (block.name(), count, rows.deleted(&block)?.to_vec());
+            let name = block.name();
+            let before = count;
+            let mut deleted = rows.deleted(&block)?.to_vec();
             deleted.resize(block.rows().div_ceil(8), 0);
             let others = Vec::from_iter(keys.iter().map_while(|key| block.find(key, &name)));
             keys = &keys[others.len()..];
             for at in [at].into_iter().chain(others) {
                 if !is_marked(&deleted, at) {
                     deleted[at / 8] |= 1 << (at % 8);
-                    let (packed, bytes) = (&mut self.packed, block.sizes(at)?.1);
+                    let packed = &mut self.packed;
+                    let bytes = block.sizes(at)?.1;
                     packed.cache.forget(&block.key(at));
                     packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
                     count += 1;
@@ -741,9 +750,12 @@ impl<'e> WriteTxn<'e> {
         from: &RowKey,
         is_thorough: bool,
     ) -> Result<(Vec<(RowKey, Worth)>, Option<RowKey>), StorageError> {
-        let (physical, block_bytes) = (self.raw.physical(), self.sizes.block_bytes);
+        let physical = self.raw.physical();
+        let block_bytes = self.sizes.block_bytes;
         let mut blocks = physical.blocks(from, Bound::Unbounded, Order::Ascending)?;
-        let (mut found, mut work, mut live) = (Vec::new(), 0, 0);
+        let mut found = Vec::new();
+        let mut work = 0;
+        let mut live = 0;
         let Sizes { used_bytes, space, .. } = self.sizes;
         let quota = space.quota_bytes.unwrap_or(u64::MAX);
         let large = if used_bytes > quota / 3 * 2 {
@@ -763,10 +775,12 @@ impl<'e> WriteTxn<'e> {
             let block = Block::parse(stored)?;
             let deleted = physical.deleted(&block)?;
             let mut is_urgent = false;
-            let (mut dead, mut left) = (0, block.row_bytes);
+            let mut dead = 0;
+            let mut left = block.row_bytes;
             for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
                 let (stored, bytes) = block.sizes(at)?;
-                (dead, left) = (dead + stored, left.saturating_sub(bytes));
+                dead = dead + stored;
+                left = left.saturating_sub(bytes);
                 // The range matches a large row that compression did not shrink.
                 is_urgent |= is_thorough || (large..=stored as u64).contains(&bytes);
             }

@@ -272,7 +272,8 @@ impl<'t> RowScan<'t> {
             }
             let Some(blocks) = &mut self.blocks else { return Ok(None) };
             let Some((_, stored)) = blocks.next()? else {
-                (self.blocks, self.open) = (None, None);
+                self.blocks = None;
+                self.open = None;
                 return Ok(None);
             };
             blocks.check_current()?;
@@ -354,8 +355,8 @@ impl<'t> PhysicalRows<'t> {
         }
         // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
         // not reach another member. The huge size limit keeps the remaining rows in one block.
-        let (mut rows, mut builder) =
-            (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, format));
+        let mut rows = OpenBlock::new(block, deleted);
+        let mut builder = Builder::new(usize::MAX >> 5, format);
         while let Some((key, row)) = rows.next(Order::Ascending, Detail::Whole)? {
             builder.add(&key, row.to_bytes());
         }

@@ -67,8 +67,10 @@ impl Stacked {
         bytes: usize,
         page_bytes: usize,
     ) -> Result<(), StorageError> {
-        let (table, all) = (self.run.table, Bound::Unbounded);
-        let (mut entries, mut taken) = (Vec::new(), 0);
+        let table = self.run.table;
+        let all = Bound::Unbounded;
+        let mut entries = Vec::new();
+        let mut taken = 0;
         let mut scan = txn.physical().scan_keys(self.run, all, all, Order::Ascending)?;
         while taken < bytes
             && let Some((key, value)) = scan.next()?
@@ -138,7 +140,8 @@ impl Runs {
         runs.0[0][0].size = first;
         for &[table, number, stored, expanded] in others {
             let table = Table::from_number(table.try_into().ok()?)?;
-            let (stack, number) = (runs.stack_mut(table)?, number.try_into().ok()?);
+            let stack = runs.stack_mut(table)?;
+            let number = number.try_into().ok()?;
             stack.retain(|it| it.run.number != number);
             let size = KeyBytes { stored, expanded };
             stack.push(Stacked { size, ..Stacked::new(table, number) });

@@ -51,7 +51,8 @@ impl<'t> PhysicalRows<'t> {
         key: &RowKey,
     ) -> Result<Option<(RowKey, Block<'t>)>, StorageError> {
         let Some((name, stored)) = self.block_from(key)? else { return Ok(None) };
-        let (name, block) = (row_key(&name[1..])?, Block::parse(stored)?);
+        let name = row_key(&name[1..])?;
+        let block = Block::parse(stored)?;
         if let Some(blocks) = self.blocks.filter(|it| it.0.borrow().len() < KNOWN_BLOCKS_MAX) {
             // SAFETY: the block comes from this read transaction, whose pages do not change while
             // it exists. It leaves only through `known_block`, with the lifetime of a borrow.

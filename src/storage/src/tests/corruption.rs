@@ -218,11 +218,13 @@ fn assert_never_misled(file: &[u8], at: usize, byte: u8, near: std::ops::Range<u
     let lmdb = storage.expect("it is intact").shared.read().lmdb.clone();
     let data = std::fs::File::options().write(true).open(dir.path().join("data.mdb"));
     data.expect("opened").write_all_at(&[byte], at as u64).expect("written");
-    let (table, txn) = (Table::Leases, lmdb.reader().expect("a reader"));
+    let table = Table::Leases;
+    let txn = lmdb.reader().expect("a reader");
     let mut writes_rejected = 0;
     for n in near {
         let key = format!("key {n:03}").into_bytes();
-        let (exists, only) = (n % 2 == 0, Bound::Included(&key[..]));
+        let exists = n % 2 == 0;
+        let only = Bound::Included(&key[..]);
         let found = lmdb.get(&txn, table, &key).map(|value| value.is_some());
         assert!(found.as_ref().map_or(true, |found| *found == exists), "lookup of {n}, byte {at}");
         for order in [lmdb::Order::Ascending, lmdb::Order::Descending] {

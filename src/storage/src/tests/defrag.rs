@@ -28,7 +28,8 @@ fn put(table: Table, key: &str, value: &str) -> Write {
 #[test]
 fn a_defragmented_store_is_small_and_goes_on_under_the_overlay() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
+    let old_dir = dir.path().join("old");
+    let new_dir = dir.path().join("new");
     let storage = open(&old_dir);
     // Keep the rows plain, because these values would compress to nothing.
     storage.set_block_bytes(1 << 20);
@@ -60,7 +61,8 @@ fn a_defragmented_store_is_small_and_goes_on_under_the_overlay() {
     let job = storage.begin_flush().expect("something to write");
     apply(&storage, vec![put(Table::Keys, "e", "5")]);
 
-    let (floor, expected) = (storage.trim_floor(), rows(&storage));
+    let floor = storage.trim_floor();
+    let expected = rows(&storage);
     let mut switched = None;
     let prepare = |dir: &Path| {
         switched = Some(dir.to_owned());

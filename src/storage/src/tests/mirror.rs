@@ -115,7 +115,8 @@ fn check_all(storage: &Storage, mirror: &Mirror) {
     let view = storage.view();
     for (slot, table) in TABLES.into_iter().enumerate() {
         let all = expected(mirror, slot, &Bound::Unbounded, &Bound::Unbounded);
-        let (from, to) = (Bound::Unbounded, Bound::Unbounded);
+        let from = Bound::Unbounded;
+        let to = Bound::Unbounded;
         assert_eq!(shown(slot, view.scan(table, from, to)), all);
         for (key, value) in &all {
             assert_eq!(view.get(table, key).expect("listed keys are found"), *value);
@@ -128,7 +129,8 @@ fn run(steps: Vec<Step>) {
     let mut storage = open(dir.path());
     let mut mirror = Mirror::default();
     // After a restart, the store has the durable data. The log would have to replay the rest.
-    let (mut closed, mut durable) = (mirror.clone(), mirror.clone());
+    let mut closed = mirror.clone();
+    let mut durable = mirror.clone();
     let mut job: Option<FlushJob> = None;
     for step in steps {
         match step {
@@ -218,7 +220,8 @@ fn run(steps: Vec<Step>) {
             Step::Scan(table, from, to) => {
                 let view = storage.view();
                 let mut want = expected(&mirror, table, &from, &to);
-                let (low, high) = (slice(&from), slice(&to));
+                let low = slice(&from);
+                let high = slice(&to);
                 assert_eq!(shown(table, view.scan(TABLES[table], low, high)), want);
                 want.reverse();
                 assert_eq!(shown(table, view.scan_rev(TABLES[table], low, high)), want);

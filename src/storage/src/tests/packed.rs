@@ -104,8 +104,8 @@ fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8
         *own == table && RangeBounds::<[u8]>::contains(&bounds, &key[..])
     });
     let mut expected = Vec::from_iter(inside.map(|((_, key), value)| (key.clone(), value.clone())));
-    let (view, owned) =
-        (storage.view(), |(key, value): (Data<'_>, Data<'_>)| (key.to_bytes(), value.to_bytes()));
+    let view = storage.view();
+    let owned = |(key, value): (Data<'_>, Data<'_>)| (key.to_bytes(), value.to_bytes());
     assert_eq!(
         Vec::from_iter(view.scan(table, bounds.0, bounds.1).map(owned)),
         expected,
@@ -148,7 +148,9 @@ fn repack(storage: &Storage, is_thorough: bool) {
 fn run(steps: Vec<Step>) {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut storage = open(&root.path().join("first"));
-    let (mut mirror, mut durable, mut rows) = (Mirror::new(), Mirror::new(), 0);
+    let mut mirror = Mirror::new();
+    let mut durable = Mirror::new();
+    let mut rows = 0;
     let row_keys =
         |mirror: &Mirror| Vec::from_iter(mirror.keys().filter(|it| it.0 == Table::Rows).cloned());
     for (number, step) in steps.into_iter().enumerate() {
@@ -180,7 +182,8 @@ fn run(steps: Vec<Step>) {
             Step::Reopen => {
                 let dir = storage.dir();
                 storage.close().wait();
-                (storage, mirror) = (open(&dir), durable.clone());
+                storage = open(&dir);
+                mirror = durable.clone();
             }
             Step::Delete(at, stride, keys) => {
                 let to_delete = row_keys(&mirror).into_iter().skip(at).step_by(stride).take(60);
@@ -285,7 +288,8 @@ fn rows_take_little_space_and_give_it_back() {
             (1..20_000).map(|at| Write::put(Table::Rows, row_key(at), row(at, kind))).collect(),
         );
         flush(&storage);
-        let (bytes, used) = (20_000 * row(0, kind).len() as u64, storage.used_bytes());
+        let bytes = 20_000 * row(0, kind).len() as u64;
+        let used = storage.used_bytes();
         assert!(used < bytes * percent_max / 100, "{bytes} bytes take {used}");
         assert!(
             (bytes..bytes * 5 / 4).contains(&storage.logical_bytes()),
@@ -314,7 +318,8 @@ fn a_few_deleted_rows_give_their_space_back_if_they_are_large_or_the_quota_is_ne
         [(5000, 10, true), (1000, 60, false), (1000, 75, true), (200, 75, false), (200, 99, true)]
     {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (storage, rows) = (packed(dir.path()), 500_000 / words);
+        let storage = packed(dir.path());
+        let rows = 500_000 / words;
         let put = |at| {
             Write::put(Table::Rows, row_key(at), [row(at, 0), noise(at, words).collect()].concat())
         };
@@ -381,7 +386,8 @@ fn the_change_buffer_and_its_journal_stay_small() {
         |number: u32| Write::put(Table::Keys, format!("{:040}", number % 50_000), vec![7; 20]);
     apply(&storage, (0..50_000).map(put).collect());
     flush(&storage);
-    let (used, mut most) = (storage.used_bytes(), 0);
+    let used = storage.used_bytes();
+    let mut most = 0;
     // Random keys, and then a few hot ones beside those that still wait.
     for batch in 0..400u32 {
         let number = |at: u32| {
@@ -402,7 +408,8 @@ fn a_large_index_has_a_few_runs_and_deletions_empty_all_of_them() {
     const BATCHES: u64 = 80;
     for table in [Table::Keys, Table::LeaseKeys] {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (mut storage, mut extra_runs) = (open(dir.path()), 0);
+        let mut storage = open(dir.path());
+        let mut extra_runs = 0;
         let keys = |batch| (0..100).map(move |at| Bytes::from_iter(noise(100 * batch + at, 10)));
         for batch in 0..BATCHES {
             if batch % 30 == 0 {
@@ -432,7 +439,8 @@ fn a_large_index_has_a_few_runs_and_deletions_empty_all_of_them() {
 fn buffered_deletions_give_their_space_back_in_a_defragmentation_or_near_the_quota() {
     for is_thorough in [true, false] {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (storage, key) = (packed(dir.path()), |at| Bytes::from_iter(noise(at, 50)));
+        let storage = packed(dir.path());
+        let key = |at| Bytes::from_iter(noise(at, 50));
         apply(&storage, (0..10_000).map(|at| Write::put(Table::Keys, key(at), "")).collect());
         flush(&storage);
         let used = storage.used_bytes();
@@ -454,7 +462,8 @@ fn damage_of_a_block_is_not_written_anew() {
     storage.maintenance(|txn| txn.delete(Table::Rows, &row_key(1))).expect("written");
     storage.close().wait();
     let path = dir.path().join("data.mdb");
-    let (mut file, row) = (std::fs::read(&path).expect("a store"), row(2, 3));
+    let mut file = std::fs::read(&path).expect("a store");
+    let row = row(2, 3);
     let at = file.windows(row.len()).position(|it| it == row).expect("the row is not compressed");
     file[at + 50] ^= 1;
     std::fs::write(&path, file).expect("written");
@@ -471,7 +480,8 @@ fn damage_of_a_block_that_was_intact_before_hides_no_row() {
     flush(&storage);
     let find = || storage.view().try_get(Table::Rows, &row_key(3)).map(|it| it.is_some());
     assert_eq!(find(), Ok(false));
-    let (path, row) = (dir.path().join("data.mdb"), row(1, 255));
+    let path = dir.path().join("data.mdb");
+    let row = row(1, 255);
     let bytes = std::fs::read(&path).expect("a store");
     let at = bytes.windows(row.len()).position(|it| it == row).expect("it is not compressed");
     let file = std::fs::File::options().write(true).open(path).expect("a store");
@@ -482,8 +492,8 @@ fn damage_of_a_block_that_was_intact_before_hides_no_row() {
 
 /// Returns a directory with a copy of a compressed store.
 fn old_store(name: &str) -> tempfile::TempDir {
-    let (dir, file) =
-        (tempfile::tempdir().expect("a directory"), std::fs::File::open(fixture(name)));
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = std::fs::File::open(fixture(name));
     let data = zstd::decode_all(file.expect("the fixture is there")).expect("it is compressed");
     std::fs::write(dir.path().join("data.mdb"), data).expect("copied");
     dir
@@ -609,7 +619,8 @@ proptest! {
         probes in prop::collection::vec(similar_key(), 30),
     ) {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (storage, mut mirror) = (open(dir.path()), Mirror::new());
+        let storage = open(dir.path());
+        let mut mirror = Mirror::new();
         storage.fit_caches(0);
         for (number, batch) in batches.into_iter().enumerate() {
             let writes = batch.into_iter().map(|(key, len)| {

@@ -65,7 +65,8 @@ impl Script {
     fn state(&self) -> String {
         let storage = self.storage();
         storage.check();
-        let (applied, durable) = (storage.applied(), storage.durable());
+        let applied = storage.applied();
+        let durable = storage.durable();
         format!("applied {applied}, durable {durable}, trim below {}", storage.trim_floor())
     }
 }

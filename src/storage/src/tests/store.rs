@@ -21,7 +21,8 @@ fn copy_dir(from: &Path, to: &Path) {
 #[test]
 fn an_open_store_is_known_by_any_path() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (real, link) = (dir.path().join("real"), dir.path().join("link"));
+    let real = dir.path().join("real");
+    let link = dir.path().join("link");
     std::fs::create_dir(&real).expect("made");
     std::os::unix::fs::symlink(&real, &link).expect("linked");
     assert!(closing(&link).is_none());
@@ -198,7 +199,9 @@ fn data_and_position_are_stored_together() {
     let live = dir.path().join("live");
     let copies = Arc::new(Mutex::new(Vec::new()));
     let crash_point: CrashPoint = {
-        let (live, root, copies) = (live.clone(), dir.path().to_owned(), copies.clone());
+        let live = live.clone();
+        let root = dir.path().to_owned();
+        let copies = copies.clone();
         Arc::new(move |name| {
             let mut copies = copies.lock().expect("nobody panicked");
             let copy = root.join(format!("{}-{name}", copies.len()));
@@ -299,7 +302,8 @@ fn reopen_all(storage: Storage, dir: &Path) -> Storage {
 #[test]
 fn installing_replaces_the_store_under_all_handles_but_not_under_views() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
+    let old_dir = dir.path().join("old");
+    let new_dir = dir.path().join("new");
     let storage = open(&old_dir);
     apply(&storage, vec![Write::put(Table::Keys, "old", "1")]);
     flush(&storage);

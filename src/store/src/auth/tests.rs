@@ -149,7 +149,9 @@ impl World {
 
     fn change(&mut self, op: &AuthOp) -> String {
         self.index += 1;
-        let (mut writes, mut changes, before) = (Vec::new(), Vec::new(), self.auth.clone());
+        let mut writes = Vec::new();
+        let mut changes = Vec::new();
+        let before = self.auth.clone();
         let result = self.auth.apply(Index(self.index), op, &mut writes, &mut changes);
         if let Err(rejection) = result {
             assert!(self.auth == before && writes.is_empty() && changes.is_empty(), "{op:?}");
@@ -252,7 +254,8 @@ impl Interpreter for World {
 /// A lease can have any number of keys, and a transaction can name it in each of its puts.
 #[test]
 fn the_check_of_a_lease_reads_one_key_for_each_permission() {
-    let (mut auth, mut index) = (Auth::default(), 0);
+    let mut auth = Auth::default();
+    let mut index = 0;
     let mut apply = |text: &str| {
         for line in text.split(", ") {
             index += 1;

@@ -116,7 +116,8 @@ impl Interpreter for World {
             "promote" => self.change(&Change::Promote(id()), &mut out),
             "remove" => self.change(&Change::Remove(id()), &mut out),
             "replace" => {
-                let (new, store_id) = (NodeId(line.number("by", 0)), line.number("store", 0));
+                let new = NodeId(line.number("by", 0));
+                let store_id = line.number("store", 0);
                 self.change(
                     &Change::Replace { old: id(), new, store_id, promote: false },
                     &mut out,
@@ -142,7 +143,8 @@ impl Interpreter for World {
             }
             "current" => out = self.membership.current_id(id()).0.to_string(),
             "level" => {
-                let (level, mut writes) = (line.arg(0).parse().expect("a level"), Vec::new());
+                let level = line.arg(0).parse().expect("a level");
+                let mut writes = Vec::new();
                 self.membership.raise_level(FormatLevel::new(level), &mut writes);
                 self.store(writes, &mut out);
             }
@@ -241,9 +243,11 @@ fn damaged_rows_are_named_and_not_guessed() {
 #[test]
 fn an_alarm_is_automatic_only_if_no_client_has_raised_it() {
     let alarm = super::Alarm { kind: super::alarms::NOSPACE, member: 7 };
-    let (member, client) = (true, false);
+    let member = true;
+    let client = false;
     for raisers in [&[member][..], &[client], &[member, client], &[client, member]] {
-        let (mut alarms, mut writes) = (Alarms::default(), Vec::new());
+        let mut alarms = Alarms::default();
+        let mut writes = Vec::new();
         for is_member in raisers {
             let raise = if *is_member { Alarms::activate_automatic } else { Alarms::activate };
             raise(&mut alarms, alarm, &mut writes);

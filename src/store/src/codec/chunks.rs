@@ -51,7 +51,8 @@ pub fn encode_chunk(chunk: Chunk, envelope: &Envelope) -> wire::SnapshotChunk {
 /// Builds the Raft message for the header of a snapshot that a peer has requested outside Raft. It
 /// only carries metadata, and is never stepped into a node.
 pub fn copy_envelope(header: &Header, from: NodeId, to: NodeId) -> Envelope {
-    let (position, conf_state) = (header.position, header.conf_state.clone());
+    let position = header.position;
+    let conf_state = header.conf_state.clone();
     let message = Message::InstallSnapshot { meta: SnapshotMeta { position, conf_state } };
     Envelope { from, to, term: position.term, message }
 }
@@ -130,7 +131,8 @@ mod tests {
                 level: FormatLevel::new(3),
             })
         };
-        let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"v"));
+        let key = Bytes::from_static(b"k");
+        let value = Bytes::from_static(b"v");
         let tables =
             vec![TableRow { table: Table::Leases, key: key.clone(), value: value.clone() }];
         for chunk in [header(None), header(Some(Revision(0))), Chunk::Tables(tables)] {

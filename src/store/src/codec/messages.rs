@@ -87,7 +87,8 @@ fn encode_change(change: &ConfChange) -> (i32, Bytes) {
 /// voters and learners unchanged.
 fn item(change: &raftpb::ConfChange) -> Result<Option<ConfChangeItem>, CodecError> {
     use raftpb::ConfChangeType as Type;
-    let (kind, id) = (change.r#type.unwrap_or(0), NodeId(change.node_id.unwrap_or(0)));
+    let kind = change.r#type.unwrap_or(0);
+    let id = NodeId(change.node_id.unwrap_or(0));
     if kind == REPLACE {
         let new = NodeId(change.id.ok_or(CodecError::Missing("id"))?);
         return Ok(Some(ConfChangeItem::Replace { old: id, new }));
@@ -105,7 +106,8 @@ fn decode_change(data: Bytes) -> Result<ConfChange, CodecError> {
     if unknown_field("raftpb.ConfChange", &message, &data).is_some() {
         return Err(CodecError::Unknown("change"));
     }
-    let (item, context) = (item(&message)?, message.context.unwrap_or_default());
+    let item = item(&message)?;
+    let context = message.context.unwrap_or_default();
     Ok(match item {
         Some(item) => ConfChange::member(item, context),
         None => ConfChange::update(context),
@@ -144,7 +146,8 @@ fn encode_entry(entry: &Entry) -> raftpb::Entry {
 }
 
 fn decode_entry(entry: raftpb::Entry) -> Result<Entry, CodecError> {
-    let (term, index) = (Term(entry.term.unwrap_or(0)), Index(entry.index.unwrap_or(0)));
+    let term = Term(entry.term.unwrap_or(0));
+    let index = Index(entry.index.unwrap_or(0));
     match decode_payload(entry.r#type.unwrap_or(NORMAL), entry.data.unwrap_or_default()) {
         Ok(payload) => Ok(Entry { term, index, payload }),
         Err(error) => Err(CodecError::Entry(LogPosition::new(index, term), Box::new(error))),
@@ -395,7 +398,9 @@ mod tests {
     #[test]
     fn a_change_of_an_unknown_type_or_with_an_unknown_field_names_its_entry() {
         for change in [&b"\x10\x09\x18\x07"[..], b"\x10\x00\x18\x07\x28\x01"] {
-            let (term, index, data) = (Some(3), Some(5), Some(Bytes::from_static(change)));
+            let term = Some(3);
+            let index = Some(5);
+            let data = Some(Bytes::from_static(change));
             let entry = raftpb::Entry { r#type: Some(CONF_CHANGE), term, index, data };
             let expected = CodecError::Entry(at(5, 3), Box::new(CodecError::Unknown("change")));
             assert_eq!(decode_entry(entry), Err(expected));

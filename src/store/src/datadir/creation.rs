@@ -202,7 +202,8 @@ fn create_log(
     log_options: WalOptions,
     salt: u64,
 ) -> Result<(), BootError> {
-    let (cluster, member) = (new_member.cluster_id.0, new_member.id.0);
+    let cluster = new_member.cluster_id.0;
+    let member = new_member.id.0;
     let begin = new_member.entries.last().map(|last| {
         let hard_state = HardState { term: last.term, vote: None, commit: last.index };
         (last.position(), records::stored(hard_state))

@@ -60,7 +60,8 @@ pub fn belongs_to_etcd(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, Bo
 }
 
 fn read_ballot(disk: &dyn Disk, dir: &Path) -> Result<Ballot, BootError> {
-    let (path, mut bytes) = (dir.join(BALLOT), [0; BALLOT_BYTES]);
+    let path = dir.join(BALLOT);
+    let mut bytes = [0; BALLOT_BYTES];
     if !disk.exists(&path) {
         return Ok(Ballot::default());
     }
@@ -73,7 +74,8 @@ fn write_ballot(disk: &dyn Disk, dir: &Path, ballot: &Ballot) -> Result<(), Boot
     let json = serde_json::to_string(ballot).expect("plain records always serialise");
     assert!(json.len() <= BALLOT_BYTES, "the ballot must fit into one sector: {json}");
     create_durably(disk, dir)?;
-    let (path, text) = (dir.join(BALLOT), format!("{json:BALLOT_BYTES$}"));
+    let path = dir.join(BALLOT);
+    let text = format!("{json:BALLOT_BYTES$}");
     if disk.exists(&path) {
         return identity::overwrite(disk, &path, &text);
     }
@@ -103,7 +105,8 @@ pub(super) fn stage<E: From<BootError>>(
     fill: impl FnOnce(&DataDirPaths) -> Result<Stage, E>,
 ) -> Result<(), E> {
     discard(disk, paths)?;
-    let (root, new) = (staging(paths), DataDirPaths::new(&staging(paths), None));
+    let root = staging(paths);
+    let new = DataDirPaths::new(&staging(paths), None);
     let dirs = [&folder(paths), &root, &new.member, &new.snap(), &new.log];
     dirs.iter().try_for_each(|dir| create_durably(disk, dir))?;
     let stage = fill(&new).inspect_err(|_| drop(discard(disk, paths)))?;
@@ -156,7 +159,8 @@ pub(super) fn is_ours_in_wal_dir(name: &str) -> bool {
 /// Returns the path of the barrier, if one ends etcd's WAL.
 pub fn barrier(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<PathBuf>, BootError> {
     let Some(name) = segments(disk, &paths.log)?.pop() else { return Ok(None) };
-    let (path, mut bytes) = (paths.log.join(name), [0; 256]);
+    let path = paths.log.join(name);
+    let mut bytes = [0; 256];
     let len = disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
     Ok(EtcdWal::is_barrier(&bytes[..len.map_err(io(&path))?]).then_some(path))
 }
@@ -199,7 +203,8 @@ pub fn resume(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let ready = folder(paths).join("ready");
     // After a kill, the decision may only be in the page cache.
     disk.sync_dir(&folder(paths)).map_err(io(&ready))?;
-    let (next, new) = (read_ballot(disk, &ready)?, DataDirPaths::new(&ready, None));
+    let next = read_ballot(disk, &ready)?;
+    let new = DataDirPaths::new(&ready, None);
     let swap_wal = || {
         // A `--wal-dir` may hold unrelated files too.
         let is_log = |name: &str| [".wal", ".tmp", ".broken"].iter().any(|it| name.ends_with(it));
@@ -226,11 +231,13 @@ fn swap(
     target: &Path,
     is_old: impl Fn(&str) -> bool,
 ) -> Result<(), BootError> {
-    let (retired, incoming) = (target.join(RETIRED), new.with_extension("incoming"));
+    let retired = target.join(RETIRED);
+    let incoming = new.with_extension("incoming");
     if disk.exists(new) {
         create_durably(disk, target)?;
         for name in disk.list(target).map_err(io(target))? {
-            let (from, to) = (target.join(&name), retired.join(&name));
+            let from = target.join(&name);
+            let to = retired.join(&name);
             if name == RETIRED || VOLUME_NAMES.contains(&name.as_str()) || !is_old(&name) {
                 continue;
             }
@@ -251,7 +258,8 @@ fn swap(
 /// Returns the previous program's files that still exist. An upgraded member may have them
 /// under the name `before-import`.
 pub fn retired(disk: &dyn Disk, paths: &DataDirPaths) -> Vec<PathBuf> {
-    let (snap, wal) = (paths.snap(), &paths.log);
+    let snap = paths.snap();
+    let wal = &paths.log;
     let old = [snap.join("db.before-import"), wal.join("before-import")];
     let all = [snap.join(RETIRED), wal.join(RETIRED)].into_iter().chain(old);
     all.filter(|path| disk.exists(path)).collect()

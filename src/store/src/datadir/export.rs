@@ -61,7 +61,8 @@ pub fn digest(reader: &Reader) -> u64 {
 
 /// Describes the state of `reader`, if it has the fence of `attempt`.
 fn promise(reader: &Reader, attempt: Attempt) -> Option<Promise> {
-    let (digest, revision) = (digest(reader), reader.revision().0);
+    let digest = digest(reader);
+    let revision = reader.revision().0;
     (reader.members().fence()?.id == attempt.0).then_some(Promise { attempt, digest, revision })
 }
 
@@ -93,7 +94,8 @@ pub fn stage(
     attempt: Attempt,
     on_progress: impl Fn(),
 ) -> Result<(), ImportError> {
-    let (before, members) = (promise(reader, attempt), reader.members());
+    let before = promise(reader, attempt);
+    let members = reader.members();
     let term = terms::stored(reader.store().storage()).position(attempt.index()).term;
     let beginning = Beginning {
         member: own,

@@ -167,7 +167,8 @@ impl Record {
     /// Adds a finding, unless a more severe one is known.
     pub fn note(&mut self, finding: Finding, reason: &str) {
         if Some(finding) > self.finding {
-            (self.finding, self.reason) = (Some(finding), reason.to_owned());
+            self.finding = Some(finding);
+            self.reason = reason.to_owned();
         }
     }
 
@@ -355,7 +356,8 @@ mod tests {
 
     #[test]
     fn a_revoked_proof_deletes_nothing() {
-        let (disk, dir) = (mainstay_runtime::files::Files, tempfile::tempdir().expect("a folder"));
+        let disk = mainstay_runtime::files::Files;
+        let dir = tempfile::tempdir().expect("a folder");
         let paths = DataDirPaths::new(dir.path(), None);
         let folder = |is_contained| paths.stores.join(QUARANTINE).join(tag(1, is_contained));
         disk.create_dir_all(&folder(true)).expect("a quarantine");

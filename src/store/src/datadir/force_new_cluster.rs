@@ -34,7 +34,8 @@ const SKIPPED_TERMS: u64 = 1_000;
 /// # Errors
 /// If the disk returns an error, or if the log has an entry of a newer release.
 pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), BootError> {
-    let (restored, applied) = (&booted.restored, booted.machine.applied().index);
+    let restored = &booted.restored;
+    let applied = booted.machine.applied().index;
     let is_alone = restored.conf_state.members() == BTreeSet::from([booted.id]);
     let mut unapplied = restored.entries.iter().filter(|it| it.index > applied);
     if is_alone && !unapplied.any(|it| matches!(it.payload, Payload::ConfChange(_))) {
@@ -107,7 +108,8 @@ fn take_over(
     name: u64,
     dismiss: impl Fn(&Member) -> Change,
 ) -> Result<(), BootError> {
-    let (own, members) = (member.id, booted.machine.reader().members());
+    let own = member.id;
+    let members = booted.machine.reader().members();
     let first = match members.member(own) {
         Some(listed) => listed.learner.then_some(Change::Promote(own)),
         None => Some(Change::Add { member: member.clone(), learners_max: None }),
@@ -115,7 +117,8 @@ fn take_over(
     let has_moved = members.member(own).is_some_and(|it| it.peer_urls != member.peer_urls);
     let last = has_moved.then(|| Change::Update { id: own, peer_urls: member.peer_urls.clone() });
     let others = Vec::from_iter(members.members().filter(|other| other.id != own).map(dismiss));
-    let (removed, changes) = (others.len(), first.into_iter().chain(others).chain(last));
+    let removed = others.len();
+    let changes = first.into_iter().chain(others).chain(last);
     let opening = match members.level().is_set() {
         true => Payload::Command(terms::opening(name)),
         false => Payload::Empty,
@@ -180,7 +183,8 @@ pub fn restart_log(
     findings::quarantine(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
     let hard_state = HardState { term: last.term, vote: None, commit: last.index };
     let begin = Some((last, records::stored(hard_state)));
-    let (owner, salt) = ((cluster.0, member.0), random());
+    let owner = (cluster.0, member.0);
+    let salt = random();
     disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
     let own = Identity { store_id: store_id.0, cluster: cluster.0, salt, mark: *LOG_MARK };
     identity::write(disk, paths, own)?;
@@ -208,15 +212,17 @@ mod tests {
 
     #[test]
     fn a_member_whose_log_ends_with_its_removal_goes_on_under_another_id() {
-        let (dir, counter) = (tempfile::tempdir().unwrap(), std::cell::Cell::new(1));
-        let (paths, random) =
-            (DataDirPaths::new(dir.path(), None), || counter.replace(counter.get() + 1));
+        let dir = tempfile::tempdir().unwrap();
+        let counter = std::cell::Cell::new(1);
+        let paths = DataDirPaths::new(dir.path(), None);
+        let random = || counter.replace(counter.get() + 1);
         let options = WalOptions { segment_bytes: 64 << 10, unsynced: true };
         let lock = || take(&Files, &paths).unwrap();
         let open = || boot(&Files, &paths, lock(), options, 1, false).unwrap();
         let initial = ["a", "b"].map(|it| (it.to_owned(), vec![format!("http://{it}:1")]));
         let (cluster_id, conf, entries) = bootstrap_entries(&initial, "").unwrap();
-        let (id, last) = (*conf.voters.first().unwrap(), entries.last().unwrap().position());
+        let id = *conf.voters.first().unwrap();
+        let last = entries.last().unwrap().position();
         let member = NewMember { id, cluster_id, entries };
         drop(lock());
         create(&Files, &paths, &member, options, random, |_| ()).unwrap();

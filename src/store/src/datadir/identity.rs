@@ -124,7 +124,8 @@ pub(super) fn write(
 
 /// Sets the mark, and renames `db.new` to `db`. The log must exist.
 pub(super) fn publish(disk: &dyn Disk, paths: &DataDirPaths, mark: &Mark) -> Result<(), BootError> {
-    let (path, db) = (path(disk, paths), paths.db());
+    let path = path(disk, paths);
+    let db = paths.db();
     let found = read(disk, paths)?.ok_or_else(|| BootError::NoIdentity(db.clone()))?;
     if found.mark != *mark {
         Identity { mark: *mark, ..found }.write(disk, &path)?;

@@ -104,7 +104,8 @@ pub struct Import {
 }
 
 pub(super) fn workspace(disk: &dyn Disk, paths: &DataDirPaths, options: &Options) -> Workspace {
-    let (dir, memory_bytes) = (paths.member.join("import"), options.memory.usable());
+    let dir = paths.member.join("import");
+    let memory_bytes = options.memory.usable();
     Workspace { disk: disk.share(), dir, level: options.level, memory_bytes }
 }
 
@@ -130,8 +131,8 @@ impl Import {
     ) -> Result<Self, ImportError> {
         let path = paths.db();
         let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
-        let (_lock, image) =
-            (lock_etcd(disk, paths)?, Image::open(file, path.display().to_string())?);
+        let _lock = lock_etcd(disk, paths)?;
+        let image = Image::open(file, path.display().to_string())?;
         let outline = Outline::read(&image)?;
         let wal = read_log(disk, &outline, &paths.log)?;
         let mut member = vet(disk, paths, &outline, &wal, &options)?;
@@ -154,7 +155,8 @@ impl Import {
             member.membership.set_place(NodeId(*id), place, &mut member.corrections);
         }
 
-        let (workspace, paths) = (workspace(disk, paths, &options), paths.clone());
+        let workspace = workspace(disk, paths, &options);
+        let paths = paths.clone();
         let opened = check_space(disk, &paths, 0).and_then(|()| {
             Ok(Conversion::open(workspace.clone(), &source).map_err(BootError::from)?)
         });
@@ -237,7 +239,8 @@ pub fn stage_follower(
     promise: Promise,
     random: impl FnMut() -> u64,
 ) -> Result<(), ImportError> {
-    let (_lock, index) = (lock_etcd(disk, paths)?, live_etcd::outline(disk, paths)?.facts.index);
+    let _lock = lock_etcd(disk, paths)?;
+    let index = live_etcd::outline(disk, paths)?.facts.index;
     let how = ReadOptions { since_snapshot: false, is_live: true };
     let wal = EtcdWal::read_with(disk, &paths.log, index, how)?;
     workspace(disk, paths, options).clear().map_err(io(&paths.member))?;
@@ -257,7 +260,9 @@ fn stage_member(
     fill: impl FnOnce(&Path) -> Result<(Promise, Option<LogPosition>), ImportError>,
 ) -> Result<(), ImportError> {
     exchange::stage(disk, paths, |new| {
-        let (store_id, cluster, salt) = (random().max(1), wal.cluster.0, random());
+        let store_id = random().max(1);
+        let cluster = wal.cluster.0;
+        let salt = random();
         disk.create_dir_all(&new.stores).map_err(io(&new.stores))?;
         identity::write(disk, new, Identity { store_id, cluster, salt, mark: *LOG_MARK })?;
         let dir = generations::fresh(disk, &new.stores).map_err(io(&new.stores))?;
@@ -285,7 +290,8 @@ fn stage_member(
 /// acknowledged.
 fn apply(machine: &mut Machine, tail: Vec<Bytes>) -> Result<LogPosition, ImportError> {
     for command in tail {
-        let (index, payload) = (machine.applied().index.next(), Payload::Command(command));
+        let index = machine.applied().index.next();
+        let payload = Payload::Command(command);
         let applied = machine.try_apply(&Entry { term: Term(1), index, payload });
         for (_, outcome) in applied.map_err(BootError::from)?.outcomes {
             if let Outcome::Rejected(why, _) = outcome {
@@ -322,7 +328,8 @@ pub(super) fn check_quota(
     storage: &Storage,
     source: &Image,
 ) -> Result<(), ImportError> {
-    let (quota, used) = (options.quota_bytes.unwrap_or(u64::MAX), storage.quota_bytes());
+    let quota = options.quota_bytes.unwrap_or(u64::MAX);
+    let used = storage.quota_bytes();
     if used >= quota && source.used_bytes() < quota {
         return Err(ImportError::Rejected(format!(
             "the converted store counts as {used} bytes, and the quota is {quota}. Raise \
@@ -351,7 +358,8 @@ pub(super) fn check_space(
     for (dir, bytes) in [(&*paths.member, bytes), (&paths.log, 0)] {
         // The reserve is enough for two WAL segments and a few commits of the store.
         let reserve = (disk.size_bytes(dir).map_err(io(dir))? / 8 + (24 << 20)).min(192 << 20);
-        let (free, needed) = (disk.free_bytes(dir).map_err(io(dir))?, bytes + reserve);
+        let free = disk.free_bytes(dir).map_err(io(dir))?;
+        let needed = bytes + reserve;
         if free < needed {
             return Err(ImportError::Rejected(format!(
                 "the disk of {} has no space for the conversion: {free} bytes are left, and \

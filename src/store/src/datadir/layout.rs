@@ -180,7 +180,8 @@ pub(super) fn relocate(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), Bo
 }
 
 fn copy_across(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
-    let (folder, partial) = (to.parent().expect("it is in a folder"), to.with_file_name("new.0"));
+    let folder = to.parent().expect("it is in a folder");
+    let partial = to.with_file_name("new.0");
     salvage::copy(disk, from, &partial)?.sync_data().map_err(io(&partial))?;
     disk.rename(&partial, to).and_then(|()| disk.sync_dir(folder)).map_err(io(to))?;
     disk.remove_file(from).map_err(io(from))

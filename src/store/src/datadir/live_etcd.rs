@@ -125,7 +125,9 @@ impl Preparation {
             self.conversion = None;
             self.workspace.clear().map_err(super::io(&self.workspace.dir))?;
         }
-        let (disk, paths, open_one) = (&*self.workspace.disk, &self.paths, self.conversion.take());
+        let disk = &*self.workspace.disk;
+        let paths = &self.paths;
+        let open_one = self.conversion.take();
         let follow = || {
             import::check_space(disk, paths, 0)?;
             let conversion =
@@ -146,7 +148,8 @@ impl Preparation {
         self.conversion.iter().try_for_each(Conversion::read_newest)?;
         let buckets = [rows::AUTH, rows::AUTH_USERS, rows::AUTH_ROLES];
         let users = read(&*self.workspace.disk, &self.paths, |image| {
-            let (mut walk, mut found) = (image.walk()?, Vec::new());
+            let mut walk = image.walk()?;
+            let mut found = Vec::new();
             for (bucket, table) in buckets.into_iter().zip(Table::AUTH) {
                 for row in walk.bucket(bucket)? {
                     found.push(row.map(|(key, value, _)| (table, key, value))?);

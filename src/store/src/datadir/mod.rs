@@ -463,7 +463,8 @@ mod tests {
             for file in ["/d/lost+found/1", "/w/lost+found/1"] {
                 volumes.put(Path::new(file), Vec::new());
             }
-            let (mut rejected, mut complete) = (0, 0);
+            let mut rejected = 0;
+            let mut complete = 0;
             for fuse in 0..200 {
                 let disk = volumes.copy();
                 disk.set_fuse(Some(fuse));

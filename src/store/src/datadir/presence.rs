@@ -27,7 +27,8 @@ pub struct Presence {
 impl Presence {
     /// The first check learns the identities of the files.
     pub fn new(disk: Arc<dyn Disk>, paths: &DataDirPaths) -> Self {
-        let (stores, store_id_path) = (paths.stores.clone(), paths.db());
+        let stores = paths.stores.clone();
+        let store_id_path = paths.db();
         Self { disk, stores, store_id_path, seen: Vec::new(), store_id: None }
     }
 
@@ -138,7 +139,8 @@ mod tests {
             switch(&stores);
             std::fs::remove_dir_all(old).expect("removed");
             presence.check().expect("the member has switched");
-            let (path, away) = (paths.snap().join(name), root.path().join("away"));
+            let path = paths.snap().join(name);
+            let away = root.path().join("away");
             std::fs::rename(&path, &away).expect("moved");
             if is_replaced {
                 std::fs::copy(&away, &path).expect("copied");

@@ -79,7 +79,8 @@ pub fn identity(
 ) -> Result<Identity, BootError> {
     let (log, recovered) = Wal::open(disk, &paths.log, options)?;
     log.close()?;
-    let (id, cluster_id) = (recovered.metadata.member, recovered.metadata.cluster);
+    let id = recovered.metadata.member;
+    let cluster_id = recovered.metadata.cluster;
     let base = recovered.mark.map(|mark| mark.position).unwrap_or_default();
     Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base })
 }

@@ -50,7 +50,8 @@ pub fn run(disk: &dyn Disk, paths: &DataDirPaths, log: Identity) -> Result<bool,
         None => open(create_store(disk, paths)?)?,
     };
     let replayed = walk(disk, paths, log, from, |page| {
-        let (index, last) = (machine.applied().index.0, log.base.index.0);
+        let index = machine.applied().index.0;
+        let last = log.base.index.0;
         info!(index, last, "rebuilding the store from the log of this member");
         for record in page {
             let index = record.index;

@@ -48,7 +48,8 @@ pub fn of_state(reader: &Reader) -> Report {
 
 /// Describes a member that has been read completely.
 pub fn of_member(booted: &Booted) -> Report {
-    let (mut state, log) = (of_state(&booted.machine.reader()), &booted.restored);
+    let mut state = of_state(&booted.machine.reader());
+    let log = &booted.restored;
     note_senders(&mut state.seats, &log.entries);
     let extend = |stored| terms::with_log(stored, log.base, &log.entries, log.hard_state.commit);
     Report {
@@ -93,10 +94,10 @@ pub fn of_remains(
     let log = log.filter(|it| [0, it.metadata.cluster].contains(&report.cluster.0));
     let is_whole = machine.is_some() && log.is_some() && report.store.is_some();
     if let Some(log) = log {
-        (report.cluster, report.member) =
-            (ClusterId(log.metadata.cluster), NodeId(log.metadata.member));
-        let (base, commit) =
-            (log.mark.map(|it| it.position).unwrap_or_default(), log.hard_state.commit);
+        report.cluster = ClusterId(log.metadata.cluster);
+        report.member = NodeId(log.metadata.member);
+        let base = log.mark.map(|it| it.position).unwrap_or_default();
+        let commit = log.hard_state.commit;
         let entries =
             Vec::from_iter(log.entries.into_iter().map_while(|it| records::entry(it).ok()));
         note_senders(&mut report.seats, &entries);
@@ -115,7 +116,8 @@ pub fn of_remains(
             });
         report.history = Some(terms::with_log(stored, base, &entries, commit));
     } else if let Some(machine) = &machine {
-        let (entries, applied) = (salvaged_entries(disk, paths, machine), machine.applied());
+        let entries = salvaged_entries(disk, paths, machine);
+        let applied = machine.applied();
         let extend = |stored| terms::with_log(stored, applied, &entries, applied.index);
         report.history = report.history.map(extend);
         let own = report.seats.iter().find(|it| it.store.is_some() && it.store == report.store);

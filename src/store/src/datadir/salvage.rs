@@ -224,7 +224,8 @@ pub(super) fn write_backup(
     on_progress: impl Fn(),
 ) -> Result<(), SalvageError> {
     const SYNC_BYTES: u64 = 64 << 20;
-    let (file, mut offset) = (disk.open(path, OpenMode::CreateNew).map_err(io(path))?, 0);
+    let file = disk.open(path, OpenMode::CreateNew).map_err(io(path))?;
+    let mut offset = 0;
     loop {
         on_progress();
         match backup.step()? {
@@ -268,7 +269,8 @@ pub(super) fn copy(
 ) -> Result<Box<dyn DiskFile>, BootError> {
     let source = disk.open(from, OpenMode::Read).map_err(io(from))?;
     let target = disk.open(to, OpenMode::Create).map_err(io(to))?;
-    let (mut buffer, mut offset) = (vec![0; 1 << 20], 0);
+    let mut buffer = vec![0; 1 << 20];
+    let mut offset = 0;
     loop {
         let len = source.read_at(&mut buffer, offset).map_err(io(from))?;
         if len == 0 {

@@ -290,7 +290,8 @@ impl Clock {
             return Renewal::Wait;
         }
         timer.awaited = false;
-        let (old_due, old_report) = (timer.due, timer.report_at);
+        let old_due = timer.due;
+        let old_report = timer.report_at;
         timer.deadline = now + timer.ttl;
         timer.due = timer.deadline;
         timer.report_at = report_at(now, timer.ttl, &self.options);
@@ -420,7 +421,9 @@ impl Clock {
 
     pub fn check(&self) {
         assert!(self.term.is_some() || self.timers.is_empty(), "a stopped clock has timers");
-        let (mut alive, mut waiting, mut known) = (0, 0, 0);
+        let mut alive = 0;
+        let mut waiting = 0;
+        let mut known = 0;
         for (id, timer) in &self.timers {
             assert!(
                 timer.awaited || timer.reset == Reset::No,

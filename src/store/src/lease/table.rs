@@ -158,7 +158,8 @@ impl Leases {
     pub fn grant_again(&mut self, at: Index, writes: &mut Vec<Write>) -> Vec<Change> {
         let mut changes = Vec::new();
         for (id, lease) in &mut self.by_id {
-            (lease.until, lease.mark) = (None, at);
+            lease.until = None;
+            lease.mark = at;
             writes.push(stored(*id, Some(lease)));
             changes.extend([Change::Revoked(*id), Change::Granted(*id, *lease)]);
         }
@@ -292,7 +293,8 @@ fn decode(key: &[u8], value: &[u8]) -> Option<(LeaseId, Lease)> {
     let number =
         |place: usize| value.get(place..place + 8)?.try_into().ok().map(u64::from_be_bytes);
     let granted_seconds = i64::try_from(number(0)?).ok()?;
-    let (mark, millis) = (Index(number(8)?), number(16)?);
+    let mark = Index(number(8)?);
+    let millis = number(16)?;
     let until = (millis != 0).then(|| Duration::from_millis(millis));
     (value.len() == 24).then_some((id, Lease { granted_seconds, until, mark }))
 }

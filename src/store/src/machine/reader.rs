@@ -135,12 +135,15 @@ impl Reader {
     /// Sums `weight` over the keys of a lease, and stops once the sum exceeds `most`. `weight` is
     /// called with the approximate length of each key.
     pub fn weigh_lease(&self, id: LeaseId, most: usize, weight: fn(usize) -> usize) -> usize {
-        let (store, (from, to)) = (self.store(), lease::keys::rows(id));
-        let (mut sum, mut after) = (0, None::<Vec<u8>>);
+        let store = self.store();
+        let (from, to) = lease::keys::rows(id);
+        let mut sum = 0;
+        let mut after = None::<Vec<u8>>;
         loop {
             // Open a new view for each batch, because an open view keeps LMDB from reusing old
             // pages.
-            let (view, start) = (store.storage().view(), after.take());
+            let view = store.storage().view();
+            let start = after.take();
             let start = start.as_deref().map_or(as_slice(&from), Bound::Excluded);
             for entry in view.try_scan(Table::LeaseKeys, start, as_slice(&to)).take(1000) {
                 // An estimate can ignore damage. The operation that reads the keys will report it.
@@ -190,7 +193,8 @@ pub(super) fn lease_key_from(
     id: LeaseId,
     from: &[u8],
 ) -> Result<Option<Bytes>, Damage> {
-    let (from, (_, to)) = (lease::keys::row(id, from), lease::keys::rows(id));
+    let from = lease::keys::row(id, from);
+    let (_, to) = lease::keys::rows(id);
     let view = store.storage().view();
     let first = view.try_scan(Table::LeaseKeys, Bound::Included(&from), as_slice(&to)).next();
     Ok(first.transpose()?.and_then(|(row, _)| key_of(&row)))

@@ -77,7 +77,8 @@ impl State {
         };
         drop(view);
         level::check(membership.level(), FormatLevel::NEWEST)?;
-        let (membership, auth) = (Arc::new(membership), Arc::new(auth));
+        let membership = Arc::new(membership);
+        let auth = Arc::new(auth);
         Ok(Self { store, leases, membership, alarms, auth_bytes: auth.bytes(), auth, conf_state })
     }
 

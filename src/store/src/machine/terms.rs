@@ -92,7 +92,8 @@ pub fn stored(storage: &Storage) -> History {
     let mut spans = Vec::from_iter(ends.chain(named));
     spans.sort_by_key(|it| it.first.index);
     spans.dedup_by(|later, earlier| later.name.is_none() && later.first == earlier.first);
-    let (mut history, applied) = (History::default(), storage.applied());
+    let mut history = History::default();
+    let applied = storage.applied();
     if applied.index.0 > 0 && spans.last().is_none_or(|it| it.first.index < applied.index) {
         spans.push(Span::unnamed(applied));
     }
@@ -105,14 +106,16 @@ pub fn stored(storage: &Storage) -> History {
 /// Extends `history` with the `entries` of a log that begins after `base`. Unapplied writes are
 /// counted, because their clients may have got an acknowledgement.
 pub fn with_log(stored: History, base: LogPosition, entries: &[Entry], commit: Index) -> History {
-    let (mut history, applied) = (stored.clone(), stored.position(stored.last));
+    let mut history = stored.clone();
+    let applied = stored.position(stored.last);
     if base != applied && !entries.iter().any(|it| it.position() == applied) {
         // The log has lost its end, so it says nothing about this state.
         return history;
     }
     // Before a cluster has a level, only the log knows the terms of applied entries.
     let is_recorded = stored.spans.iter().any(|it| it.first != applied || it.name.is_some());
-    let (applied, from) = (applied.index, if is_recorded { applied.index } else { base.index });
+    let from = if is_recorded { applied.index } else { base.index };
+    let applied = applied.index;
     if !is_recorded && base.index.0 > 0 {
         history.push(Span::unnamed(base));
     }
@@ -122,7 +125,8 @@ pub fn with_log(stored: History, base: LogPosition, entries: &[Entry], commit: I
             history.last_change = entry.index;
         }
         if entry.index > applied && is_write(entry) {
-            (history.last_write, history.writes) = (entry.index, history.writes.saturating_add(1));
+            history.last_write = entry.index;
+            history.writes = history.writes.saturating_add(1);
         }
     }
     History { committed: commit.max(applied), ..history }

@@ -174,7 +174,8 @@ fn large_values(keys: u32) -> World {
     let mut world = World::new();
     world.machine().respond_to(mainstay_types::NodeId(0), 0);
     for n in 0..keys {
-        let (key, value) = (bytes(&format!("k{n}")), vec![7; 1 << 20].into());
+        let key = bytes(&format!("k{n}"));
+        let value = vec![7; 1 << 20].into();
         world.apply_op(Op::Put(mainstay_command::Put { key, value, ..Default::default() }));
     }
     world
@@ -268,7 +269,8 @@ fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
         world.apply_op(Op::Put(Put { key: bytes(&key), ..Put::default() }));
     }
     world.flush();
-    let (store, most) = (world.machine().reader().store(), 1 << 20);
+    let store = world.machine().reader().store();
+    let most = 1 << 20;
     let needs = |start, end| {
         let range = KeyRange::from_wire(bytes(start), bytes(end));
         let delete = Op::DeleteRange(DeleteRange { range, prev_kv: false });
@@ -357,7 +359,8 @@ fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
 fn a_deletion_that_spills_has_the_same_effect_alone_and_in_a_transaction() {
     let key = |n: u32| bytes(&format!("k{n:05}"));
     let put = |n: u32, lease: i64| {
-        let (value, lease) = (bytes("v"), LeaseId(lease));
+        let value = bytes("v");
+        let lease = LeaseId(lease);
         Op::Put(Put { key: key(n), value, lease, ..Put::default() })
     };
     let range = KeyRange::Span { start: key(1234), end: RangeEnd::Before(key(8765)) };

@@ -64,7 +64,8 @@ enum Stage {
 impl Verification {
     /// Begins a verification. This reads nothing.
     pub fn new(reader: &Reader) -> Self {
-        let (reader, upto) = (reader.clone(), reader.revision());
+        let upto = reader.revision();
+        let reader = reader.clone();
         Self { reader, stage: Stage::Trees, upto, has_confirmed_leases: false }
     }
 
@@ -193,7 +194,8 @@ fn check_digest(store: &Store, table: Table) -> Result<(), Damage> {
 /// Checks up to `rows_max` rows of `LeaseKeys` after the row `after`: each key must exist and have
 /// that lease. Returns the last row checked, or `None` at the end of the table.
 fn lease_keys(store: &Store, after: &[u8], rows_max: usize) -> Result<Option<Bytes>, Corruption> {
-    let (view, mut last) = (store.storage().view(), None);
+    let view = store.storage().view();
+    let mut last = None;
     let rows = view.try_scan(Table::LeaseKeys, Bound::Excluded(after), Bound::Unbounded);
     for entry in rows.take(rows_max) {
         let row = last.insert(entry?.0);

@@ -440,7 +440,8 @@ impl Store {
         drop(physical_compaction);
         let mut rows = Vec::new();
         let mut keys = Vec::new();
-        let (mut seen, mut key_bytes) = (0, 0);
+        let mut seen = 0;
+        let mut key_bytes = 0;
         let from = codec::row_key(next);
         let to = codec::row_key(RowId::new(target.next(), 0));
         for (key, stored) in

@@ -213,7 +213,8 @@ impl CostWalk {
             // Move on if the range is finished or damaged. Running the command will report the
             // damage.
             if walked.is_err() || after.is_none() {
-                (*after, *passed) = (None, 0);
+                *after = None;
+                *passed = 0;
                 ranges.pop();
             }
         }

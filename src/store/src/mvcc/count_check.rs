@@ -85,7 +85,8 @@ impl<'l> Audit<'l> {
             && let Some(counted) = count_check.lives.get(stretch)
             && *counted != self.found
         {
-            let (found, counted) = (i64::from(self.found), u64::from(*counted));
+            let found = i64::from(self.found);
+            let counted = u64::from(*counted);
             return Err(Corruption::Live { found, counted });
         }
         self.at += 1;
@@ -113,7 +114,8 @@ mod tests {
         let fences = (0..10).map(|n| (if n == 0 { vec![] } else { name(n * 10) }, 10));
         let counts =
             Counts::load(fences.map(|(fence, live)| (fence.into(), live)), Default::default());
-        let (first, last) = (name(from), name(to));
+        let first = name(from);
+        let last = name(to);
         let lower = if from == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
         let upper = if to > 99 { Bound::Unbounded } else { Bound::Excluded(&last[..]) };
         let count_check = counts.count_check(lower, upper, direction, usize::MAX);

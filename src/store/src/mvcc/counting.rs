@@ -131,7 +131,8 @@ impl Count {
             sum += ReadView { rows, count_check: Some(check), ..entered.read_view(at) }
                 .count(range)?;
         }
-        (self.sum, self.rest) = (self.sum + sum, next.map(|it| (it, end.clone())));
+        self.sum = self.sum + sum;
+        self.rest = next.map(|it| (it, end.clone()));
         Ok(None)
     }
 }
@@ -145,7 +146,8 @@ mod tests {
 
     #[test]
     fn lists_that_take_turns_keep_their_own_counts() {
-        let (mut member, key) = (Member::new(), |n: u8| Bytes::from(vec![b'k', n]));
+        let mut member = Member::new();
+        let key = |n: u8| Bytes::from(vec![b'k', n]);
         let range = |start, end| span(key(start), RangeEnd::Before(key(end)));
         for n in 0..200 {
             member.apply(Op::Put(Put { key: key(n), ..Put::default() }));

@@ -17,7 +17,9 @@ const DERIVED_BYTES_MIN: usize = 1024;
 
 /// `SHIFTS[i][n]` is the factor for a length whose byte `i` is `n`.
 static SHIFTS: [[u32; 256]; 8] = {
-    let (mut shifts, mut step, mut at) = ([[ONE; 256]; 8], ONE >> 8, 1);
+    let mut shifts = [[ONE; 256]; 8];
+    let mut step = ONE >> 8;
+    let mut at = 1;
     while at < 8 * 256 {
         let next = multiply(shifts[(at - 1) / 256][(at - 1) % 256], step);
         if at % 256 == 0 {
@@ -38,8 +40,11 @@ const fn multiples(a: u32) -> [u32; 16] {
     const fn times_x(a: u32) -> u32 {
         (a >> 1) ^ (POLYNOMIAL * (a & 1))
     }
-    let (b, c) = (times_x(a), times_x(times_x(a)));
-    let (d, mut all, mut n) = (times_x(c), [0; 16], 0);
+    let b = times_x(a);
+    let c = times_x(times_x(a));
+    let d = times_x(c);
+    let mut all = [0; 16];
+    let mut n = 0;
     while n < 16 {
         all[n as usize] = (a * (n >> 3)) ^ (b * (n >> 2 & 1)) ^ (c * (n >> 1 & 1)) ^ (d * (n & 1));
         n += 1;
@@ -49,7 +54,9 @@ const fn multiples(a: u32) -> [u32; 16] {
 
 /// Multiplies by Horner's rule, four bits at a time.
 const fn multiply(a: u32, b: u32) -> u32 {
-    let (multiples, mut product, mut bit) = (multiples(b), 0, 0);
+    let multiples = multiples(b);
+    let mut product = 0;
+    let mut bit = 0;
     while bit < 32 {
         let digit = (a >> bit) as usize & 15;
         product = (product >> 4) ^ CARRIES[product as usize & 15] ^ multiples[digit];
@@ -86,10 +93,13 @@ mod tests {
     #[test]
     fn a_head_yields_the_hash_and_all_fields_of_its_row_but_the_value() {
         for (len, lease) in [(1, 0), (127, 7), (128, 0), (1500, -1), (70_000, 7), (17 << 20, 0)] {
-            let (id, value, lease) = (RowId::new(Revision(9), 1), vec![7; len], LeaseId(lease));
+            let id = RowId::new(Revision(9), 1);
+            let value = vec![7; len];
+            let lease = LeaseId(lease);
             let kv = KeyValue { key: "k".into(), value: value.into(), lease, ..Default::default() };
             let stored = encode_next_row(id, None, false, &kv, &mut BytesMut::new()).0;
-            let (key, body) = (row_key(id), Row::decode_unchecked(&stored).unwrap().body);
+            let key = row_key(id);
+            let body = Row::decode_unchecked(&stored).unwrap().body;
             let value = (ROW_FORMAT.value)(&key, &stored).unwrap();
             let short = mainstay_storage::head_of(&key, &stored, value);
             let heads = [&short[..], &stored].map(|it| Head::decode(&key, it).unwrap());

@@ -141,7 +141,8 @@ impl Store {
     /// Validates `revision` and starts to hash the rows, ignoring the hashes of compactions.
     fn plain_hash_job(&self, revision: i64, hold: CompactionGuard) -> Result<HashJob, Rejection> {
         let published = self.inner.published();
-        let (current, compact) = (published.revision, published.compact);
+        let current = published.revision;
+        let compact = published.compact;
         let present = Present::of(&published);
         drop(published);
         let compact_revision = compact.map_or(-1, |compact| compact.0);
@@ -395,7 +396,8 @@ impl Rows {
 
     /// Second pass: adds a row to the key count and the hashes, unless compaction discards it.
     fn feed(&mut self, id: RowId, head: &Head<'_>) -> Result<(), Corruption> {
-        let (row, mut keep) = (&head.row, true);
+        let row = &head.row;
+        let mut keep = true;
         if self.compact.is_some_and(|compact| id.main <= compact) {
             if row.tombstone || take_row(&mut self.gone, id) {
                 return Ok(());

@@ -96,12 +96,15 @@ impl Store {
         from: Revision,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Option<Revision> {
-        let (entered, start) = (self.enter(), from.max(Revision(1)));
+        let entered = self.enter();
+        let start = from.max(Revision(1));
         if Some(from) < entered.compact {
             return None;
         }
         let solid = entered.compact.unwrap_or_default().max(Revision(1));
-        let (first, mut last, mut seen) = (codec::row_key(RowId::new(start, 0)), None, 0);
+        let first = codec::row_key(RowId::new(start, 0));
+        let mut last = None;
+        let mut seen = 0;
         for entry in entered.view.try_scan_heads(Bound::Included(&first), Bound::Unbounded) {
             let (key, stored) = entry.ok()?;
             let id = codec::parse_row_key(&key)?;
@@ -143,7 +146,8 @@ impl Store {
         let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
         // Every revision above `solid` must have rows. Revision 1 is the empty store.
         let solid = compact.unwrap_or_default().max(Revision(1));
-        let (mut revisions, mut last) = (0, None::<RowId>);
+        let mut revisions = 0;
+        let mut last = None::<RowId>;
         for (count, entry) in rows.enumerate() {
             let (key, stored) = entry.map_err(|damage| self.damaged(damage.into()))?;
             let read = next_event(&key, stored, &mut copier);
@@ -227,7 +231,8 @@ fn next_event(
 ) -> Result<(RowId, Event), Corruption> {
     let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
     let row = decode_row(id, stored.as_slice())?;
-    let (prev, sub) = (row.prev, id.sub);
+    let prev = row.prev;
+    let sub = id.sub;
     let event = if row.tombstone {
         let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
         Event::Delete { key: copier.keep(body.key), revision: id.main, sub, prev }

@@ -61,7 +61,9 @@ impl ImportedRow {
         let row = decode_row(id, stored)?;
         let body = Body::parse(row.body).filter(|body| !body.key.is_empty());
         let Body { key, create, version, lease, .. } = body.ok_or(Corruption::Row(id))?;
-        let (tombstone, prev, depth) = (row.tombstone, row.prev, row.chain.depth);
+        let tombstone = row.tombstone;
+        let prev = row.prev;
+        let depth = row.chain.depth;
         Ok(Self {
             id,
             key: Bytes::copy_from_slice(key),
@@ -159,7 +161,9 @@ impl CountsBuilder {
         let full = self.keys == BUCKET_KEYS;
         let write = full.then(|| {
             let write = self.write();
-            (self.fence, self.keys, self.live) = (Counts::fence_between(&self.last, key), 0, 0);
+            self.fence = Counts::fence_between(&self.last, key);
+            self.keys = 0;
+            self.live = 0;
             write
         });
         key.clone_into(&mut self.last);

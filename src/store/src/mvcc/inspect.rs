@@ -173,7 +173,8 @@ mod tests {
         let storage = Storage::create(dir.path(), StorageOptions::default()).expect("created");
         let mut machine = Machine::open(storage, MachineOptions::default()).expect("opened");
         let put = |value: &'static str| {
-            let (key, value) = (Bytes::from("k"), Bytes::from(value));
+            let key = Bytes::from("k");
+            let value = Bytes::from(value);
             Op::Put(Put { key, value, ..Put::default() })
         };
         let ops = [put("a"), put("b"), Op::Compact { revision: 3, physical: false }];
@@ -187,7 +188,8 @@ mod tests {
         let read: Vec<StoredRow> =
             rows.iter().map(|(k, v)| StoredRow::read(k, v).expect("reads")).collect();
         assert_eq!(read.len(), 2);
-        let (first, second) = (&read[0], &read[1]);
+        let first = &read[0];
+        let second = &read[1];
         assert_eq!((second.prev, second.version), (Some(first.id), 2));
         assert_eq!((second.depth, second.create), (1, first.id.main));
         assert_eq!((&second.key[..], second.tombstone), (&b"k"[..], false));

@@ -227,7 +227,9 @@ impl<'v> ReadView<'v, '_> {
             return Ok(None);
         }
         let body = Body::parse(row.body).ok_or(Corruption::Row(next))?;
-        let (create, version, lease) = (body.create, body.version, body.lease);
+        let create = body.create;
+        let version = body.version;
+        let lease = body.lease;
         Ok(Some(Found { id: next, create, version, lease, row: (omitted == 0).then_some(data) }))
     }
 
@@ -397,7 +399,9 @@ impl<'v> ReadView<'v, '_> {
             return Ok(None);
         }
         let mut audit = Audit::new(self.count_check, direction);
-        let (mut passed, mut stopped, mut paused_at) = (0, false, None);
+        let mut passed = 0;
+        let mut stopped = false;
+        let mut paused_at = None;
         self.walk(from, to, direction, |key, state| {
             audit.see(key, !state.tombstone)?;
             let flow = match self.resolve(key, &state)? {
@@ -420,7 +424,8 @@ impl<'v> ReadView<'v, '_> {
 
     /// Counts the existing keys of a range with a walk.
     pub(super) fn count(&self, range: &KeyRange) -> Result<u64, Corruption> {
-        let ((from, to), mut count) = (range.bounds(), 0);
+        let (from, to) = range.bounds();
+        let mut count = 0;
         let mut audit = Audit::new(self.count_check, Direction::Up);
         self.walk(from, to, Direction::Up, |key, state| {
             audit.see(key, !state.tombstone)?;

@@ -136,7 +136,8 @@ impl Scan {
         let read_view = &ReadView { rows: self.rows, ..*read_view };
         let after = self.last.take();
         let stop_bytes = self.copier.bytes.saturating_add(bytes_max);
-        let (direction, mut byte_limit_at) = (self.direction, None);
+        let direction = self.direction;
+        let mut byte_limit_at = None;
         let paused = read_view.walk_living(
             &request.range,
             after.as_deref(),
@@ -228,7 +229,8 @@ impl Scan {
         if !self.kvs.is_empty() {
             return Ok(std::mem::take(&mut self.kvs));
         }
-        let (mut kvs, mut copier) = (Vec::new(), Copier::default());
+        let mut kvs = Vec::new();
+        let mut copier = Copier::default();
         let Some(selection) = self.selection.as_mut().filter(|_| self.done) else {
             return Ok(kvs);
         };
@@ -269,7 +271,9 @@ impl Scan {
     pub(super) fn next_round(&mut self) -> bool {
         let again = self.selection.as_mut().is_some_and(|selection| selection.next_round());
         if again {
-            (self.last, self.matched, self.done) = (None, 0, false);
+            self.last = None;
+            self.matched = 0;
+            self.done = false;
         }
         again
     }
@@ -277,7 +281,8 @@ impl Scan {
 
 /// Tells whether a key passes the request's filters on mod and create revisions.
 fn passes(request: &Range, found: &Found<'_>) -> bool {
-    let (modified, created) = (found.id.main.0, found.create.0);
+    let modified = found.id.main.0;
+    let created = found.create.0;
     (request.min_mod == 0 || modified >= request.min_mod)
         && (request.max_mod == 0 || modified <= request.max_mod)
         && (request.min_create == 0 || created >= request.min_create)

@@ -241,7 +241,9 @@ impl Selection {
     /// Resets the selection for another walk over the range, once [`next`](Self::next) has returned
     /// `None`. Returns `false` if the result is complete and no walk is needed.
     pub(super) fn next_round(&mut self) -> bool {
-        (self.kept, self.bytes, self.upto) = (Vec::new(), 0, None);
+        self.kept = Vec::new();
+        self.bytes = 0;
+        self.upto = None;
         std::mem::take(&mut self.is_partial) && self.left > 0
     }
 }
@@ -269,7 +271,9 @@ mod tests {
     /// Reads everything in rounds. Returns the result, the number of rounds, and the most bytes
     /// that were kept.
     fn select(keys: &[Key], mut selection: Selection) -> (Vec<RowId>, usize, usize) {
-        let (mut result, mut rounds, mut most) = (Vec::new(), 0, 0);
+        let mut result = Vec::new();
+        let mut rounds = 0;
+        let mut most = 0;
         loop {
             rounds += 1;
             for (nth, (found, value)) in keys.iter().enumerate() {

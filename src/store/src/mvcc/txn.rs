@@ -50,7 +50,8 @@ pub(super) trait ReadViews {
 
 /// Evaluates the compares of a transaction, and of the nested ones in the chosen branch.
 pub(super) fn decide(read_views: &mut dyn ReadViews, txn: &Txn) -> Result<Path, Corruption> {
-    let (mut succeeded, mut compared) = (true, 0);
+    let mut succeeded = true;
+    let mut compared = 0;
     for compare in &txn.compares {
         compared += 1;
         if !holds(read_views, compare)? {
@@ -115,7 +116,8 @@ pub(super) fn check_range(
 /// Tells whether a compare is true for every key of its range. An empty range counts as a missing
 /// key.
 fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corruption> {
-    let (mut any, mut all) = (false, true);
+    let mut any = false;
+    let mut all = true;
     let mut after: Option<Bytes> = None;
     loop {
         let read_view = read_views.read_view();
@@ -227,7 +229,8 @@ impl Store {
         assert!(txn.is_read_only(), "a transaction that writes goes through the log");
         self.with_retries(|| {
             let published = self.inner.published();
-            let (current, compact) = (published.revision, published.compact);
+            let current = published.revision;
+            let compact = published.compact;
             // A compare over a range may need several views, so protect its revision from
             // compaction while the lock is still held. Compares of single keys use only one view.
             let reading = (!txn.has_only_single_keys()).then(|| self.reading(current));

@@ -32,7 +32,8 @@ pub(crate) fn rows(
     let entered = store.enter();
     assert!(upto <= entered.revision, "{upto} is verified at {}", entered.revision);
     let solid = entered.compact.unwrap_or_default().max(Revision(1));
-    let (from, to) = (codec::row_key(last.unwrap_or_default()), codec::last_row_key(upto));
+    let from = codec::row_key(last.unwrap_or_default());
+    let to = codec::last_row_key(upto);
     let mut seen = 0;
     for entry in entered.view.try_scan(Table::Rows, Bound::Excluded(&from), Bound::Included(&to)) {
         let (key, stored) = entry.map_err(|_| Corruption::Row(last.unwrap_or_default()))?;
@@ -52,7 +53,9 @@ pub(crate) fn rows(
 
 /// Verifies that the newest rows, roughly `rows_max` of them, are reflected in the index.
 pub(crate) fn newest_rows(store: &Store, rows_max: usize) -> Result<(), Corruption> {
-    let (entered, mut id, mut seen) = (store.enter(), RowId::default(), 0);
+    let entered = store.enter();
+    let mut id = RowId::default();
+    let mut seen = 0;
     for entry in entered.view.try_scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded) {
         let (key, stored) = entry.map_err(|_| Corruption::Row(id))?;
         id = row_id(&key)?;
@@ -89,7 +92,8 @@ pub(crate) fn keys(
     keys_max: usize,
     mut leased: impl FnMut(&View<'_>, &[u8], LeaseId) -> Result<(), Corruption>,
 ) -> Result<Option<Bytes>, Corruption> {
-    let (Entered { view, compact, .. }, mut seen) = (store.enter(), 0);
+    let Entered { view, compact, .. } = store.enter();
+    let mut seen = 0;
     for entry in view.try_scan(Table::Keys, Bound::Excluded(after), Bound::Unbounded) {
         let (key, stored) = entry?;
         let KeyState { id, tombstone, create, version, lease, .. } = decode_state(&key, &stored)?;
@@ -125,13 +129,15 @@ pub(crate) fn counts(
     from: &[u8],
     keys_max: usize,
 ) -> Result<Option<Bytes>, Corruption> {
-    let (view, mut seen) = (store.storage().view(), 0);
+    let view = store.storage().view();
+    let mut seen = 0;
     let mut buckets = view.try_scan(Table::Counts, Bound::Included(from), Bound::Unbounded);
     let mut next = buckets.next().transpose()?;
     while let Some((fence, stored)) = next.take_if(|_| seen < keys_max) {
         next = buckets.next().transpose()?;
         let end = next.as_ref().map_or(Bound::Unbounded, |(end, _)| Bound::Excluded(&end[..]));
-        let (counted, mut found) = (stored_count(&fence, &stored)?.1, 0);
+        let counted = stored_count(&fence, &stored)?.1;
+        let mut found = 0;
         for entry in view.try_scan(Table::Keys, Bound::Included(&fence), end) {
             let (key, stored) = entry?;
             found += i64::from(!decode_state(&key, &stored)?.tombstone);

@@ -145,7 +145,8 @@ impl Store {
         let facts = [META_REVISION, META_COMPACT, super::store::META_KEYLESS];
         set.writes.extend(facts.map(|key| revision_write(key, revision)));
         set.writes.push(super::compaction::compaction_write(revision, previous));
-        (publish.revision, publish.compact) = (Some(revision), Some((revision, previous)));
+        publish.revision = Some(revision);
+        publish.compact = Some((revision, previous));
         self.commit(set, publish);
     }
 }
@@ -260,7 +261,8 @@ impl Writer<'_> {
             self.view = None;
             self.check_rows();
             self.check_keys();
-            let (rows, keys) = (self.pending.rows.len(), self.pending.keys.len());
+            let rows = self.pending.rows.len();
+            let keys = self.pending.keys.len();
             set.writes.reserve(rows + keys);
             self.buf.reserve(((rows + keys) * INDEX_BYTES).min(deleting::ROWS_BUFFER));
             set.writes.extend(count_writes(&publish.counts));
@@ -311,7 +313,8 @@ impl Writer<'_> {
     /// Asserts that the current entry has one event per row, and that its rows have its revision
     /// and consecutive sub-revisions.
     fn check_rows(&self) {
-        let (revision, rows) = (self.revision(), self.own_rows().len());
+        let revision = self.revision();
+        let rows = self.own_rows().len();
         assert!(
             self.events.len() == rows,
             "{revision} has {rows} rows, {} events",
@@ -326,7 +329,8 @@ impl Writer<'_> {
     /// Asserts that each pending key state points to a pending row, and has a plausible version and
     /// create revision.
     fn check_keys(&self) {
-        let (revision, base) = (self.revision(), self.group.base);
+        let revision = self.revision();
+        let base = self.group.base;
         let last = self.pending.rows.last().map(|(id, _)| *id);
         for (key, PendingKey { state, .. }) in &self.pending.keys {
             let KeyState { id, tombstone, create, version, .. } = state;
@@ -367,7 +371,8 @@ impl Writer<'_> {
         if many {
             self.view = Some(self.store.storage().view());
         }
-        let (mut has_split, mut rest) = (false, None);
+        let mut has_split = false;
+        let mut rest = None;
         for _ in 0..Counts::splits(self.pending.keys.len()) {
             let large = rest.take().or_else(|| published.counts.next_large());
             let Some((fence, end)) = large else { break };
@@ -496,7 +501,8 @@ impl Writer<'_> {
     /// Detaches a key from its lease, because the key is deleted.
     fn detach(&mut self, key: &Bytes, state: &KeyState) {
         if state.lease != LeaseId(0) {
-            let (key, from) = (key.clone(), state.lease);
+            let key = key.clone();
+            let from = state.lease;
             self.lease_changes.push(LeaseChange { key, from, to: LeaseId(0) });
         }
     }
@@ -505,7 +511,8 @@ impl Writer<'_> {
     fn do_txn(&mut self, txn: &Txn, leases: &dyn LeaseLookup) -> Result<TxnOutcome, Failure> {
         let path = decide(self, txn)?;
         let read_view = self.read_view();
-        let (current, compact) = (self.base, self.compact);
+        let current = self.base;
+        let compact = self.compact;
         check_path(txn, &path, &mut |op| match op {
             TxnOp::Put(put) => check_put(&read_view, put, leases),
             TxnOp::Range(range) => check_range(range, current, compact).map_err(Failure::from),

@@ -45,7 +45,8 @@ fn files(disk: &MemDisk) -> Vec<PathBuf> {
 fn sweep(sealed: bool) -> (usize, usize) {
     let disk = MemDisk::default();
     let (whole, before, start) = sample(&disk, sealed);
-    let (mut rejected, mut shortened) = (0, 0);
+    let mut rejected = 0;
+    let mut shortened = 0;
     let last = files(&disk).pop().expect("there are segments");
     for path in files(&disk) {
         for at in 0..disk.read(&path).len() {
@@ -149,7 +150,8 @@ fn a_write_that_the_disk_lost_is_found_once_the_log_is_closed() {
                 s.log.as_mut().expect("open").seal().expect("written");
             }
             let path = files(&disk).pop().expect("there is a segment");
-            let (before, start) = (disk.read(&path), s.log().current.tail);
+            let before = disk.read(&path);
+            let start = s.log().current.tail;
             s.append(&[entry(2, 1, 90)]).expect("pending");
             s.sync().expect("synced");
             let end = s.log().current.tail;

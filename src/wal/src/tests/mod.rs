@@ -171,7 +171,8 @@ impl Session {
     /// Does a random operation.
     fn step(&mut self, dice: &mut Dice) -> Result<(), WalError> {
         let term = self.next.hard_state.term.0.max(1);
-        let (marked, last) = (self.next.marked(), self.next.last());
+        let marked = self.next.marked();
+        let last = self.next.last();
         match dice.roll(20) {
             0..=6 => {
                 let first = match dice.roll(5) {
@@ -211,7 +212,8 @@ fn reopen(disk: &MemDisk) -> Result<Recovered, WalError> {
 #[test]
 fn a_salvage_of_an_intact_log_finds_what_a_start_finds() {
     for seed in 0..200 {
-        let (disk, mut dice) = (MemDisk::default(), Dice::new(seed));
+        let disk = MemDisk::default();
+        let mut dice = Dice::new(seed);
         let mut s = Session::create(&disk, OPTIONS).expect("created");
         (0..60).for_each(|_| s.step(&mut dice).expect("the disk works"));
         s.sync().expect("synced");
@@ -219,7 +221,8 @@ fn a_salvage_of_an_intact_log_finds_what_a_start_finds() {
         let found = salvage(&disk, dir(), 11, mark).expect("read");
         assert_eq!(found, s.synced.entries, "seed {seed}");
         assert_eq!(salvage(&disk, dir(), 12, mark).expect("read"), [], "of another cluster");
-        let (mut paged, mut at) = (Vec::new(), mark);
+        let mut paged = Vec::new();
+        let mut at = mark;
         while let page @ [.., last] = &salvage_page(&disk, dir(), 11, at, 100).expect("read")[..] {
             assert!(page.len() <= 2, "seed {seed}: a page has {} entries", page.len());
             at = LogPosition::new(last.index, last.term);

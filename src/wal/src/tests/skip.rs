@@ -4,10 +4,12 @@ use super::*;
 
 /// Writes a log of several segments with votes, truncations, trims, snapshots and restarts.
 fn history(seed: u64) -> Session {
-    let (mut dice, mut term) = (Dice::new(seed), 1);
+    let mut dice = Dice::new(seed);
+    let mut term = 1;
     let mut s = Session::create(&MemDisk::default(), OPTIONS).expect("created");
     for _ in 0..60 {
-        let (marked, last) = (s.next.marked(), s.next.last());
+        let marked = s.next.marked();
+        let last = s.next.last();
         let vote = |term| HardState { term: Term(term), vote: Some(NodeId(7)), commit: Index(0) };
         let kind = dice.roll(20);
         term += u64::from(kind < 6);
@@ -17,7 +19,8 @@ fn history(seed: u64) -> Session {
             6 => s.trim(last.min(marked + 2)),
             7 if seed.is_multiple_of(3) => s.install(last + 3, term),
             8..10 => {
-                (s.log, s.boots) = (None, s.boots + 1);
+                s.log = None;
+                s.boots = s.boots + 1;
                 Wal::open(&s.disk, dir(), OPTIONS).map(|(log, _)| s.log = Some(log))
             }
             _ => s.append(&[entry(last + 1, term, 150)]),
@@ -59,13 +62,15 @@ fn assert_promises(disk: &MemDisk, s: &Session, applied: LogPosition) {
 fn no_damage_makes_a_repair_lose_a_vote_an_entry_or_a_boot() {
     let mut outcomes = [[0; 2]; 6];
     for seed in 0..40 {
-        let (mut s, mut dice) = (history(seed), Dice::new(seed));
+        let mut s = history(seed);
+        let mut dice = Dice::new(seed);
         s.log.take().expect("open").close().expect("closed");
         let Some(applied) = s.synced.entries.iter().rev().nth(seed as usize % 9) else { continue };
         let applied = LogPosition::new(applied.index, applied.term);
         let paths = segments(&s.disk);
         for kind in (0..outcomes.len()).cycle().take(300) {
-            let (disk, path) = (s.disk.copy(), &paths[dice.roll(paths.len() as u64) as usize]);
+            let disk = s.disk.copy();
+            let path = &paths[dice.roll(paths.len() as u64) as usize];
             let mut bytes = disk.read(path);
             let at = dice.roll(bytes.len() as u64) as usize;
             let sector =

@@ -7,7 +7,8 @@ use crate::index::WatcherKey;
 
 impl Hub {
     pub fn check(&self) {
-        let (mut references, mut synced) = (BTreeMap::new(), BTreeSet::new());
+        let mut references = BTreeMap::new();
+        let mut synced = BTreeSet::new();
         self.synced.check(&mut |range, key| {
             assert!(synced.insert(key), "watcher {key} is filed twice");
             assert_eq!(range, self.watchers.0[&key].spec.range, "watcher {key}: wrong range");

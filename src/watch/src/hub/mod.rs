@@ -468,7 +468,8 @@ impl Hub {
             State::Unsynced => _ = stream.unsynced.remove(&(watcher.next, key)),
             State::Compacted | State::Absent => {}
         }
-        (watcher.state, watcher.next) = (state, next);
+        watcher.state = state;
+        watcher.next = next;
         if state == State::Unsynced {
             stream.unsynced.insert((next, key));
         } else {
@@ -496,9 +497,11 @@ impl Hub {
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         stream.woken = false;
         let queue = &mut stream.queue;
-        let (mut out, mut need) = (Deliveries::new(self.next_delivery), None);
+        let mut out = Deliveries::new(self.next_delivery);
+        let mut need = None;
         // `bytes` counts delivered events, and `others` counts reports and skipped items.
-        let (mut bytes, mut others) = (0, 0);
+        let mut bytes = 0;
+        let mut others = 0;
         while let Some(front) = queue.items().front()
             && (bytes + others < bytes_max || bytes + others == 0)
         {
@@ -717,7 +720,8 @@ impl Deliveries {
         let number = watcher.delivery.filter(|last| *last >= self.open).unwrap_or(self.next());
         if number == self.next() {
             let WatchSpec { id: watch_id, prev_kv, fragment, .. } = watcher.spec;
-            let (revision, events) = (known, Vec::new());
+            let revision = known;
+            let events = Vec::new();
             self.list.push(Delivery::Events { watch_id, revision, events, prev_kv, fragment });
             watcher.delivery = Some(number);
         }

@@ -6,7 +6,8 @@ use crate::invariants::storage::image::DiskImage;
 
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let first = image.tables.read_errors.first()?;
-    let (name, count) = (&image.name, image.tables.read_errors.len());
+    let name = &image.name;
+    let count = image.tables.read_errors.len();
     Some(Violation::new(
         "stored-forms",
         format!("{name}: {count} items cannot be read, the first one: {first}"),

@@ -6,7 +6,8 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
-    let (commit, last) = (image.log.hard_state.commit, image.log.last());
+    let commit = image.log.hard_state.commit;
+    let last = image.log.last();
     (commit > last.index).then(|| {
         let text =
             format!("{}: the commit index {commit} is beyond the log's end, {last}", image.name);

@@ -8,11 +8,14 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let mut before = log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
     for entry in &log.entries {
         if entry.index != before.index.next() || entry.term < before.term {
-            let (name, index, term) = (&image.name, entry.index, entry.term);
+            let name = &image.name;
+            let index = entry.index;
+            let term = entry.term;
             let text = format!("{name}: {index}@{term} follows {before} in the log");
             return Some(Violation::new("log-contiguous", text));
         }
-        (before.index, before.term) = (entry.index, entry.term);
+        before.index = entry.index;
+        before.term = entry.term;
     }
     None
 }

@@ -11,7 +11,8 @@ pub(crate) fn check(images: &[&DiskImage]) -> Option<Violation> {
     let mut known = BTreeMap::new();
     let mut committed = BTreeMap::new();
     for image in images {
-        let (owner, commit) = (image.log.metadata, image.log.hard_state.commit);
+        let owner = image.log.metadata;
+        let commit = image.log.hard_state.commit;
         for entry in &image.log.entries {
             let place = (owner.cluster, entry.index);
             let named = (place, entry.term);
@@ -23,7 +24,8 @@ pub(crate) fn check(images: &[&DiskImage]) -> Option<Violation> {
                 (entry.term, by)
             };
             if differ || term != entry.term {
-                let (name, by) = (&image.name, if differ { by } else { told });
+                let name = &image.name;
+                let by = if differ { by } else { told };
                 let text = format!("{}@{} differs on {name} and {by}", entry.index, entry.term);
                 return Some(Violation::new("logs-match", text));
             }

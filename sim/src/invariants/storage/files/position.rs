@@ -8,7 +8,8 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
-    let (log, applied) = (&image.log, image.applied);
+    let log = &image.log;
+    let applied = image.applied;
     if image.loaded == Some(applied) {
         return None;
     }
@@ -20,7 +21,8 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
         None => applied.index < begin.index || applied == begin,
     };
     (!agrees).then(|| {
-        let (name, last) = (&image.name, log.last());
+        let name = &image.name;
+        let last = log.last();
         let text = format!("{name}: the store is at {applied}, but the log has {begin} to {last}");
         Violation::new("store-in-log", text)
     })

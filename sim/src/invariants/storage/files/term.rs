@@ -5,7 +5,8 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
-    let (term, last) = (image.log.hard_state.term, image.log.last());
+    let term = image.log.hard_state.term;
+    let last = image.log.last();
     (term < last.term).then(|| {
         let text =
             format!("{}: the log ends at {last}, but the term on disk is {term}", image.name);

@@ -20,8 +20,11 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
             (Some(_), None) => false,
         };
         if !linked {
-            let (name, id, before) = (&image.name, row.id, before.map(|before| before.id));
-            let (prev, depth) = (row.prev, row.depth);
+            let name = &image.name;
+            let id = row.id;
+            let before = before.map(|before| before.id);
+            let prev = row.prev;
+            let depth = row.depth;
             let text = format!(
                 "{name}: row {id} at depth {depth} names {prev:?}, but the previous row is \
                  {before:?}"

@@ -5,7 +5,8 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
-    let (name, tables) = (&image.name, &image.tables);
+    let name = &image.name;
+    let tables = &image.tables;
     let mut live = tables.keys.iter().filter(|key| !key.tombstone).peekable();
     let mut buckets = tables.counts.iter().peekable();
     while let Some((begin, counted)) = buckets.next() {

@@ -20,7 +20,8 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
         a.iter().filter(|row| !b.contains(row)).take(3).cloned().collect()
     };
     let lost = differs(&expected, &tables.lease_keys);
-    let (name, more) = (&image.name, differs(&tables.lease_keys, &expected));
+    let name = &image.name;
+    let more = differs(&tables.lease_keys, &expected);
     let text =
         format!("{name}: rows are missing for {lost:?}, and exist without a key for {more:?}");
     Some(Violation::new("lease-keys", text))

@@ -8,7 +8,9 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
     let tables = &image.tables;
     let mut live = tables.keys.iter().filter(|key| !key.tombstone && key.lease.0 != 0);
     let orphan = live.find(|key| tables.leases.get(key.lease).is_none())?;
-    let (name, key, lease) = (&image.name, &orphan.key, orphan.lease);
+    let name = &image.name;
+    let key = &orphan.key;
+    let lease = orphan.lease;
     Some(Violation::new(
         "leases-exist",
         format!("{name}: {key:?} has lease {lease}, which does not exist"),

@@ -7,7 +7,8 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
-    let (conf, members) = (&image.conf, &image.tables.membership);
+    let conf = &image.conf;
+    let members = &image.tables.membership;
     let voters: BTreeSet<_> = members.voters().collect();
     let learners: BTreeSet<_> = members.learners().collect();
     let removed = members.removed().find(|id| members.member(*id).is_some());

@@ -11,7 +11,8 @@ use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
 
 pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
-    let (name, owner) = (&image.name, image.log.metadata);
+    let name = &image.name;
+    let owner = image.log.metadata;
     let membership = &image.tables.membership;
     let cluster = membership.cluster_id().0;
     let broken = |text| Some(Violation::new("log-and-store-of-one", text));
@@ -41,7 +42,8 @@ mod tests {
         let log = failed_checks(|image| image.log.metadata.cluster += 1);
         assert_eq!(log, ["log-and-store-of-one"]);
         let directory = failed_checks(|image| {
-            let (own, elsewhere) = (NodeId(image.log.metadata.member), image.store_id + 1);
+            let own = NodeId(image.log.metadata.member);
+            let elsewhere = image.store_id + 1;
             let membership = &mut image.tables.membership;
             membership.tie_store(own, elsewhere, &mut Vec::new()).expect("it is not tied yet");
         });

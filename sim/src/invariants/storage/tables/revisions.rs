@@ -17,7 +17,8 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
         return None;
     }
     let broken = |text| Some(Violation::new("revisions-contiguous", text));
-    let (mut main, mut next_sub) = (floor, 0);
+    let mut main = floor;
+    let mut next_sub = 0;
     for row in tables.rows.iter().filter(|row| row.id.main > floor) {
         let follows = if row.id.main == main {
             row.id.sub == next_sub
@@ -27,7 +28,8 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
         if !follows {
             return broken(format!("{}: row {} comes after {main}", image.name, row.id));
         }
-        (main, next_sub) = (row.id.main, row.id.sub + 1);
+        main = row.id.main;
+        next_sub = row.id.sub + 1;
     }
     if main == current {
         return None;

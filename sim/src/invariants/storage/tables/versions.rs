@@ -21,7 +21,10 @@ pub(crate) fn check(image: &DiskImage) -> Option<Violation> {
             None => (row.version == 1) == (row.create == row.id.main) && row.version > 0,
         };
         if !held {
-            let (name, id, create, version) = (&image.name, row.id, row.create, row.version);
+            let name = &image.name;
+            let id = row.id;
+            let create = row.create;
+            let version = row.version;
             let text =
                 format!("{name}: row {id} has version {version} and create revision {create}");
             return Some(Violation::new("row-versions", text));

@@ -32,7 +32,9 @@ pub(in crate::raft_sim) fn campaigns_can_win(
     node: &Node,
     was: Role,
 ) -> Verdict {
-    let (id, term, last) = (node.id(), node.term(), node.last());
+    let id = node.id();
+    let term = node.term();
+    let last = node.last();
     if node.role() == Role::PreCandidate {
         let index = oracle.commit();
         let committed = oracle.committed_at(index).expect("the commit index is within");

@@ -6,7 +6,8 @@ use mainstay_raft::{Envelope, Message};
 use crate::raft_sim::invariants::{Broken, Oracle, Verdict};
 
 pub(in crate::raft_sim) fn one_vote_per_term(oracle: &mut Oracle, envelope: &Envelope) -> Verdict {
-    let (id, term) = (envelope.from, envelope.term);
+    let id = envelope.from;
+    let term = envelope.term;
     let vote = match envelope.message {
         Message::VoteResponse { granted: true } => envelope.to,
         Message::Vote { .. } => id,

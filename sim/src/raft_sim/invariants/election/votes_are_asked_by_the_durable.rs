@@ -14,7 +14,9 @@ pub(in crate::raft_sim) fn votes_are_asked_by_the_durable(
     envelope: &Envelope,
 ) -> Verdict {
     let Message::Vote { last, .. } = &envelope.message else { return Ok(()) };
-    let (id, term, hard) = (envelope.from, envelope.term, member.disk.hard);
+    let id = envelope.from;
+    let term = envelope.term;
+    let hard = member.disk.hard;
     let stands = |node: &Node| node.role() == Role::Candidate && node.term() == term;
     if !member.node.as_ref().is_some_and(stands) {
         return Ok(());

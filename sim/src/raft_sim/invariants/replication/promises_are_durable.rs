@@ -13,7 +13,8 @@ use crate::raft_sim::invariants::{Broken, Verdict};
 use crate::raft_sim::world::Member;
 
 pub(in crate::raft_sim) fn promises_are_durable(member: &Member, envelope: &Envelope) -> Verdict {
-    let (disk, term) = (&member.disk, envelope.term);
+    let disk = &member.disk;
+    let term = envelope.term;
     let hard = disk.hard;
     match envelope.message {
         Message::VoteResponse { granted: true } => must!(

@@ -13,7 +13,8 @@ pub(in crate::raft_sim) fn promises_survive(
     accepted: LogPosition,
     voted: (Term, Option<NodeId>),
 ) -> Verdict {
-    let (base, last) = (disk.base, disk.last());
+    let base = disk.base;
+    let last = disk.last();
     must!(
         "promises_survive",
         disk.holds(accepted),

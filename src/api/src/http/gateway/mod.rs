@@ -88,9 +88,11 @@ where
     let mut routes = Router::new();
     for prefix in PREFIXES {
         for path in [prefix.to_owned(), format!("{prefix}{{*path}}")] {
-            let (gateway, local) = (gateway.clone(), local.clone());
+            let gateway = gateway.clone();
+            let local = local.clone();
             let serve = move |request: Request| {
-                let (gateway, local) = (gateway.clone(), local.clone());
+                let gateway = gateway.clone();
+                let local = local.clone();
                 async move {
                     if !websocket::is_upgrade(&request) {
                         return gateway.respond(request).await;
@@ -161,7 +163,8 @@ where
     ) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
         let (body, failed) = Requests::new(body, method, self.text_bytes_max);
-        let (of, local) = (mainstay_net::origin(&parts.extensions), self.local.clone());
+        let of = mainstay_net::origin(&parts.extensions);
+        let local = self.local.clone();
         let offload: Offload = Arc::new(move |work| {
             let local = local.clone();
             Box::pin(async move { local.job(of, work).await.map_err(|error| status(&error))? })

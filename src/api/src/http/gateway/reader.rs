@@ -196,7 +196,8 @@ impl<'a> Reader<'a> {
             }
             let oneof = field.containing_oneof();
             if let Some(oneof) = oneof.filter(|it| it.fields().any(|it| message.has_field(&it))) {
-                let (raw, name) = (first(raw), oneof.full_name());
+                let raw = first(raw);
+                let name = oneof.full_name();
                 let reason = format!("error parsing {raw}, oneof {name} is already set");
                 return Err(self.error(at, "", &reason));
             }
@@ -246,7 +247,9 @@ impl<'a> Reader<'a> {
             (_, Token::Open | Token::Close) => None,
         };
         let invalid = || {
-            let (kind, name, raw) = (type_name(&kind), field.json_name(), first(raw));
+            let kind = type_name(&kind);
+            let name = field.json_name();
+            let raw = first(raw);
             self.error(at, "", &format!("invalid value for {kind} field {name}: {raw}"))
         };
         value.ok_or_else(invalid).map(Some)

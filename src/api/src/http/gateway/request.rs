@@ -183,8 +183,8 @@ impl Requests {
                         self.text.extend_from_slice(&piece);
                         let bytes = 2 * self.text.len();
                         if !self.charge.try_cover(bytes) {
-                            let (claim, more) =
-                                (self.charge.claim().clone(), bytes - self.charge.bytes());
+                            let claim = self.charge.claim().clone();
+                            let more = bytes - self.charge.bytes();
                             self.growing = Some(Box::pin(async move {
                                 claim.reserve(more).await.map_err(no_memory)
                             }));
@@ -212,7 +212,8 @@ impl Requests {
         let Scanner { values, objects, .. } = std::mem::take(&mut self.scanner);
         // Take over the buffer's whole charge, unless the buffer still holds further text.
         let mut charge = self.charge.split(if self.text.is_empty() { usize::MAX } else { 0 });
-        let (kind, offload) = (self.method.input(), self.offload.clone());
+        let kind = self.method.input();
+        let offload = self.offload.clone();
         self.parsing = Some(Box::pin(async move {
             // Reserve for three copies of the data: the JSON text, the parsed message and its
             // protobuf encoding.
@@ -255,7 +256,8 @@ impl http_body::Body for Requests {
         Poll::Ready(match ready!(this.poll_next(cx)) {
             Ok(message) => message.map(|message| Ok(Frame::data(message))),
             Err(status) => {
-                (this.ended, this.growing) = (true, None);
+                this.ended = true;
+                this.growing = None;
                 if let Some(failed) = this.failed.take() {
                     // An error means that the client is gone.
                     let _ = failed.send(status.clone());

@@ -122,7 +122,8 @@ pub(super) fn accept(
         let write = async {
             let mut body = respond(inner).await.into_body();
             // A long line arrives in several body chunks, which become the frames of one message.
-            let (mut part, mut write_buffer) = (Data::Text, claim.charge(0));
+            let mut part = Data::Text;
+            let mut write_buffer = claim.charge(0);
             while let Some(frame) = body.frame().await {
                 // After a body error, the client has a truncated message. Drop the connection
                 // without a close frame, so that the client notices.

@@ -33,7 +33,8 @@ const FIELD_HEAD_BYTES: usize = 20;
 
 /// Converts a complete protobuf message of the type `kind` to JSON.
 pub(super) fn write_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    let (mut json, mut piece) = (Vec::new(), Vec::new());
+    let mut json = Vec::new();
+    let mut piece = Vec::new();
     let mut writer = Writer::new(kind, message.len(), &mut piece);
     let mut arrived = Arrived::default();
     arrived.push(message);
@@ -206,7 +207,8 @@ impl Open {
         if self.last > 0 {
             into.push(b',');
         }
-        (self.last, self.in_list) = (number, field.is_list());
+        self.last = number;
+        self.in_list = field.is_list();
         let bracket = if self.in_list { "[" } else { "" };
         write!(into, "\"{}\":{bracket}", field.name()).expect("memory accepts all bytes");
         Ok(())

@@ -264,7 +264,8 @@ mod tests {
         drop(Transfer::begin(sent));
         drop(Transfer::begin(&peer.snapshots_received));
         let _running = Transfer::begin(&peer.snapshots_received);
-        let (mut page, peers) = (Page::default(), [("2a".to_owned(), &peer)]);
+        let mut page = Page::default();
+        let peers = [("2a".to_owned(), &peer)];
         messages(&mut page, &peers);
         snapshots(&mut page, &peers, 5);
         let text = page.into_text();

@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn metrics_without_samples_are_left_out() {
         let mut page = Page::default();
-        let (used, unused) =
-            (Histogram::new(Buckets::numbers(1)), Histogram::new(Buckets::numbers(1)));
+        let used = Histogram::new(Buckets::numbers(1));
+        let unused = Histogram::new(Buckets::numbers(1));
         page.family(("a", "gauge", "A."), std::iter::empty::<([(&str, &str); 1], u64)>());
         page.histograms(("b", "B."), [([("l", "1")], &unused)]);
         assert_eq!(page.0, "");

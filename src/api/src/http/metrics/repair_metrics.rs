@@ -6,7 +6,8 @@ use mainstay_store::datadir::findings::Repair;
 use super::page::Page;
 
 pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
-    let (record, progress) = (repairs.record(), repairs.progress());
+    let record = repairs.record();
+    let progress = repairs.progress();
     page.family(
         ("mainstay_repairs_total", "counter", "The repairs of this data directory."),
         Repair::ALL.map(|it| ([("kind", it.name())], record.counts[it as usize].into())),

@@ -55,7 +55,8 @@ pub(super) fn page(
 
 /// Renders the errors and warnings at the top of the page, or a "Healthy" banner.
 fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> String {
-    let (mut all, connected) = (Vec::new(), local.cluster().connected());
+    let mut all = Vec::new();
+    let connected = local.cluster().connected();
     if local.status().leader.is_none() {
         all.push(Notice::error(
             "NO LEADER",
@@ -63,7 +64,8 @@ fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> Str
         ));
     }
     for alarm in local.reader().alarms() {
-        let (kind, member) = (alarm_name(alarm.kind), name_of(local, NodeId(alarm.member)));
+        let kind = alarm_name(alarm.kind);
+        let member = name_of(local, NodeId(alarm.member));
         all.push(Notice::error(
             "ALARM",
             format!("Alarm {kind} at {member}. The cluster rejects writes"),
@@ -103,7 +105,8 @@ fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> Str
 }
 
 fn members(local: &LocalMember) -> String {
-    let (leader, connected) = (local.status().leader, local.cluster().connected());
+    let leader = local.status().leader;
+    let connected = local.cluster().connected();
     let now = local.runtime().now();
     let row = |member: &Member| {
         let role = match leader {

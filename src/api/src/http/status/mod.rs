@@ -48,7 +48,8 @@ pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
         "compare keys",
         corruption::observe(Periodic::new(local), publish),
     ));
-    let (mut member, current) = (Periodic::new(local), page.clone());
+    let mut member = Periodic::new(local);
+    let current = page.clone();
     // Use a dedicated worker, because the page matters most when the shared ones are overloaded.
     let worker = local.runtime().worker("status page");
     drop(local.runtime().spawn(Executor::Serve, "status page", async move {
@@ -96,7 +97,8 @@ impl Observations {
         hides_keys: bool,
         verdict: Option<&Verdict>,
     ) -> Bytes {
-        let (at, store) = (local.runtime().now(), local.reader().store());
+        let at = local.runtime().now();
+        let store = local.reader().store();
         let revision = store.revision();
         let shows_keys = !hides_keys && !local.reader().auth().is_enabled();
         let metrics = Scrape::parse(&super::metrics::text(local));
@@ -106,7 +108,8 @@ impl Observations {
         };
         self.recent.retain(|observation| at - observation.at < WINDOW + INTERVAL);
         self.recent.push_back(Observation { at, metrics, revision, writes });
-        let (first, last) = (&self.recent[0], &self.recent[self.recent.len() - 1]);
+        let first = &self.recent[0];
+        let last = &self.recent[self.recent.len() - 1];
         let elapsed = at - first.at;
         let samples = self.recent.iter().skip(1).map(|observation| &observation.writes);
         let busiest = shows_keys.then(|| Prefixes::busiest(samples, elapsed.as_secs_f64()));

@@ -102,7 +102,8 @@ fn done(sentence: String, header: Option<ResponseHeader>) -> Done {
 /// Runs `auth enable`. If the user `root` lacks the role `root`, grants that role and tries again.
 pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth enable command does not accept any arguments")?;
-    let (client, limit) = (shell.client()?, shell.limit());
+    let client = shell.client()?;
+    let limit = shell.limit();
     if matches.flag("create-root") {
         if shell.globals.cert.is_none() {
             return Err(Failure::bad_args("without a certificate for root, nobody could log in"));
@@ -254,7 +255,8 @@ pub(super) async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcom
 /// Builds a permission's `(key, range_end)` from the arguments `key [endkey]` in `words`, and from
 /// `--prefix` and `--from-key`. An empty key becomes `\0`, the smallest possible key.
 fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)> {
-    let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
+    let prefix = matches.flag("prefix");
+    let from_key = matches.flag("from-key");
     let (key, end) = match words {
         [key] => (key.clone(), None),
         [key, end, ..] => (key.clone(), Some(end.clone())),
@@ -286,7 +288,8 @@ pub(super) async fn run_grant_permission(shell: &Shell, matches: &ArgMatches) ->
     if range_words.is_empty() {
         return Err(Failure::bad_args(GRANT_WORDS));
     }
-    let (role, access) = (lossy(role), lossy(access));
+    let role = lossy(role);
+    let access = lossy(access);
     let Some(kind) = Type::from_str_name(&access.to_ascii_uppercase()) else {
         return Err(Failure::bad_args(format!("invalid permission type: {access}")));
     };

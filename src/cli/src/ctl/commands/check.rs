@@ -193,7 +193,8 @@ impl<'s> Check<'s> {
         let load = load.ok_or_else(unknown)?;
         let prefix = matches.string("prefix").to_owned();
         let clients = (0..load.clients).map(|_| shell.client()).collect::<Outcome<Vec<_>>>()?;
-        let (compacts, defragments) = (matches.flag("auto-compact"), matches.flag("auto-defrag"));
+        let compacts = matches.flag("auto-compact");
+        let defragments = matches.flag("auto-defrag");
         let check = Self { shell, load, prefix, compacts, defragments, clients };
         let (key, range_end) = prefix_range(&check.prefix);
         let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
@@ -228,8 +229,11 @@ impl<'s> Check<'s> {
         let value = Bytes::from(vec![0; value_bytes]);
         let mut tasks = Vec::new();
         for client in &self.clients {
-            let (client, tickets, tell) = (client.clone(), tickets.clone(), tell.clone());
-            let (prefix, value) = (self.prefix.clone(), value.clone());
+            let client = client.clone();
+            let tickets = tickets.clone();
+            let tell = tell.clone();
+            let prefix = self.prefix.clone();
+            let value = value.clone();
             tasks.push(runtime.spawn(Executor::Serve, "check", async move {
                 let runtime = client.runtime().clone();
                 loop {

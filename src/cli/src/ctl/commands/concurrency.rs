@@ -49,7 +49,8 @@ impl Session {
         let client = shell.client()?;
         let ttl = if ttl > 0 { ttl } else { TTL_SECONDS };
         let granted = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }, None).await?;
-        let (lease, mut beats) = (granted.id, client.keep_alive(granted.id));
+        let lease = granted.id;
+        let mut beats = client.keep_alive(granted.id);
         beats.confirm(granted.ttl);
         let (mut tell, ended) = oneshot::channel();
         shell.runtime.spawn(Executor::Serve, "keep alive", async move {
@@ -81,7 +82,8 @@ impl Session {
         value: Bytes,
         signal: &mut (impl Future + Unpin),
     ) -> Outcome<RangeResponse> {
-        let (client, lease) = (self.client.clone(), self.lease);
+        let client = self.client.clone();
+        let lease = self.lease;
         let owned = async {
             let candidate = client.queue_up(name, lease, value).await?;
             client.first_in_queue(&candidate).await

@@ -53,7 +53,8 @@ pub(super) async fn run_health(shell: &Shell, all: bool) -> Outcome {
     let (tell, mut results) = mpsc::unbounded_channel();
     for endpoint in endpoints(shell, all).await? {
         let client = shell.client_of(vec![endpoint.clone()])?;
-        let (tell, limit) = (tell.clone(), shell.limit());
+        let tell = tell.clone();
+        let limit = shell.limit();
         shell.runtime.spawn(Executor::Serve, "health", async move {
             // The receiver waits for all results, so this cannot fail.
             let _ = tell.send(health(&client, endpoint, limit).await);
@@ -104,7 +105,8 @@ async fn health(client: &Client, endpoint: String, limit: Option<std::time::Dura
 }
 
 pub(super) async fn run_status(shell: &Shell, all: bool) -> Outcome {
-    let (mut responses, mut last) = (Vec::new(), None);
+    let mut responses = Vec::new();
+    let mut last = None;
     for endpoint in endpoints(shell, all).await? {
         let client = shell.client_of(vec![endpoint.clone()])?;
         match client.status(StatusRequest {}, shell.limit()).await {
@@ -122,7 +124,8 @@ pub(super) async fn run_status(shell: &Shell, all: bool) -> Outcome {
 }
 
 pub(super) async fn run_hashkv(shell: &Shell, all: bool, matches: &ArgMatches) -> Outcome {
-    let (mut responses, mut last) = (Vec::new(), None);
+    let mut responses = Vec::new();
+    let mut last = None;
     let revision = matches.number("rev");
     for endpoint in endpoints(shell, all).await? {
         let client = shell.client_of(vec![endpoint.clone()])?;

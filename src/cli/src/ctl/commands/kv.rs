@@ -72,7 +72,8 @@ pub(super) fn range_request(matches: &ArgMatches) -> Outcome<RangeRequest> {
             "get command needs one argument as key and an optional argument as range_end",
         ));
     };
-    let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
+    let prefix = matches.flag("prefix");
+    let from_key = matches.flag("from-key");
     if prefix && from_key {
         return Err(Failure::bad_args(EITHER));
     }
@@ -114,7 +115,8 @@ pub(super) fn range_request(matches: &ArgMatches) -> Outcome<RangeRequest> {
         ("CreateRev", "min-create-rev", "max-create-rev"),
         ("ModRev", "min-mod-rev", "max-mod-rev"),
     ] {
-        let (least, most) = (matches.number(least), matches.number(most));
+        let least = matches.number(least);
+        let most = matches.number(most);
         if least > 0 && most > 0 && least > most {
             return Err(bad_feature(format!("getMin{what}(={least}) > getMax{what}(={most})")));
         }
@@ -186,7 +188,8 @@ pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest
             "del command needs one argument as key and an optional argument as range_end",
         ));
     }
-    let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
+    let prefix = matches.flag("prefix");
+    let from_key = matches.flag("from-key");
     if prefix && from_key {
         return Err(Failure::bad_args(EITHER));
     }
@@ -203,7 +206,8 @@ pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest
 }
 
 pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (mut request, decoder) = (range_request(matches)?, super::history::Decoder::of(matches)?);
+    let mut request = range_request(matches)?;
+    let decoder = super::history::Decoder::of(matches)?;
     if decoder.is_some()
         && ["keys-only", "count-only", "print-value-only"].iter().any(|it| matches.flag(it))
     {

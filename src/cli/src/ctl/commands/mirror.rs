@@ -88,7 +88,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         ops_max: usize::try_from(matches.number("max-txn-ops")).unwrap_or(1).max(1),
         written: Arc::default(),
     };
-    let (runtime, written) = (shell.runtime.clone(), mirror.written.clone());
+    let runtime = shell.runtime.clone();
+    let written = mirror.written.clone();
     drop(shell.runtime.spawn(Executor::Serve, "report", async move {
         loop {
             runtime.sleep(REPORT_INTERVAL).await;
@@ -119,7 +120,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
 
 /// Makes the client for the destination.
 fn connect(shell: &Shell, matches: &ArgMatches, endpoint: &str) -> Outcome<Client> {
-    let (user, password) = (matches.string("dest-user"), matches.string("dest-password"));
+    let user = matches.string("dest-user");
+    let password = matches.string("dest-password");
     let (user, password) = match user.split_once(':') {
         _ if user.is_empty() => (user, String::new()),
         _ if !password.is_empty() => (user, password.to_owned()),
@@ -241,7 +243,8 @@ impl Mirror {
     }
 
     fn put(&self, key: &[u8], value: &Bytes) -> Request {
-        let (key, value) = (self.dest_key(key), value.clone());
+        let key = self.dest_key(key);
+        let value = value.clone();
         Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
     }
 
@@ -304,12 +307,15 @@ fn is_temporary(error: &Error) -> bool {
 /// of the same revision and with distinct keys.
 fn batches(events: &[Event], ops_max: usize) -> Vec<&[Event]> {
     let mut batches = Vec::new();
-    let (mut begin, mut revision, mut keys) = (0, 0, BTreeSet::new());
+    let mut begin = 0;
+    let mut revision = 0;
+    let mut keys = BTreeSet::new();
     for (at, event) in events.iter().enumerate() {
         let Some(kv) = &event.kv else { continue };
         if kv.mod_revision != revision || at - begin == ops_max || keys.contains(&kv.key) {
             batches.push(&events[begin..at]);
-            (begin, revision) = (at, kv.mod_revision);
+            begin = at;
+            revision = kv.mod_revision;
             keys.clear();
         }
         keys.insert(&kv.key);

@@ -71,7 +71,8 @@ pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> 
 /// Returns the peer URLs to ask, and the means to call them. Flags override the configuration file.
 fn connect(runtime: &Runtime, matches: &ArgMatches) -> Outcome<(Vec<String>, Members)> {
     let mut urls = Vec::from_iter(matches.get_many("peer-urls").unwrap_or_default().cloned());
-    let (mut authority, mut certificate) = (None, None);
+    let mut authority = None;
+    let mut certificate = None;
     if let Some(path) = matches.get_one::<String>("config-file") {
         let config = restore::parse([format!("--config-file={path}")])?;
         urls.extend(config.initial_cluster.iter().flat_map(|(_, urls)| texts(urls)));
@@ -116,8 +117,8 @@ fn overview(survey: &Survey) -> String {
                 histories.push(it);
                 histories.len() - 1
             });
-            let (letter, last) =
-                (('A'..).nth(number).unwrap_or('?'), history.position(history.last));
+            let letter = ('A'..).nth(number).unwrap_or('?');
+            let last = history.position(history.last);
             [
                 letter.into(),
                 it.revision.0.to_string(),

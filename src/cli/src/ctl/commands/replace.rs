@@ -120,7 +120,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
                 )),
                 (Some(learner), _) => Ok(Step::Start { id: learner.id }),
                 (None, Some(name)) if !wanted.urls.is_empty() => {
-                    let (name, urls) = (name.to_owned(), wanted.urls.clone());
+                    let name = name.to_owned();
+                    let urls = wanted.urls.clone();
                     Ok(Step::Replace { id: None, name, urls })
                 }
                 _ => Err(format!(
@@ -140,8 +141,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     }
     let others: Vec<&Member> = members.iter().filter(|member| member.id != old.id).collect();
     let voters = others.iter().filter(|member| !member.is_learner);
-    let (all, healthy) =
-        (voters.clone().count(), voters.filter(|member| alive.contains(&member.id)).count());
+    let all = voters.clone().count();
+    let healthy = voters.filter(|member| alive.contains(&member.id)).count();
     if healthy < all / 2 + 1 {
         return Err(format!(
             "without member {shown}, {} of {all} voters must respond, and only {healthy} do: \
@@ -201,7 +202,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         return print(text.as_bytes());
     }
     if let Step::Replace { name, urls, .. } = &step {
-        (wanted.name, wanted.urls) = (name.clone(), urls.clone());
+        wanted.name = name.clone();
+        wanted.urls = urls.clone();
     }
     if matches.flag("dry-run") {
         return print(format!("{}\n", planned(&step)).as_bytes());
@@ -264,7 +266,8 @@ pub(super) async fn alive(
     shell: &Shell,
     members: &[Member],
 ) -> Outcome<(BTreeSet<u64>, BTreeSet<u64>)> {
-    let (mut alive, mut replicas) = (BTreeSet::new(), BTreeSet::new());
+    let mut alive = BTreeSet::new();
+    let mut replicas = BTreeSet::new();
     for member in members.iter().filter(|member| !member.client_urls.is_empty()) {
         let client = shell.client_of(member.client_urls.clone())?;
         if let Ok(status) = client.status(StatusRequest {}, shell.limit()).await
@@ -286,8 +289,10 @@ pub(super) async fn alive(
 /// Removes the old member, if it is still there, and adds the new one. Returns the instructions for
 /// the operator.
 async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcome<String> {
-    let (id, was_voter) = (old.map(|old| old.id), old.is_some_and(|old| !old.is_learner));
-    let (client, urls) = (shell.client()?, wanted.urls.join(","));
+    let id = old.map(|old| old.id);
+    let was_voter = old.is_some_and(|old| !old.is_learner);
+    let client = shell.client()?;
+    let urls = wanted.urls.join(",");
     let old = id.map_or_else(|| wanted.old.clone(), |id| format!("{id:x}"));
     let again =
         format!("mainstayctl member replace {old} --name={} --peer-urls={urls}", wanted.name);

@@ -68,7 +68,8 @@ pub(super) async fn run_save(
 
 /// Of several endpoints, returns the first that is up to date. A single one needs no quorum.
 async fn choose_endpoint(shell: &Shell) -> Outcome<&str> {
-    let (endpoints, mut reason) = (&shell.globals.endpoints, String::new());
+    let endpoints = &shell.globals.endpoints;
+    let mut reason = String::new();
     if let [only] = endpoints.as_slice() {
         return Ok(only);
     }
@@ -93,7 +94,8 @@ pub(super) fn part_of(path: &Path) -> PathBuf {
 
 /// Durably renames a fetched backup from `PATH.part` to `path`.
 pub(super) fn publish(shell: &Shell, path: &Path) -> Outcome {
-    let (disk, part) = (shell.runtime.disk(), part_of(path));
+    let disk = shell.runtime.disk();
+    let part = part_of(path);
     disk.rename(&part, path).and_then(|()| disk.sync_dir(directory(path))).map_err(|error| {
         interrupted(format!("could not rename {} to {} ({error})", part.display(), path.display()))
     })
@@ -124,12 +126,14 @@ pub(super) async fn fetch(
     path: &Path,
     unfinished: &Unfinished,
 ) -> Outcome<String> {
-    let (disk, part) = (shell.runtime.disk(), &part_of(path));
+    let disk = shell.runtime.disk();
+    let part = &part_of(path);
     let client = shell
         .client_of(vec![endpoint.to_owned()])
         .map_err(|failure| Failure { code: exit::INTERRUPTED, ..failure })?;
     let opened = {
-        let (mut removals, name) = (unfinished.hold(), part.to_owned());
+        let mut removals = unfinished.hold();
+        let name = part.to_owned();
         removals.add(move || std::fs::remove_file(&name));
         disk.open(part, OpenMode::Create)
     };

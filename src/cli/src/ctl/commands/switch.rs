@@ -55,7 +55,8 @@ struct Cluster<'a> {
 type Statuses = Vec<Result<Status, String>>;
 
 pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (client, wanted) = (shell.client()?, etcd_minor(matches.string("etcd-version"))?);
+    let client = shell.client()?;
+    let wanted = etcd_minor(matches.string("etcd-version"))?;
     let request = pb::MemberListRequest { linearizable: true };
     let listed = client.member_list(request, shell.limit()).await.map_err(Failure::from);
     let mut members =
@@ -64,7 +65,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let port_offset = u32::try_from(matches.number("port-offset")).map_err(failed)?;
     let cluster = Cluster { shell, members, port_offset, is_back: matches.flag("back") };
-    let (only_checks, mut shown) = (matches.flag("check"), String::new());
+    let only_checks = matches.flag("check");
+    let mut shown = String::new();
     let statuses = loop {
         let statuses = cluster.ask_all(CHECK_PATH, CHECK_LIMIT).await;
         let known = || statuses.iter().flatten();
@@ -149,7 +151,8 @@ async fn begin(shell: &Shell, client: &Client, minor: Option<u64>) -> Outcome<At
             changed.await.map(|it| it.fence.is_none_or(|it| it.id == attempt.0))
         }
         None => {
-            let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+            let action = AlarmAction::Activate.into();
+            let alarm = AlarmType::Corrupt.into();
             let request = AlarmRequest { action, member_id: attempt.0, alarm };
             client.alarm(request, shell.limit()).await.map(|_| true)
         }
@@ -253,7 +256,8 @@ impl Cluster<'_> {
 
     /// Waits until all members serve with the next program, or the attempt was given up.
     async fn watch(&self, attempt: Option<Attempt>, checked: &Statuses) -> Outcome {
-        let (runtime, target) = (&self.shell.runtime, self.target());
+        let runtime = &self.shell.runtime;
+        let target = self.target();
         let expected = checked.iter().flatten().map(|it| it.pause_millis).max().unwrap_or(0);
         let until = runtime.now() + PATIENCE + Duration::from_millis(3 * expected);
         let has_refused = |it: &Status| attempt.is_some_and(|attempt| it.has_refused(attempt));

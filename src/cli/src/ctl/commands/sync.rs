@@ -55,7 +55,8 @@ pub(super) fn next_step<'a>(
 ) -> Step<'a> {
     let is_same =
         |member: &Member, (_, urls): &Wanted| member.peer_urls.iter().any(|url| urls.contains(url));
-    let (mut healthy, mut unhealthy) = (BTreeSet::new(), Vec::new());
+    let mut healthy = BTreeSet::new();
+    let mut unhealthy = Vec::new();
     let mut missing = None;
     for entry in wanted {
         match members.iter().find(|member| is_same(member, entry)) {
@@ -92,7 +93,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         return Err(Failure::bad_args("member sync needs all members, as in --initial-cluster"));
     }
     let limit = *matches.get_one::<Duration>("timeout").expect("it has a default");
-    let (began, mut reported) = (shell.runtime.now(), String::new());
+    let began = shell.runtime.now();
+    let mut reported = String::new();
     loop {
         let result = match survey(shell).await {
             Err(failure) => Err(failure),
@@ -158,7 +160,8 @@ pub(super) async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {
 
 /// Removes `member`. If it is the leader, first transfers the leadership to `successor`.
 pub(super) async fn remove(shell: &Shell, member: &Member, successor: u64) -> Outcome {
-    let (client, limit) = (shell.client()?, shell.limit());
+    let client = shell.client()?;
+    let limit = shell.limit();
     if client.status(StatusRequest {}, limit).await?.leader == member.id {
         let leader = shell.client_of(member.client_urls.clone())?;
         leader.move_leader(MoveLeaderRequest { target_id: successor }, limit).await?;

@@ -82,9 +82,12 @@ fn compare(line: &[u8]) -> Outcome<Compare> {
     let shown = lossy(line);
     let malformed = || invalid(format!("malformed comparison: {shown}"));
     let open = line.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
-    let (target, rest) = (&line[..open], &line[open + 1..]);
+    let target = &line[..open];
+    let rest = &line[open + 1..];
     let (key, operator, value) = operands(rest).map_err(|(key, operator)| {
-        let (target, key, operator) = (lossy(target), quote(&key), lossy(&operator));
+        let target = lossy(target);
+        let key = quote(&key);
+        let operator = lossy(&operator);
         invalid(format!("malformed comparison: {shown}; got {target}({key}) {operator} \"\""))
     })?;
     let number =
@@ -126,7 +129,8 @@ fn operands(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, Vec<u8>), (Vec<u8>, Vec<u8
     let Some(rest) = rest.strip_prefix(b")") else { return Err((key, Vec::new())) };
     let rest = rest.trim_ascii_start();
     let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-    let (operator, rest) = (rest[..end].to_vec(), rest[end..].trim_ascii_start());
+    let operator = rest[..end].to_vec();
+    let rest = rest[end..].trim_ascii_start();
     match quoted(rest) {
         Some((value, _)) => Ok((key, operator, value)),
         None => Err((key, operator)),

@@ -27,7 +27,8 @@ pub(super) fn definition() -> Command {
 }
 
 pub(super) async fn run(shell: &Shell, action: &str) -> Outcome {
-    let (client, limit) = (shell.client()?, shell.limit().map(|limit| limit + MEMBER_TIMEOUT));
+    let client = shell.client()?;
+    let limit = shell.limit().map(|limit| limit + MEMBER_TIMEOUT);
     let explain = |error: mainstay_client::Error| match error.code() {
         tonic::Code::Unimplemented => failed(
             "this member knows no format levels. Give --endpoints of a member that runs a release \

@@ -167,7 +167,8 @@ fn wanted_by_line(
 
 /// Runs a watch in a background task, which exits the process if it fails.
 fn start(shell: &Shell, client: &Client, wanted: Wanted, progress: broadcast::Receiver<()>) {
-    let (client, style) = (client.clone(), shell.style);
+    let client = client.clone();
+    let style = shell.style;
     let worker = shell.runtime.worker("exec");
     shell.runtime.spawn(Executor::Serve, "watch", async move {
         if let Err(failure) = watch(&client, wanted, &style, progress, &worker).await {

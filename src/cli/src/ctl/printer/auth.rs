@@ -49,7 +49,8 @@ fn lines_of(names: &[String]) -> Vec<u8> {
 
 impl Printable for AuthStatusResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let (enabled, revision) = (self.enabled, self.auth_revision);
+        let enabled = self.enabled;
+        let revision = self.auth_revision;
         format!("Authentication Status: {enabled}\nAuthRevision: {revision}\n").into_bytes()
     }
 
@@ -130,7 +131,8 @@ pub(crate) struct RolePermissions(pub String, pub AuthRoleGetResponse);
 /// Formats a permission's range as `key`, `[key, end)` or `[key, <open ended>`. Appends
 /// `(prefix key)` if the range covers exactly that prefix.
 fn range(permission: &Permission) -> Vec<u8> {
-    let (key, end) = (&permission.key[..], &permission.range_end[..]);
+    let key = &permission.key[..];
+    let end = &permission.range_end[..];
     let mut line = b"\t".to_vec();
     match end {
         [] => line.extend_from_slice(key),

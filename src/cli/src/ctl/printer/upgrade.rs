@@ -10,14 +10,16 @@ use crate::ctl::text::columns;
 /// Tells whether an upgrade is under way and can still be rolled back: some member supports a
 /// higher format level than the cluster's, but no store uses one yet.
 fn may_roll_back(status: &UpgradeStatusResponse) -> bool {
-    let (level, members) = (status.cluster_level, &status.members);
+    let level = status.cluster_level;
+    let members = &status.members;
     members.iter().any(|it| it.supported_level > level)
         && members.iter().all(|it| it.store_level <= level)
 }
 
 /// Says what the operator can do next.
 fn advice(status: &UpgradeStatusResponse) -> String {
-    let (level, members) = (status.cluster_level, &status.members);
+    let level = status.cluster_level;
+    let members = &status.members;
     let newest = members.iter().map(|it| it.supported_level).fold(level, u32::max);
     if newest == level {
         return format!(

@@ -123,7 +123,8 @@ fn served_revision(
     let storage = Storage::open(store, StorageOptions::default())?;
     let served = Machine::open(storage.clone(), MachineOptions::default()).map(|machine| {
         let reader = machine.reader();
-        let (members, revision) = (reader.members(), reader.revision());
+        let members = reader.members();
+        let revision = reader.revision();
         let later =
             |dir: &PathBuf| wal::salvage(disk, dir, members.cluster_id().0, machine.applied()).ok();
         let entries = folders.iter().filter_map(later).map(|it| it.len()).max().unwrap_or(0);

@@ -107,7 +107,8 @@ impl Clock {
         }
         let mut micros = now.subsec_micros();
         for digit in self.text.iter_mut().rev().skip("Z".len()).take(6) {
-            (*digit, micros) = (b'0' + (micros % 10) as u8, micros / 10);
+            *digit = b'0' + (micros % 10) as u8;
+            micros = micros / 10;
         }
         &self.text
     }

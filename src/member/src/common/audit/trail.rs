@@ -246,7 +246,8 @@ impl Entry {
 
     /// Returns `None` if the settings leave this line out.
     fn line(&self, ending: &Ending) -> Option<Fields> {
-        let (log, mut keys) = (&self.request.log, Vec::new());
+        let log = &self.request.log;
+        let mut keys = Vec::new();
         let mut is_read = false;
         match &self.subject {
             Subject::Command(Op::Put(put)) => keys.push(("put", KeyRange::One(put.key.clone()))),
@@ -257,7 +258,10 @@ impl Entry {
                     add_keys(&mut keys, txn, &mut ending.branches.iter());
                 }
             }
-            Subject::Read(range) => (is_read, keys) = (true, vec![("read", range.clone())]),
+            Subject::Read(range) => {
+                is_read = true;
+                keys = vec![("read", range.clone())];
+            }
             Subject::Watch(range) => keys.push(("watch", range.clone())),
         }
         keys.extend(ending.released.iter().map(|key| ("delete", KeyRange::One(key.clone()))));

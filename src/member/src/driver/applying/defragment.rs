@@ -69,7 +69,8 @@ impl Defragmentation {
         events: mpsc::UnboundedSender<Event>,
         settings: &Settings,
     ) -> Self {
-        let (runtime, disk_space) = (runtime.clone(), settings.disk_space.clone());
+        let runtime = runtime.clone();
+        let disk_space = settings.disk_space.clone();
         Self {
             parts: Parts { runtime, worker, remover, stores, disk_space, events },
             metrics: settings.metrics.clone(),
@@ -158,7 +159,8 @@ struct Run {
 
 impl Run {
     async fn run(&self) -> Result<(), ServeError> {
-        let (file, used) = (self.storage.file_bytes(), self.storage.used_bytes());
+        let file = self.storage.file_bytes();
+        let used = self.storage.used_bytes();
         info!(
             path = %self.storage.dir().display(),
             "current-db-size-bytes" = file,
@@ -188,10 +190,12 @@ impl Run {
     /// Checks the free space, and begins a copy in a directory of its own.
     async fn begin(&self) -> Result<PathBuf, ServeError> {
         loop {
-            let (disk, stores) = (self.parts.runtime.disk(), self.parts.stores.clone());
+            let disk = self.parts.runtime.disk();
+            let stores = self.parts.stores.clone();
             let reserve = self.parts.disk_space.reserve_bytes();
             let begun = self.on_worker(move |storage| {
-                let (needed, free) = (storage.used_bytes() + reserve, disk.free_bytes(&stores)?);
+                let needed = storage.used_bytes() + reserve;
+                let free = disk.free_bytes(&stores)?;
                 if free < needed {
                     return Err(StorageError::NoSpace { needed, free });
                 }
@@ -234,7 +238,8 @@ impl Run {
                 .sleep(buggify!("defragment_waits", Duration::from_secs(1), pause))
                 .await;
         }
-        let (disk, stores) = (self.parts.runtime.disk(), self.parts.stores.clone());
+        let disk = self.parts.runtime.disk();
+        let stores = self.parts.stores.clone();
         let finish = move |storage: &Storage| {
             storage.finish_copy(
                 |dir| generations::prepare(&*disk, &stores, dir),

@@ -106,7 +106,8 @@ fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
         return;
     }
     let mut hub = lock(hub);
-    let (mut steps, mut done) = (0, 0);
+    let mut steps = 0;
+    let mut done = 0;
     while steps < hub.steps_max()
         && let Some((revision, changes)) = applied.events.get(done)
     {
@@ -174,7 +175,8 @@ impl Applier {
 
     /// Returns the state of the store's physical compaction.
     pub(super) fn backlog(&self, settings: &Settings) -> Backlog {
-        let (store, disk) = (self.reader.store(), &settings.disk_space);
+        let store = self.reader.store();
+        let disk = &settings.disk_space;
         let quota = settings.quota_bytes.unwrap_or(u64::MAX).min(store.storage().bytes_max());
         let in_quota = quota.saturating_sub(store.storage().quota_bytes());
         let on_disk = disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(disk.reserve_bytes());
@@ -247,8 +249,10 @@ impl Applier {
             return;
         }
         let mut machine = self.machine.take().expect("tasks run while the machine is here");
-        let (hub, metrics) = (Arc::clone(&self.hub), self.metrics.clone());
-        let (clock, events) = (self.runtime.clone(), self.events.clone());
+        let hub = Arc::clone(&self.hub);
+        let metrics = self.metrics.clone();
+        let clock = self.runtime.clone();
+        let events = self.events.clone();
         // The simulator runs each job atomically. Publishing in a second job lets clients see the
         // store ahead of the watch hub, as they can with real threads.
         let later = buggify!("events_are_published_late").then(|| self.worker.clone());
@@ -257,7 +261,10 @@ impl Applier {
             let (mut applied, mut done) = machine.apply_inline(entries.make_contiguous());
             if done == 0 {
                 match machine.try_apply(&entries[0]) {
-                    Ok(long) => (applied, done) = (long, 1),
+                    Ok(long) => {
+                        applied = long;
+                        done = 1;
+                    }
                     // The member stops, so it does not need the machine back.
                     Err(error @ ApplyError::Damaged(_)) => {
                         return drop(events.send(Event::ApplyFailed(error.to_string())));
@@ -301,7 +308,8 @@ impl Applier {
     /// Publishes a bounded part of the events on the worker. The worker then reports to the driver,
     /// so that watch streams can take the hub's lock between two parts.
     fn publish_slice(&self, mut back: ApplyFinished) {
-        let (hub, events) = (Arc::clone(&self.hub), self.events.clone());
+        let hub = Arc::clone(&self.hub);
+        let events = self.events.clone();
         self.worker.run(move || {
             publish(&hub, &mut back.applied);
             // An error means that the driver has ended, so nobody needs the machine.
@@ -455,7 +463,8 @@ impl Applier {
                 at, self.applied,
                 "the machine has applied what the driver has not finished"
             );
-            let (hub, store) = (lock(&self.hub).revision(), self.reader.revision());
+            let hub = lock(&self.hub).revision();
+            let store = self.reader.revision();
             assert_eq!(hub, store, "the watch hub is not where the store is");
         }
     }

@@ -87,7 +87,8 @@ impl Handover {
     /// index, and reports the first up-to-date one in [`Event::Successor`].
     pub(in crate::driver) fn tick(&mut self, consensus: &Consensus, reader: &Reader) {
         let node = consensus.node();
-        let (applied, commit) = (node.applied(), node.commit());
+        let applied = node.applied();
+        let commit = node.commit();
         let is_blocking = !consensus.memory().room(node).large;
         if !self.is_due(applied, commit, is_blocking) || node.role() != Role::Leader {
             return;

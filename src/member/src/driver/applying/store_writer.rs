@@ -147,8 +147,9 @@ impl StoreWriter {
         is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
         clock: Arc<dyn Fn() -> Instant + Send + Sync>,
     ) -> Self {
-        let (quota_bytes, disk_space, lacks) =
-            (settings.quota_bytes, settings.disk_space.clone(), is_full.clone());
+        let quota_bytes = settings.quota_bytes;
+        let disk_space = settings.disk_space.clone();
+        let lacks = is_full.clone();
         let fit_space = Arc::new(move |storage: &Storage| {
             // The disk is tight below about 1.25 times the reserve: `lacks` requires twice its
             // argument, hence 5/8. A repack thus takes smaller steps before writes are rejected.
@@ -336,8 +337,9 @@ impl StoreWriter {
                 self.kept = storage.begin_flush();
                 self.paced_until =
                     self.paced_until.clamp(now, now + QUICK_FLUSH_CREDIT) + FLUSH_INTERVAL;
-                (self.entry_bytes, self.unwritten.next_batch, self.awaits_compaction) =
-                    (0, 0, false);
+                self.entry_bytes = 0;
+                self.unwritten.next_batch = 0;
+                self.awaits_compaction = false;
             }
         }
         if self.kept.is_some() {
@@ -357,10 +359,13 @@ impl StoreWriter {
     /// `Event::DiskFull`, unless memory is too short to wait.
     fn write(&mut self, job: FlushJob, storage: Storage) {
         self.busy = true;
-        let (bytes, fit_space) = (storage.overlay_bytes(), self.fit_space.clone());
-        let (events, metrics) = (self.events.clone(), self.metrics.clone());
-        let (clock, is_full, may_wait) =
-            (self.clock.clone(), self.is_full.clone(), !self.is_behind());
+        let bytes = storage.overlay_bytes();
+        let fit_space = self.fit_space.clone();
+        let events = self.events.clone();
+        let metrics = self.metrics.clone();
+        let clock = self.clock.clone();
+        let is_full = self.is_full.clone();
+        let may_wait = !self.is_behind();
         self.worker.run(move || {
             if may_wait && is_full(bytes) {
                 let _ = events.send(Event::DiskFull(Some(job)));
@@ -386,14 +391,18 @@ impl StoreWriter {
         let rows = self.compaction_rows.saturating_mul(COMPACTION_STEP_FACTOR);
         let rows = buggify!("compaction_takes_one_row", 1, rows);
         let fit_space = self.fit_space.clone();
-        let (events, clock) = (self.events.clone(), self.clock.clone());
-        let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
+        let events = self.events.clone();
+        let clock = self.clock.clone();
+        let is_full = self.is_full.clone();
+        let metrics = self.metrics.clone();
         self.worker.run(move || {
             if is_full(0) {
                 let _ = events.send(Event::DiskFull(None));
                 return;
             }
-            let (began, before, storage) = (clock(), store.finished_compaction(), store.storage());
+            let began = clock();
+            let before = store.finished_compaction();
+            let storage = store.storage();
             fit_space(storage);
             let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
             let done = metrics.store_waits.during(|| clock().0, step);

@@ -109,7 +109,8 @@ impl LogMemory {
     /// is the part of the pool that is used for something else. Returns `None` if the log fits, or
     /// if nothing can be trimmed.
     pub(in crate::driver) fn excess(&self, node: &Node, other_bytes: usize) -> Option<Index> {
-        let (mut low, mut high) = (node.base().index, done(node));
+        let mut low = node.base().index;
+        let mut high = done(node);
         let most =
             self.limit.saturating_sub(other_bytes).min(bytes_after(node, high) + APPLIED_BYTES_MAX);
         if low >= high || bytes_after(node, low) <= most {
@@ -199,7 +200,8 @@ mod tests {
 
     #[test]
     fn large_proposals_wait_for_a_follower_unless_it_is_absent_or_far_behind() {
-        let (own, peer) = (NodeId(1), NodeId(2));
+        let own = NodeId(1);
+        let peer = NodeId(2);
         let conf_state = ConfState { voters: [own].into(), learners: [peer].into() };
         let restored = Restored { conf_state, ..Restored::bootstrap([own], 1) };
         let mut node = Node::new(Config::new(own), restored).expect("the parts fit");

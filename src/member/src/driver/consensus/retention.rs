@@ -48,7 +48,8 @@ impl Retention {
     /// Notes the end of a snapshot's transfer.
     pub(in crate::driver) fn snapshot_ended(&mut self, peer: NodeId, ok: bool, now: Instant) {
         if let Some(kept) = self.0.get_mut(&peer) {
-            (kept.moved, kept.phase) = (now, if ok { Phase::CatchingUp } else { Phase::Following });
+            kept.moved = now;
+            kept.phase = if ok { Phase::CatchingUp } else { Phase::Following };
         }
     }
 
@@ -95,15 +96,19 @@ mod tests {
 
     #[test]
     fn entries_are_kept_while_a_peer_makes_progress() {
-        let (id, mut now, mut retention) = (NodeId(2), Instant::default(), Retention::default());
+        let id = NodeId(2);
+        let mut now = Instant::default();
+        let mut retention = Retention::default();
         let mut first = |retention: &mut Retention, state, matched, base| {
-            let (matched, next) = (Index(matched), Index(matched + 1));
+            let next = Index(matched + 1);
+            let matched = Index(matched);
             let peers = [(id, PeerStatus { matched, next, state, inflight: 0, active: true })];
             now += STALL_MAX / 2;
             retention.update(&peers.into(), Index(base), now);
             retention.first().map(|index| index.0)
         };
-        let (connected, lost) = (PeerState::Replicate, PeerState::Probe { waiting: true });
+        let connected = PeerState::Replicate;
+        let lost = PeerState::Probe { waiting: true };
         assert_eq!(first(&mut retention, connected, 5, 1), Some(5));
         assert_eq!(first(&mut retention, lost, 5, 1), None, "it may be gone for long");
         assert_eq!(first(&mut retention, connected, 6, 1), Some(6));

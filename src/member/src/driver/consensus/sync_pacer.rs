@@ -53,7 +53,8 @@ impl SyncPacer {
         if took > PAUSE_MAX.max(usual * STALL_FACTOR) {
             self.pause = PAUSE_MAX.min(self.pause + took / STALL_SHARE);
         }
-        (self.synced_at, self.writers) = (now, writers);
+        self.synced_at = now;
+        self.writers = writers;
     }
 
     /// Returns how much longer to wait for more entries, or `None` to sync now. `entries` is the
@@ -79,14 +80,17 @@ mod tests {
         mut sync: impl FnMut(Duration) -> Duration,
     ) -> (usize, Duration) {
         const CPU: Duration = Duration::from_micros(40);
-        let (mut pacer, mut now, mut paused) =
-            (SyncPacer::default(), Duration::ZERO, Duration::ZERO);
-        let (mut arrivals, mut writes) = (vec![now; clients], 0);
+        let mut pacer = SyncPacer::default();
+        let mut now = Duration::ZERO;
+        let mut paused = Duration::ZERO;
+        let mut arrivals = vec![now; clients];
+        let mut writes = 0;
         while now < Duration::from_secs(10) {
             now = now.max(arrivals[0]);
             let entries = arrivals.partition_point(|at| *at <= now);
             if is_paced && pacer.pause(Instant(now), entries).is_some() {
-                (now, paused) = (now + CPU, paused + CPU);
+                now = now + CPU;
+                paused = paused + CPU;
                 continue;
             }
             let began = now;
@@ -103,7 +107,8 @@ mod tests {
 
     /// Returns a disk that allows 25 syncs in each tenth of a second.
     fn limited() -> impl FnMut(Duration) -> Duration {
-        let (mut period, mut syncs) = (0, 0);
+        let mut period = 0;
+        let mut syncs = 0;
         move |now| {
             let current = (now.as_millis() / 100) as u32;
             (period, syncs) = match syncs {

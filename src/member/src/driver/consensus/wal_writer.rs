@@ -129,7 +129,8 @@ impl WalWriter {
         let shared = self.shared.clone();
         self.worker.run(move || {
             let trimmed = shared.timed(|| {
-                let (mut wal, space) = (lock(&shared.wal), &shared.disk_space);
+                let mut wal = lock(&shared.wal);
+                let space = &shared.disk_space;
                 let spare = space
                     .free_bytes()
                     .unwrap_or(u64::MAX)
@@ -227,7 +228,8 @@ fn fail(shared: &QueuedWal, error: WalError) {
 fn schedule(shared: &Arc<QueuedWal>, worker: &Worker, mut queue: MutexGuard<'_, Queue>) {
     if !queue.waiting.is_empty() && !std::mem::replace(&mut queue.scheduled, true) {
         drop(queue);
-        let (shared, same) = (shared.clone(), worker.clone());
+        let shared = shared.clone();
+        let same = worker.clone();
         worker.run(move || shared.timed(|| write_queue(&shared, same)));
     }
 }
@@ -246,7 +248,8 @@ fn write_queue(shared: &Arc<QueuedWal>, worker: Worker) {
             if !std::mem::replace(&mut queue.has_timer, true) {
                 // NB: The timer gets a weak reference, because the WAL's lock file must be released
                 // when the member stops.
-                let (weak, runtime) = (Arc::downgrade(shared), shared.runtime.clone());
+                let weak = Arc::downgrade(shared);
+                let runtime = shared.runtime.clone();
                 shared.runtime.spawn(Executor::Engine, "pace the log", async move {
                     runtime.sleep(pause).await;
                     let Some(shared) = weak.upgrade() else { return };
@@ -292,7 +295,8 @@ fn write_batch(shared: &Arc<QueuedWal>, batch: &[HandOver]) {
 
 /// Writes and syncs a batch. Returns its approximate size in bytes.
 fn write_all(shared: &QueuedWal, batch: &[HandOver]) -> Result<usize, WalError> {
-    let (mut wal, mut bytes) = (lock(&shared.wal), 0);
+    let mut wal = lock(&shared.wal);
+    let mut bytes = 0;
     let began = shared.runtime.now();
     for hand_over in batch {
         if let Some(mark) = &hand_over.mark {

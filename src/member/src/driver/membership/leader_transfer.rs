@@ -90,7 +90,8 @@ impl Transfers {
         now: Instant,
         consensus: &Consensus,
     ) -> Option<NodeId> {
-        let (node, connected) = (consensus.node(), consensus.transport().connected());
+        let node = consensus.node();
+        let connected = consensus.transport().connected();
         let status = node.status();
         let transferee = status
             .peers

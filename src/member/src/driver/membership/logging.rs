@@ -16,7 +16,8 @@ pub fn log_changes(before: &Membership, after: &Membership, own: NodeId) {
             "raised the format level of the cluster"
         );
     }
-    let (cluster, own) = (hex(after.cluster_id().0), hex(own.0));
+    let cluster = hex(after.cluster_id().0);
+    let own = hex(own.0);
     for member in before.members().filter(|member| after.member(member.id).is_none()) {
         info!(
             cluster_id = cluster,

@@ -171,7 +171,8 @@ impl MemberState {
     pub(in crate::driver) fn found(&mut self, finding: Finding, reason: String) {
         if self.failed.is_none() {
             error!(?finding, error = reason, "stopping because of the data of this member");
-            (self.finding, self.failed) = (Some(finding), Some(StopReason::Failed(reason)));
+            self.finding = Some(finding);
+            self.failed = Some(StopReason::Failed(reason));
         }
     }
 

@@ -170,7 +170,8 @@ impl Requests {
         mut load: Load,
     ) -> Option<Proposed> {
         let bytes = proposed.weight();
-        let (lane, used) = (self.lanes.of(bytes), *load.proposed.of(bytes));
+        let lane = self.lanes.of(bytes);
+        let used = *load.proposed.of(bytes);
         let overtakes = proposed.urgent && self.priority_requests && used < 2 * lane.window;
         if of == Origin::Internal || overtakes {
             return Some(proposed);
@@ -287,7 +288,8 @@ mod tests {
     ) -> (Proposed, oneshot::Receiver<Result<Outcome, ServeError>>) {
         let (reply, result) = oneshot::channel();
         let id = RequestId { member: NodeId(1), boot: 1, sequence: 1 };
-        let (data, deadline) = (vec![0; bytes].into(), Instant(Duration::from_secs(7)));
+        let data = vec![0; bytes].into();
+        let deadline = Instant(Duration::from_secs(7));
         (
             Proposed {
                 id,

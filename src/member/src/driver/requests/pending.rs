@@ -143,7 +143,8 @@ impl PendingRequests {
         if reply.is_closed() {
             return None;
         }
-        let (id, deadline) = (self.ids.next(), now + CHANGE_TIMEOUT);
+        let id = self.ids.next();
+        let deadline = now + CHANGE_TIMEOUT;
         Some(self.membership_changes.add(id, change, by, reply, deadline, term))
     }
 

@@ -105,7 +105,8 @@ impl Proposals {
     pub(crate) fn add(&mut self, proposed: Proposed, deadline: Instant, term: Term) -> Proposal {
         let weight = proposed.weight();
         let Proposed { id, data, charge, reply, audited, .. } = proposed;
-        let (fate, window) = (Fate::Taken(term), self.window);
+        let fate = Fate::Taken(term);
+        let window = self.window;
         let waiter = Waiter {
             id,
             reply,
@@ -270,7 +271,8 @@ mod tests {
 
     fn add(p: &mut Proposals, sequence: u64) -> oneshot::Receiver<Result<Outcome, ServeError>> {
         let (reply, result) = oneshot::channel();
-        let (data, charge) = (Bytes::from_static(b"x"), Charge::default());
+        let data = Bytes::from_static(b"x");
+        let charge = Charge::default();
         let proposed = Proposed {
             audited: None,
             id: id(sequence),
@@ -307,7 +309,8 @@ mod tests {
     #[test]
     fn what_a_snapshot_may_contain_is_never_proposed_again() {
         let mut p = Proposals::default();
-        let (_waits, _rejected) = (add(&mut p, 1), add(&mut p, 2));
+        let _waits = add(&mut p, 1);
+        let _rejected = add(&mut p, 2);
         p.rejected(id(2));
         p.snapshot_installed();
         p.term_began(Term(4));
@@ -329,7 +332,8 @@ mod tests {
     #[test]
     fn nothing_is_proposed_again_for_a_caller_that_has_gone() {
         let mut p = Proposals::default();
-        let (gone, _waits) = (add(&mut p, 1), add(&mut p, 2));
+        let gone = add(&mut p, 1);
+        let _waits = add(&mut p, 2);
         p.rejected(id(1));
         p.rejected(id(2));
         drop(gone);
@@ -340,7 +344,8 @@ mod tests {
     #[test]
     fn a_taken_proposal_times_out_in_doubt_and_a_rejected_one_does_not() {
         let mut p = Proposals::default();
-        let (mut taken, mut rejected) = (add(&mut p, 1), add(&mut p, 2));
+        let mut taken = add(&mut p, 1);
+        let mut rejected = add(&mut p, 2);
         p.rejected(id(2));
         let late = |deadline| {
             assert_eq!(deadline, at(7));

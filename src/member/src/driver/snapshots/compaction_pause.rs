@@ -104,7 +104,8 @@ mod tests {
     }
 
     fn backlog(finished: i64, newest: i64, room: u64) -> Backlog {
-        let (finished, newest) = (Some(Revision(finished)), Some(Revision(newest)));
+        let finished = Some(Revision(finished));
+        let newest = Some(Revision(newest));
         Backlog { finished, newest, room, ..Backlog::default() }
     }
 

@@ -150,12 +150,15 @@ impl Snapshots {
             SnapshotMeta { position: header.position, conf_state: header.conf_state.clone() };
         let envelope = request.envelope(consensus.node().id(), meta);
         info!(to = format!("{:x}", to.0), index = at.0, "sending a snapshot");
-        let (transport, reading) = (consensus.transport().clone(), self.reading.clone());
-        let (runtime, events) = (self.runtime.clone(), self.events.clone());
-        let (metrics, problems) = (self.metrics.clone(), self.problems.clone());
+        let transport = consensus.transport().clone();
+        let reading = self.reading.clone();
+        let runtime = self.runtime.clone();
+        let events = self.events.clone();
+        let metrics = self.metrics.clone();
+        let problems = self.problems.clone();
         let task = async move {
-            let (began, transfer) =
-                (runtime.now(), Transfer::begin(&metrics.peer(to).snapshots_sent));
+            let began = runtime.now();
+            let transfer = Transfer::begin(&metrics.peer(to).snapshots_sent);
             let sent = tokio::select! {
                 biased;
                 _ = cancelled => Err("this member has cancelled the transfer".to_owned()),
@@ -279,8 +282,10 @@ impl Snapshots {
     pub(super) fn switch_store(&self, state: Staged, applier: &mut Applier) {
         info!(index = state.meta.position.index.0, "installing a snapshot");
         self.metrics.snapshot_install.set(1);
-        let (disk, stores) = (self.runtime.disk(), self.stores.clone());
-        let (runtime, events) = (self.runtime.clone(), self.events.clone());
+        let disk = self.runtime.disk();
+        let stores = self.stores.clone();
+        let runtime = self.runtime.clone();
+        let events = self.events.clone();
         let replaced = applier.reader().store().storage().clone();
         // Switch on the store's worker, so that all queued flushes of the old store finish first.
         applier.store_writer().run(move || {
@@ -448,7 +453,8 @@ impl Incoming {
     {
         let runtime = to.runtime.clone();
         let worker = runtime.worker("receive snapshot");
-        let (same_disk, above) = (runtime.disk(), to.stores.clone());
+        let same_disk = runtime.disk();
+        let above = to.stores.clone();
         // The snapshot may free space by replacing a larger store. So let it use half of the disk's
         // reserve, and keep the other half for the log.
         let kept = to.reserve_bytes / 2;
@@ -497,7 +503,8 @@ impl Incoming {
         let decoded = self.decoder.ask(move || Decoded::from(chunk)).await;
         let decoded = decoded.ok_or(IncomingError::Stopped)?;
         self.drain_to(self.queue_bytes_max.saturating_sub(decoded.memory())).await?;
-        let (check_space, (done, written)) = (self.check_space.clone(), oneshot::channel());
+        let check_space = self.check_space.clone();
+        let (done, written) = oneshot::channel();
         self.queue.push_back((decoded.memory(), written));
         let slot = self.receiver.clone();
         self.worker.run(move || {

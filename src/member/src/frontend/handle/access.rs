@@ -83,7 +83,8 @@ impl Handle {
             return Err(ServeError::NoLeader);
         }
         let authentication = self.local.resources().authentication();
-        let (credentials, auth) = (&request.credentials, || self.local.reader().auth());
+        let credentials = &request.credentials;
+        let auth = || self.local.reader().auth();
         // Check whether the token is newer than this member's state. Compare with the driver's
         // applied index, not the store's: the store may be ahead, but a token is known only once
         // the driver has processed its entry.
@@ -194,8 +195,10 @@ impl Handle {
     }
 
     async fn check_write(&self, caller: &Caller, command: &Arc<Command>) -> Result<(), ServeError> {
-        let (auth, size) = (self.local.reader().auth(), Size::of(&command.op));
-        let (who, command) = (self.identify(caller, &auth)?, command.clone());
+        let auth = self.local.reader().auth();
+        let size = Size::of(&command.op);
+        let who = self.identify(caller, &auth)?;
+        let command = command.clone();
         // The leases are checked below.
         let check = move || auth.permits_op(&who, &command.op, &|_, _| None);
         let checked = if size.is_small() { check() } else { self.job(caller, check).await? };
@@ -288,8 +291,8 @@ impl Handle {
     /// Returns the name of the user that `credentials` identify. This member's view may be stale,
     /// so use the result only for memory accounting and the audit log.
     pub fn user(&self, credentials: &Credentials) -> Option<String> {
-        let (auth, authentication) =
-            (self.local.reader().auth(), self.local.resources().authentication());
+        let auth = self.local.reader().auth();
+        let authentication = self.local.resources().authentication();
         let who = authentication.identify(credentials, &auth, self.local.runtime()).ok()?;
         auth.user(&who.user).map(|_| who.user)
     }

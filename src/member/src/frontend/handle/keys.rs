@@ -229,7 +229,8 @@ impl Handle {
         loop {
             // Reject anonymous compactions and alarms before they cost a log entry.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
-            let (of, sender) = (caller.origin, Sender::Client { credential });
+            let of = caller.origin;
+            let sender = Sender::Client { credential };
             let driver = self.local.driver();
             let command = Arc::new(driver.command(sender, who.clone(), op));
             let permitted = self.permit_write(caller, &command).await?;

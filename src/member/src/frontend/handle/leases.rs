@@ -74,7 +74,9 @@ impl Handle {
         let keys = 1 + auth.permissions_of(&who.user).map_or(0, Permissions::count);
         let is_short = leases.len().saturating_mul(keys) <= LEASE_KEYS_MAX;
         for leases in leases.chunks((10 * LEASE_KEYS_MAX / keys).max(1)) {
-            let (auth, who, leases) = (auth.clone(), who.clone(), leases.to_vec());
+            let auth = auth.clone();
+            let who = who.clone();
+            let leases = leases.to_vec();
             let reader = self.local.reader().clone();
             let check = move || {
                 let is_damaged = std::cell::Cell::new(false);
@@ -131,7 +133,8 @@ impl Handle {
             bytes = self.job(caller, move || reader.weigh_lease(id, usize::MAX, weight)).await?;
         }
         let charge = caller.claim.reserve(bytes).await?;
-        let (who, version) = (self.identify(caller, &auth)?, auth.version());
+        let who = self.identify(caller, &auth)?;
+        let version = auth.version();
         let read = move || {
             // Check the keys that are actually returned, because more may have been attached since
             // `permit_leases`.

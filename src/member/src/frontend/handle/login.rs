@@ -20,7 +20,8 @@ impl Handle {
         user: String,
         password: Secret,
     ) -> Result<Secret, ServeError> {
-        let (reader, runtime) = (self.local.reader(), self.local.runtime());
+        let reader = self.local.reader();
+        let runtime = self.local.runtime();
         let authentication = self.local.resources().authentication();
         self.local.read_barrier().await?;
         loop {

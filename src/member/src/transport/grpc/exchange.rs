@@ -70,7 +70,8 @@ pub(super) struct Dialer {
 impl Dialer {
     /// Keeps a stream to the peer open. Redials with backoff, trying the URLs round-robin.
     pub(super) async fn run(mut self) {
-        let (mut pause, mut attempt) = (REDIAL_MIN, 0);
+        let mut pause = REDIAL_MIN;
+        let mut attempt = 0;
         if self.lane == Lane::Control {
             self.peer_metrics.dialled.set(0);
         }
@@ -128,7 +129,8 @@ impl Dialer {
     /// Logs why there is no stream to the peer. The message for a peer that does not respond is
     /// etcd's.
     fn warn(&self, url: &str, status: &Status) {
-        let (remote_peer_id, error) = (hex(self.id), status.message());
+        let remote_peer_id = hex(self.id);
+        let error = status.message();
         self.problems.log(url, error, |since, left_out| match status.code() {
             tonic::Code::Unavailable => {
                 warn!(
@@ -142,7 +144,8 @@ impl Dialer {
 
     /// Adds to a batch what the peer does not know yet about this member's lineage.
     fn complete(&mut self, batch: &mut wire::PeerBatch) {
-        let (lineage, now) = (&self.inner.repairs.lineage, self.inner.runtime.now());
+        let lineage = &self.inner.repairs.lineage;
+        let now = self.inner.runtime.now();
         let version = lineage.version();
         if std::mem::replace(&mut self.told.version, version) != version {
             batch.hello = Some(self.inner.hello(self.id));
@@ -239,7 +242,8 @@ impl Dialer {
                     Ok(Some(batch)) => self.hear(batch),
                     end => {
                         let reason = end.err().map(|status| status.message().to_owned());
-                        let (peer, lane) = (hex(self.id), self.lane.name());
+                        let peer = hex(self.id);
+                        let lane = self.lane.name();
                         info!(peer, url, lane, error = reason, "lost the stream to a peer");
                         return Ok(());
                     }

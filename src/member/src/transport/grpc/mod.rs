@@ -152,7 +152,8 @@ impl Inner {
 
     /// Builds the handshake message that identifies this member to the peer `to`.
     fn hello(&self, to: NodeId) -> wire::PeerHello {
-        let (own, to_store_id) = (&self.own, self.inbox.store_of(to));
+        let own = &self.own;
+        let to_store_id = self.inbox.store_of(to);
         let lineage = &self.repairs.lineage;
         wire::PeerHello {
             to_store_id: to_store_id.unwrap_or(0),
@@ -331,7 +332,8 @@ impl Transport {
         budget: Budget,
         inbox: Arc<dyn Inbox>,
     ) -> Self {
-        let (peers, introduced) = (Mutex::new(BTreeMap::new()), Mutex::new(BTreeMap::new()));
+        let peers = Mutex::new(BTreeMap::new());
+        let introduced = Mutex::new(BTreeMap::new());
         let backs = Mutex::new(BTreeMap::new());
         Self {
             inner: Arc::new(Inner {
@@ -364,7 +366,8 @@ impl Transport {
     }
 
     fn start_peer(&self, id: NodeId, address: PeerAddress) -> Peer {
-        let (link, peer_metrics) = (Arc::new(Mutex::new(None)), self.inner.metrics.peer(id));
+        let link = Arc::new(Mutex::new(None));
+        let peer_metrics = self.inner.metrics.peer(id);
         let control_lost = Arc::new(Notify::new());
         let lanes = Lane::BOTH.map(|lane| {
             let (queue, messages) = self.inner.queues.open(lane);
@@ -541,7 +544,8 @@ pub fn client_at(
 pub async fn show_life<T>(runtime: &Runtime, client: Client) -> T {
     loop {
         runtime.sleep(SIGN_OF_LIFE_INTERVAL).await;
-        let (clock, mut client) = (runtime.clone(), client.clone());
+        let clock = runtime.clone();
+        let mut client = client.clone();
         // Spawn each call instead of awaiting it, because its response queues behind the stream's
         // data.
         drop(runtime.spawn(Executor::Serve, "sign of life", async move {

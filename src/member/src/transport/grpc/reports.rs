@@ -42,7 +42,8 @@ async fn ask(
 ) -> Result<Report, Status> {
     resolve(runtime, url, tls).await?;
     let channel = dial(runtime, url, tls, Silence::default(), WINDOW_BYTES_MAX)?;
-    let (mut client, caller_urls) = (IdentityClient::new(channel), caller_urls.to_vec());
+    let mut client = IdentityClient::new(channel);
+    let caller_urls = caller_urls.to_vec();
     let error = match in_time(runtime, client.report(ReportRequest { caller_urls })).await {
         Ok(report) => return Ok(Report::from_wire(url, report)),
         Err(status) => status,

@@ -17,7 +17,8 @@ struct Rotation {
 
 impl Rotation {
     fn new() -> Self {
-        let (old, new) = (Authority::new("old"), Authority::new("new"));
+        let old = Authority::new("old");
+        let new = Authority::new("new");
         let rotation = Self { file: old.dir.path().join("bundle.pem"), old, new };
         rotation.trust(&[&rotation.old]);
         rotation
@@ -160,8 +161,10 @@ fn an_unusable_ca_file_keeps_the_old_cas_and_causes_one_warning() {
 
 #[test]
 fn an_idle_user_of_a_ca_file_keeps_what_another_one_has_read() {
-    let (it, shared) = (Rotation::new(), platform());
-    let (listener, dialer) = (it.server(shared.clone()), client(&it.file, &it.old, shared));
+    let it = Rotation::new();
+    let shared = platform();
+    let listener = it.server(shared.clone());
+    let dialer = client(&it.file, &it.old, shared);
     it.trust(&[&it.new]);
     listener.ca_validity().expect("a CA file");
     it.trust(&[]);

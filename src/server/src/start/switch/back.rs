@@ -45,21 +45,25 @@ pub(in crate::start) fn start(
     board: &Arc<Board>,
     launcher: Arc<dyn Launcher>,
 ) {
-    let (runtime, paths) = (local.runtime(), &local.repairs().paths);
+    let runtime = local.runtime();
+    let paths = &local.repairs().paths;
     let mut ballot = exchange::ballot(&*runtime.disk(), paths).unwrap_or_default();
     if !matches!(ballot.stage, Stage::Switched(_)) {
         ballot.stage = Stage::Untouched;
     }
-    let (member, cluster, process) =
-        (local.id().0, local.cluster_id().0, local.repairs().report().process);
+    let member = local.id().0;
+    let cluster = local.cluster_id().0;
+    let process = local.repairs().report().process;
     *board.status() = Status { member, cluster, process, ballot, ..Status::default() };
     let task = look_for_etcd(Periodic::new(local), board.clone(), launcher.clone());
     drop(runtime.spawn(Executor::Serve, "etcd peers", task));
-    let (weak_board, weak, config) =
-        (Arc::downgrade(board), Periodic::new(local), Arc::new(config.clone()));
+    let weak_board = Arc::downgrade(board);
+    let weak = Periodic::new(local);
+    let config = Arc::new(config.clone());
     let _ = board.checker.set(Box::new(move || {
-        let (found, config, launcher) =
-            (weak_board.upgrade().zip(weak.now()), config.clone(), launcher.clone());
+        let found = weak_board.upgrade().zip(weak.now());
+        let config = config.clone();
+        let launcher = launcher.clone();
         Box::pin(async move {
             let Some((board, local)) = found else { return Status::default() };
             let links = board.broken_links(&seats(&local.reader().members())).await;
@@ -80,13 +84,16 @@ pub(in crate::start) fn start(
 /// was emptied or restored and has started first, or if its disk is from before the way back.
 async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
     let has_etcd = std::sync::LazyLock::new(|| !launcher.minors().is_empty());
-    let (began, mut tried) = (member.runtime().now(), None::<(u64, Result<(), String>)>);
+    let began = member.runtime().now();
+    let mut tried = None::<(u64, Result<(), String>)>;
     // The first look must come before two outdated members can elect a leader.
-    let (log, mut pause) = (LogLimit::new(member.runtime(), 15 * PATIENCE), Duration::ZERO);
+    let log = LogLimit::new(member.runtime(), 15 * PATIENCE);
+    let mut pause = Duration::ZERO;
     while let Some(local) = member.after(std::mem::replace(&mut pause, PEER_TIMEOUT)).await
         && (local.status().leader.is_none() || (local.reader().writes() == 0 && *has_etcd))
     {
-        let (seats, ids) = (seats(&local.reader().members()), (local.id(), local.cluster_id()));
+        let seats = seats(&local.reader().members());
+        let ids = (local.id(), local.cluster_id());
         drop(local);
         let peers = seats.iter().filter(|it| !it.is_learner && it.id != ids.0);
         let probes = peers.filter_map(|it| it.peer_urls.first()).map(async |url| {
@@ -98,13 +105,16 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         let Some(&minor) = minors.first() else { continue };
         // A failure is not final, because the operator may install etcd meanwhile.
         if tried != Some((minor, Ok(()))) {
-            let (worker, launcher) = (member.runtime().worker("switch"), launcher.clone());
+            let worker = member.runtime().worker("switch");
+            let launcher = launcher.clone();
             let result = worker.ask(move || launcher.try_settings(minor)).await;
             tried = result.map(|it| (minor, it.map_err(|it| format!("etcd 3.{minor}: {it}"))));
         }
         let round = board.survey(&seats).await;
-        let (Some(local), Some((_, usable))) = (member.now(), tried.clone()) else { return };
-        let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
+        let Some(local) = member.now() else { return };
+        let Some((_, usable)) = tried.clone() else { return };
+        let disk = local.runtime().disk();
+        let paths = local.repairs().paths.clone();
         let is_current = local.status().leader.is_some() && local.read_barrier().await.is_ok();
         let applied = local.reader().applied().index;
         let history = report(&local).history.expect("a running member has one");
@@ -145,7 +155,8 @@ fn check(
     launcher: &dyn Launcher,
     obstacles: Vec<String>,
 ) -> Status {
-    let (mut status, mut minors) = (Status { obstacles, ..Status::default() }, launcher.minors());
+    let mut status = Status { obstacles, ..Status::default() };
+    let mut minors = launcher.minors();
     // The cluster keeps the version of the etcd that it came from.
     let origin = local.reader().members().version().map(|it| it.minor);
     minors.sort_by_key(|it| std::cmp::Reverse((Some(*it) == origin, *it)));
@@ -177,7 +188,8 @@ fn check(
             "it keeps old files in quarantine. `mainstayctl doctor` says what to do".into()
         }
         _ => {
-            let (disk, paths) = (local.runtime().disk(), &local.repairs().paths);
+            let disk = local.runtime().disk();
+            let paths = &local.repairs().paths;
             match export::check(&*disk, paths, local.reader(), config.quota_backend_bytes) {
                 Ok(etcd_bytes) => {
                     let elections = 2 * config.election_timeout.as_millis() as u64;
@@ -194,11 +206,16 @@ fn check(
 
 /// Carries out the decisions of [`way_back`], until the member restarts as etcd's parent.
 async fn run(mut member: Periodic, board: Arc<Board>) {
-    let (runtime, disk) = (member.runtime().clone(), member.runtime().disk());
-    let (mut pause, mut last_complete, mut worker) = (Duration::ZERO, runtime.now(), None);
+    let runtime = member.runtime().clone();
+    let disk = member.runtime().disk();
+    let mut pause = Duration::ZERO;
+    let mut last_complete = runtime.now();
+    let mut worker = None;
     while let Some(local) = member.after(pause).await {
-        let (members, paths) = (local.reader().members(), &local.repairs().paths);
-        let (fence, is_first) = (members.fence(), pause.is_zero());
+        let members = local.reader().members();
+        let paths = &local.repairs().paths;
+        let fence = members.fence();
+        let is_first = pause.is_zero();
         let attempt = fence.and_then(|it| Attempt::of(it.id));
         board.status().attempt = attempt;
         if is_first && let Stage::Returned(promise) = exchange::staged(&*disk, paths) {
@@ -260,8 +277,10 @@ async fn run(mut member: Periodic, board: Arc<Board>) {
 async fn vote(local: &LocalMember, board: &Board, worker: &Worker, attempt: Attempt) {
     info!(attempt = attempt.0, "exporting the state for etcd");
     board.status().exported = None;
-    let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
-    let (reader, own) = (local.reader().clone(), local.id());
+    let disk = local.runtime().disk();
+    let paths = local.repairs().paths.clone();
+    let reader = local.reader().clone();
+    let own = local.id();
     let is_stalled = Arc::new(AtomicBool::new(false));
     let flag = is_stalled.clone();
     let mut staged = pin!(worker.ask(move || {
@@ -272,7 +291,8 @@ async fn vote(local: &LocalMember, board: &Board, worker: &Worker, attempt: Atte
         match timeout(local.runtime(), STALL, &mut staged).await {
             Ok(staged) => break staged,
             Err(_) if is_stalled.swap(true, Relaxed) => {
-                let (disk, paths) = (local.runtime().disk(), local.repairs().paths.clone());
+                let disk = local.runtime().disk();
+                let paths = local.repairs().paths.clone();
                 worker.run(move || drop(exchange::discard(&*disk, &paths)));
                 return refuse(board, attempt, "its disk does not respond".to_owned());
             }
@@ -299,9 +319,11 @@ fn refuse(board: &Board, attempt: Attempt, why: String) {
 /// Shows etcd's old files in the metrics, and deletes them after [`RETENTION`], because they keep
 /// values that an operator has erased since.
 async fn end_old_files(mut member: Periodic, mut ballot: Ballot) {
-    let (runtime, mut pause) = (member.runtime().clone(), Duration::ZERO);
+    let runtime = member.runtime().clone();
+    let mut pause = Duration::ZERO;
     while let Some(local) = member.after(std::mem::replace(&mut pause, PATIENCE)).await {
-        let (disk, paths) = (runtime.disk(), local.repairs().paths.clone());
+        let disk = runtime.disk();
+        let paths = local.repairs().paths.clone();
         let retired = exchange::retired(&*disk, &paths);
         local.repairs().show_retired(retired.iter().map(|it| it.display().to_string()).collect());
         if retired.is_empty() {

@@ -77,7 +77,8 @@ impl Board {
         dial: Option<Arc<ClientTls>>,
     ) -> Arc<Self> {
         let (status, checker, checked, users) = Default::default();
-        let (runtime, port_offset) = (runtime.clone(), config.switch_port_offset);
+        let runtime = runtime.clone();
+        let port_offset = config.switch_port_offset;
         Arc::new(Self { runtime, dial, port_offset, status, checker, checked, users })
     }
 
@@ -87,12 +88,14 @@ impl Board {
 
     pub(super) fn routes(self: &Arc<Self>) -> Router {
         let json = |status: &Status| serde_json::to_string(status).expect("it is a plain record");
-        let (board, checked) = (self.clone(), self.clone());
+        let board = self.clone();
+        let checked = self.clone();
         let check = move |Extension(caller): Extension<Arc<ConnectionInfo>>| async move {
             let name = caller.identity.as_ref().map(|it| it.common_name().to_owned());
             // A client that hangs up must not cancel the check, which would escape its rate limit.
             let guard = checked.checked.clone().lock_owned().await;
-            let (runtime, (done, result)) = (checked.runtime.clone(), oneshot::channel());
+            let runtime = checked.runtime.clone();
+            let (done, result) = oneshot::channel();
             let task = async move { drop(done.send(checked.check(guard, name).await)) };
             drop(runtime.spawn(Executor::Serve, "switch check", task));
             json(&result.await.unwrap_or_default())
@@ -111,11 +114,12 @@ impl Board {
         if let Some(checker) = self.checker.get()
             && checked.as_ref().is_none_or(|(_, until)| *until <= began)
         {
-            let (found, now) = (checker().await, self.runtime.now());
+            let found = checker().await;
+            let now = self.runtime.now();
             *checked = Some((found, now + 3 * (now - began)));
         }
-        let (found, own) =
-            (checked.clone().map(|it| it.0).unwrap_or_default(), self.status().clone());
+        let found = checked.clone().map(|it| it.0).unwrap_or_default();
+        let own = self.status().clone();
         let users = locked(&self.users);
         let has_certificate = caller.is_some();
         let caller = users.verify(&users.principal(caller.unwrap_or_default()));
@@ -151,7 +155,8 @@ impl Board {
     /// Fetches the status of `seat`, whichever program has its ports. Only that member counts, and
     /// for our own seat, only this process.
     async fn ask(&self, seat: &Seat) -> Result<Status, String> {
-        let (found, own) = (self.ask_any_process(seat).await?, self.status());
+        let found = self.ask_any_process(seat).await?;
+        let own = self.status();
         if found.member == own.member && found.process != own.process {
             return Err(format!("{}: another process responds", seat.peer_urls.join(",")));
         }

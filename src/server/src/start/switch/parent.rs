@@ -60,8 +60,8 @@ pub(in crate::start) async fn run(
     runtime: &Runtime,
     launcher: &dyn Launcher,
 ) -> Result<(), StartError> {
-    let (disk, paths) =
-        (runtime.disk(), DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
+    let disk = runtime.disk();
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
     if exchange::is_pending(&*disk, &paths) {
         let _lock = datadir::lock(&*disk, &paths)?;
         exchange::resume(&*disk, &paths)?;
@@ -77,7 +77,9 @@ pub(in crate::start) async fn run(
     let _lock = datadir::lock(&*disk, &paths)?;
     let tls = Certificates::load(config, runtime);
     let board = Board::new(config, runtime, tls.as_ref().ok().and_then(|it| it.dial.clone()));
-    let (worker, view, preparation) = (runtime.worker("switch"), Arc::default(), Arc::default());
+    let worker = runtime.worker("switch");
+    let view = Arc::default();
+    let preparation = Arc::default();
     let parent =
         Parent { config, runtime, launcher, disk, paths, board, worker, view, preparation };
     let ballot = parent.recall()?;
@@ -141,7 +143,8 @@ impl Parent<'_> {
         &self,
         job: impl FnOnce(&dyn Disk, &DataDirPaths) -> T + Send + 'static,
     ) -> Result<T, StartError> {
-        let (disk, paths) = (self.disk.clone(), self.paths.clone());
+        let disk = self.disk.clone();
+        let paths = self.paths.clone();
         let done = self.worker.ask(move || job(&*disk, &paths)).await;
         done.ok_or(StartError::Stopped(StopReason::Stopped))
     }
@@ -171,8 +174,8 @@ impl Parent<'_> {
         }
         let is_alone = inspection.seats.len() == 1
             || outline.is_some_and(|it| it.membership.members().count() == 1);
-        let (is_untouched, is_new) =
-            (ballot.stage == Stage::Untouched, !has_etcd_data || inspection.is_unused);
+        let is_untouched = ballot.stage == Stage::Untouched;
+        let is_new = !has_etcd_data || inspection.is_unused;
         if is_alone && is_untouched {
             return Ok(Choice::Mainstay);
         }
@@ -249,20 +252,25 @@ impl Parent<'_> {
             matches!(ballot.stage, Stage::Returned(it) if index == Some(it.attempt.start()));
         let is_promised = matches!(ballot.stage, Stage::Promised(_));
         let mut status = self.board.status();
-        (status.ballot, status.etcd_minors) = (ballot, Vec::from_iter(minor));
-        (status.process, status.runs_etcd) = (self.runtime.random_u64(), true);
+        status.ballot = ballot;
+        status.etcd_minors = Vec::from_iter(minor);
+        status.process = self.runtime.random_u64();
+        status.runs_etcd = true;
         drop(status);
         let _ = self.board.checker.set(self.checker());
         if is_promised || minor.is_none() { Ok(()) } else { self.start_etcd(has_just_returned) }
     }
 
     fn checker(&self) -> Checker {
-        let (board, view) = (Arc::downgrade(&self.board), self.view.clone());
+        let board = Arc::downgrade(&self.board);
+        let view = self.view.clone();
         let shared = (self.config.clone(), self.paths.clone(), self.preparation.clone());
         let worker = self.worker.clone();
         Box::new(move || {
-            let (board, view) = (board.upgrade().expect("it calls us"), locked(&view).clone());
-            let ((config, paths, preparation), worker) = (shared.clone(), worker.clone());
+            let board = board.upgrade().expect("it calls us");
+            let view = locked(&view).clone();
+            let (config, paths, preparation) = shared.clone();
+            let worker = worker.clone();
             Box::pin(async move {
                 let mut obstacles = board.broken_links(&view.inspection.seats).await;
                 let settings = check_config(&config, &board.runtime).err().map(|it| it.to_string());
@@ -296,7 +304,8 @@ impl Parent<'_> {
         let started = self.launcher.start(minor, is_together);
         started
             .map_err(|error| StartError::Bootstrap(format!("etcd cannot be started: {error}")))?;
-        let (options, run) = (options(self.config, self.runtime), self.runtime.random_u64());
+        let options = options(self.config, self.runtime);
+        let run = self.runtime.random_u64();
         *locked(&self.preparation) = Some(Preparation::new(&*self.disk, &self.paths, options, run));
         self.board.status().preparing = "starting etcd".to_owned();
         Ok(())
@@ -314,14 +323,15 @@ impl Parent<'_> {
     async fn look(&self) -> Result<(), StartError> {
         let Ok(outline) = live_etcd::outline(&*self.disk, &self.paths) else { return Ok(()) };
         let Outline { membership, alarms, is_downgrading, .. } = &outline;
-        let (key, now) =
-            (format!("{membership:?} {alarms:?} {is_downgrading}"), self.runtime.now());
+        let key = format!("{membership:?} {alarms:?} {is_downgrading}");
+        let now = self.runtime.now();
         let View { inspected, mut inspection, .. } = locked(&self.view).clone();
         let is_outdated = inspected.is_none_or(|(at, known)| {
             known != key || (inspection.obstacle.is_some() && now > at + 5 * IDLE)
         });
         if is_outdated {
-            let (outline, options) = (outline.clone(), options(self.config, self.runtime));
+            let outline = outline.clone();
+            let options = options(self.config, self.runtime);
             let read = self
                 .on_worker(move |disk, paths| live_etcd::inspect(disk, paths, &outline, &options));
             match read.await? {
@@ -330,25 +340,31 @@ impl Parent<'_> {
             }
             locked(&self.view).inspected = Some((now, key));
         }
-        let (mut status, mut view) = (self.board.status(), locked(&self.view));
-        (status.member, status.cluster) = (inspection.member.0, inspection.cluster.0);
+        let mut status = self.board.status();
+        let mut view = locked(&self.view);
+        status.member = inspection.member.0;
+        status.cluster = inspection.cluster.0;
         status
             .places
             .entry(inspection.member.0)
             .or_insert_with(|| place(self.config, self.runtime));
         if status.attempt != outline.attempts.first().copied() {
             let lifted = status.attempt.filter(|it| !outline.attempts.contains(it));
-            (status.lifted, status.is_frozen) = (lifted.or(status.lifted), false);
+            status.lifted = lifted.or(status.lifted);
+            status.is_frozen = false;
         }
-        (status.attempt, status.etcd_bytes) = (outline.attempts.first().copied(), outline.bytes);
-        (view.outline, view.inspection) = (Some(outline), inspection);
+        status.attempt = outline.attempts.first().copied();
+        status.etcd_bytes = outline.bytes;
+        view.outline = Some(outline);
+        view.inspection = inspection;
         Ok(())
     }
 
     /// Asks the peers and carries out the decisions, until the exchange of the files is committed.
     async fn decide(&self) -> Result<(), StartError> {
         let log = LogLimit::new(self.runtime, 15 * IDLE);
-        let (mut next_round, mut waits_since) = (self.runtime.now(), None);
+        let mut next_round = self.runtime.now();
+        let mut waits_since = None;
         let began_at = locked(&self.view).outline.as_ref().map_or(0, |it| it.facts.index.0);
         let mut installed = None;
         loop {
@@ -357,8 +373,8 @@ impl Parent<'_> {
                 return Err(StartError::EtcdExited);
             }
             self.look().await?;
-            let (View { outline, inspection, .. }, now) =
-                (locked(&self.view).clone(), self.runtime.now());
+            let View { outline, inspection, .. } = locked(&self.view).clone();
+            let now = self.runtime.now();
             let Some(outline) = outline else { continue };
             if outline.attempts.is_empty() && waits_since.is_none() && now < next_round {
                 continue;
@@ -383,10 +399,8 @@ impl Parent<'_> {
                 _ => true,
             });
             let is_late = waits_since.is_some_and(|since| now > since + PATIENCE);
-            let (step, absent) = (
-                way_in(&round.facts(outline.facts.index, is_late)),
-                round.absent(&inspection.seats),
-            );
+            let step = way_in(&round.facts(outline.facts.index, is_late));
+            let absent = round.absent(&inspection.seats);
             waits_since =
                 matches!(step, Step::Wait | Step::Vote(_)).then(|| waits_since.unwrap_or(now));
             match step {
@@ -445,7 +459,8 @@ impl Parent<'_> {
         info!(attempt = attempt.0, "stopping etcd for the switch");
         let places = self.board.status().places.clone();
         let switch = import::Switch { attempt, places, run: self.kill_etcd().await? };
-        let (options, runtime) = (options(self.config, self.runtime), self.runtime.clone());
+        let options = options(self.config, self.runtime);
+        let runtime = self.runtime.clone();
         let staged = self.on_worker(move |disk, paths| {
             let mut import = Import::open(disk, paths, options, Some(&switch))?;
             while !import.is_converted() {
@@ -488,7 +503,8 @@ impl Parent<'_> {
     async fn follow(&self, promise: Promise) -> Result<(), StartError> {
         warn!("the cluster has switched without this member, which now gets a copy of its state");
         self.kill_etcd().await?;
-        let (options, runtime) = (options(self.config, self.runtime), self.runtime.clone());
+        let options = options(self.config, self.runtime);
+        let runtime = self.runtime.clone();
         let followed = self.on_worker(move |disk, paths| {
             import::stage_follower(disk, paths, &options, promise, || runtime.random_u64())?;
             Ok::<_, ImportError>(exchange::commit(disk, paths)?)
@@ -501,7 +517,8 @@ impl Parent<'_> {
     /// may get lost, and the next decision then repeats it.
     async fn lift(&self, attempt: Attempt) {
         let Inspection { member, cluster, seats, .. } = locked(&self.view).inspection.clone();
-        let (action, alarm) = (AlarmAction::Deactivate.into(), pb::AlarmType::Corrupt.into());
+        let action = AlarmAction::Deactivate.into();
+        let alarm = pb::AlarmType::Corrupt.into();
         let command = pb::InternalRaftRequest {
             header: Some(pb::RequestHeader { id: attempt.0, ..Default::default() }),
             alarm: Some(pb::AlarmRequest { action, member_id: attempt.0, alarm }),
@@ -536,10 +553,13 @@ impl Parent<'_> {
         let log = LogLimit::new(self.runtime, 15 * IDLE);
         // A step mostly compresses, so it gets a low priority unless clients are waiting.
         let quiet = self.runtime.computer("prepare", true);
-        let (mut rest_factor, mut last) = (REST_FACTOR, None::<Pass>);
+        let mut rest_factor = REST_FACTOR;
+        let mut last = None::<Pass>;
         loop {
-            let (before, began) = (self.board.status().clone(), self.runtime.now());
-            let (preparation, is_readable) = (self.preparation.clone(), before.member != 0);
+            let before = self.board.status().clone();
+            let began = self.runtime.now();
+            let preparation = self.preparation.clone();
+            let is_readable = before.member != 0;
             let step = move || {
                 locked(&preparation).as_mut().filter(|_| is_readable).map(Preparation::step)
             };
@@ -564,12 +584,13 @@ impl Parent<'_> {
                         is_fit && before.attempt.is_some() && status.attempt == before.attempt;
                     // The rest is an election, and a pass over the index of the keys.
                     let election = self.config.election_timeout.as_millis() as u64;
-                    (status.preparing, status.pause_millis) =
-                        (String::new(), election + pass.rows / 1000);
+                    status.preparing = String::new();
+                    status.pause_millis = election + pass.rows / 1000;
                     if !before.preparing.is_empty() {
                         log.log("", "done", |_, _| info!("prepared for `mainstayctl switch`"));
                     }
-                    (rest, rest_factor) = (rest.max(IDLE), REST_FACTOR);
+                    rest = rest.max(IDLE);
+                    rest_factor = REST_FACTOR;
                 }
                 Some(Ok((pass, false))) => {
                     let megabytes = (pass.converted_bytes + pass.reused_bytes) / 1_000_000;
@@ -611,7 +632,8 @@ impl Parent<'_> {
                 warn!(%error, "this member cannot switch: Mainstay rejects its TLS files")
             }
         }
-        let (config, mut ports) = (self.config, Vec::new());
+        let config = self.config;
+        let mut ports = Vec::new();
         let etcds = [
             &config.listen_peer_urls,
             &config.listen_client_urls,

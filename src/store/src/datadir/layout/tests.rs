@@ -106,7 +106,8 @@ fn a_part_of_another_directory_is_rejected_and_only_its_own_cluster_may_repair_t
             std::fs::rename(own.member.join(part), dir.path().join("away")).expect("moved");
             std::fs::rename(other.member.join(part), own.member.join(part)).expect("moved");
             let segment = || std::fs::read(own.log.join("0000000000000001.wal")).expect("read");
-            let (before, error) = (segment(), start(&own).expect_err(part));
+            let before = segment();
+            let error = start(&own).expect_err(part);
             assert!(matches!(error, BootError::Mixed { .. }), "{error}");
             assert_eq!(error.loss(), loss, "{part}");
             assert_eq!(identity::is_mixed(&Files, &own), part != "snap/db", "{part}");

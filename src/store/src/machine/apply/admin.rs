@@ -81,7 +81,8 @@ impl Step<'_> {
 
     /// Sets or lifts the fence that stops service for a return to etcd, as a compare-and-swap.
     pub(super) fn change_fence(&mut self, change: &FenceChange) -> Outcome {
-        let (mut writes, mut state) = (Vec::new(), self.machine.shared.write());
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
         if state.membership.fence() == change.expected && change.new != change.expected {
             Arc::make_mut(&mut state.membership).set_fence(change.new, &mut writes);
             self.out.membership_changed = true;

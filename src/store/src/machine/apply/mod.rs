@@ -70,7 +70,8 @@ impl Machine {
         is_inline: bool,
     ) -> (Applied, usize, Option<ApplyError>) {
         let mut applied = Applied::default();
-        let (mut done, mut unknown) = (entries.len(), None);
+        let mut done = entries.len();
+        let mut unknown = None;
         let store = self.shared.read().store.clone();
         let mut step = Step {
             position: self.applied,
@@ -81,7 +82,8 @@ impl Machine {
             read_bytes: 0,
             out: &mut applied,
         };
-        let (mut written_bytes, mut weighed) = (0, 0);
+        let mut written_bytes = 0;
+        let mut weighed = 0;
         for (at, entry) in entries.iter().enumerate() {
             let last = step.machine.applied;
             if entry.index <= last.index {
@@ -169,8 +171,8 @@ struct Rules {
 impl Rules {
     fn of(machine: &Machine) -> Self {
         let state = machine.shared.read();
-        let (corrupt, full) =
-            (state.alarms.any(alarms::CORRUPT), state.alarms.any(alarms::NOSPACE));
+        let corrupt = state.alarms.any(alarms::CORRUPT);
+        let full = state.alarms.any(alarms::NOSPACE);
         Self {
             auth: state.auth.clone(),
             corrupt,
@@ -181,7 +183,8 @@ impl Rules {
 
     /// Checks that the sender may run the command at this point of the log.
     fn authorise(&self, store: &Store, command: &Command) -> Result<(), Rejection> {
-        let (auth, op) = (&self.auth, &command.op);
+        let auth = &self.auth;
+        let op = &command.op;
         if !auth.is_enabled() {
             return Ok(());
         }
@@ -265,7 +268,8 @@ impl Step<'_> {
     /// Applies the first entry of a new leader, and records where its term began and how it is
     /// named (`terms.rs`). Terms are recorded only once the log has set a format level.
     fn begin_term(&mut self, name: Option<HistoryName>) {
-        let (before, storage) = (self.machine.applied, self.store.storage());
+        let before = self.machine.applied;
+        let storage = self.store.storage();
         let is_recorded = before.term < self.position.term
             && self.machine.shared.read().membership.level().is_set();
         let term = is_recorded.then(|| terms::add(storage, [before, self.position]));
@@ -513,7 +517,8 @@ impl Step<'_> {
     }
 
     fn change_auth(&mut self, op: &AuthOp) -> Outcome {
-        let (mut writes, mut changes) = (Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut changes = Vec::new();
         let index = self.position.index;
         let mut auth = self.machine.shared.read().auth.clone();
         let result = match op {
@@ -535,7 +540,8 @@ impl Step<'_> {
         let outcome = match (result, changes.first()) {
             (Err(rejection), _) => self.rejected(rejection),
             (Ok(()), Some(auth::Change::SignedIn { token, .. })) => {
-                let (token, revision) = (token.clone(), self.store.revision());
+                let token = token.clone();
+                let revision = self.store.revision();
                 Outcome::Authenticated { token, auth_revision, revision }
             }
             (Ok(()), _) => self.done(),

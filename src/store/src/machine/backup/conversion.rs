@@ -104,7 +104,8 @@ impl Workspace {
 
     /// Deletes the working directory. The caller must first drop any `Conversion` that uses it.
     pub fn clear(&self) -> io::Result<()> {
-        let (disk, digests) = (&self.disk, self.dir.join(DIGESTS));
+        let disk = &self.disk;
+        let digests = self.dir.join(DIGESTS);
         if disk.exists(&digests) {
             disk.remove_file(&digests)?;
             disk.sync_dir(&self.dir)?;
@@ -158,7 +159,8 @@ impl Conversion {
         run: u64,
         open: impl Fn() -> Result<Image, FileError>,
     ) -> Result<(Self, bool), RestoreError> {
-        let (mut digests, mut bytes_left) = (Vec::new(), FOLLOW_BYTES);
+        let mut digests = Vec::new();
+        let mut bytes_left = FOLLOW_BYTES;
         let before = self.at.encode();
         let mut attempt = || {
             let image = open()?;
@@ -204,7 +206,8 @@ impl Conversion {
     /// Returns a hash of the complete result, without reading its rows again. Members with equal
     /// states get equal hashes, unless etcd was in the middle of a compaction.
     pub fn state_hash(&self, member: &EtcdMember) -> Result<u64, Corruption> {
-        let (mut hasher, view) = (XxHash3_64::with_seed(self.at.pass.hash), self.storage().view());
+        let mut hasher = XxHash3_64::with_seed(self.at.pass.hash);
+        let view = self.storage().view();
         // etcd 3.5 may keep stale members, so their rows can differ even after our corrections.
         let is_exact = |it: &Table| !matches!(it, Table::Members | Table::MembersRemoved);
         for table in SMALL_TABLES.into_iter().filter(is_exact) {
@@ -225,12 +228,15 @@ impl Conversion {
         let Workspace { disk, dir, .. } = workspace;
         let digests = disk.open(&dir.join(DIGESTS), OpenMode::Write).ok()?;
         let (loader, at) = BulkLoader::resume(&dir.join(STORE), workspace.options()).ok()?;
-        let (workspace, at) = (workspace.clone(), serde_json::from_slice(&at).ok()?);
+        let workspace = workspace.clone();
+        let at = serde_json::from_slice(&at).ok()?;
         Some(Self { workspace, loader, digests, at, is_resumed: true, is_complete: false })
     }
 
     fn create(workspace: Workspace) -> Result<Self, StorageError> {
-        let (disk, store, at) = (&workspace.disk, workspace.dir.join(STORE), Checkpoint::default());
+        let disk = &workspace.disk;
+        let store = workspace.dir.join(STORE);
+        let at = Checkpoint::default();
         workspace.clear()?;
         disk.create_dir_all(&store)?;
         let mut loader = BulkLoader::create(&store, workspace.options())?;
@@ -268,7 +274,8 @@ impl Conversion {
             return Err(error);
         }
         tracing::info!(%error, "an earlier conversion does not fit; converting everything");
-        let (workspace, source) = (self.workspace.clone(), self.at.pass.source.clone());
+        let workspace = self.workspace.clone();
+        let source = self.at.pass.source.clone();
         drop(self);
         workspace.clear().map_err(StorageError::from)?;
         Ok(Self::open(workspace, &source)?)
@@ -286,7 +293,8 @@ impl Conversion {
     /// Converts the next rows and writes a checkpoint. After the last row, it builds all other
     /// tables.
     fn try_step(&mut self, image: &Image, member: &EtcdMember) -> Result<(), RestoreError> {
-        let (facts, mut digests) = (MetaBucket::read(image)?, Vec::new());
+        let facts = MetaBucket::read(image)?;
+        let mut digests = Vec::new();
         let mut bytes_left = self.workspace.memory_bytes.min(STEP_BYTES) as u64;
         let has_all_rows = self.take_rows(image, &facts, &mut digests, &mut bytes_left)?;
         self.write_digests(&digests)?;
@@ -295,7 +303,8 @@ impl Conversion {
         }
         // All key rows are done. The remaining work rebuilds the other tables from scratch, so it
         // can be repeated after a crash and needs no checkpoints.
-        let (loader, pass) = (&mut self.loader, &self.at.pass);
+        let loader = &mut self.loader;
+        let pass = &self.at.pass;
         loader.end_checkpoints(&self.at.encode())?;
         for table in SMALL_TABLES.into_iter().chain([Table::Counts]) {
             delete_rows(loader, table, |key| !stays(table, key))?;
@@ -320,14 +329,17 @@ impl Conversion {
         digests: &mut Vec<Digest>,
         bytes_left: &mut u64,
     ) -> Result<bool, RestoreError> {
-        let (compact, end) = (facts.compact(), id_of(&self.at.end));
+        let compact = facts.compact();
+        let end = id_of(&self.at.end);
         let mut stored = StoredRows::after(id_of(&self.at.pass.done));
-        let (mut importer, mut unread) = (RowImporter::new(compact), VecDeque::new());
+        let mut importer = RowImporter::new(compact);
+        let mut unread = VecDeque::new();
         let mut gap_check = GapCheck::above(compact.unwrap_or_default());
         gap_check.skip_to(id_of(&self.at.pass.done));
         for found in image.walk()?.bucket(rows::KEY)?.after(&self.at.pass.done) {
             let row = SourceRow::new(image, found?)?;
-            let (id, bytes) = (row.id, (row.key.len() + row.value.len()) as u64);
+            let id = row.id;
+            let bytes = (row.key.len() + row.value.len()) as u64;
             if row.is_keyless(compact) {
                 self.at.pass.keyless = Some(id.main.0);
                 continue;
@@ -422,7 +434,8 @@ impl Conversion {
         row: &SourceRow<'_>,
         facts: &MetaBucket,
     ) -> Result<(), RestoreError> {
-        let (main, compact) = (Some(row.id.main), facts.compact());
+        let main = Some(row.id.main);
+        let compact = facts.compact();
         let is_dead = row.is_tombstone && main < compact;
         if is_dead || (facts.finished < compact && (facts.finished..=compact).contains(&main)) {
             let row = self.read(row.id)?;
@@ -443,7 +456,8 @@ impl Conversion {
     /// Deletes `row`. If it is its key's newest row, this also removes the key from the index and
     /// from its lease.
     fn delete(&mut self, row: &ImportedRow) -> Result<(), RestoreError> {
-        let (loader, key) = (&mut self.loader, row.key());
+        let loader = &mut self.loader;
+        let key = row.key();
         let entry = loader.get(Table::Keys, key)?.ok_or_else(|| Corruption::Key(key.clone()))?;
         if let Some(lease) = row.lease_if_newest(&entry)? {
             loader.add(Write::delete(Table::Keys, key.clone()))?;
@@ -457,7 +471,8 @@ impl Conversion {
     pub fn finish(self, position: LogPosition, dir: &Path) -> Result<(), StorageError> {
         assert!(self.is_complete, "an incomplete conversion is put to use");
         self.loader.finish(position)?.close().wait();
-        let (disk, store) = (&self.workspace.disk, self.workspace.dir.join(STORE));
+        let disk = &self.workspace.disk;
+        let store = self.workspace.dir.join(STORE);
         for name in disk.list(&store)? {
             disk.rename(&store.join(&name), &dir.join(&name))?;
         }

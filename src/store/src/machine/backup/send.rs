@@ -232,7 +232,8 @@ impl Backup {
         mut each: impl FnMut(EtcdRow<'_>),
     ) -> Result<bool, Corruption> {
         // A newer view is fine, because rows never change and the scan stops at `self.last`.
-        let (view, after) = (self.hold.view(), self.after.clone());
+        let view = self.hold.view();
+        let after = self.after.clone();
         // The marker row of `--bump-revision` is not stored in `Rows`, so merge it in by its key.
         let mut ahead = self.keyless.filter(|_| self.keyless_ahead);
         let mut take = |key: &[u8], row: EtcdRow<'_>| {

@@ -86,7 +86,9 @@ pub struct Outline {
 
 impl Outline {
     pub fn read(image: &Image) -> Result<Self, FileError> {
-        let (mut walk, mut found, mut is_downgrading) = (image.walk()?, Vec::new(), false);
+        let mut walk = image.walk()?;
+        let mut found = Vec::new();
+        let mut is_downgrading = false;
         for (bucket, table) in TABLES {
             for row in walk.bucket(bucket)? {
                 let (key, value, offset) = row?;
@@ -101,7 +103,8 @@ impl Outline {
         }
         let membership = Membership::load(found.into_iter())
             .map_err(|_| image.damaged(0, "an unreadable member or cluster version"))?;
-        let (mut attempts, mut alarms) = (Vec::new(), Vec::new());
+        let mut attempts = Vec::new();
+        let mut alarms = Vec::new();
         for row in walk.bucket(rows::ALARM)? {
             let (key, _, offset) = row?;
             let alarm = etcdserverpb::AlarmMember::decode(key);
@@ -112,7 +115,8 @@ impl Outline {
                 None => alarms.push(alarm.alarm),
             }
         }
-        let (facts, bytes) = (MetaBucket::read(image)?, image.used_bytes());
+        let facts = MetaBucket::read(image)?;
+        let bytes = image.used_bytes();
         Ok(Self { facts, membership, attempts, bytes, alarms, is_downgrading })
     }
 
@@ -152,7 +156,8 @@ impl EtcdMember {
     /// If it cannot be imported.
     pub fn of(outline: &Outline, own: NodeId, cluster: ClusterId) -> Result<Self, TakeoverError> {
         outline.check_version()?;
-        let (facts, mut membership) = (&outline.facts, outline.membership.clone());
+        let facts = &outline.facts;
+        let mut membership = outline.membership.clone();
         let Some(term) = facts.term.filter(|term| term.0 > 0 && facts.index.0 > 0) else {
             return Err(TakeoverError::NoPosition);
         };

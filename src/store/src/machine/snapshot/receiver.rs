@@ -86,7 +86,8 @@ impl From<Chunk> for Decoded {
         let mut detach = |key: &mut Bytes, value: &mut Bytes| {
             // Copy the bytes. Slices in the write batch would pin the connection's receive buffers,
             // which are up to four times larger.
-            (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            *key = Bytes::copy_from_slice(key);
+            *value = Bytes::copy_from_slice(value);
             memory += size_of::<TableRow>() + key.len() + value.len();
         };
         let mut pairs = &[][..];
@@ -180,7 +181,8 @@ impl Receiver {
         let mut receiver = Self { loader: Some(loader), cluster_id, begun: None };
         receiver.take(Chunk::Header(header))?;
         let begun = receiver.begun.as_mut().expect("it has taken the header");
-        (begun.chunks, begun.tally) = (chunks, Tally { rows, crc });
+        begun.chunks = chunks;
+        begun.tally = Tally { rows, crc };
         begun.last = last.map(|(main, sub)| RowId::new(Revision(main), sub));
         begun.stage = if last.is_some() { Stage::Rows } else { Stage::Tables };
         begun.gap_check.skip_to(begun.last);
@@ -235,7 +237,8 @@ impl Receiver {
             loader.compress_by(crate::mvcc::ROW_FORMAT);
             let tally = Tally::begin(&header);
             let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
-            let (stage, last) = (Stage::Tables, None);
+            let stage = Stage::Tables;
+            let last = None;
             self.begun = Some(Begun { header, chunks: 1, tally, stage, last, gap_check });
             return Ok(());
         };
@@ -260,7 +263,8 @@ impl Receiver {
 impl Begun {
     /// Encodes the progress that `Receiver::resume` needs.
     fn checkpoint(&self) -> Vec<u8> {
-        let (Tally { rows, crc }, last) = (self.tally, self.last.map(|id| (id.main.0, id.sub)));
+        let Tally { rows, crc } = self.tally;
+        let last = self.last.map(|id| (id.main.0, id.sub));
         serde_json::to_vec(&Checkpoint { chunks: self.chunks, rows, crc, last })
             .expect("numbers can be encoded")
     }

@@ -71,7 +71,8 @@ impl Sender {
     pub fn new(machine: &Machine) -> Self {
         let state = machine.shared.read();
         let store = state.store.clone();
-        let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
+        let conf_state = state.conf_state.clone();
+        let cluster_id = state.membership.cluster_id();
         // The header never says `UNSET`, for which release 0.4.0 would build an old index.
         let level = state.membership.level().max(FormatLevel::OLDEST);
         drop(state);
@@ -219,7 +220,8 @@ impl Sender {
     /// such blocks, the caller must send the rows up to that key one by one.
     fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
         let view = self.hold.view();
-        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        let mut blocks = Vec::new();
+        let mut bytes = 0;
         while bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
@@ -253,7 +255,8 @@ impl Sender {
         for entry in view.try_scan(Table::Rows, from, Bound::Included(last)).take(most) {
             let (key, value) = entry?;
             self.cursor.gap_check.see(ImportedRow::read(&key, &value)?.id())?;
-            let (key, value) = (Bytes::copy_from_slice(&key), value.to_bytes());
+            let key = Bytes::copy_from_slice(&key);
+            let value = value.to_bytes();
             bytes += key.len() + value.len() + ROW_OVERHEAD;
             self.cursor.tally.add(&key, &value);
             rows.push((key, value));

@@ -120,7 +120,8 @@ fn a_backup_is_of_one_moment_whatever_is_written_and_removed_meanwhile() {
         world.apply_op(put(&format!("later{n}"), 0));
         world.apply_op(Op::Compact { revision: 2000 + n, physical: false });
         world.flush();
-        let (store, storage) = (world.machine().reader().store(), world.machine().storage());
+        let store = world.machine().reader().store();
+        let storage = world.machine().storage();
         for _ in 0..10 {
             let _ = storage.maintenance(|txn| store.compaction_step(txn, 1000)).unwrap().unwrap();
         }
@@ -204,7 +205,8 @@ fn a_bumped_revision_leaves_the_newest_state_alone() {
 #[test]
 fn a_bumped_revision_has_the_hashes_of_etcd() {
     let (machine, dir) = made_of(ETCD_3_7, 1000);
-    let (log, term) = (Vec::new(), Term(1));
+    let log = Vec::new();
+    let term = Term(1);
     let mut world = World { machine: Some(machine), log, term, dir: Arc::new(dir) };
     let hash = |world: &mut World, revision| {
         world.machine().reader().store().hash_kv(revision).unwrap().hash
@@ -339,7 +341,8 @@ fn the_hash_of_the_store_is_that_of_its_backup_without_three_records() {
     world.flush();
     let file = save(&mut world, |_| ());
     let hash = |left_out: &[&[u8]]| {
-        let (image, mut hash) = (image(&file), 0);
+        let image = image(&file);
+        let mut hash = 0;
         let mut walk = image.walk().unwrap();
         for name in walk.names() {
             hash = crc32c::crc32c_append(hash, &name);
@@ -399,7 +402,8 @@ fn finish(conversion: Conversion, dir: &TempDir, member: &EtcdMember) -> Machine
 
 /// Converts one backup after the other in the same directory. The result must be that of a restore.
 fn convert_in_turn(files: &[Vec<u8>]) -> Pass {
-    let (dir, membership) = (TempDir::new().unwrap(), crate::cluster::Membership::new(CLUSTER));
+    let dir = TempDir::new().unwrap();
+    let membership = crate::cluster::Membership::new(CLUSTER);
     let member = EtcdMember {
         id: NodeId(1),
         applied: Default::default(),
@@ -419,7 +423,8 @@ fn convert_in_turn(files: &[Vec<u8>]) -> Pass {
 /// Plays steps on eight keys: a put, one with a lease, a deletion, a new lease, or a compaction.
 fn play(world: &mut World, steps: &[(u8, u8)]) -> Vec<u8> {
     for &(kind, number) in steps {
-        let (key, id) = (number.to_string(), LeaseId(1));
+        let key = number.to_string();
+        let id = LeaseId(1);
         let revision = world.machine().reader().revision().0 - i64::from(number % 3);
         match kind {
             0..=4 => drop(world.apply_op(put(&key, (kind / 3).into()))),

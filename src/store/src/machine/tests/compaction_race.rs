@@ -26,7 +26,8 @@ fn world() -> World {
     // Keep the rows plain, so that a snapshot sends them one by one.
     world.machine().storage().set_block_bytes(1 << 20);
     for number in 0..=FILLERS {
-        let (key, value) = (bytes(&format!("k{number}")), vec![7; 200_000].into());
+        let key = bytes(&format!("k{number}"));
+        let value = vec![7; 200_000].into();
         world.apply_op(Op::Put(Put { key, value, ..Put::default() }));
     }
     let range = KeyRange::from_wire(bytes("k0"), bytes(""));
@@ -45,7 +46,8 @@ fn race<R: FnOnce(&dyn Fn()) -> T + Send, T: Send>(begin: impl FnOnce(&mut World
     let store = world.machine().reader().store();
     let hashed = store.storage().maintenance(|txn| store.compaction_step(txn, usize::MAX));
     assert_eq!(hashed.unwrap().unwrap(), CompactionProgress::More);
-    let ((has_read, read), (has_committed, committed)) = (mpsc::channel(), mpsc::channel::<()>());
+    let (has_read, read) = mpsc::channel();
+    let (has_committed, committed) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         let reader = store.storage().maintenance(|txn| {
             store.compaction_step(txn, usize::MAX).unwrap();
@@ -82,7 +84,8 @@ fn a_backup_does_not_bring_a_deleted_key_back() {
     let file = race(|world| {
         let reader = world.machine().reader();
         move |pause: &dyn Fn()| {
-            let (mut backup, mut file) = (Backup::new(&reader).unwrap(), Vec::new());
+            let mut backup = Backup::new(&reader).unwrap();
+            let mut file = Vec::new();
             loop {
                 match backup.step().unwrap() {
                     Piece::Nothing => {}

@@ -55,7 +55,8 @@ fn random_flips_cause_no_wrong_result_and_do_not_spread() {
     if let Some(first) = number("FLIPS_CHILD_FROM") {
         return run(first..count);
     }
-    let (mut verdicts, dir) = (Vec::new(), TempDir::new().unwrap());
+    let mut verdicts = Vec::new();
+    let dir = TempDir::new().unwrap();
     while (verdicts.len() as u64) < count {
         let child = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["random_flips", "--ignored", "--nocapture"])
@@ -113,10 +114,12 @@ struct Sample {
 
 impl Sample {
     fn new(seed: u64) -> Self {
-        let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut world = World::new();
         world.machine().storage().set_block_bytes(BLOCK_BYTES);
         for n in 1..=8 {
-            let (user, role) = (format!("user{n}"), format!("role{n}"));
+            let user = format!("user{n}");
+            let role = format!("role{n}");
             let password = Secret(bytes("secret"));
             world.apply_op(Op::LeaseGrant { id: LeaseId(n), ttl: 60 });
             world.apply_op(Op::Auth(AuthOp::RoleAdd { role: role.clone() }));
@@ -138,8 +141,10 @@ impl Sample {
             }
         }
         let path = world.dir.path().join("data.mdb");
-        let (file, pages) = (std::fs::read(&path).unwrap(), check_trees(&path).unwrap());
-        let (stored, revision) = (world.log.len(), world.machine().reader().revision().0);
+        let file = std::fs::read(&path).unwrap();
+        let pages = check_trees(&path).unwrap();
+        let stored = world.log.len();
+        let revision = world.machine().reader().revision().0;
         for _ in 0..60 {
             world.apply_op(random_op(&mut rng));
         }
@@ -196,7 +201,8 @@ impl Sample {
             if machine.applied().index.next() != self.later[0].index {
                 return "one commit behind".to_owned();
             }
-            let (results, storage) = (trial(self, &mut machine), machine.storage());
+            let results = trial(self, &mut machine);
+            let storage = machine.storage();
             assert!(name == "writes" || storage.poisoned().is_none(), "{name}, seed {seed}");
             let Some(results) = results else {
                 assert!(storage.damage().is_some(), "{name}, seed {seed}");
@@ -244,8 +250,10 @@ fn open(storage: Storage) -> Option<Machine> {
 
 /// Runs each read by itself, so that one error does not hide another wrong result.
 pub(super) fn ask(machine: &Machine) -> Results {
-    let (reader, store) = (machine.reader(), machine.reader().store());
-    let (revision, compact) = (store.revision(), store.compact_revision().unwrap_or_default());
+    let reader = machine.reader();
+    let store = machine.reader().store();
+    let revision = store.revision();
+    let compact = store.compact_revision().unwrap_or_default();
     let range = |range: Range| text(store.range(&range));
     let mut results =
         vec![Some(format!("{revision} {compact} {:?} {:?}", reader.auth(), reader.leases()))];
@@ -275,7 +283,8 @@ fn snapshot(machine: &Machine) -> Option<Results> {
 }
 
 fn backup(machine: &Machine) -> Option<Results> {
-    let (mut backup, mut file) = (Backup::new(&machine.reader()).ok()?, Vec::new());
+    let mut backup = Backup::new(&machine.reader()).ok()?;
+    let mut file = Vec::new();
     let hash = loop {
         match backup.step().ok()? {
             Piece::Nothing => {}
@@ -289,7 +298,8 @@ fn backup(machine: &Machine) -> Option<Results> {
 }
 
 fn defragment(machine: &Machine) -> Option<Results> {
-    let (storage, dir) = (machine.storage(), TempDir::new().unwrap());
+    let storage = machine.storage();
+    let dir = TempDir::new().unwrap();
     storage.begin_copy(dir.path(), options()).ok()?;
     while storage.copy_piece(10_000).ok()? == Copied::Piece {}
     storage.finish_copy(|_| Ok(()), || Ok(())).ok()?;
@@ -313,7 +323,8 @@ fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Results> {
 
 /// Writes everything to LMDB, and removes the compacted rows.
 pub(super) fn settle(machine: &Machine) -> Option<()> {
-    let (storage, store) = (machine.storage(), machine.reader().store());
+    let storage = machine.storage();
+    let store = machine.reader().store();
     storage.begin_flush()?.run().ok()?;
     while storage.maintenance(|txn| store.compaction_step(txn, 200)).ok()?.ok()?
         != CompactionProgress::Idle

@@ -156,7 +156,8 @@ fn any_draft_of_a_group() -> impl Strategy<Value = Draft> {
     ];
     let ops = prop::collection::vec(op, 0..4);
     let txn = (one(), "[v-z]", ops.clone(), ops).prop_map(|(range, value, success, failure)| {
-        let (result, target) = (CompareResult::Less, CompareTarget::Value);
+        let result = CompareResult::Less;
+        let target = CompareTarget::Value;
         let operand = Operand::Value(bytes(&value));
         Txn { compares: vec![Compare { range, result, target, operand }], success, failure }
     });

@@ -71,7 +71,8 @@ fn a_client_needs_its_permissions_when_its_entry_is_applied() {
         // Every user may grant a lease.
         ops.extend((client.user != "demoted").then_some(Op::LeaseGrant { id: LeaseId(1), ttl: 9 }));
         for op in ops {
-            let (sender, user) = (Sender::Client { credential: client.credential }, &client.user);
+            let sender = Sender::Client { credential: client.credential };
+            let user = &client.user;
             let command = Command { id: ID, sender, user: user.clone(), auth_revision: 1, op };
             assert_eq!(rejection(world, Payload::Command(command.encode())), due, "{command:?}");
         }

@@ -158,7 +158,8 @@ fn a_snapshot_of_packed_rows_has_their_blocks() {
     world.apply_op(Op::Compact { revision: 153, physical: false });
     world.flush();
     (0..20).for_each(|_| physical_compaction(&mut world, 100));
-    let (dir, sent) = (TempDir::new().unwrap(), chunks(&mut Sender::new(world.machine())));
+    let dir = TempDir::new().unwrap();
+    let sent = chunks(&mut Sender::new(world.machine()));
     let storage = receive(dir.path(), sent).unwrap();
     let keys = |storage: &Storage| {
         let view = storage.view();
@@ -179,7 +180,8 @@ fn a_key_of_which_only_a_tombstone_is_left_stays_in_the_index() {
     world.apply_op(Op::Compact { revision, physical: false });
     world.flush();
     (0..20).for_each(|_| physical_compaction(&mut world, 100));
-    let (dir, sent) = (TempDir::new().unwrap(), chunks(&mut Sender::new(world.machine())));
+    let dir = TempDir::new().unwrap();
+    let sent = chunks(&mut Sender::new(world.machine()));
     let storage = receive(dir.path(), sent).unwrap();
     assert_eq!(storage.view().scan(Table::Keys, Bound::Unbounded, Bound::Unbounded).count(), 150);
 }
@@ -192,7 +194,8 @@ fn the_number_of_commits_does_not_grow_with_the_keys() {
             let key = bytes(&format!("k{n:05}"));
             world.apply_op(Op::Put(Put { key, value: bytes("v"), ..Put::default() }));
         }
-        let (dir, count) = (TempDir::new().unwrap(), Arc::new(AtomicUsize::new(0)));
+        let dir = TempDir::new().unwrap();
+        let count = Arc::new(AtomicUsize::new(0));
         let counted = count.clone();
         let crash_point: CrashPoint = Arc::new(move |name| {
             counted.fetch_add(usize::from(name == "maintenance_before_commit"), Ordering::Relaxed);
@@ -406,7 +409,8 @@ fn a_snapshot_of_a_store_that_has_lost_a_row_is_rejected() {
         let dir = TempDir::new().unwrap();
         let rejected = receive(dir.path(), sent).map(drop);
         assert!(matches!(rejected, Err(ReceiveError::Incomplete)), "{rejected:?}");
-        let (reader, sender) = (world.machine().reader(), world.machine().reader().store());
+        let reader = world.machine().reader();
+        let sender = world.machine().reader().store();
         let damage = sender.damage();
         assert!(
             matches!(damage, Some(Corruption::MissingRevision(_) | Corruption::MissingRow(_))),

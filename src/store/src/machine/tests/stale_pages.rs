@@ -24,7 +24,8 @@ fn filled(block_bytes: Option<usize>, rng: &mut StdRng) -> World {
     let mut world = World::new();
     world.machine().storage().set_block_bytes(block_bytes.unwrap_or(1 << 20));
     (1..=8).for_each(|id| _ = world.apply_op(Op::LeaseGrant { id: LeaseId(id), ttl: 60 }));
-    let (user, password) = ("user".to_owned(), Secret(bytes("secret")));
+    let user = "user".to_owned();
+    let password = Secret(bytes("secret"));
     world.apply_op(Op::Auth(AuthOp::UserAdd { user, password, no_password: false }));
     for _ in 0..8 {
         (0..80).for_each(|_| _ = world.apply_op(random_op(rng)));
@@ -35,7 +36,8 @@ fn filled(block_bytes: Option<usize>, rng: &mut StdRng) -> World {
 
 /// Makes a change of some kind. If a kind is repeated, pages overwrite their own older versions.
 fn change(world: &mut World, kind: u32, rng: &mut StdRng) {
-    let (value, id) = (bytes(&rng.random_range(1000..9999).to_string()), LeaseId(8));
+    let value = bytes(&rng.random_range(1000..9999).to_string());
+    let id = LeaseId(8);
     let ops = match kind % 6 {
         0 => vec![Op::Put(Put { key: bytes("/k/300"), value, ..Put::default() })],
         1 => vec![Op::Auth(AuthOp::UserChangePassword {
@@ -93,7 +95,8 @@ fn judge(file: &[u8], world: &mut World) -> &'static str {
 #[ignore = "slow; scripts/check runs it"]
 fn no_stale_page_causes_a_wrong_result() {
     let commits = std::env::var("STALE_COMMITS").map_or(4, |text| text.parse().unwrap());
-    let (page_bytes, mut tally) = (rustix::param::page_size(), BTreeMap::<_, u32>::new());
+    let page_bytes = rustix::param::page_size();
+    let mut tally = BTreeMap::<_, u32>::new();
     // Only the store with small blocks has a journal.
     for block_bytes in [None, Some(512), Some(64 << 10)] {
         let rng = &mut StdRng::seed_from_u64(commits);
@@ -124,10 +127,12 @@ fn no_stale_page_causes_a_wrong_result() {
 #[test]
 fn a_verification_finds_nothing_beside_writes_compactions_copies_and_snapshots() {
     let rng = &mut StdRng::seed_from_u64(1);
-    let (mut world, dirs) = (filled(None, rng), TempDir::new().unwrap());
+    let mut world = filled(None, rng);
+    let dirs = TempDir::new().unwrap();
     let reader = world.machine().reader();
     let is_done = std::sync::Arc::new(AtomicBool::new(false));
-    let (ends, shared) = (is_done.clone(), reader.clone());
+    let ends = is_done.clone();
+    let shared = reader.clone();
     let beside = std::thread::spawn(move || {
         while !ends.load(Ordering::Relaxed) {
             let mut verification = Verification::new(&shared);
@@ -136,10 +141,12 @@ fn a_verification_finds_nothing_beside_writes_compactions_copies_and_snapshots()
             }
         }
     });
-    let (mut between, mut rounds) = (Verification::new(&reader), 0);
+    let mut between = Verification::new(&reader);
+    let mut rounds = 0;
     for turn in 0..400 {
         change(&mut world, rng.random(), rng);
-        let (store, dir) = (reader.store(), dirs.path().join(turn.to_string()));
+        let store = reader.store();
+        let dir = dirs.path().join(turn.to_string());
         let storage = store.storage();
         storage.set_block_bytes(256);
         match turn % 50 {
@@ -169,7 +176,8 @@ fn a_verification_finds_nothing_beside_writes_compactions_copies_and_snapshots()
             _ => _ = storage.maintenance(|txn| store.compaction_step(txn, 30).unwrap()).unwrap(),
         }
         if between.advance(&reader.store(), 40).unwrap() {
-            (between, rounds) = (Verification::new(&reader), rounds + 1);
+            between = Verification::new(&reader);
+            rounds = rounds + 1;
         }
     }
     is_done.store(true, Ordering::Relaxed);
@@ -189,7 +197,8 @@ fn a_key_from_etcd_that_its_lease_does_not_list_is_no_damage() {
 #[test]
 fn no_snapshot_passes_on_a_stale_lease() {
     let mut world = World::new();
-    let (id, path) = (LeaseId(0x1234_5678), world.dir.path().join("data.mdb"));
+    let id = LeaseId(0x1234_5678);
+    let path = world.dir.path().join("data.mdb");
     // Returns the place of the new row, and its bytes with their checksum.
     let mut grant = |ttl| {
         world.apply_op(Op::LeaseRevoke { id });
@@ -197,11 +206,13 @@ fn no_snapshot_passes_on_a_stale_lease() {
         settle(world.machine()).unwrap();
         let (key, value) =
             world.machine().storage().view().read_table(Table::Leases).unwrap().remove(0);
-        let (row, file) = ([key, value].concat(), std::fs::read(&path).unwrap());
+        let row = [key, value].concat();
+        let file = std::fs::read(&path).unwrap();
         let at = file.windows(row.len()).position(|it| it == row).unwrap();
         (at as u64, file[at..at + row.len() + 4].to_vec())
     };
-    let ((_, old), (at, _)) = (grant(60), grant(70));
+    let (_, old) = grant(60);
+    let (at, _) = grant(70);
     std::fs::File::options().write(true).open(&path).unwrap().write_all_at(&old, at).unwrap();
     assert!(world.machine().storage().view().read_table(Table::Leases).is_ok());
     assert_eq!(Sender::new(world.machine()).next_chunk(), None);

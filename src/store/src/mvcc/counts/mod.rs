@@ -241,7 +241,8 @@ impl Counts {
         at: Revision,
         walks_max: usize,
     ) -> (Plan, Option<Bytes>) {
-        let (mut plan, mut walks) = (Plan { whole: 0, edges: Vec::new() }, 0);
+        let mut plan = Plan { whole: 0, edges: Vec::new() };
+        let mut walks = 0;
         let buckets = std::iter::successors(Some(self.locate(start)), |it| self.after(*it));
         for (passed, here) in buckets.enumerate() {
             let Bucket { fence, live, changed, .. } = self.bucket(here);

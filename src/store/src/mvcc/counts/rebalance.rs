@@ -140,10 +140,12 @@ impl Counts {
         let mut at = self.locate(&pending_rebalance.sweep.take()?);
         for _ in 0..LOOKS {
             let next = self.after(at)?;
-            let (left, right) = (self.bucket(at), self.bucket(next));
+            let left = self.bucket(at);
+            let right = self.bucket(next);
             let small = left.live.saturating_add(right.live);
             if usize::try_from(small).is_ok_and(|small| small <= self.sizes.merged()) {
-                let (left, right) = (left.fence.clone(), right.fence.clone());
+                let left = left.fence.clone();
+                let right = right.fence.clone();
                 let (_, end) = self.stretch(next);
                 // Resume at `right` next time. If the caller merges the two buckets, that key lies
                 // in the merged bucket, so the search resumes there.

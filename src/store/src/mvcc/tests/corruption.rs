@@ -94,7 +94,8 @@ fn a_damaged_link_leads_to_no_other_version_or_key() {
             member.apply(put(key, value));
         }
         member.flush();
-        let (store, id) = (member.store(), crate::mvcc::codec::row_key(RowId::new(Revision(6), 0)));
+        let store = member.store();
+        let id = crate::mvcc::codec::row_key(RowId::new(Revision(6), 0));
         let mut row = store.storage().view().get(Table::Rows, &id).expect("it exists").to_vec();
         assert_eq!(std::mem::replace(&mut row[6], prev), 4, "this is the link");
         store.storage().maintenance(|txn| txn.put(Table::Rows, &id, &row)).expect("written");
@@ -280,7 +281,8 @@ fn a_key_from_a_later_state_stops_the_member() {
 #[test]
 fn a_store_that_lmdb_refuses_to_read_is_not_called_corrupt() {
     let member = harmed(Table::Rows, 1, |_| {});
-    let (store, storage) = (member.store(), member.store().storage());
+    let store = member.store();
+    let storage = member.store().storage();
     let views = std::iter::repeat_with(|| storage.view()).take(100_000);
     let _open = Vec::from_iter(views.take_while(|_| storage.poisoned().is_none()));
     assert_eq!(store.range(&everything()), Err(Rejection::Unreadable));

@@ -91,7 +91,8 @@ fn hashes_are_those_of_a_real_etcd() {
 /// existed were hashed.
 #[test]
 fn a_step_of_a_compaction_keeps_few_long_keys_in_memory() {
-    let (mut member, key) = (Member::new(), "k".repeat(300_000));
+    let mut member = Member::new();
+    let key = "k".repeat(300_000);
     for _ in 0..12 {
         member.apply(Op::Put(put(&key, "v")));
         member.apply(Op::DeleteRange(delete(&key)));

@@ -73,7 +73,8 @@ impl Model {
         };
         match result {
             Ok(outcome) => {
-                let (rows, live) = (run.rows, run.live);
+                let rows = run.rows;
+                let live = run.live;
                 if !rows.is_empty() {
                     self.revision += 1;
                 }
@@ -290,7 +291,8 @@ impl Run<'_> {
 
     fn outer(&mut self, txn: &Txn, leases: &BTreeSet<i64>) -> Result<TxnOutcome, Rejection> {
         let before = self.model.live.clone();
-        let (revision, compact) = (self.model.revision, self.model.compact);
+        let revision = self.model.revision;
+        let compact = self.model.compact;
         self.check(&before, txn, &mut |op| match op {
             TxnOp::Put(put) => {
                 if (put.ignore_value || put.ignore_lease) && !before.contains_key(&put.key) {
@@ -403,7 +405,8 @@ fn select(keys: &Keys, request: &Range, current: i64) -> RangeOutcome {
     let mut kvs = hit;
     let limit = usize::try_from(request.limit).unwrap_or(0);
     kvs.retain(|kv| {
-        let (modified, create) = (kv.mod_revision.0, kv.create_revision.0);
+        let modified = kv.mod_revision.0;
+        let create = kv.create_revision.0;
         !(request.min_mod != 0 && modified < request.min_mod
             || request.max_mod != 0 && modified > request.max_mod
             || request.min_create != 0 && create < request.min_create

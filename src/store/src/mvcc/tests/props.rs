@@ -220,8 +220,8 @@ impl World {
                 );
             }
             Step::ReadOnly(txn) => {
-                let (got, expected) =
-                    (self.member.store().txn_read_only(&txn), self.model.txn_read_only(&txn));
+                let got = self.member.store().txn_read_only(&txn);
+                let expected = self.model.txn_read_only(&txn);
                 assert_eq!(
                     got.and_then(mainstay_command::TxnOutcome::settled),
                     expected,
@@ -265,7 +265,8 @@ impl World {
     }
 
     fn hash(&self, revision: i64) {
-        let (got, expected) = (self.member.store().hash_kv(revision), self.model.hash_kv(revision));
+        let got = self.member.store().hash_kv(revision);
+        let expected = self.model.hash_kv(revision);
         assert_eq!(got, expected, "hash at {revision}");
     }
 
@@ -329,7 +330,8 @@ impl World {
     }
 
     fn paged(&self, revision: i64) {
-        let (store, all) = (self.member.store(), KeyRange::all());
+        let store = self.member.store();
+        let all = KeyRange::all();
         let expected = match self.model.range(&Range { revision, ..Range::newest(all.clone()) }) {
             Ok(outcome) if revision > 0 => outcome.kvs,
             Ok(_) => return,

@@ -114,7 +114,10 @@ impl Interpreter for World {
                 let _ = writeln!(out, "physical_compaction: {progress:?}, {done} done");
             }
             "hold" => self.hold = Some(self.member.store().hold_compaction()),
-            "release" => (self.hold, self.guard) = (None, None),
+            "release" => {
+                self.hold = None;
+                self.guard = None;
+            }
             "guard" => {
                 let from = mainstay_types::Revision(words.0[0].parse().expect("a revision"));
                 self.guard = self.member.store().guard_history(from);

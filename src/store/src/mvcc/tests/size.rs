@@ -12,7 +12,8 @@ const KEYS: usize = 30_000;
 #[test]
 fn small_random_values_take_less_space_than_in_etcd() {
     for (prefix, value_bytes) in [("/registry/secrets/default/token-", 16), ("/key/", 100)] {
-        let (mut member, mut random) = (Member::new(), StdRng::seed_from_u64(1));
+        let mut member = Member::new();
+        let mut random = StdRng::seed_from_u64(1);
         for number in 1..=KEYS {
             let key = format!("{prefix}{:08}", random.random_range(0..100_000_000)).into();
             let value = Bytes::from_iter((0..value_bytes).map(|_| random.random::<u8>()));

@@ -37,7 +37,8 @@ fn check_list(store: &Store, revision: i64) {
         }
     };
     assert_eq!(outcome.count, u64::try_from(outcome.kvs.len()).expect("few"));
-    let (first, last) = (&outcome.kvs[0], &outcome.kvs[outcome.kvs.len() - 1]);
+    let first = &outcome.kvs[0];
+    let last = &outcome.kvs[outcome.kvs.len() - 1];
     assert_eq!((&first.key[..], &last.key[..]), (&b"a"[..], &b"z"[..]));
     assert_eq!((&first.value, first.mod_revision), (&last.value, last.mod_revision));
     let at = Revision(if revision > 0 { revision } else { outcome.revision.0 });

@@ -54,7 +54,8 @@ impl Writer<'_> {
         &mut self,
         fill: impl Fn(&Self, Option<&[u8]>, &mut Batch) -> Result<(), Corruption>,
     ) -> Result<u64, Corruption> {
-        let (mut after, mut deleted) = (None, 0);
+        let mut after = None;
+        let mut deleted = 0;
         let bytes_max = self.store.storage().cache_bytes_max().min(BUFFERED_BYTES_MAX);
         let bytes_max = buggify!("deletion_spills", 0, bytes_max);
         loop {
@@ -120,9 +121,10 @@ impl Writer<'_> {
         after: Option<&[u8]>,
         batch: &mut Batch,
     ) -> Result<(), Corruption> {
-        let (from, (_, to)) =
-            (lease_keys::row(lease, after.unwrap_or_default()), lease_keys::rows(lease));
-        let (read_view, to) = (self.read_view(), to.as_ref().map(|it| &it[..]));
+        let from = lease_keys::row(lease, after.unwrap_or_default());
+        let (_, to) = lease_keys::rows(lease);
+        let read_view = self.read_view();
+        let to = to.as_ref().map(|it| &it[..]);
         for entry in read_view.view.try_scan(Table::LeaseKeys, Bound::Excluded(&from), to) {
             let (row, _) = entry?;
             let (_, key) = lease_keys::parse(&row).ok_or(Corruption::LeaseKeys(lease))?;

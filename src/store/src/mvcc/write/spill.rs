@@ -48,7 +48,8 @@ impl Writer<'_> {
         assert!(self.group.rows == 0, "{} spills the rows of earlier entries", self.position);
         self.check_rows();
         self.check_keys();
-        let (keys, storage) = (&self.pending.keys, self.store.storage());
+        let keys = &self.pending.keys;
+        let storage = self.store.storage();
         let Some((low, high)) = keys.keys().next().zip(keys.keys().next_back()) else {
             return Ok(());
         };
@@ -74,7 +75,8 @@ impl Writer<'_> {
         let writes = Arc::get_mut(&mut spill.writes).expect("only the view shared them");
         self.drain_writes(|write| writes.push(write));
         writes.seal();
-        (self.spill, self.deleted_bytes) = (Some(spill), 0);
+        self.spill = Some(spill);
+        self.deleted_bytes = 0;
         self.release_view();
         Ok(())
     }

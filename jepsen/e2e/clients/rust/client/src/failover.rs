@@ -93,7 +93,8 @@ pub async fn run() -> Result<(), Error> {
     };
 
     let mut killing = Command::new(setting("KILL_ALL")).spawn().expect("the command starts");
-    let (mut count, mut renewed) = (0, Instant::now());
+    let mut count = 0;
+    let mut renewed = Instant::now();
     let killed = loop {
         insist(async || client.clone().put(format!("{PREFIX}{}", count % 10), "x", None).await)
             .await;
@@ -121,7 +122,8 @@ pub async fn run() -> Result<(), Error> {
     let last = left.header().expect("a header").revision();
 
     // The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
-    let (mut versions, mut revision) = (BTreeMap::new(), 0);
+    let mut versions = BTreeMap::new();
+    let mut revision = 0;
     while revision < last {
         let event =
             timeout(Duration::from_secs(30), events.recv()).await.expect("an event within 30 s");

@@ -50,8 +50,8 @@ async fn key_value(mut c: Client, p: String) -> Outcome {
     let first = c.put(p.clone() + "a", "1", None).await?;
     let second = c.put(p.clone() + "a", "2", Some(PutOptions::new().with_prev_key())).await?;
     assert_eq!(second.prev_key().expect("a previous value").value(), b"1");
-    let (r1, r2) =
-        (first.header().expect("header").revision(), second.header().expect("header").revision());
+    let r1 = first.header().expect("header").revision();
+    let r2 = second.header().expect("header").revision();
     assert_eq!(r2, r1 + 1);
     c.put(p.clone() + "b", vec![0, 255, 1], None).await?;
     c.put(p.clone() + "c", "3", None).await?;

@@ -6,8 +6,11 @@
 use std::error::Error;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let (mut output, mut includes, mut files) = (None, Vec::new(), Vec::new());
-    let (mut imports, mut source_info) = (false, false);
+    let mut output = None;
+    let mut includes = Vec::new();
+    let mut files = Vec::new();
+    let mut imports = false;
+    let mut source_info = false;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{argument} needs a value"));

@@ -67,7 +67,8 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let work = async {
         let archive = archives::open(shell, matches.string("from"), true).await?;
         let client = archives::living_cluster(shell).await?;
-        let (scratch, worker) = (archives::scratch(), shell.runtime.worker("verification"));
+        let scratch = archives::scratch();
+        let worker = shell.runtime.worker("verification");
         let result = archive.verify_or_restore(client.as_ref(), &scratch, &worker).await;
         if let Err(Error::Mismatch(text)) = result {
             return Err(failed(text));
@@ -118,7 +119,8 @@ pub(super) async fn expire(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let Some(keep) = matches.get_one::<Duration>("keep") else {
         return Err(Failure::bad_args("archive expire needs --keep, such as --keep 30d"));
     };
-    let (wants_json, is_dry_run) = (shell.wants_json()?, matches.flag("dry-run"));
+    let wants_json = shell.wants_json()?;
+    let is_dry_run = matches.flag("dry-run");
     let archive = archives::open(shell, matches.string("from"), true).await?;
     let Expired { bases, segments, oldest_ms } =
         archive.expire(shell.runtime.wall(), *keep, is_dry_run).await.map_err(failed)?;

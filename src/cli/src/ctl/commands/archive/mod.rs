@@ -73,10 +73,8 @@ fn prometheus(url: &str, metrics: &[(&str, &str, u64)]) -> String {
     let url =
         url.trim_end_matches('/').replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     let lines = metrics.iter().map(|(name, help, value)| {
-        let (kind, name) = (
-            if name.ends_with("_total") { "counter" } else { "gauge" },
-            format!("mainstay_archive_{name}"),
-        );
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let name = format!("mainstay_archive_{name}");
         format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name}{{archive=\"{url}\"}} {value}\n")
     });
     lines.collect()

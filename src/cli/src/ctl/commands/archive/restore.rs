@@ -48,7 +48,8 @@ pub(super) fn definition() -> Command {
 }
 
 pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (runtime, wants_json) = (&shell.runtime, shell.wants_json()?);
+    let runtime = &shell.runtime;
+    let wants_json = shell.wants_json()?;
     let point = match (
         archives::restore_point_of(shell, matches, "at")?,
         matches.get_one::<i64>("revision"),
@@ -89,8 +90,10 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
              minute."
         );
     }
-    let (revision, time, users, hash) =
-        (state.revision, date(state.time_ms), date(state.base_ms), digits(&hash));
+    let revision = state.revision;
+    let time = date(state.time_ms);
+    let users = date(state.base_ms);
+    let hash = digits(&hash);
     let cluster = format!("{:x}", archive.cluster_id().unwrap_or(0));
     let text = if wants_json {
         serde_json::json!({
@@ -204,7 +207,8 @@ fn save(state: &State, path: &Path, unfinished: &Unfinished) -> std::io::Result<
     drop(removals);
     let written = state.write_backup(&Spool::new(part.reopen()?)).map_err(std::io::Error::other)?;
     part.as_file().sync_all()?;
-    let (mut removals, name) = (unfinished.hold(), path.to_owned());
+    let mut removals = unfinished.hold();
+    let name = path.to_owned();
     part.persist_noclobber(path)?;
     removals.add(move || std::fs::remove_file(&name));
     File::open(dir)?.sync_all()?;

@@ -62,7 +62,8 @@ pub(super) fn definitions() -> [Command; 2] {
 /// Validates the settings and creates an archiver. A misconfiguration must fail here, because a
 /// running archiver would retry it forever.
 async fn prepare(shell: &Shell, url: &str, options: Options) -> Outcome<Archiver> {
-    let (keys, scratch) = (archives::keys(shell, url)?, archives::scratch());
+    let keys = archives::keys(shell, url)?;
+    let scratch = archives::scratch();
     let bucket = buckets::open(&shell.runtime, url, options.may_init)?;
     Archive::open(bucket.clone(), keys.clone()).await.map_err(failed)?;
     scratch().map_err(|error| failed(mainstay_archive::Error::Local(error)))?;
@@ -107,7 +108,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         verify_interval: period("verify-interval").expect("it has a default"),
         may_init: !matches.flag("no-init"),
     };
-    let (url, interval) = (matches.string("to"), options.interval);
+    let url = matches.string("to");
+    let interval = options.interval;
     let archiver = prepare(shell, url, options).await?;
     let _serving = match matches.string("listen-metrics") {
         "" => None,

@@ -62,7 +62,8 @@ pub(super) struct Backups {
 pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let mut is_verified = false;
     for seen in &facts.now.members {
-        let (stats, name) = (facts.stats(seen), seen.name());
+        let stats = facts.stats(seen);
+        let name = seen.name();
         if let Some(notice) = stats.late_backup(&name) {
             check
                 .add(Warning, runbook::BACKUP, format!("{}.", notice.text))
@@ -87,8 +88,9 @@ pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 
 /// Adds a finding about the backups at `place`, with advice for an archive, a file or a directory.
 fn report(facts: &Facts, check: &mut Check, severity: Severity, problem: &str, place: &str) {
-    let (is_archive, is_file, place) =
-        (place.contains("://"), Path::new(place).is_file(), quoted(place));
+    let is_archive = place.contains("://");
+    let is_file = Path::new(place).is_file();
+    let place = quoted(place);
     let finding = check
         .add(severity, if is_archive { runbook::ARCHIVE } else { runbook::BACKUP }, problem)
         .why(
@@ -168,7 +170,8 @@ impl Backups {
         probe: &Probe,
         client: Option<&Client>,
     ) -> Result<(), Gap> {
-        let (place, now) = (&self.place, shell.runtime.wall());
+        let place = &self.place;
+        let now = shell.runtime.wall();
         let mut add = |severity, problem| self.problems.push((severity, problem));
         let (written, path) = match newest_file(place.as_ref(), 3) {
             Ok(Some(newest)) => newest,
@@ -257,7 +260,8 @@ impl Content {
             return Ok(None);
         }
         image.check_hash()?;
-        let (mut walk, mut content) = (image.walk()?, Self { members: Vec::new(), last_put: None });
+        let mut walk = image.walk()?;
+        let mut content = Self { members: Vec::new(), last_put: None };
         for bucket in walk.names() {
             for row in walk.bucket(&bucket)? {
                 let (key, value, offset) = row?;

@@ -161,8 +161,10 @@ pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         if !store.is_nearly_full() {
             return Ok(());
         }
-        let (size, quota) = (units::bytes(store.counted_bytes), units::bytes(store.quota_bytes));
-        let (name, share) = (seen.name(), units::percent(store.share()));
+        let size = units::bytes(store.counted_bytes);
+        let quota = units::bytes(store.quota_bytes);
+        let name = seen.name();
+        let share = units::percent(store.share());
         let finding = check
             .add(
                 Warning,

@@ -271,7 +271,8 @@ impl CommandLine {
 
     /// Returns the full command line that runs the subcommand `command` against `endpoints`.
     pub(crate) fn at(&self, endpoints: &str, command: &str) -> String {
-        let (endpoints, flags) = (quoted(endpoints), &self.access_flags);
+        let endpoints = quoted(endpoints);
+        let flags = &self.access_flags;
         match self.endpoints_in_environment {
             true => format!("ETCDCTL_ENDPOINTS={endpoints} {NAME}{flags} {command}"),
             false => format!("{NAME} --endpoints={endpoints}{flags} {command}"),
@@ -320,8 +321,10 @@ async fn read_everywhere(
 /// Makes the members sync their WALs for `OBSERVATION` by repeatedly listing the alarms, a request
 /// that goes through the Raft log. Returns the first failure, if any.
 async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) -> Option<Silence> {
-    let (runtime, (seen, status)) = (&shell.runtime, probe.newest()?);
-    let (client, end) = (prober.client(&seen.endpoint)?, runtime.now() + OBSERVATION);
+    let runtime = &shell.runtime;
+    let (seen, status) = probe.newest()?;
+    let client = prober.client(&seen.endpoint)?;
+    let end = runtime.now() + OBSERVATION;
     let can_write = status.leader != 0 && !status.is_learner;
     while runtime.now() < end {
         if can_write && let Err(failed) = alarms(client, shell.limit()).await.map_err(Silence::from)

@@ -55,7 +55,8 @@ fn certificate(
     flag: &str,
     validity: Validity,
 ) {
-    let (Validity { not_before, not_after }, now) = (validity, facts.time);
+    let Validity { not_before, not_after } = validity;
+    let now = facts.time;
     let date = |time| format!("{} UTC", timestamp(time)[..16].replace('T', " "));
     let state = if not_after.is_zero() {
         "cannot be read, or does not match its key".to_owned()
@@ -174,15 +175,16 @@ pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let middle = |(least, most): (f64, f64)| f64::midpoint(least, most);
     clocks.sort_by(|a, b| middle(a.1).total_cmp(&middle(b.1)));
     // An even number of clocks has two medians. Use the one that is closer to this machine's clock.
-    let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
+    let lower = clocks[(clocks.len() - 1) / 2];
+    let upper = clocks[clocks.len() / 2];
     let (reference, median) =
         if middle(lower.1).abs() < middle(upper.1).abs() { lower } else { upper };
     for (seen, clock) in clocks {
         // Warn only if even the smallest possible difference exceeds the limit.
         if (clock.0 - median.1).max(median.0 - clock.1) > CLOCK_DIFFERENCE_MAX {
             let ahead = middle(clock) - middle(median);
-            let (by, side) =
-                (units::time(ahead.abs()), if ahead > 0.0 { "ahead of" } else { "behind" });
+            let by = units::time(ahead.abs());
+            let side = if ahead > 0.0 { "ahead of" } else { "behind" };
             check
                 .add(
                     Warning,
@@ -238,7 +240,9 @@ pub(super) fn disk(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 
 /// Adds a finding if a member's disk hangs, or if its WAL syncs are slow for its election timeout.
 fn latency(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<(), Gap> {
-    let (name, stats, timeout) = (seen.name(), facts.stats(seen), facts.election_seconds(seen));
+    let name = seen.name();
+    let stats = facts.stats(seen);
+    let timeout = facts.election_seconds(seen);
     let ever = Facts::scrape(seen)?.latency("etcd_disk_wal_fsync_duration_seconds", None);
     // Warn if the mean sync exceeds a tenth of the election timeout, which by default is one
     // heartbeat interval.

@@ -73,7 +73,8 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
                 return Ok(());
             }
         };
-        let (name, lag) = (seen.name(), applied_before.saturating_sub(status.raft_applied_index));
+        let name = seen.name();
+        let lag = applied_before.saturating_sub(status.raft_applied_index);
         if seen.metrics.is_none() {
             let again = format!("doctor --metrics-endpoints={}", variable("METRICS_URLS"));
             check
@@ -222,7 +223,8 @@ fn cut_off(facts: &Facts, check: &mut Check, seen: &Seen) {
 /// responds.
 fn no_leader(facts: &Facts, check: &mut Check) {
     let voters = || facts.now.members.iter().filter(|seen| !seen.member.is_learner);
-    let (up, all) = (voters().filter(|it| it.status.is_ok()).count(), voters().count());
+    let up = voters().filter(|it| it.status.is_ok()).count();
+    let all = voters().count();
     let needed = all / 2 + 1;
     let (problem, why) = match up >= needed {
         true => (
@@ -247,7 +249,10 @@ fn no_leader(facts: &Facts, check: &mut Check) {
 
 /// Adds the finding for a member that did not report its status, with advice for the likely cause.
 fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
-    let (probe, name, url, reason) = (&facts.now, seen.name(), &seen.endpoint, &silence.reason);
+    let probe = &facts.now;
+    let name = seen.name();
+    let url = &seen.endpoint;
+    let reason = &silence.reason;
     if probe.foreign_endpoints.contains(url) {
         // Only mark this check as incomplete. The `membership` check reports the other cluster.
         return check.attempt(|_| {
@@ -364,7 +369,8 @@ pub(super) fn network(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         let scrape = Facts::scrape(from)?;
         for (to, _) in facts.now.responding().filter(|(to, _)| to.member.id != from.member.id) {
             let Some(url) = to.member.peer_urls.first() else { continue };
-            let (source, target) = (from.name(), to.name());
+            let source = from.name();
+            let target = to.name();
             if [&facts.before, &facts.now].iter().all(|it| reaches(it, from, to) == Some(false)) {
                 let finding = check
                     .add(
@@ -401,7 +407,8 @@ pub(super) fn network(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 fn unreachable(facts: &Facts, finding: &mut Finding, from: &Seen, to: &Seen) {
     let update =
         |urls: &str| facts.command(&format!("member update {} --peer-urls={urls}", to.id()));
-    let (listed, advertised) = (&to.member.peer_urls, to.flag("initial-advertise-peer-urls"));
+    let listed = &to.member.peer_urls;
+    let advertised = to.flag("initial-advertise-peer-urls");
     if let Some(url) = advertised.filter(|url| !listed.iter().any(|it| it == url)) {
         finding.step(
             format!("Tell the members the URL that {} advertises", to.name()),
@@ -508,7 +515,8 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     facts.listed()?;
     placement(facts, check);
     for seen in &probe.members {
-        let (name, id) = (seen.name(), seen.id());
+        let name = seen.name();
+        let id = seen.id();
         if seen.endpoint.is_empty() {
             check
                 .add(
@@ -577,7 +585,8 @@ fn placement(facts: &Facts, check: &mut Check) {
     for equal in
         domains.chunk_by(|a, b| a == b).filter(|it| it.len() > 1.max((voters.len() - 1) / 2))
     {
-        let (domain, count) = (units::printable(equal[0]), equal.len());
+        let domain = units::printable(equal[0]);
+        let count = equal.len();
         check
             .add(
                 Warning,

@@ -246,7 +246,8 @@ impl Report {
     /// Formats the report for humans. Unless `is_verbose`, a healthy cluster gives an empty string,
     /// so that a cron job stays silent.
     pub(crate) fn text(&self, is_verbose: bool) -> String {
-        let (mut text, findings) = (String::new(), self.findings());
+        let mut text = String::new();
+        let findings = self.findings();
         if !is_verbose && self.exit_code() == 0 {
             return text;
         }

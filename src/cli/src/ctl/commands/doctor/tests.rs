@@ -71,7 +71,8 @@ fn no_check_passes_without_facts() {
 fn a_check_that_could_not_run_changes_the_exit_code_and_a_skipped_one_only_the_summary() {
     let facts = facts(|_, _, _| {});
     let report = examine(&facts, &[]);
-    let (text, json) = (report.text(false), report.json());
+    let text = report.text(false);
+    let json = report.json();
     assert_eq!(report.exit_code(), 3, "{text}");
     assert!(text.contains("UNKNOWN [disk] m1 has finished no sync meanwhile.\n"), "{text}");
     assert!(

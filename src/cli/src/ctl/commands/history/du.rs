@@ -65,10 +65,11 @@ impl Usage {
         self.old_versions += std::mem::take(&mut self.keys);
         self.history_bytes += std::mem::take(&mut self.live_bytes);
         if is_deletion {
-            (self.old_versions, self.history_bytes) =
-                (self.old_versions + 1, self.history_bytes + bytes);
+            self.old_versions = self.old_versions + 1;
+            self.history_bytes = self.history_bytes + bytes;
         } else {
-            (self.keys, self.live_bytes) = (1, bytes);
+            self.keys = 1;
+            self.live_bytes = bytes;
         }
     }
 
@@ -97,17 +98,15 @@ impl Usage {
 type Keys = BTreeMap<Vec<u8>, (Usage, bool)>;
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, wants_json) =
-        (super::named::select(shell, matches, Selection::of_prefix).await?, shell.wants_json()?);
+    let selection = super::named::select(shell, matches, Selection::of_prefix).await?;
+    let wants_json = shell.wants_json()?;
     let by = matches.string("by");
-    let (Ok(depth @ 1..), true) = (
-        usize::try_from(matches.number("depth")),
-        ["resource", "namespace", "prefix"].contains(&by),
-    ) else {
+    let depth = usize::try_from(matches.number("depth")).unwrap_or(0);
+    if depth == 0 || !["resource", "namespace", "prefix"].contains(&by) {
         return Err(Failure::bad_args(
             "--by is resource, namespace or prefix, and --depth is at least 1",
         ));
-    };
+    }
     let (groups_max, keys_max) = match matches.get_one::<i64>("top").map(|it| usize::try_from(*it))
     {
         None => (15, KEYS_SHOWN),
@@ -154,7 +153,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         found.truncate(keys_max);
         found
     };
-    let (largest, busiest) = (most(|it| it.live_bytes), most(|it| it.history_bytes));
+    let largest = most(|it| it.live_bytes);
+    let busiest = most(|it| it.history_bytes);
     if wants_json {
         let [largest, busiest] = [largest, busiest].map(|keys| {
             Value::from_iter(keys.iter().map(|(key, usage)| usage.json("key", base64(key))))

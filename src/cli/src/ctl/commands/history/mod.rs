@@ -78,18 +78,18 @@ fn shown(key: &[u8]) -> String {
 }
 
 pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, from) = (
-        named::select(shell, matches, Selection::of_key).await?,
-        restore_point_of(shell, matches, "from")?,
-    );
-    let (decoder, wants_json) = (Decoder::of(matches)?, shell.wants_json()?);
+    let selection = named::select(shell, matches, Selection::of_key).await?;
+    let from = restore_point_of(shell, matches, "from")?;
+    let decoder = Decoder::of(matches)?;
+    let wants_json = shell.wants_json()?;
     let is_before = |change: &Change| match from {
         Some(RestorePoint::Revision(revision)) => change.revision < revision,
         Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
         _ => false,
     };
     // With `--decode`, `values` holds each key's previous value, to compare the next one with.
-    let (mut changes, mut values) = (Vec::new(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
+    let mut changes = Vec::new();
+    let mut values = BTreeMap::<Vec<u8>, Vec<u8>>::new();
     let note = |change: Change, kv: &KeyValue| {
         let new = (change.version > 0).then_some(&kv.value[..]);
         let old = values.remove(&change.key);
@@ -170,11 +170,9 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
 }
 
 pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, decoder, wants_json) = (
-        named::select(shell, matches, Selection::of_prefix).await?,
-        Decoder::of(matches)?,
-        shell.wants_json()?,
-    );
+    let selection = named::select(shell, matches, Selection::of_prefix).await?;
+    let decoder = Decoder::of(matches)?;
+    let wants_json = shell.wants_json()?;
     let from = restore_point_of(shell, matches, "from")?
         .ok_or_else(|| Failure::bad_args("diff needs --from"))?;
     let points = [from, restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest)];

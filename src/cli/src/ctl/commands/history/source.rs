@@ -184,10 +184,8 @@ impl Source {
                 )
             }
             Self::Archive(archive) => {
-                let (state, cluster_id) = (
-                    archives::state(shell, archive, point).await?,
-                    archive.cluster_id().unwrap_or(0),
-                );
+                let state = archives::state(shell, archive, point).await?;
+                let cluster_id = archive.cluster_id().unwrap_or(0);
                 let header = ResponseHeader {
                     cluster_id,
                     revision: state.revision,
@@ -308,7 +306,8 @@ pub(super) async fn server_pages(
     let (key, range_end) = selection.range.to_wire();
     let mut request =
         RangeRequest { key, range_end, revision, keys_only, ..RangeRequest::default() };
-    let (mut meter, mut limit) = (Meter::new(shell), PAGE_KEYS.0);
+    let mut meter = Meter::new(shell);
+    let mut limit = PAGE_KEYS.0;
     loop {
         request.limit = limit.try_into().unwrap_or(1);
         let page = client.range(request.clone(), shell.limit()).await.map_err(explained)?;
@@ -413,7 +412,8 @@ async fn server_changes(
         if trusts_progress { range.to_wire() } else { KeyRange::all().to_wire() };
     let mut meter = Meter::new(shell);
     let mut watch = client.watch(WatchSpec { key, range_end, revision, ..WatchSpec::default() });
-    let (mut reached, mut pause) = (revision - 1, shell.globals.command_timeout);
+    let mut reached = revision - 1;
+    let mut pause = shell.globals.command_timeout;
     while reached < end.revision {
         let next = async {
             loop {

@@ -41,7 +41,8 @@ pub(super) struct Managed {
 impl Accounts {
     /// Makes the changes and enables authentication. `managed` is up to date even after an error.
     pub(super) async fn apply(&self, shell: &Shell, api: &Api, managed: &mut Managed) -> Outcome {
-        let (client, limit) = (shell.client()?, shell.limit());
+        let client = shell.client()?;
+        let limit = shell.limit();
         let users = client.user_list(pb::AuthUserListRequest {}, limit).await?.users;
         let roles = client.role_list(pb::AuthRoleListRequest {}, limit).await?.roles;
         for name in users.iter().filter(|it| !self.users.contains_key(*it)).cloned() {
@@ -100,7 +101,8 @@ impl User {
             let newest = text(&secret["metadata"]["resourceVersion"]).to_owned();
             (entry(&secret, &self.password_secret, "password")?, newest)
         };
-        let (client, name) = (shell.client()?, name.to_owned());
+        let client = shell.client()?;
+        let name = name.to_owned();
         if !exists {
             let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
             client.user_add(request, shell.limit()).await?;

@@ -66,7 +66,8 @@ impl Api {
             request = request.body(body.to_string());
         }
         let response = request.send().await.map_err(|error| failed(format!("{error:?}")))?;
-        let (status, bytes) = (response.status(), response.bytes().await.map_err(failed)?);
+        let status = response.status();
+        let bytes = response.bytes().await.map_err(failed)?;
         let object: Value = serde_json::from_slice(&bytes).map_err(failed)?;
         match status {
             StatusCode::NOT_FOUND if matches!(method, Method::GET | Method::DELETE) => {

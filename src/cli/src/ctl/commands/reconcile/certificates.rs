@@ -21,9 +21,11 @@ const ISSUED_FOR: &str = "mainstay/issued-for";
 pub(super) type Leaves = BTreeMap<String, (String, Usage)>;
 
 pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leaves) -> Outcome {
-    let (mut due, mut is_in_use) = (Vec::new(), false);
+    let mut due = Vec::new();
+    let mut is_in_use = false;
     for (name, leaf) in leaves {
-        let (old, inputs) = (api.get(&format!("secrets/{name}")).await?, json!(leaf).to_string());
+        let old = api.get(&format!("secrets/{name}")).await?;
+        let inputs = json!(leaf).to_string();
         is_in_use |= !old.is_null();
         let issued_for = old["metadata"]["annotations"][ISSUED_FOR].as_str();
         if old.is_null() || issued_for.is_some_and(|it| it != inputs) {
@@ -45,7 +47,8 @@ pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leave
         let own = ca_params(runtime, ca, DAYS)?.self_signed(&key).map_err(failed)?;
         stored = api.save("secrets", &stored, secret(ca, &own.pem(), &key)).await?;
     }
-    let (ca_file, key) = (entry(&stored, ca, "tls.crt")?, entry(&stored, ca, "tls.key")?);
+    let ca_file = entry(&stored, ca, "tls.crt")?;
+    let key = entry(&stored, ca, "tls.key")?;
     let issuer = Issuer::from_ca_cert_pem(&ca_file, parse_key(&key)?).map_err(failed)?;
     for (name, (subject, usage), inputs, old) in due {
         let key = KeyPair::generate().map_err(failed)?;

@@ -83,12 +83,14 @@ struct Record {
 }
 
 pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (api, is_done) = (Api::of_pod()?, Arc::new(AtomicBool::new(false)));
+    let api = Api::of_pod()?;
+    let is_done = Arc::new(AtomicBool::new(false));
     let _serving = serve_readiness(shell, is_done.clone()).await?;
-    let (runtime, path) =
-        (&shell.runtime, format!("statefulsets/{}", matches.string("statefulset")));
+    let runtime = &shell.runtime;
+    let path = format!("statefulsets/{}", matches.string("statefulset"));
     let rounds = async {
-        let (mut reported, mut done) = (String::new(), None);
+        let mut reported = String::new();
+        let mut done = None;
         loop {
             let round = async {
                 let set = api.get(&path).await?;
@@ -150,7 +152,8 @@ struct Round<'a> {
 
 impl<'a> Round<'a> {
     async fn read(shell: &'a Shell, api: &'a Api, set: &'a Value, checksum: &str) -> Outcome<Self> {
-        let (name, notes) = (text(&set["metadata"]["name"]), &set["metadata"]["annotations"]);
+        let name = text(&set["metadata"]["name"]);
+        let notes = &set["metadata"]["annotations"];
         if set.is_null() || is_stopping(set) {
             return Err(failed("there is no StatefulSet. Only `fullnameOverride` may rename it"));
         } else if notes["mainstay/plan"].is_null() {
@@ -262,7 +265,8 @@ impl<'a> Round<'a> {
 
     /// Issues certificates, and copies root's to this pod, which had to start without it.
     async fn provide_certificates(&self) -> Outcome {
-        let (mut issued, own) = (Ok(()), &self.shell.globals);
+        let mut issued = Ok(());
+        let own = &self.shell.globals;
         for (ca, leaves) in &self.plan.authorities {
             issued =
                 issued.and(certificates::issue(&self.shell.runtime, self.api, ca, leaves).await);
@@ -286,10 +290,12 @@ impl<'a> Round<'a> {
 
     /// Sets the number of pods and their variables. Returns a sentence on why blank pods wait.
     async fn provide_pods(&mut self, members: Option<&[Member]>) -> Outcome<String> {
-        let (name, Record { size, mut is_founded, .. }) = (self.name, self.record.clone());
+        let name = self.name;
+        let Record { size, mut is_founded, .. } = self.record.clone();
         let before = (size > 0).then_some(Layout { size, is_founded });
         let numbers = members.into_iter().flatten().filter_map(|it| self.number_of(it));
-        let (members, mut volumes) = (numbers.max().map(|it| it + 1), 0);
+        let members = numbers.max().map(|it| it + 1);
+        let mut volumes = 0;
         for number in (0..MEMBERS_MAX).filter(|_| before.is_none()) {
             let claim = self.api.get(&self.claim(number)).await?;
             is_founded |= claim["metadata"]["annotations"][FOUNDED].is_string();
@@ -299,11 +305,14 @@ impl<'a> Round<'a> {
             true => Some("this release has had a cluster".to_owned()),
             false => self.objection().await,
         };
-        let (restores, exists) = (!self.plan.restore.is_empty(), objection.is_some());
+        let restores = !self.plan.restore.is_empty();
+        let exists = objection.is_some();
         let facts = Facts { wanted: self.plan.members, restores, exists, volumes, members };
         let (layout, start) = lay_out(before, facts);
-        let (size, is_founded) = (layout.size, is_founded || layout.is_founded);
-        (self.record.size, self.record.is_founded) = (size, is_founded);
+        let size = layout.size;
+        let is_founded = is_founded || layout.is_founded;
+        self.record.size = size;
+        self.record.is_founded = is_founded;
         if start == Start::Restore {
             self.record.restore = self.plan.restore.clone();
         }
@@ -339,7 +348,8 @@ impl<'a> Round<'a> {
     /// Gives the StatefulSet the recorded size, which ends the round.
     async fn scale(&self) -> Failure {
         // The version keeps a controller with outdated values from stopping a pod.
-        let (version, size) = (&self.set["metadata"]["resourceVersion"], self.record.size);
+        let version = &self.set["metadata"]["resourceVersion"];
+        let size = self.record.size;
         let patch = json!({"metadata": {"resourceVersion": version}, "spec": {"replicas": size}});
         let path = format!("statefulsets/{}/scale", self.name);
         let failure = self.api.call(Method::PATCH, &path, &patch).await.err();
@@ -348,7 +358,8 @@ impl<'a> Round<'a> {
 
     /// Returns the reason why no new cluster may begin, if there is one.
     async fn objection(&self) -> Option<String> {
-        let (shell, url) = (self.shell, &self.plan.archive);
+        let shell = self.shell;
+        let url = &self.plan.archive;
         // One timeout of the bucket must not abort a long restore.
         let is_restoring =
             !self.plan.restore.is_empty() && self.plan.restore == self.record.restore;
@@ -384,8 +395,10 @@ impl<'a> Round<'a> {
 
     /// Stores the record with the members' `variables`, if either has changed.
     async fn save(&mut self, variables: Value) -> Outcome {
-        let (record, old) = (json!(self.record).to_string(), &self.stored["metadata"]);
-        let (name, uid) = (self.name, &self.set["metadata"]["uid"]);
+        let record = json!(self.record).to_string();
+        let old = &self.stored["metadata"];
+        let name = self.name;
+        let uid = &self.set["metadata"]["uid"];
         let owners =
             json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": name, "uid": uid}]);
         if old["annotations"]["mainstay/record"] != record
@@ -405,8 +418,12 @@ impl<'a> Round<'a> {
 
     /// Replaces one outdated pod if that is safe. Succeeds if all pods are new and ready.
     async fn restart_next(&self, is_stable: bool) -> Outcome {
-        let (api, name, status) = (self.api, self.name, &self.set["status"]);
-        let (mut pods, mut ids, mut homeless) = (Vec::new(), Vec::new(), String::new());
+        let api = self.api;
+        let name = self.name;
+        let status = &self.set["status"];
+        let mut pods = Vec::new();
+        let mut ids = Vec::new();
+        let mut homeless = String::new();
         for number in 0..self.record.size {
             let pod = api.get(&format!("pods/{name}-{number}")).await?;
             let conditions = || pod["status"]["conditions"].as_array().into_iter().flatten();
@@ -436,7 +453,8 @@ impl<'a> Round<'a> {
             return late
                 .map_or(Ok(()), |it| Err(failed(format!("{name}-{it} is not ready{homeless}"))));
         };
-        let (pod, options) = (self.seat(number).0, json!({"preconditions": {"uid": ids[number]}}));
+        let pod = self.seat(number).0;
+        let options = json!({"preconditions": {"uid": ids[number]}});
         // An eviction cannot race with a drain. But it never succeeds if no controller keeps the
         // disruption budget up to date.
         let budget = api.get(&format!("poddisruptionbudgets/{name}")).await?;

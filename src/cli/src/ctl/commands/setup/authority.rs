@@ -163,7 +163,8 @@ fn params(
     params.serial_number = Some(runtime.random_u64().into());
     let now = rcgen::date_time_ymd(1970, 1, 1) + runtime.wall();
     // Backdate the certificate by a day, in case a member's clock is behind.
-    (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
+    params.not_before = now - DAY;
+    params.not_after = now + DAY * days;
     Ok(params)
 }
 

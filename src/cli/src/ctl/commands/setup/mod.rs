@@ -100,10 +100,12 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     }
     old.save(&dir)?;
 
-    let (renews, is_first) = (matches.flag("renew"), old.members.is_empty());
+    let renews = matches.flag("renew");
+    let is_first = old.members.is_empty();
     let ca = Authority::open(runtime, &dir, "ca", &new, days, is_first)?;
     let peer_ca = Authority::open(runtime, &dir, "peer-ca", &new, days, is_first)?;
-    let (ca_file, peer_ca_file) = (ca.certificate(renews)?, peer_ca.certificate(renews)?);
+    let ca_file = ca.certificate(renews)?;
+    let peer_ca_file = peer_ca.certificate(renews)?;
     // A member without an audit log would be a way around those of the others.
     let configs =
         old.members.keys().filter_map(|it| read(&dir.join(it).join("mainstay.yaml")).ok()?);
@@ -117,7 +119,8 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     };
     let added = &ADDED[..if new.members.keys().any(is_edited) { 1 } else { 2 }];
     for (name, address) in &new.members {
-        let (folder, is_new) = (dir.join(name), old.members.get(name) != Some(address));
+        let folder = dir.join(name);
+        let is_new = old.members.get(name) != Some(address);
         let reissues = renews || is_new || new.alternative_names != old.alternative_names;
         let mut hosts = new.alternative_names.clone();
         hosts.extend([&address.host, "localhost", "127.0.0.1"].map(str::to_owned));
@@ -228,7 +231,8 @@ impl Cluster {
     fn changed_by(&self, matches: &ArgMatches) -> Outcome<Self> {
         let values = |flag| matches.get_many::<String>(flag).unwrap_or_default().cloned();
         let reject = |text: String| Err(Failure::bad_args(text));
-        let (mut new, mut given) = (self.clone(), BTreeSet::new());
+        let mut new = self.clone();
+        let mut given = BTreeSet::new();
         for name in values("revoke") {
             if !new.revoke(&certificate_files(&name)) {
                 return reject(format!("this directory has issued no certificate for {name:?}"));
@@ -352,7 +356,8 @@ impl Cluster {
 
     /// Returns a shell script that exports the `ETCDCTL_*` variables for the client `name`.
     fn client_variables(&self, dir: &Path, name: &str) -> String {
-        let (endpoints, dir) = (self.voters().map(|(_, at)| at.url(0)), dir.display());
+        let endpoints = self.voters().map(|(_, at)| at.url(0));
+        let dir = dir.display();
         let variables = [
             ("ENDPOINTS", Vec::from_iter(endpoints).join(",")),
             ("CACERT", format!("{dir}/ca.crt")),
@@ -431,7 +436,8 @@ impl Address {
     /// Returns the URL for the client port plus `offset`: 0 for clients, 1 for peers, 2 for
     /// metrics.
     fn url(&self, offset: u16) -> String {
-        let (host, port) = (&self.host, self.port + offset);
+        let host = &self.host;
+        let port = self.port + offset;
         if host.contains(':') {
             format!("https://[{host}]:{port}")
         } else {
@@ -468,7 +474,8 @@ fn certificate_files(name: &str) -> [String; 3] {
 
 /// Adds the missing settings to `config`. Returns `true` if that includes a revocation list.
 fn completed(config: &str, folder: &Path, added: &[&str]) -> (String, bool) {
-    let (mut lines, mut has_new_list) = (Vec::from_iter(config.lines().map(str::to_owned)), false);
+    let mut lines = Vec::from_iter(config.lines().map(str::to_owned));
+    let mut has_new_list = false;
     for (side, file) in [("client", "ca.crl"), ("peer", "peer-ca.crl")] {
         let heading = format!("{side}-transport-security:");
         let Some(at) = lines.iter().position(|it| it.trim_end() == heading) else { continue };

@@ -84,14 +84,17 @@ impl Keys {
     async fn finish(&mut self, shell: &Shell) {
         let Some(running) = &mut self.running else { return std::future::pending().await };
         let (result, took) = running.await;
-        let (now, is_complete) = (shell.runtime.now(), result.left_out.is_empty());
+        let now = shell.runtime.now();
+        let is_complete = result.left_out.is_empty();
         let lasts = if is_complete && result.verdict == Verdict::Equal {
             COMPARISON_INTERVAL
         } else {
             WINDOW
         };
         self.not_before = now + if is_complete { took * PAUSE_PER_COMPARISON } else { took };
-        (self.running, self.result, self.ends) = (None, Some(result), now + lasts);
+        self.running = None;
+        self.result = Some(result);
+        self.ends = now + lasts;
     }
 
     /// Starts a comparison if the last result has expired, or if the working members have changed
@@ -101,7 +104,8 @@ impl Keys {
         let processes: Vec<_> = working
             .map(|(seen, _)| (seen.member.id, seen.metric("process_start_time_seconds")))
             .collect();
-        let (runtime, now) = (shell.runtime.clone(), shell.runtime.now());
+        let runtime = shell.runtime.clone();
+        let now = shell.runtime.now();
         if processes != self.processes {
             *self = Self { processes, not_before: self.not_before, ..Self::default() };
         }
@@ -145,7 +149,8 @@ impl<'s> Collector<'s> {
     /// before it polls.
     pub(crate) async fn next(&mut self) -> View {
         let runtime = &self.shell.runtime;
-        let (shell, mut keys) = (self.shell, std::mem::take(&mut self.keys));
+        let shell = self.shell;
+        let mut keys = std::mem::take(&mut self.keys);
         let (probe, writes, unwatched) = {
             let mut round = pin!(self.round());
             loop {
@@ -177,7 +182,8 @@ impl<'s> Collector<'s> {
     /// Samples the writes for one interval, and then probes the cluster. The third result is the
     /// reason why the watch failed, if it did.
     async fn round(&mut self) -> (Probe, Prefixes, Option<String>) {
-        let (mut writes, mut unwatched) = (Prefixes::default(), None);
+        let mut writes = Prefixes::default();
+        let mut unwatched = None;
         let Some(last) = self.rounds.back() else {
             return (self.prober.probe().await, writes, None);
         };
@@ -211,13 +217,14 @@ impl<'s> Collector<'s> {
     /// Returns the number of leases. Mainstay reports it as a metric. etcd must list all its leases
     /// instead, so that result is cached for `WINDOW`.
     async fn leases(&mut self, probe: &Probe) -> Option<f64> {
-        let ((seen, _), now) = (probe.newest()?, self.shell.runtime.now());
+        let (seen, _) = probe.newest()?;
+        let now = self.shell.runtime.now();
         if let Some(leases) = seen.metric("mainstay_leases") {
             return Some(leases);
         }
         if self.listed_leases.is_none_or(|(at, _)| now - at >= WINDOW) {
-            let (client, limit) =
-                (self.prober.client(&seen.endpoint)?, self.shell.globals.dial_timeout);
+            let client = self.prober.client(&seen.endpoint)?;
+            let limit = self.shell.globals.dial_timeout;
             let listed = client.lease_leases(LeaseLeasesRequest {}, Some(limit)).await;
             self.listed_leases = Some((now, listed.ok().map(|it| it.leases.len() as f64)));
         }
@@ -233,7 +240,8 @@ async fn sample(
     writes: &mut Prefixes,
 ) -> Result<(i64, i64), String> {
     let mut watch = client.ok_or("no member responds")?.watch(watched.clone());
-    let (mut first, mut last) = (0, 0);
+    let mut first = 0;
+    let mut last = 0;
     // With `--prefix`, never stop: the cluster's revision says nothing about the writes to one
     // prefix, so a sample could not be extrapolated.
     while !writes.is_full() || watched.key != prefix_range("").0 {

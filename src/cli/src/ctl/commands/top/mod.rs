@@ -73,7 +73,9 @@ async fn show(
     terminal: &mut DefaultTerminal,
     mut collector: Collector<'_>,
 ) -> io::Result<()> {
-    let (mut view, mut by_bytes, mut is_paused) = (View::default(), false, false);
+    let mut view = View::default();
+    let mut by_bytes = false;
+    let mut is_paused = false;
     loop {
         let mut next = pin!(collector.next());
         let new = loop {

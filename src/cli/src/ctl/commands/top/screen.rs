@@ -76,7 +76,8 @@ impl Screen<'_> {
 
 /// Returns the header lines, with the leader and the cluster-wide rates and totals.
 fn summary(view: &View) -> Vec<Line<'static>> {
-    let (probe, time) = (&view.probe, format!("{} UTC", &timestamp(view.time)[11..19]));
+    let probe = &view.probe;
+    let time = format!("{} UTC", &timestamp(view.time)[11..19]);
     let Some((newest, status)) = probe.newest() else { return vec![time.into()] };
     let at = probe.members.iter().position(|seen| std::ptr::eq(seen, newest));
     let stats = &view.stats[at.expect("it is one of the members")];
@@ -149,7 +150,8 @@ fn heaviest(budget: &Budget) -> Option<String> {
 /// Returns one line for each problem of the cluster, errors first, or a single HEALTHY line. Each
 /// line starts with a label, so that it is also clear without colours.
 fn notices(view: &View) -> Vec<Line<'static>> {
-    let (probe, mut all) = (&view.probe, Vec::new());
+    let probe = &view.probe;
+    let mut all = Vec::new();
     if probe.newest().is_some() && !probe.has_leader() {
         all.push(Notice::error("NO LEADER", "writes and consistent reads fail"));
     }
@@ -297,8 +299,8 @@ fn row(name: String, values: impl IntoIterator<Item = String>) -> Row<'static> {
 /// Cuts out the middle of a long string, because the names of members and prefixes often differ
 /// only at one end.
 fn shortened(text: &str, width: u16) -> String {
-    let (chars, half): (Vec<char>, _) =
-        (text.chars().collect(), usize::from(width.saturating_sub(1) / 2));
+    let chars: Vec<char> = text.chars().collect();
+    let half = usize::from(width.saturating_sub(1) / 2);
     if chars.len() <= width.into() {
         return text.to_owned();
     }

@@ -68,11 +68,9 @@ struct Job<'a> {
 }
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (mut selection, point, client) = (
-        super::named::select(shell, matches, Selection::of_key).await?,
-        restore_point_of(shell, matches, "at")?,
-        shell.client()?.patient(),
-    );
+    let mut selection = super::named::select(shell, matches, Selection::of_key).await?;
+    let point = restore_point_of(shell, matches, "at")?;
+    let client = shell.client()?.patient();
     if matches.flag("raw") && selection.namespace.is_some() {
         return Err(Failure::bad_args("use either --raw or --namespace"));
     } else if matches.flag("with-lease") && matches.flag("without-lease") {

@@ -255,17 +255,16 @@ impl Job<'_> {
                     key: key.clone(),
                     ..DeleteRangeRequest::default()
                 });
-                let (compare, success) = (
-                    vec![unchanged(key, kv.mod_revision)],
-                    vec![RequestOp { request: Some(delete) }],
-                );
+                let compare = vec![unchanged(key, kv.mod_revision)];
+                let success = vec![RequestOp { request: Some(delete) }];
                 self.client
                     .txn(TxnRequest { compare, success, failure: Vec::new() }, self.shell.limit())
                     .await?;
             }
         }
         // The controller still finishes its current pass, so wait until the objects stop changing.
-        let (mut before, mut quiet_seconds) = (None, 0);
+        let mut before = None;
+        let mut quiet_seconds = 0;
         while quiet_seconds < QUIET_SECONDS {
             self.shell.runtime.sleep(Duration::from_secs(1)).await;
             let mut revisions = Vec::new();
@@ -289,8 +288,10 @@ impl Job<'_> {
     /// failures. `was_stopped` means that this command interrupted a namespace's deletion. The
     /// objects that had survived that deletion are then checked too.
     async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
-        let (runtime, waves) = (&self.shell.runtime, undelete::waves(entries));
-        let (mut writer, mut written) = (Writer::new(self.shell, &self.client), Vec::new());
+        let runtime = &self.shell.runtime;
+        let waves = undelete::waves(entries);
+        let mut writer = Writer::new(self.shell, &self.client);
+        let mut written = Vec::new();
         for (number, wave) in waves.iter().enumerate() {
             if number > 0 {
                 runtime.sleep(WAVE_PAUSE).await;

@@ -13,7 +13,8 @@ pub(super) fn counted(count: usize, noun: &str) -> String {
 /// Formats the plan for restoring `entries` from `revision` as a table. `noun` is "key" or
 /// "object".
 pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
-    let (mut rows, mut unchanged) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut unchanged = 0;
     for entry in entries {
         let is_wide = entry.key().is_some_and(|it| it.home().is_none());
         let (order, action, remark) = match &entry.action {

@@ -37,8 +37,10 @@ impl<'a> Writer<'a> {
         &mut self,
         groups: &[Vec<&'e Entry>],
     ) -> Outcome<Vec<(&'e Entry, i64)>> {
-        let (mut meter, total) = (Meter::new(self.shell), groups.iter().map(Vec::len).sum());
-        let (mut written, mut rejected) = (Vec::new(), Vec::new());
+        let mut meter = Meter::new(self.shell);
+        let total = groups.iter().map(Vec::len).sum();
+        let mut written = Vec::new();
+        let mut rejected = Vec::new();
         // A stack of batches, reversed so that the first group is popped first.
         let mut waiting: Vec<&[&Entry]> = groups.iter().rev().map(Vec::as_slice).collect();
         let mut result = Ok(());
