@@ -98,10 +98,10 @@ fn nearly_full(stage: &mut Stage<'_>) {
 
 /// Rotates to a new segment twice: first without a preallocated file, then with one.
 fn rotate(stage: &mut Stage<'_>) -> Act {
-    let first = stage.log().size().0;
+    let first = stage.log().segment_count();
     let mut index = 25;
     for segments in [first + 1, first + 2] {
-        while stage.log().size().0 < segments {
+        while stage.log().segment_count() < segments {
             let entries = stage.reference.entries(index, index).to_vec();
             // One entry per batch: the extra hard states fill the segment with a shorter history.
             stage.append(&entries, hard(index - 1))?;
@@ -151,7 +151,7 @@ fn stored(stage: &mut Stage<'_>) {
         stage.apply(upto);
         stage.flush().expect("nothing fails");
     }
-    assert!(stage.log().size().0 > 1, "there is more than one segment");
+    assert!(stage.log().segment_count() > 1, "there is more than one segment");
     shut_down(stage);
 }
 

@@ -112,6 +112,7 @@ use read_back::Spans;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, TERMINATOR};
 pub use record::{HardState, Mark, Metadata, WalRecord};
 pub use recover::{Recovered, SegmentOrigin, origins, salvage, salvage_page};
+use scrub::LastBatch;
 pub use scrub::ScrubJob;
 pub use skip::Suffix;
 
@@ -128,6 +129,13 @@ impl Default for WalOptions {
     fn default() -> Self {
         Self { segment_bytes: 64 << 20, unsynced: false }
     }
+}
+
+/// The member for which a log is created.
+#[derive(Clone, Copy, Debug)]
+pub struct Owner {
+    pub cluster: u64,
+    pub member: u64,
 }
 
 /// The data for one `Wal::append`. The truncation takes effect before the entries are added. The
@@ -231,14 +239,17 @@ impl Current {
         let end = offset + bytes.len() as u64;
         assert!(end <= self.end, "a write ends at {end}, beyond its segment");
         let page_bytes = mainstay_runtime::machine_page_bytes() as u64;
-        let end = end.next_multiple_of(page_bytes).min(self.end);
-        if end > offset.next_multiple_of(page_bytes) {
-            bytes.resize(usize::try_from(end - offset).expect("it is in memory"), 0);
+        let padded_end = end.next_multiple_of(page_bytes).min(self.end);
+        if padded_end > offset.next_multiple_of(page_bytes) {
+            bytes.resize(usize::try_from(padded_end - offset).expect("it is in memory"), 0);
         }
-        if end > self.evicted {
-            let from = std::mem::replace(&mut self.evicted, end.next_multiple_of(FOLIO_BYTES_MAX));
-            self.file.evict(from..self.evicted);
+
+        if padded_end > self.evicted {
+            let folio_end = padded_end.next_multiple_of(FOLIO_BYTES_MAX);
+            self.file.evict(self.evicted..folio_end);
+            self.evicted = folio_end;
         }
+
         let cut = buggify!("wal_writes_in_two", bytes.len() / 2, 0);
         let (first, rest) = bytes.split_at(cut);
         if !first.is_empty() {
@@ -268,7 +279,7 @@ impl Wal {
         disk: &dyn Disk,
         dir: &Path,
         options: WalOptions,
-        owner: (u64, u64),
+        owner: Owner,
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
     ) -> Result<Self, WalError> {
@@ -281,7 +292,7 @@ impl Wal {
         disk: &dyn Disk,
         dir: &Path,
         options: WalOptions,
-        (cluster, member): (u64, u64),
+        owner: Owner,
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
         trimmed: &[WalRecord],
@@ -298,24 +309,30 @@ impl Wal {
         if disk.list(dir).at(dir)?.iter().any(|name| is_segment(name)) {
             return Err(WalError::Exists(dir.to_path_buf()));
         }
-        let metadata = Metadata { cluster, member, boot: 1 };
+        let metadata = Metadata { cluster: owner.cluster, member: owner.member, boot: 1 };
         let preallocated = PreallocatedFiles::adopt(disk, dir, options.segment_bytes)?;
         let head = begin.map_or_else(Head::default, |(position, hard_state)| Head {
             mark: Some(Mark { position, conf: Bytes::new(), installed: false }),
             hard_state: Some(hard_state),
             last: position.index,
         });
+
         let mut batch = new_pending();
         let mut records = 0;
         let mut before = head.clone();
-        if let Some((last, mark)) = trimmed.last().zip(head.mark.as_ref()) {
+        if let Some(last) = trimmed.last()
+            && let Some(mark) = &head.mark
+        {
             assert_eq!(last.index, mark.position.index, "the trimmed entries end at the mark");
-            trimmed.iter().for_each(|entry| record::put_entry(&mut batch, entry));
+            for entry in trimmed {
+                record::put_entry(&mut batch, entry);
+            }
             record::put_mark(&mut batch, mark);
             records = u32::try_from(trimmed.len() + 1).expect("they fit into one batch");
             before.mark = None;
             before.last = Index(0);
         }
+
         let first = Begin { number: 1, salt, metadata, first_seq: 1, chain: 0, head: &before };
         let begun = begin_segment(disk, dir, options, &preallocated, first, &batch, records)?;
         Ok(Self {
@@ -362,19 +379,20 @@ impl Wal {
         let (replay, tail) = recover::read_all(disk, dir, &numbers)?;
         let preallocated = PreallocatedFiles::adopt(disk, dir, options.segment_bytes)?;
         let current = reopen(disk, dir, options, &tail)?;
+
         let last = replay.last();
-        let segments =
-            replay.segments.into_iter().map(|(number, max)| SegmentInfo { number, max }).collect();
         let head = Head { mark: replay.mark.clone(), hard_state: replay.hard_state, last };
         let mut terms = VecDeque::new();
-        replay.entries.iter().for_each(|entry| note_term(&mut terms, entry));
+        for entry in &replay.entries {
+            note_term(&mut terms, entry);
+        }
         let owner = replay.metadata.expect("checked when it was read");
         let mut log = Self {
             salt: tail.salt,
             metadata: Metadata { boot: owner.boot + 1, ..owner },
             synced: head.clone(),
             next: head,
-            segments,
+            segments: replay.segments,
             current,
             seq: tail.seq,
             chain: tail.chain,
@@ -393,9 +411,11 @@ impl Wal {
             dir: dir.to_owned(),
             options,
         };
+
         record::put_metadata(&mut log.pending, &log.metadata);
         log.records = 1;
         log.sync()?;
+
         let recovered = Recovered {
             metadata: log.metadata,
             hard_state: replay.hard_state.unwrap_or_default(),
@@ -417,10 +437,13 @@ impl Wal {
         self.synced.last
     }
 
-    /// Returns the number of segments and their size in bytes, without preallocated files.
-    pub fn size(&self) -> (usize, u64) {
-        let count = self.segments.len();
-        (count, u64::try_from(count).expect("fits") * self.options.segment_bytes)
+    pub fn segment_count(&self) -> usize {
+        self.segments.len()
+    }
+
+    /// Returns the size of all segments, without preallocated files.
+    pub fn size_bytes(&self) -> u64 {
+        u64::try_from(self.segments.len()).expect("fits") * self.options.segment_bytes
     }
 
     /// Adds data to the pending batch. Nothing is written before [`Wal::sync`]. The only possible
@@ -431,7 +454,9 @@ impl Wal {
     /// of the caller.
     pub fn append(&mut self, batch: WalBatch<'_>) -> Result<(), WalError> {
         self.check_poison()?;
-        if let Some(from) = batch.truncate_from.filter(|&from| from <= self.next.last) {
+        if let Some(from) = batch.truncate_from
+            && from <= self.next.last
+        {
             assert!(from > self.next.marked(), "a truncation from {from}, at or below the mark");
             record::put_truncate(&mut self.pending, from);
             self.spans.forget();
@@ -441,6 +466,7 @@ impl Wal {
                 self.terms.pop_back();
             }
         }
+
         for entry in batch.entries {
             let expected = self.next.last.next();
             assert!(entry.index == expected, "the entry {} where {expected} is next", entry.index);
@@ -451,6 +477,7 @@ impl Wal {
             self.spans.add(entry.index);
             note_term(&mut self.terms, entry);
         }
+
         if let Some(hard_state) = batch.hard_state {
             let old = self.next.hard_state.unwrap_or_default().term;
             assert!(hard_state.term >= old, "term regression {old} → {}", hard_state.term);
@@ -498,7 +525,7 @@ impl Wal {
         if result.is_ok() && buggify!("wal_checks_itself") {
             self.check();
         }
-        self.keep(result)
+        self.poison_on_error(result)
     }
 
     /// Writes a seal (an empty batch) after the last batch, without a sync. The seal proves to
@@ -529,7 +556,7 @@ impl Wal {
             self.seal_at((end - SEAL_BYTES) / ALIGN as u64 * ALIGN as u64)?;
         }
         let synced = self.current.file.sync_data().at(&self.current.path);
-        self.keep(synced)
+        self.poison_on_error(synced)
     }
 
     /// Writes an empty batch with the next sequence number at `offset`, without a sync.
@@ -538,7 +565,7 @@ impl Wal {
         let header = &mut seal[..BATCH_HEADER];
         BatchHeader::fill(header, self.current.seed, self.seq + 1, offset, self.chain, 0);
         let written = self.current.write(&mut seal, offset);
-        self.keep(written)
+        self.poison_on_error(written)
     }
 
     /// Drops the entries up to `upto`, which the store must have durably. The trim becomes durable
@@ -553,25 +580,38 @@ impl Wal {
             let position = LogPosition::new(upto, term);
             self.mark(Mark { position, conf: Bytes::new(), installed: false })?;
         }
+
         let mut count = 0;
-        while self.segments.len() > 1
-            && self.segments[0].max <= self.synced.marked()
-            && (self.segments[0].number <= self.retired
-                || self.retained.is_none_or(|from| self.segments[0].max < from))
-        {
-            let path = segment_path(&self.dir, self.segments[0].number);
-            let bytes = self.options.segment_bytes;
-            let result = if self.segments[0].number <= self.retired.max(self.erased) {
-                self.disk.remove_file(&path).and_then(|()| self.disk.sync_dir(&self.dir)).at(&path)
-            } else {
-                self.preallocated.recycle(&*self.disk, &self.dir, &path, bytes)
-            };
-            self.keep(result)?;
-            self.spans.recycled(self.segments[0].number);
-            self.segments.pop_front();
+        while self.is_oldest_segment_free() {
+            self.remove_oldest_segment()?;
             count += 1;
         }
         Ok(count)
+    }
+
+    /// Returns `true` if neither the next start nor a lagging peer needs the oldest segment.
+    fn is_oldest_segment_free(&self) -> bool {
+        let oldest = &self.segments[0];
+        let is_being_written = self.segments.len() == 1;
+        let is_trimmed = oldest.max <= self.synced.marked();
+        let is_retired = oldest.number <= self.retired;
+        let is_retained = self.retained.is_some_and(|from| oldest.max >= from);
+        !is_being_written && is_trimmed && (is_retired || !is_retained)
+    }
+
+    /// Recycles the oldest segment, or deletes it if it is retired or erased.
+    fn remove_oldest_segment(&mut self) -> Result<(), WalError> {
+        let number = self.segments[0].number;
+        let path = segment_path(&self.dir, number);
+        let result = if number <= self.retired.max(self.erased) {
+            self.disk.remove_file(&path).and_then(|()| self.disk.sync_dir(&self.dir)).at(&path)
+        } else {
+            self.preallocated.recycle(&*self.disk, &self.dir, &path, self.options.segment_bytes)
+        };
+        self.poison_on_error(result)?;
+        self.spans.recycled(number);
+        self.segments.pop_front();
+        Ok(())
     }
 
     /// Makes later trims keep the segments with entries from `from` onwards, so that lagging peers
@@ -598,10 +638,18 @@ impl Wal {
     /// Returns the job that verifies a segment on the disk, unless the segment is gone.
     pub fn scrub_job(&self, number: u64) -> Option<ScrubJob> {
         let numbers = self.segment_numbers();
-        let end = (number == *numbers.end()).then_some((self.seq, self.chain));
-        let disk = self.disk.clone();
-        let dir = self.dir.clone();
-        numbers.contains(&number).then_some(ScrubJob { disk, dir, number, end, reading: None })
+        if !numbers.contains(&number) {
+            return None;
+        }
+        let is_current = number == *numbers.end();
+        let end = is_current.then_some(LastBatch { seq: self.seq, chain: self.chain });
+        Some(ScrubJob {
+            disk: self.disk.clone(),
+            dir: self.dir.clone(),
+            number,
+            end,
+            reading: None,
+        })
     }
 
     /// Stops writing to a damaged segment. Once its entries are trimmed, it is deleted instead of
@@ -640,21 +688,27 @@ impl Wal {
             record::put_metadata(&mut self.pending, &self.metadata);
             self.records += 1;
         }
-        self.sync().and_then(|()| self.seal())
+        self.sync()?;
+        self.seal()
     }
 
     /// Checks that the next start would find all segments. After an error, the log rejects all
     /// writes.
     pub fn check_files(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
-        let found = self.check_current().and_then(|()| self.check_header()).and_then(|()| {
-            self.segments.iter().try_for_each(|&SegmentInfo { number, .. }| {
-                let exists = self.disk.exists(&segment_path(&self.dir, number));
-                let missing = || WalError::MissingSegment { dir: self.dir.to_path_buf(), number };
-                exists.then_some(()).ok_or_else(missing)
-            })
-        });
-        self.keep(found)
+        let found = self.find_files();
+        self.poison_on_error(found)
+    }
+
+    fn find_files(&self) -> Result<(), WalError> {
+        self.check_current()?;
+        self.check_header()?;
+        for &SegmentInfo { number, .. } in &self.segments {
+            if !self.disk.exists(&segment_path(&self.dir, number)) {
+                return Err(WalError::MissingSegment { dir: self.dir.to_path_buf(), number });
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the current segment was emptied in place, as `logrotate` can do. A read error is
@@ -683,68 +737,34 @@ impl Wal {
         assert!(!above || known, "the terms {:?} do not reach down to the mark", self.terms);
         assert!(self.current.tail <= self.current.end, "the segment is written beyond its end");
         assert!((self.records == 0) == (self.pending.len() == BATCH_HEADER), "records miscounted");
-        for pair in self.segments.iter().zip(self.segments.iter().skip(1)) {
-            assert!(pair.0.number + 1 == pair.1.number, "a gap between segments");
+        for (older, newer) in self.segments.iter().zip(self.segments.iter().skip(1)) {
+            assert!(older.number + 1 == newer.number, "a gap between segments");
         }
     }
 
     /// Writes and syncs the pending batch, in a new segment if it does not fit into the current
     /// one.
     fn write_pending(&mut self) -> Result<(), WalError> {
-        let mut offset = self.current.tail;
-        let end = self.current.tail + u64::try_from(self.pending.len()).expect("fits");
-        if end <= self.current.end && !buggify!("wal_begins_a_segment_early") {
-            let Current { seed, tail, .. } = self.current;
-            let crc = BatchHeader::fill(
-                &mut self.pending,
-                seed,
-                self.seq + 1,
-                tail,
-                self.chain,
-                self.records,
-            );
-            if end + TERMINATOR.len() as u64 <= self.current.end {
-                self.pending.extend_from_slice(&TERMINATOR);
-            }
-            self.current.write(&mut self.pending, tail)?;
-            if !self.options.unsynced {
-                self.current.file.sync_data().at(&self.current.path)?;
-            }
-            if buggify!("wal_syncs_twice") {
-                self.current.file.sync_data().at(&self.current.path)?;
-            }
-            self.current.tail = end;
-            self.chain = crc;
+        let tail = self.current.tail;
+        let end = tail + u64::try_from(self.pending.len()).expect("fits");
+        let offset = if end <= self.current.end && !buggify!("wal_begins_a_segment_early") {
+            self.write_to_current_segment(end)?;
+            tail
         } else {
-            self.check_current()?;
-            let number = self.segments.back().expect("one is being written").number + 1;
-            let begin = Begin {
-                number,
-                salt: self.salt,
-                metadata: self.metadata,
-                first_seq: self.seq + 1,
-                chain: self.chain,
-                head: &self.synced,
-            };
-            let disk = &*self.disk;
-            let dir = &self.dir;
-            let preallocated = &self.preallocated;
-            let more = &self.pending;
-            let begun =
-                begin_segment(disk, dir, self.options, preallocated, begin, more, self.records)?;
-            self.segments.push_back(SegmentInfo { number, max: Index(0) });
-            self.current = begun.current;
-            self.chain = begun.chain;
-            offset = SEGMENT_HEADER as u64;
-        }
+            self.write_to_new_segment()?;
+            SEGMENT_HEADER as u64
+        };
         self.check_current()?;
+
         self.seq += 1;
         let written = self.segments.back_mut().expect("one is being written");
         self.spans.written(written.number, self.current.seed, offset..self.current.tail);
         // `pending_max` may include entries that were truncated since. A value that is too high
         // only delays the recycling of the segment.
-        written.max = written.max.max(std::mem::take(&mut self.pending_max));
+        written.max = written.max.max(self.pending_max);
         self.synced.clone_from(&self.next);
+
+        self.pending_max = Index(0);
         self.pending.truncate(BATCH_HEADER);
         if self.pending.capacity() > PENDING_KEEP || buggify!("wal_keeps_no_buffer") {
             self.pending = new_pending();
@@ -753,8 +773,57 @@ impl Wal {
         Ok(())
     }
 
+    /// Writes and syncs the pending batch at the tail of the current segment, up to offset `end`.
+    fn write_to_current_segment(&mut self, end: u64) -> Result<(), WalError> {
+        let Current { seed, tail, .. } = self.current;
+        let seq = self.seq + 1;
+        let crc = BatchHeader::fill(&mut self.pending, seed, seq, tail, self.chain, self.records);
+        if end + TERMINATOR.len() as u64 <= self.current.end {
+            self.pending.extend_from_slice(&TERMINATOR);
+        }
+
+        self.current.write(&mut self.pending, tail)?;
+        if !self.options.unsynced {
+            self.current.file.sync_data().at(&self.current.path)?;
+        }
+        if buggify!("wal_syncs_twice") {
+            self.current.file.sync_data().at(&self.current.path)?;
+        }
+
+        self.current.tail = end;
+        self.chain = crc;
+        Ok(())
+    }
+
+    /// Writes and syncs the pending records as part of the first batch of a new segment.
+    fn write_to_new_segment(&mut self) -> Result<(), WalError> {
+        self.check_current()?;
+        let number = self.segments.back().expect("one is being written").number + 1;
+        let begin = Begin {
+            number,
+            salt: self.salt,
+            metadata: self.metadata,
+            first_seq: self.seq + 1,
+            chain: self.chain,
+            head: &self.synced,
+        };
+        let begun = begin_segment(
+            &*self.disk,
+            &self.dir,
+            self.options,
+            &self.preallocated,
+            begin,
+            &self.pending,
+            self.records,
+        )?;
+        self.segments.push_back(SegmentInfo { number, max: Index(0) });
+        self.current = begun.current;
+        self.chain = begun.chain;
+        Ok(())
+    }
+
     /// Passes `result` through. An error poisons the log, which then rejects all writes.
-    fn keep<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
+    fn poison_on_error<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         if let Err(error) = &result {
             self.poisoned = Some(error.to_string());
         }

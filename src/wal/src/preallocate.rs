@@ -45,6 +45,15 @@ struct Pool {
     next: u64,
 }
 
+impl Pool {
+    /// Returns an unused number for the name of a file.
+    fn take_number(&mut self) -> u64 {
+        let number = self.next;
+        self.next += 1;
+        number
+    }
+}
+
 impl PreallocatedFiles {
     /// Takes over the files that an earlier process left in the directory. Preallocated files of
     /// the right size are kept. Files that were still being filled are deleted.
@@ -94,8 +103,7 @@ impl PreallocatedFiles {
         let mut pool = self.pool();
         let kept = len == bytes && pool.ready.len() < PREALLOCATED_MAX;
         if kept && !buggify!("preallocated_file_is_not_kept") {
-            let ready_file = dir.join(format!("spare.{}", pool.next));
-            pool.next += 1;
+            let ready_file = dir.join(format!("spare.{}", pool.take_number()));
             disk.rename(segment, &ready_file).at(segment)?;
             disk.sync_dir(dir).at(dir)?;
             pool.ready.push(ready_file);
@@ -109,8 +117,7 @@ impl PreallocatedFiles {
     /// Returns a name for a new file that becomes a segment without preallocation.
     pub(super) fn new_name(&self, dir: &Path) -> PathBuf {
         let mut pool = self.pool();
-        pool.next += 1;
-        dir.join(format!("new.{}", pool.next - 1))
+        dir.join(format!("new.{}", pool.take_number()))
     }
 
     /// Returns the job that preallocates a file of `bytes`. Returns `None` if a file is ready, a
@@ -125,8 +132,7 @@ impl PreallocatedFiles {
             return None;
         }
         pool.making = true;
-        pool.next += 1;
-        let n = pool.next - 1;
+        let n = pool.take_number();
         drop(pool);
         let preallocated = self.clone();
         Some(PreallocateJob { preallocated, disk: disk.share(), n, bytes })

@@ -58,12 +58,16 @@ impl Spans {
     /// Notes where the pending batch was written.
     pub(super) fn written(&mut self, segment: u64, seed: u32, bytes: Range<u64>) {
         let first = self.pending.take();
-        // Skip a batch without entries, and one that may contain replaced entries.
-        let false = std::mem::take(&mut self.replaces) else { return };
+        if self.replaces {
+            self.replaces = false;
+            return;
+        }
         let Some(first) = first else { return };
-        let most = buggify!("wal_reads_each_batch", 1, SPAN_BYTES);
+
+        let bytes_max = buggify!("wal_reads_each_batch", 1, SPAN_BYTES);
+        let has_room = |span: &Span| bytes.start - span.bytes.start < bytes_max;
         match self.written.back_mut() {
-            Some(span) if span.segment == segment && bytes.start - span.bytes.start < most => {
+            Some(span) if span.segment == segment && has_room(span) => {
                 span.bytes.end = bytes.end;
             }
             _ => self.written.push_back(Span { first, segment, seed, bytes }),
@@ -78,9 +82,12 @@ impl Spans {
 
     /// Returns a job that reads the span with entry `from`, and the next span if necessary.
     pub(super) fn job(&self, disk: Arc<dyn Disk>, dir: &Path, from: Index) -> ReadJob {
-        let at = self.written.partition_point(|span| span.first <= from).checked_sub(1);
-        let spans = at.into_iter().flat_map(|at| self.written.range(at..).take(2));
-        ReadJob { disk, dir: dir.to_owned(), spans: spans.cloned().collect(), from }
+        let begun = self.written.partition_point(|span| span.first <= from);
+        let spans = match begun.checked_sub(1) {
+            Some(at) => self.written.range(at..).take(2).cloned().collect(),
+            None => Vec::new(),
+        };
+        ReadJob { disk, dir: dir.to_owned(), spans, from }
     }
 }
 
@@ -98,8 +105,9 @@ impl ReadJob {
     pub fn run(self) -> Vec<WalRecord> {
         let mut entries = Vec::new();
         for span in &self.spans {
-            if entries.len() < 2 && self.read(span, &mut entries).is_none() {
-                return Vec::new();
+            let Some(()) = self.read(span, &mut entries) else { return Vec::new() };
+            if entries.len() >= 2 {
+                break;
             }
         }
         entries
@@ -115,15 +123,20 @@ impl ReadJob {
             let read = file.read_at(&mut bytes[filled..], span.bytes.start + filled as u64);
             filled += read.ok().filter(|read| *read > 0)?;
         }
+
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let header = BatchHeader::decode(rest, span.seed, span.bytes.end - rest.len() as u64)?;
-            let mut payload;
-            (payload, rest) =
-                rest[BATCH_HEADER..].split_at_checked(usize::try_from(header.payload_len).ok()?)?;
-            header.covers(span.seed, payload).then_some(())?;
+            let offset = span.bytes.end - rest.len() as u64;
+            let header = BatchHeader::decode(rest, span.seed, offset)?;
+            let payload_len = usize::try_from(header.payload_len).ok()?;
+            let (mut payload, later) = rest[BATCH_HEADER..].split_at_checked(payload_len)?;
+            rest = later;
+            if !header.covers(span.seed, payload) {
+                return None;
+            }
             for _ in 0..header.records {
-                if let Record::Entry(entry) = take(&mut payload)?
+                let record = take(&mut payload)?;
+                if let Record::Entry(entry) = record
                     && entry.index >= self.from
                 {
                     entries.push(entry);

@@ -103,6 +103,13 @@ pub(super) struct SegmentHeader {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HeaderError {
+    Invalid,
+    /// The segment header is intact, but has this format version instead of ours.
+    Version(u32),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchHeader {
     pub(super) seq: u64,
     pub(super) offset: u64,
@@ -142,17 +149,18 @@ impl SegmentHeader {
     }
 
     /// Decodes a header, and also returns its checksum, which seeds all other checksums in the
-    /// segment. The error is `Some(version)` for an intact header of another format version, and
-    /// `None` for an invalid header.
-    pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), Option<u32>> {
-        let bytes: &[u8; SEGMENT_HEADER] = bytes.first_chunk().ok_or(None)?;
+    /// segment.
+    pub(super) fn decode(bytes: &[u8]) -> Result<(Self, u32), HeaderError> {
+        let bytes: &[u8; SEGMENT_HEADER] = bytes.first_chunk().ok_or(HeaderError::Invalid)?;
         let crc = u32_at(bytes, 12);
-        let sound = bytes[..8] == SEGMENT_MAGIC && crc == Self::crc(bytes);
-        match u32_at(bytes, 8) {
-            LOG_VERSION if sound => {}
-            version if sound => return Err(Some(version)),
-            _ => return Err(None),
+        if bytes[..8] != SEGMENT_MAGIC || crc != Self::crc(bytes) {
+            return Err(HeaderError::Invalid);
         }
+        let version = u32_at(bytes, 8);
+        if version != LOG_VERSION {
+            return Err(HeaderError::Version(version));
+        }
+
         let number = |at: usize| u64_at(bytes, 16 + 8 * at);
         let half = |at: usize| u32_at(bytes, 16 + 4 * at);
         let header = Self {
@@ -278,6 +286,7 @@ pub(super) fn take(payload: &mut &[u8]) -> Option<Record> {
     };
     let (numbers, rest) = rest.split_at_checked(8 * count)?;
     let (padded, rest) = rest.split_at_checked(data_len.checked_next_multiple_of(ALIGN)?)?;
+
     let number = |at: usize| u64_at(numbers, 8 * at);
     let data = || Bytes::copy_from_slice(&padded[..data_len]);
     let record = match kind {
@@ -389,9 +398,17 @@ mod tests {
         let (mut bytes, seed) = header.encode();
         assert_eq!(SegmentHeader::decode(&bytes), Ok((header, seed)));
         bytes[8] = 9;
-        assert_eq!(SegmentHeader::decode(&bytes), Err(None), "a flipped version is damage");
+        assert_eq!(
+            SegmentHeader::decode(&bytes),
+            Err(HeaderError::Invalid),
+            "a flipped version is damage"
+        );
         let crc = SegmentHeader::crc(&bytes);
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(SegmentHeader::decode(&bytes), Err(Some(9)), "a sound one is another version");
+        assert_eq!(
+            SegmentHeader::decode(&bytes),
+            Err(HeaderError::Version(9)),
+            "a sound one is another version"
+        );
     }
 }

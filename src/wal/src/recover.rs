@@ -1,5 +1,5 @@
 //! Reads the log when it is opened, and distinguishes an incomplete last write from damage.
-//! `wal/mod.rs` explains how.
+//! `lib.rs` explains how.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use mainstay_types::{Index, LogPosition, Term};
 
 use super::error::{At, WalError};
 use super::record::{
-    ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, Mark, Metadata, Record,
+    ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, HeaderError, Mark, Metadata, Record,
     SEGMENT_HEADER, SegmentHeader, TERMINATOR, WalRecord, take,
 };
-use super::{segment_number, segment_path};
+use super::{SegmentInfo, segment_number, segment_path};
 
 /// The content of a log when it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,8 +55,7 @@ pub(super) struct Replay {
     /// The index of `entries[0]`, or of the next entry if `entries` is empty.
     pub(super) first: u64,
     pub(super) entries: VecDeque<WalRecord>,
-    /// For each segment that was read: its number and the highest index in it.
-    pub(super) segments: VecDeque<(u64, Index)>,
+    pub(super) segments: VecDeque<SegmentInfo>,
 }
 
 impl Replay {
@@ -78,61 +77,77 @@ impl Replay {
     /// Adds one record. The error says how it contradicts the previous ones.
     pub(super) fn add(&mut self, record: Record) -> Result<(), &'static str> {
         match record {
-            Record::Metadata(new) => {
-                if self.metadata.is_some_and(|old| {
-                    (old.cluster, old.member) != (new.cluster, new.member) || old.boot > new.boot
-                }) {
-                    return Err(
-                        "the owner of the log changes, or the number of the boot decreases",
-                    );
-                }
-                self.metadata = Some(new);
-            }
-            Record::HardState(new) => {
-                if self.hard_state.is_some_and(|old| old.term > new.term) {
-                    return Err("the term decreases");
-                }
-                self.hard_state = Some(new);
-            }
-            Record::Truncate(from) => {
-                if from.0 <= self.marked() || from.0 > self.end() {
-                    return Err("a truncation outside the log");
-                }
-                let keep = usize::try_from(from.0.saturating_sub(self.first));
-                self.entries.truncate(keep.expect("no more than there are entries"));
-                self.first = self.first.min(from.0);
-            }
-            Record::Mark(new) => {
-                if new.position.index.0 < self.marked() {
-                    return Err("the new beginning of the log is before the old one");
-                }
-                if new.installed {
-                    self.entries.clear();
-                } else if new.position.index.0 >= self.end() {
-                    return Err("the beginning of the log is after its end");
-                }
-                let next = new.position.index.0 + 1;
-                while self.entries.front().is_some_and(|entry| entry.index.0 < next) {
-                    self.entries.pop_front();
-                }
-                // A trim never lowers `first`. If a segment is missing, a gap then remains between
-                // the mark and `first`, which `read_all` reports.
-                self.first = if new.installed { next } else { self.first.max(next) };
-                self.mark = Some(Mark { installed: false, ..new });
-            }
-            Record::Entry(entry) => {
-                if entry.index.0 != self.end() || entry.index.0 <= self.marked() {
-                    return Err("an entry that does not follow the previous one");
-                }
-                if self.entries.back().is_some_and(|before| before.term > entry.term) {
-                    return Err("an entry of an older term than the previous one");
-                }
-                if let Some((_, max)) = self.segments.back_mut() {
-                    *max = (*max).max(entry.index);
-                }
-                self.entries.push_back(entry);
-            }
+            Record::Metadata(new) => self.set_metadata(new),
+            Record::HardState(new) => self.set_hard_state(new),
+            Record::Truncate(from) => self.truncate(from),
+            Record::Mark(new) => self.set_mark(new),
+            Record::Entry(entry) => self.append(entry),
         }
+    }
+
+    fn set_metadata(&mut self, new: Metadata) -> Result<(), &'static str> {
+        if let Some(old) = self.metadata
+            && (old.cluster != new.cluster || old.member != new.member || old.boot > new.boot)
+        {
+            return Err("the owner of the log changes, or the number of the boot decreases");
+        }
+        self.metadata = Some(new);
+        Ok(())
+    }
+
+    fn set_hard_state(&mut self, new: HardState) -> Result<(), &'static str> {
+        if self.hard_state.is_some_and(|old| old.term > new.term) {
+            return Err("the term decreases");
+        }
+        self.hard_state = Some(new);
+        Ok(())
+    }
+
+    fn truncate(&mut self, from: Index) -> Result<(), &'static str> {
+        if from.0 <= self.marked() || from.0 > self.end() {
+            return Err("a truncation outside the log");
+        }
+        let keep = usize::try_from(from.0.saturating_sub(self.first));
+        self.entries.truncate(keep.expect("no more than there are entries"));
+        self.first = self.first.min(from.0);
+        Ok(())
+    }
+
+    fn set_mark(&mut self, new: Mark) -> Result<(), &'static str> {
+        if new.position.index.0 < self.marked() {
+            return Err("the new beginning of the log is before the old one");
+        }
+        if !new.installed && new.position.index.0 >= self.end() {
+            return Err("the beginning of the log is after its end");
+        }
+
+        let next = new.position.index.0 + 1;
+        if new.installed {
+            self.entries.clear();
+            self.first = next;
+        } else {
+            while self.entries.front().is_some_and(|entry| entry.index.0 < next) {
+                self.entries.pop_front();
+            }
+            // A trim never lowers `first`. If a segment is missing, a gap then remains between
+            // the mark and `first`, which `check_complete` reports.
+            self.first = self.first.max(next);
+        }
+        self.mark = Some(Mark { installed: false, ..new });
+        Ok(())
+    }
+
+    fn append(&mut self, entry: WalRecord) -> Result<(), &'static str> {
+        if entry.index.0 != self.end() || entry.index.0 <= self.marked() {
+            return Err("an entry that does not follow the previous one");
+        }
+        if self.entries.back().is_some_and(|before| before.term > entry.term) {
+            return Err("an entry of an older term than the previous one");
+        }
+        if let Some(segment) = self.segments.back_mut() {
+            segment.max = segment.max.max(entry.index);
+        }
+        self.entries.push_back(entry);
         Ok(())
     }
 }
@@ -186,7 +201,8 @@ pub(super) fn read_all(
             let number = segment.header.number + 1;
             return Err(WalError::MissingSegment { dir: dir.to_path_buf(), number });
         }
-        replay.segments.push_back((segment.header.number, Index(0)));
+
+        replay.segments.push_back(SegmentInfo { number: segment.header.number, max: Index(0) });
         let until = next.as_ref().map(|next| next.header.first_seq);
         let mut end = segment.replay(|record| replay.add(record), until)?;
         if next.is_none() {
@@ -195,7 +211,14 @@ pub(super) fn read_all(
         }
         tail = Some(end);
     }
+
     let tail = tail.expect("there is a segment");
+    check_complete(&replay, dir, &tail)?;
+    Ok((replay, tail))
+}
+
+/// Checks that a finished replay has an owner, and all entries from the mark to the commit index.
+fn check_complete(replay: &Replay, dir: &Path, tail: &Tail) -> Result<(), WalError> {
     let Some(mark_end) = replay.first.checked_sub(1) else {
         return Err(segment_contradiction(dir, tail.number, "an entry with the index 0"));
     };
@@ -213,11 +236,11 @@ pub(super) fn read_all(
     }
     let commit = replay.hard_state.unwrap_or_default().commit;
     if commit > replay.last() {
-        let last = replay.entries.back().map_or(Term(0), |entry| entry.term);
-        let last = LogPosition::new(replay.last(), last);
+        let term = replay.entries.back().map_or(Term(0), |entry| entry.term);
+        let last = LogPosition::new(replay.last(), term);
         return Err(WalError::TooShort { last, known: LogPosition::new(commit, Term(0)) });
     }
-    Ok((replay, tail))
+    Ok(())
 }
 
 /// Returns the entries that follow `after` without a gap, from a log that may be damaged. It
@@ -244,65 +267,108 @@ pub fn salvage_page(
     after: LogPosition,
     bytes_max: usize,
 ) -> Result<Vec<WalRecord>, WalError> {
-    let mut segments = VecDeque::new();
-    for name in disk.list(dir).at(dir)? {
-        let Some(number) = segment_number(&name) else { continue };
-        let path = dir.join(name);
-        let mut window = Window::new(disk.open(&path, OpenMode::Read).at(&path)?).at(&path)?;
-        let header = SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?);
-        if let Some((header, seed)) = header.ok().filter(|(header, _)| header.number == number) {
-            segments.push_back(Segment { path, window, header, seed });
-        }
-    }
-    let mut entries = Vec::<WalRecord>::new();
-    let mut bytes = 0;
-    let size = |it: &WalRecord| {
-        if it.index > after.index { size_of::<WalRecord>() + it.data.len() } else { 0 }
-    };
+    let mut segments = segments_with_headers(disk, dir)?;
+    let mut salvaged = Salvaged { after, bytes_max, entries: Vec::new(), bytes: 0 };
     let mut tail: Option<Tail> = None;
     while let Some(mut segment) = segments.pop_front() {
         if !tail.as_ref().is_some_and(|before| segment.follows(before)) {
             // Records are lost here, and they may have replaced earlier entries. So never join
             // across the gap: stop if there are useful entries already, and otherwise start over.
-            if entries.last().is_some_and(|entry| entry.index > after.index) {
+            if salvaged.entries.last().is_some_and(|entry| entry.index > after.index) {
                 break;
             }
-            entries.clear();
+            salvaged.entries.clear();
         }
+
         let mut is_foreign = false;
         let add = |record| {
-            let (from, entry) = match record {
-                Record::Metadata(owner) => {
-                    is_foreign = owner.cluster != cluster;
-                    return Ok(());
-                }
-                _ if is_foreign => return Ok(()),
-                Record::Entry(entry) => (entry.index, Some(entry)),
-                Record::Truncate(from) => (from, None),
-                Record::Mark(mark) if mark.installed => (mark.position.index, None),
-                Record::Mark(_) | Record::HardState(_) => return Ok(()),
-            };
-            let replaced = entries.drain(entries.partition_point(|entry| entry.index < from)..);
-            bytes -= replaced.map(|it| size(&it)).sum::<usize>();
-            if let Some(entry) = entry.filter(|it| it.index >= after.index && bytes <= bytes_max) {
-                bytes += size(&entry);
-                entries.push(entry);
+            match record {
+                Record::Metadata(owner) => is_foreign = owner.cluster != cluster,
+                _ if is_foreign => {}
+                Record::Entry(entry) => salvaged.append(entry),
+                Record::Truncate(from) => salvaged.truncate(from),
+                Record::Mark(mark) if mark.installed => salvaged.truncate(mark.position.index),
+                Record::Mark(_) | Record::HardState(_) => {}
             }
             Ok(())
         };
-        tail = segment.replay(add, segments.front().map(|next| next.header.first_seq)).ok();
+        let until = segments.front().map(|next| next.header.first_seq);
+        tail = segment.replay(add, until).ok();
     }
-    let mut last = after;
-    let position = |entry: &WalRecord| LogPosition::new(entry.index, entry.term);
-    // Skip the entry at `after`. If the log has a different term at that index, the entry stays and
-    // fails the check below, so the result is empty.
-    let later = entries.into_iter().skip_while(|entry| position(entry) == after);
-    let connected = later.take_while(|entry| {
-        let follows = entry.index == last.index.next() && entry.term >= last.term;
-        last = position(entry);
-        follows
-    });
-    Ok(connected.collect())
+    Ok(salvaged.into_connected())
+}
+
+/// Opens the segments in `dir` that have a valid header, even if their files were truncated.
+fn segments_with_headers(disk: &dyn Disk, dir: &Path) -> Result<VecDeque<Segment>, WalError> {
+    let mut segments = VecDeque::new();
+    for name in disk.list(dir).at(dir)? {
+        let Some(number) = segment_number(&name) else { continue };
+        let path = dir.join(name);
+        let file = disk.open(&path, OpenMode::Read).at(&path)?;
+        let mut window = Window::new(file).at(&path)?;
+        let decoded = SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?);
+        if let Ok((header, seed)) = decoded
+            && header.number == number
+        {
+            segments.push_back(Segment { path, window, header, seed });
+        }
+    }
+    Ok(segments)
+}
+
+/// The entries that [`salvage_page`] has collected so far.
+struct Salvaged {
+    after: LogPosition,
+    bytes_max: usize,
+    /// Ascending, but possibly with gaps. The entry at the index of `after` is included, so that
+    /// its term can be compared.
+    entries: Vec<WalRecord>,
+    /// The sum of `bytes_of` over `entries`.
+    bytes: usize,
+}
+
+impl Salvaged {
+    /// Returns the memory that `entry` takes in the result.
+    fn bytes_of(&self, entry: &WalRecord) -> usize {
+        if entry.index > self.after.index { size_of::<WalRecord>() + entry.data.len() } else { 0 }
+    }
+
+    /// Drops the entry at `from` and all later ones.
+    fn truncate(&mut self, from: Index) {
+        let kept = self.entries.partition_point(|entry| entry.index < from);
+        let freed: usize = self.entries[kept..].iter().map(|entry| self.bytes_of(entry)).sum();
+        self.bytes -= freed;
+        self.entries.truncate(kept);
+    }
+
+    /// Drops the entries that `entry` replaces, and adds it if it belongs to the page.
+    fn append(&mut self, entry: WalRecord) {
+        self.truncate(entry.index);
+        if entry.index >= self.after.index && self.bytes <= self.bytes_max {
+            self.bytes += self.bytes_of(&entry);
+            self.entries.push(entry);
+        }
+    }
+
+    /// Returns the entries that follow `after` without a gap.
+    fn into_connected(self) -> Vec<WalRecord> {
+        let mut connected = Vec::new();
+        let mut last = self.after;
+        for entry in self.entries {
+            let position = LogPosition::new(entry.index, entry.term);
+            // Skip the entry at `after`. If the log has a different term at that index, the entry
+            // fails the check below, so the result is empty.
+            if position == self.after {
+                continue;
+            }
+            if position.index != last.index.next() || position.term < last.term {
+                break;
+            }
+            last = position;
+            connected.push(entry);
+        }
+        connected
+    }
 }
 
 /// The log to which a segment belongs.
@@ -321,8 +387,8 @@ pub fn origins(disk: &dyn Disk, dir: &Path) -> Vec<SegmentOrigin> {
     let read = |name: &String| {
         let number = segment_number(name)?;
         let path = dir.join(name);
-        let mut segment =
-            Segment::new(disk.open(&path, OpenMode::Read).ok()?, path, number).ok()?;
+        let file = disk.open(&path, OpenMode::Read).ok()?;
+        let mut segment = Segment::new(file, path, number).ok()?;
         let mut cluster = None;
         let add = |record| {
             if let Record::Metadata(owner) = record {
@@ -385,7 +451,7 @@ impl Segment {
             Ok((header, seed)) if header.number == number => {
                 Ok(Self { path, window, header, seed })
             }
-            Err(Some(found)) => Err(WalError::Version { segment: path, found }),
+            Err(HeaderError::Version(found)) => Err(WalError::Version { segment: path, found }),
             _ => Err(WalError::Corruption { segment: path, offset: 0, what: "no segment header" }),
         }
     }
@@ -396,8 +462,9 @@ impl Segment {
 
     /// Tells whether this segment continues the log exactly where the previous one ends.
     pub(super) fn follows(&self, before: &Tail) -> bool {
-        let end = (before.seq + 1, before.chain, before.salt);
-        end == (self.header.first_seq, self.header.chain, self.header.salt)
+        self.header.first_seq == before.seq + 1
+            && self.header.chain == before.chain
+            && self.header.salt == before.salt
     }
 
     /// Passes the segment's records to `add`, up to the first invalid batch. It also stops at
@@ -453,6 +520,7 @@ impl Segment {
                     self.corruption(tail.offset, "the first batch of a segment has no records")
                 );
             }
+
             let mut contradiction = None;
             for _ in 0..header.records {
                 let added = match take(&mut payload) {
@@ -466,6 +534,7 @@ impl Segment {
                 let offset = tail.offset;
                 return Err(WalError::Contradiction { segment, offset, what });
             }
+
             tail.last = tail.offset;
             tail.offset += BATCH_HEADER as u64 + u64::from(header.payload_len);
             tail.seq = header.seq;
@@ -489,9 +558,9 @@ impl Segment {
         }
         let len = usize::try_from(len).expect("a batch fits the address space");
         let payload = self.window.bytes(at, len).at(&self.path)?;
-        Ok(Some(payload).filter(|payload| {
-            payload.len() == len && len.is_multiple_of(ALIGN) && header.covers(self.seed, payload)
-        }))
+        let is_valid =
+            payload.len() == len && len.is_multiple_of(ALIGN) && header.covers(self.seed, payload);
+        Ok(is_valid.then_some(payload))
     }
 
     /// Classifies the data after `tail` in the last segment: a clean end, a torn write (recorded in
@@ -551,15 +620,7 @@ impl Segment {
         while from < self.window.len {
             let bytes = self.window.bytes(from, WINDOW).at(&self.path)?;
             let read = bytes.len() as u64;
-            let begins: Vec<u64> = (from..)
-                .step_by(BLOCK)
-                .zip(bytes.chunks(BLOCK))
-                // The rest of a new segment is empty. This skips empty blocks quickly.
-                .filter(|(_, block)| block.iter().fold(0, |any, byte| any | byte) != 0)
-                .flat_map(|(at, block)| (at..).step_by(ALIGN).zip(block.chunks(ALIGN)))
-                .filter_map(|(at, word)| word.starts_with(&BATCH_MAGIC).then_some(at))
-                .collect();
-            for at in begins {
+            for at in magic_offsets(bytes, from) {
                 // NB: A batch with the next number also proves a loss if its `chain` does not match
                 // the last replayed header. For example, the disk may have lost a batch that
                 // overwrote a seal (an empty batch), so that the replay took the seal for that
@@ -576,6 +637,23 @@ impl Segment {
         }
         Ok(None)
     }
+}
+
+/// Returns the file offsets at which `bytes`, which were read at `start`, have a `BATCH_MAGIC`.
+fn magic_offsets(bytes: &[u8], start: u64) -> Vec<u64> {
+    let mut offsets = Vec::new();
+    for (block_start, block) in (start..).step_by(BLOCK).zip(bytes.chunks(BLOCK)) {
+        // The rest of a new segment is empty. This skips empty blocks quickly.
+        if block.iter().fold(0, |any, byte| any | byte) == 0 {
+            continue;
+        }
+        for (offset, word) in (block_start..).step_by(ALIGN).zip(block.chunks(ALIGN)) {
+            if word.starts_with(&BATCH_MAGIC) {
+                offsets.push(offset);
+            }
+        }
+    }
+    offsets
 }
 
 /// Reads a file through a buffer that follows the current offset.
@@ -605,7 +683,9 @@ impl Window {
         let left = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX);
         let len = len.min(left);
         let at = offset.checked_sub(self.start).and_then(|at| usize::try_from(at).ok());
-        if let Some(at) = at.filter(|at| at.saturating_add(len) <= self.buffer.len()) {
+        if let Some(at) = at
+            && at.saturating_add(len) <= self.buffer.len()
+        {
             return Ok(&self.buffer[at..at + len]);
         }
         self.buffer.resize(len.max(WINDOW.min(left)), 0);

@@ -21,10 +21,17 @@ pub struct ScrubJob {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     pub(super) number: u64,
-    /// The sequence number and header checksum of the segment's last batch. If `None`, the first
-    /// step reads them from the next segment's header.
-    pub(super) end: Option<(u64, u32)>,
+    /// If `None`, the first step reads it from the next segment's header.
+    pub(super) end: Option<LastBatch>,
     pub(super) reading: Option<(Segment, Tail)>,
+}
+
+/// The last batch of a segment.
+#[derive(Clone, Copy)]
+pub(super) struct LastBatch {
+    pub(super) seq: u64,
+    /// The checksum of its header.
+    pub(super) chain: u32,
 }
 
 impl ScrubJob {
@@ -33,9 +40,9 @@ impl ScrubJob {
     /// # Errors
     /// [`WalError::Corruption`] means damage. Other errors say nothing about the data.
     pub fn step(&mut self) -> Result<bool, WalError> {
-        let Some((seq, chain)) = self.end else {
+        let Some(LastBatch { seq, chain }) = self.end else {
             let next = Segment::open_any_length(&*self.disk, &self.dir, self.number + 1)?.header;
-            self.end = Some((next.first_seq - 1, next.chain));
+            self.end = Some(LastBatch { seq: next.first_seq - 1, chain: next.chain });
             return Ok(false);
         };
         let Some((segment, tail)) = &mut self.reading else {
@@ -47,6 +54,7 @@ impl ScrubJob {
             self.reading = Some((segment, tail));
             return Ok(false);
         };
+
         let pause_at = tail.offset + WINDOW as u64;
         while tail.seq < seq && tail.offset < pause_at {
             let wanted = tail.seq + 1;

@@ -53,6 +53,7 @@ pub(super) fn begin_segment(
         records += 1;
     }
     bytes.extend_from_slice(&pending[BATCH_HEADER..]);
+
     let tail = u64::try_from(bytes.len()).expect("fits");
     let end = options.segment_bytes.max(tail + TERMINATOR.len() as u64);
     let header = SegmentHeader {
@@ -71,10 +72,9 @@ pub(super) fn begin_segment(
     let chain = BatchHeader::fill(batch, seed, begin.first_seq, first, begin.chain, records);
     bytes.extend_from_slice(&TERMINATOR);
 
-    let (from, fresh) = match preallocated.take() {
-        Some(ready_file) => (ready_file, false),
-        None => (preallocated.new_name(dir), true),
-    };
+    let ready_file = preallocated.take();
+    let fresh = ready_file.is_none();
+    let from = ready_file.unwrap_or_else(|| preallocated.new_name(dir));
     let how = if fresh { OpenMode::Create } else { OpenMode::Write };
     let file = disk.open(&from, how).at(&from)?;
     file.write_at(&bytes, 0).at(&from)?;
@@ -84,6 +84,7 @@ pub(super) fn begin_segment(
     if !options.unsynced {
         file.sync_data().at(&from)?;
     }
+
     let path = segment_path(dir, begin.number);
     disk.rename(&from, &path).at(&path)?;
     if !options.unsynced {

@@ -47,32 +47,8 @@ impl<'a> Suffix<'a> {
     /// hide the member's ids, the latest vote or the end of the log.
     pub fn read(disk: &'a dyn Disk, dir: &Path) -> Result<Option<Self>, WalError> {
         let _lock = lock(disk, dir)?;
-        let open = |number| match Segment::open_any_length(disk, dir, number) {
-            Err(WalError::Corruption { .. }) => Ok(None),
-            opened => opened.map(Some),
-        };
-        let mut segments = segment_numbers(disk, dir)?.into_iter().map(open).peekable();
         let mut scan = Scan::default();
-        let mut last = None::<(Segment, Tail)>;
-        while let Some(segment) = segments.next() {
-            let next = segments.peek();
-            let Some(mut segment) = segment? else {
-                if next.is_none() {
-                    return Ok(None);
-                }
-                continue;
-            };
-            match &last {
-                // Different salts mean that the directory mixes two logs. We cannot tell which is
-                // the member's, so give up.
-                Some((_, before)) if before.salt != segment.header.salt => return Ok(None),
-                Some((_, before)) if segment.follows(before) => {}
-                _ => scan.restart(),
-            }
-            let until = next.and_then(|next| Some(next.as_ref().ok()?.as_ref()?.header.first_seq));
-            let tail = scan.read(&mut segment, until)?;
-            last = Some((segment, tail));
-        }
+        let last = scan.read_all(disk, dir)?;
         let Some((mut segment, tail)) = last else { return Ok(None) };
         let Scan { mut replay, knows_end } = scan;
         let Some(owner) = replay.metadata else { return Ok(None) };
@@ -80,17 +56,23 @@ impl<'a> Suffix<'a> {
         if !knows_end || hard_state.commit > replay.last() || segment.may_hide_more(&tail)? {
             return Ok(None);
         }
+
         // Choose `base`, after which the repaired log begins. It should be as early as possible,
         // because the store may have to fall back to its previous commit. Keep the old beginning
         // (the mark) if no entry after it is missing, and otherwise use the first intact entry.
         let mark = replay.mark.as_ref().map_or(LogPosition::default(), |mark| mark.position);
-        let base = Some(mark).filter(|mark| mark.index.next().0 == replay.first);
-        let base = base.or_else(|| replay.entries.pop_front().as_ref().map(position));
+        let base = if mark.index.next().0 == replay.first {
+            mark
+        } else {
+            let Some(first) = replay.entries.pop_front() else { return Ok(None) };
+            position(&first)
+        };
+
         // A boot number must never repeat, and a lost batch may have raised it. So add one for each
         // batch of the last segment after the first.
         let boot = owner.boot.max(segment.header.boot) + (tail.seq - segment.header.first_seq);
         let metadata = Metadata { boot, ..owner };
-        Ok(base.map(|base| Self { disk, dir: dir.to_owned(), metadata, base, replay, tail, _lock }))
+        Ok(Some(Self { disk, dir: dir.to_owned(), metadata, base, replay, tail, _lock }))
     }
 
     /// Returns the id of the cluster that the log belongs to.
@@ -116,12 +98,16 @@ impl<'a> Suffix<'a> {
             chain: tail.chain,
             head: &head,
         };
+
         let records = u32::try_from(replay.entries.len()).expect("the entries fit into memory");
         let mut pending = new_pending();
-        replay.entries.into_iter().for_each(|entry| record::put_entry(&mut pending, &entry));
+        for entry in replay.entries {
+            record::put_entry(&mut pending, &entry);
+        }
         let old = segment_numbers(disk, dir)?;
         let preallocated = PreallocatedFiles::adopt(disk, dir, options.segment_bytes)?;
         begin_segment(disk, dir, options, &preallocated, begin, &pending, records)?;
+
         // The files are not recycled, because their sectors may be bad.
         for path in old.into_iter().map(|number| segment_path(dir, number)) {
             disk.remove_file(&path).at(&path)?;
@@ -149,6 +135,45 @@ impl Scan {
     fn restart(&mut self) {
         let replay = Replay { metadata: self.replay.metadata, ..Replay::default() };
         *self = Self { replay, knows_end: false };
+    }
+
+    /// Replays all segments, and returns the last one with its end. Returns `None` if there is no
+    /// segment, if the last one has no valid header, or if they belong to different logs.
+    fn read_all(
+        &mut self,
+        disk: &dyn Disk,
+        dir: &Path,
+    ) -> Result<Option<(Segment, Tail)>, WalError> {
+        let open = |number| match Segment::open_any_length(disk, dir, number) {
+            Err(WalError::Corruption { .. }) => Ok(None),
+            opened => opened.map(Some),
+        };
+        let mut segments = segment_numbers(disk, dir)?.into_iter().map(open).peekable();
+        let mut last: Option<(Segment, Tail)> = None;
+        while let Some(segment) = segments.next() {
+            let next = segments.peek();
+            let Some(mut segment) = segment? else {
+                if next.is_none() {
+                    return Ok(None);
+                }
+                continue;
+            };
+            match &last {
+                // Different salts mean that the directory mixes two logs. We cannot tell which is
+                // the member's, so give up.
+                Some((_, before)) if before.salt != segment.header.salt => return Ok(None),
+                Some((_, before)) if segment.follows(before) => {}
+                _ => self.restart(),
+            }
+
+            let until = match next {
+                Some(Ok(Some(next))) => Some(next.header.first_seq),
+                _ => None,
+            };
+            let tail = self.read(&mut segment, until)?;
+            last = Some((segment, tail));
+        }
+        Ok(last)
     }
 
     /// Replays a segment up to sequence number `until`. At a damaged place, it discards the
@@ -188,7 +213,8 @@ impl Scan {
 
     /// Sets the index of the next entry, unless it is already known.
     fn learn_end(&mut self, next: u64) {
-        if !std::mem::replace(&mut self.knows_end, true) {
+        if !self.knows_end {
+            self.knows_end = true;
             self.replay.first = next;
         }
     }

@@ -159,7 +159,8 @@ fn a_log_that_is_opened_after_a_failed_sync_makes_durable_what_it_returns() {
     check(|host| {
         let dir = host.root().join("log");
         let options = WalOptions { segment_bytes: 64 << 10, unsynced: false };
-        let mut log = Wal::create(&host.boot(), &dir, options, (1, 2), 3, None).unwrap();
+        let owner = mainstay_wal::Owner { cluster: 1, member: 2 };
+        let mut log = Wal::create(&host.boot(), &dir, options, owner, 3, None).unwrap();
         let data = vec![7; 3_000].into();
         let entries = [WalRecord { index: Index(1), term: Term(1), kind: 0, data }];
         log.append(WalBatch { entries: &entries, ..WalBatch::default() }).unwrap();

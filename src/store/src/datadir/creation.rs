@@ -208,7 +208,7 @@ fn create_log(
         let hard_state = HardState { term: last.term, vote: None, commit: last.index };
         (last.position(), records::stored(hard_state))
     });
-    let owner = (cluster, member);
+    let owner = wal::Owner { cluster, member };
     // NB: A log with entry 1 claims to have the whole history (see `replay`), so the log of a
     // restored member must not get it.
     let is_empty = identity::read(disk, paths)?.is_some_and(|it| it.mark == *NO_MARK);

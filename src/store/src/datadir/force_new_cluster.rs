@@ -183,7 +183,7 @@ pub fn restart_log(
     findings::quarantine(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
     let hard_state = HardState { term: last.term, vote: None, commit: last.index };
     let begin = Some((last, records::stored(hard_state)));
-    let owner = (cluster.0, member.0);
+    let owner = wal::Owner { cluster: cluster.0, member: member.0 };
     let salt = random();
     disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
     let own = Identity { store_id: store_id.0, cluster: cluster.0, salt, mark: *LOG_MARK };

@@ -19,7 +19,7 @@ use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Disk, Lock, Memory, OpenMode};
 use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_types::{FormatLevel, Index, LogPosition, NodeId, Term};
-use mainstay_wal::{HardState, Wal, WalOptions};
+use mainstay_wal::{HardState, Owner, Wal, WalOptions};
 
 use super::force_new_cluster::flush;
 use super::identity::{self, Identity};
@@ -272,7 +272,8 @@ fn stage_member(
         let begin =
             position.map(|it| (it, HardState { term: wal.term, vote: None, commit: it.index }));
         let options = WalOptions { segment_bytes: FIRST_SEGMENT_BYTES, ..WalOptions::default() };
-        let log = Wal::create(disk, &new.log, options, (cluster, wal.member.0), salt, begin);
+        let owner = Owner { cluster, member: wal.member.0 };
+        let log = Wal::create(disk, &new.log, options, owner, salt, begin);
         log.and_then(Wal::close).map_err(BootError::from)?;
         identity::publish(disk, new, LOG_MARK)?;
         Ok::<_, ImportError>(Stage::Switched(promise))

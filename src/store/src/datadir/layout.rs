@@ -132,7 +132,7 @@ fn adopt_restored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError
         let options = WalOptions::default();
         let (log, found) = Wal::open(disk, &default, options)?;
         log.close()?;
-        let owner = (found.metadata.cluster, found.metadata.member);
+        let owner = wal::Owner { cluster: found.metadata.cluster, member: found.metadata.member };
         let begin = found.mark.map(|mark| (mark.position, found.hard_state));
         Wal::create(disk, &paths.log, options, owner, own.salt, begin)?.close()?;
         super::sync_above(disk, paths)?;

@@ -92,7 +92,7 @@ struct Session {
 
 impl Session {
     fn create(disk: &MemDisk, options: WalOptions) -> Result<Self, WalError> {
-        let log = Wal::create(disk, dir(), options, (11, 22), 33, None)?;
+        let log = Wal::create(disk, dir(), options, Owner { cluster: 11, member: 22 }, 33, None)?;
         Ok(Self {
             disk: disk.clone(),
             options,
@@ -304,7 +304,7 @@ fn trimmed_segments_are_recycled_and_their_old_bytes_never_parse() {
         s.append(&[entry(index, 1, 200)]).expect("pending");
         s.trim(index.saturating_sub(3)).expect("trimmed");
         s.sync().expect("synced");
-        assert!(s.log().size().0 <= 3, "old segments go");
+        assert!(s.log().segment_count() <= 3, "old segments go");
         if index % 10 == 0 {
             s.restart(index % 20 == 0).expect("reopens");
         }
@@ -340,7 +340,7 @@ fn a_batch_larger_than_a_segment_gets_one_of_its_own() {
     s.trim(4).expect("ok");
     s.sync().expect("synced");
     s.trim(4).expect("ok");
-    assert_eq!(s.log().size().0, 1);
+    assert_eq!(s.log().segment_count(), 1);
     s.restart(false).expect("reopens");
 }
 
@@ -411,7 +411,8 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
         let top = tempfile::tempdir().expect("a directory");
         let dir = top.path().join("segments");
         let disk = mainstay_runtime::files::Files;
-        let mut log = Wal::create(&disk, &dir, OPTIONS, (1, 2), 3, None).expect("created");
+        let mut log = Wal::create(&disk, &dir, OPTIONS, Owner { cluster: 1, member: 2 }, 3, None)
+            .expect("created");
         log.check_files().expect("all files are there");
         accident(&dir).expect("done");
         let entries = [entry(1, 1, len)];
@@ -426,7 +427,8 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
 fn a_log_notices_that_its_segment_was_emptied() {
     let dir = tempfile::tempdir().expect("a directory");
     let disk = mainstay_runtime::files::Files;
-    let mut log = Wal::create(&disk, dir.path(), OPTIONS, (1, 2), 3, None).expect("created");
+    let mut log = Wal::create(&disk, dir.path(), OPTIONS, Owner { cluster: 1, member: 2 }, 3, None)
+        .expect("created");
     std::fs::write(dir.path().join("0000000000000001.wal"), "").expect("emptied");
     let error = log.check_files().expect_err("no start would find the log").to_string();
     assert!(error.contains("emptied"), "{error}");
@@ -435,7 +437,8 @@ fn a_log_notices_that_its_segment_was_emptied() {
 #[test]
 fn an_idle_log_notices_that_an_older_segment_is_gone() {
     let disk = MemDisk::default();
-    let mut log = Wal::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
+    let mut log = Wal::create(&disk, dir(), OPTIONS, Owner { cluster: 1, member: 2 }, 3, None)
+        .expect("created");
     let entries = [entry(1, 1, 5000)];
     log.append(WalBatch { entries: &entries, ..WalBatch::default() }).expect("appended");
     log.sync().expect("synced");
@@ -448,7 +451,8 @@ fn an_idle_log_notices_that_an_older_segment_is_gone() {
 #[test]
 fn retained_entries_are_read_back_from_before_the_mark() {
     let disk = MemDisk::default();
-    let mut log = Wal::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
+    let mut log = Wal::create(&disk, dir(), OPTIONS, Owner { cluster: 1, member: 2 }, 3, None)
+        .expect("created");
     let write = |log: &mut Wal, truncate_from, entries: &[WalRecord]| {
         log.append(WalBatch { hard_state: None, truncate_from, entries }).expect("appended");
         log.sync().expect("synced");

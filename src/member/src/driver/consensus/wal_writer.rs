@@ -135,7 +135,7 @@ impl WalWriter {
                     .free_bytes()
                     .unwrap_or(u64::MAX)
                     .saturating_sub(2 * space.reserve_bytes());
-                let (_, wal_bytes) = wal.size();
+                let wal_bytes = wal.size_bytes();
                 let fits = wal_bytes < spare;
                 wal.retain(retained.filter(|_| fits));
                 wal.trim(index)
