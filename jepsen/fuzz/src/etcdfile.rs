@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use mainstay_etcdfile::rows::MetaBucket;
-use mainstay_etcdfile::{EtcdWal, Image, Writer, hash_kv, status};
+use mainstay_etcdfile::{EtcdWal, FileRow, Image, Writer, hash_kv, status};
 use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use mainstay_types::Index;
 use prost::encoding::{decode_varint, encode_varint};
@@ -255,7 +255,7 @@ fn rows(image: &Image) -> Result<Vec<Row>, String> {
     for name in walk.names() {
         let mut last = None;
         for row in walk.bucket(&name).map_err(text)? {
-            let (key, value, at) = row.map_err(text)?;
+            let FileRow { key, value, offset: at } = row.map_err(text)?;
             assert!(last.is_none_or(|last| last < key), "the keys do not ascend");
             last = Some(key.clone());
             rows.push((key.to_vec(), value.to_vec(), at));
@@ -306,7 +306,7 @@ fn pack(backup: &[u8]) -> Vec<u8> {
         for name in walk.names() {
             writer.bucket(&name);
             for row in walk.bucket(&name).expect("the fixture is valid") {
-                let (key, value, _) = row.expect("the fixture is valid");
+                let FileRow { key, value, .. } = row.expect("the fixture is valid");
                 writer.row(&key, &value);
             }
         }

@@ -287,5 +287,5 @@ fn table<M: Message + Default>(image: &Image, name: &[u8]) -> Result<Vec<M>, Err
     let decode = |value| {
         M::decode(value).map_err(|_| Error::Mismatch("a restored row is not readable".into()))
     };
-    walk.bucket(name)?.map(|row| decode(row?.1)).collect()
+    walk.bucket(name)?.map(|row| decode(row?.value)).collect()
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::Revision;
 
-use super::read::{FileError, Image};
+use super::read::{FileError, FileRow, Image};
 use super::rows::{KEY, MetaBucket, RowKey};
 use super::status::{change_of, key_row};
 
@@ -20,6 +20,13 @@ pub struct FileHash {
     /// The compact revision, or −1 if there was no compaction.
     pub compact_revision: i64,
     pub hash_revision: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct RowsHash {
+    pub hash: u32,
+    /// The newest revision of all rows, including those that were not hashed.
+    pub newest: Revision,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -53,16 +60,18 @@ pub fn hash_kv(image: &Image, revision: i64) -> Result<FileHash, HashError> {
     if compact.is_some_and(|compact| revision != 0 && revision < compact.0) {
         return Err(HashError::Compacted);
     }
+
     let upto = if revision == 0 { Revision(i64::MAX) } else { Revision(revision) };
     let rows = |each: &mut dyn FnMut(RowKey, &KeyValue, &[u8])| {
         for found in image.walk()?.bucket(KEY)? {
-            let (key, value, offset) = found?;
+            let FileRow { key, value, offset } = found?;
             let (row, kv) = key_row(image, &key, value.clone(), offset)?;
             each(row, &kv, &value);
         }
         Ok::<(), FileError>(())
     };
-    let (hash, newest) = hash_rows(rows, facts.finished.unwrap_or_default(), compact, upto)?;
+    let finished = facts.finished.unwrap_or_default();
+    let RowsHash { hash, newest } = hash_rows(rows, finished, compact, upto)?;
     if revision > newest.0 {
         return Err(HashError::Future);
     }
@@ -74,7 +83,6 @@ pub fn hash_kv(image: &Image, revision: i64) -> Result<FileHash, HashError> {
 }
 
 /// Computes HashKV over the rows up to revision `upto`, as if they were compacted at `compact`.
-/// Returns the hash and the newest revision of all rows.
 ///
 /// `rows` must call its argument for each row in order, with the decoded and the stored value. It
 /// may run twice. `finished` is the revision of the last complete compaction, below which each key
@@ -87,7 +95,7 @@ pub fn hash_rows<E>(
     finished: Revision,
     compact: Option<Revision>,
     upto: Revision,
-) -> Result<(u32, Revision), E> {
+) -> Result<RowsHash, E> {
     let mut written: BTreeMap<Bytes, Written> = BTreeMap::new();
     if let Some(compact) = compact {
         rows(&mut |row, kv, _| {
@@ -102,6 +110,7 @@ pub fn hash_rows<E>(
             }
         })?;
     }
+
     let mut newest = compact.unwrap_or_default().max(Revision(1));
     // Compute two hashes, and choose at the end. `keeping` omits the rows at or below `compact`
     // whose keys were written again later, and `keeping_all` includes them.
@@ -113,26 +122,30 @@ pub fn hash_rows<E>(
         if row.main > upto {
             return;
         }
-        let mut keep = true;
+
+        let mut is_written_later = false;
         if compact.is_some_and(|compact| row.main <= compact) {
             let written = written.get(&kv.key);
             let gone = written.and_then(|written| written.kept).is_some_and(|kept| kept > row);
             if row.tombstone || gone {
                 return;
             }
-            keep = !written.is_some_and(|written| written.later);
+            is_written_later = written.is_some_and(|written| written.later);
             alive += 1;
         } else {
             alive += change_of(&row, kv);
         }
+
         let key = row.encode();
         let add = |crc| crc32c::crc32c_append(crc32c::crc32c_append(crc, &key), value);
         keeping_all = add(keeping_all);
-        if keep {
+        if !is_written_later {
             keeping = add(keeping);
         }
     })?;
+
     // If no key is live, etcd also hashes the rows at or below `compact` whose keys were written
     // again later.
-    Ok((if alive == 0 { keeping_all } else { keeping }, newest))
+    let hash = if alive == 0 { keeping_all } else { keeping };
+    Ok(RowsHash { hash, newest })
 }

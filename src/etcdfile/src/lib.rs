@@ -53,9 +53,9 @@ mod tests;
 mod wal;
 mod write;
 
-pub use hash::{FileHash, hash_kv, hash_rows};
+pub use hash::{FileHash, RowsHash, hash_kv, hash_rows};
 pub use page::KEY_BYTES_MAX;
-pub use read::{FileError, Image};
+pub use read::{Commit, FileError, FileRow, Image};
 pub use status::{FileStatus, key_row, status};
 pub use wal::{Beginning, EtcdWal, MemberLog, ReadOptions, WalEntry};
 pub use write::{Changed, Layout, Writer};

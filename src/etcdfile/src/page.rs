@@ -14,6 +14,10 @@ pub(super) const HEADER_BYTES: usize = 16;
 /// The length of an element's fixed-size header, in both branch and leaf pages.
 pub(super) const ELEMENT_BYTES: usize = 16;
 
+/// The length of the header of a bucket's value: its root page, and a counter that etcd does not
+/// use.
+pub(super) const BUCKET_HEADER_BYTES: usize = 16;
+
 pub(super) const META_BYTES: usize = 64;
 
 pub const KEY_BYTES_MAX: usize = 32_768;

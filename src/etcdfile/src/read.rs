@@ -1,6 +1,6 @@
 //! The reader. It checks everything that it reads from the file.
 
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 
 use bytes::Bytes;
 use mainstay_runtime::DiskFile;
@@ -8,8 +8,8 @@ use ring::digest::{self, SHA256};
 
 use super::HASH_BYTES;
 use super::page::{
-    ELEMENT_BYTES, FIRST_PAGE, HEADER_BYTES, Header, IS_BUCKET, KEY_BYTES_MAX, Kind, META_BYTES,
-    Meta, NEW_FILE_PAGES, PAGE_BYTES_MAX, PAGE_BYTES_MIN, u32_at, u64_at,
+    BUCKET_HEADER_BYTES, ELEMENT_BYTES, FIRST_PAGE, HEADER_BYTES, Header, IS_BUCKET, KEY_BYTES_MAX,
+    Kind, META_BYTES, Meta, NEW_FILE_PAGES, PAGE_BYTES_MAX, PAGE_BYTES_MIN, u32_at, u64_at,
 };
 
 /// The maximum depth of a tree. Each level at least doubles the number of leaves, so real trees
@@ -76,6 +76,29 @@ pub struct Image {
     meta: Meta,
 }
 
+/// Identifies one commit of a database.
+#[derive(Clone, Copy, Debug)]
+pub struct Commit {
+    pub transaction: u64,
+    root: u64,
+    pages: u64,
+}
+
+impl fmt::Display for Commit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "[{}, {}, {}]", self.transaction, self.root, self.pages)
+    }
+}
+
+/// A row of a bucket.
+#[derive(Debug)]
+pub struct FileRow {
+    pub key: Bytes,
+    pub value: Bytes,
+    /// The file offset of `value`, for errors.
+    pub offset: u64,
+}
+
 impl Image {
     /// Opens a database and reads its meta pages. `path` is only used in error messages.
     ///
@@ -99,9 +122,8 @@ impl Image {
     pub fn open_live(file: Box<dyn DiskFile>, path: String) -> Result<Self, FileError> {
         // The file may grow between a look at its length and one at its meta pages.
         let meta = Meta { page_bytes: 0, root: 0, pages: 0, transaction: 0 };
-        let body_bytes = LIVE_BYTES_MAX;
-        let has_hash = false;
-        let image = Self { file, path, body_bytes, has_hash, is_live: true, meta };
+        let image =
+            Self { file, path, body_bytes: LIVE_BYTES_MAX, has_hash: false, is_live: true, meta };
         Ok(Self { meta: image.find_meta()?, ..image })
     }
 
@@ -114,10 +136,10 @@ impl Image {
         self.meta.pages * u64::from(self.meta.page_bytes)
     }
 
-    /// Returns the transaction id, the root page and the page count. Together, they identify the
-    /// database's last commit.
-    pub fn commit(&self) -> [u64; 3] {
-        [self.meta.transaction, self.meta.root, self.meta.pages]
+    /// Returns the database's last commit.
+    pub fn commit(&self) -> Commit {
+        let Meta { transaction, root, pages, .. } = self.meta;
+        Commit { transaction, root, pages }
     }
 
     /// Returns the file's name, for error messages.
@@ -143,6 +165,7 @@ impl Image {
             hasher.update(part);
             offset += part.len() as u64;
         }
+
         let mut expected = [0; HASH_BYTES];
         self.read_into(self.body_bytes, &mut expected)?;
         let got = *hasher.finish().as_ref().first_chunk().expect("a SHA-256 has 32 bytes");
@@ -160,8 +183,9 @@ impl Image {
         let root = Root::Page(self.meta.root);
         let mut rows = Rows::new(&mut walk, root, true)?;
         let mut buckets = Vec::new();
-        while let Some((name, value, offset)) = rows.next_element()? {
-            buckets.push((name, self.bucket_root(&value, offset)?));
+        while let Some(row) = rows.next_element()? {
+            let root = self.bucket_root(&row.value, row.offset)?;
+            buckets.push((row.key, root));
         }
         walk.buckets = buckets;
         Ok(walk)
@@ -171,10 +195,11 @@ impl Image {
     /// bucket is inline: its only leaf follows the header. `offset` is the file offset of `value`.
     fn bucket_root(&self, value: &Bytes, offset: u64) -> Result<Root, FileError> {
         match u64_at(value, 0) {
-            Some(0) if value.len() >= HEADER_BYTES + 16 => {
-                Ok(Root::Inline(value.slice(16..), offset + 16))
+            Some(0) if value.len() >= BUCKET_HEADER_BYTES + HEADER_BYTES => {
+                let leaf = value.slice(BUCKET_HEADER_BYTES..);
+                Ok(Root::Inline { leaf, offset: offset + BUCKET_HEADER_BYTES as u64 })
             }
-            Some(page) if page != 0 && value.len() == 16 => Ok(Root::Page(page)),
+            Some(page) if page != 0 && value.len() == BUCKET_HEADER_BYTES => Ok(Root::Page(page)),
             _ => Err(self.damaged(offset, "a bucket without a root")),
         }
     }
@@ -184,33 +209,18 @@ impl Image {
         let first = self.meta_at(0)?;
         let second = match first {
             Some(meta) => self.meta_at(u64::from(meta.page_bytes))?,
-            // The first meta page is damaged, so the page size is unknown. Look for the second one
-            // at every possible page size.
-            None => {
-                let mut found = None;
-                let mut bytes = PAGE_BYTES_MIN;
-                while found.is_none() && bytes <= PAGE_BYTES_MAX {
-                    found = self.meta_at(bytes as u64)?.filter(|m| m.page_bytes as usize == bytes);
-                    bytes *= 2;
-                }
-                found
-            }
+            None => self.search_second_meta()?,
         };
         let newest = [first, second].into_iter().flatten().max_by_key(|meta| meta.transaction);
         let Some(meta) = newest else {
-            let mut head = [0; HEADER_BYTES + 4];
-            let foreign = self.body_bytes >= head.len() as u64
-                && self.read_raw(0, &mut head).is_ok()
-                && Meta::is_big_endian(&head[HEADER_BYTES..]);
-            return Err(self.damaged(
-                0,
-                if foreign {
-                    "the database is from a machine that stores the highest byte first"
-                } else {
-                    "this is no etcd database: both meta pages are unusable"
-                },
-            ));
+            let why = if self.is_big_endian() {
+                "the database is from a machine that stores the highest byte first"
+            } else {
+                "this is no etcd database: both meta pages are unusable"
+            };
+            return Err(self.damaged(0, why));
         };
+
         let size = meta.page_bytes as usize;
         if !size.is_power_of_two() || !(PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&size) {
             return Err(self.damaged(0, "an impossible page size"));
@@ -222,6 +232,30 @@ impl Image {
         Ok(meta)
     }
 
+    /// Looks for the second meta page at every possible page size, which is unknown if the first
+    /// one is damaged.
+    fn search_second_meta(&self) -> Result<Option<Meta>, FileError> {
+        let mut page_bytes = PAGE_BYTES_MIN;
+        while page_bytes <= PAGE_BYTES_MAX {
+            if let Some(meta) = self.meta_at(page_bytes as u64)?
+                && meta.page_bytes as usize == page_bytes
+            {
+                return Ok(Some(meta));
+            }
+            page_bytes *= 2;
+        }
+        Ok(None)
+    }
+
+    fn is_big_endian(&self) -> bool {
+        let mut head = [0; HEADER_BYTES + 4];
+        if self.body_bytes < head.len() as u64 {
+            return false;
+        }
+        let read = self.read_raw(0, &mut head);
+        read.is_ok() && Meta::is_big_endian(&head[HEADER_BYTES..])
+    }
+
     /// Reads the meta page at `offset`. Returns `None` if there is no valid one.
     fn meta_at(&self, offset: u64) -> Result<Option<Meta>, FileError> {
         const BYTES: usize = HEADER_BYTES + META_BYTES;
@@ -230,21 +264,32 @@ impl Image {
         }
         let mut bytes = [0; BYTES];
         self.read_raw(offset, &mut bytes)?;
-        let header = Header::decode(&bytes).filter(|header| header.flags == Kind::Meta as u16);
-        Ok(header.and_then(|_| Meta::decode(&bytes[HEADER_BYTES..])))
+        let is_meta =
+            Header::decode(&bytes).is_some_and(|header| header.flags == Kind::Meta as u16);
+        if is_meta { Ok(Meta::decode(&bytes[HEADER_BYTES..])) } else { Ok(None) }
     }
 
     fn read_into(&self, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         self.read_raw(offset, buffer)?;
         if self.is_live {
-            // Commits alternate between the two meta pages. If the next one is torn or half
-            // written, the other one tells whether we have missed a commit.
-            let meta = |number: u64| self.meta_at(number % 2 * u64::from(self.meta.page_bytes));
-            let own = self.meta.transaction;
-            let found = meta(own ^ 1)?.map_or_else(|| meta(own), |next| Ok(Some(next)))?;
-            if found.is_none_or(|it| it.transaction > own) {
-                return Err(FileError::Changed);
-            }
+            self.check_unchanged()?;
+        }
+        Ok(())
+    }
+
+    /// Fails if etcd may have committed since the file was opened.
+    fn check_unchanged(&self) -> Result<(), FileError> {
+        // Commits alternate between the two meta pages. If the next one is torn or half written,
+        // our own tells whether we have missed a commit.
+        let page_bytes = u64::from(self.meta.page_bytes);
+        let own_page = self.meta.transaction % 2;
+        let next_page = 1 - own_page;
+        let found = match self.meta_at(next_page * page_bytes)? {
+            Some(next) => Some(next),
+            None => self.meta_at(own_page * page_bytes)?,
+        };
+        if found.is_none_or(|meta| meta.transaction > self.meta.transaction) {
+            return Err(FileError::Changed);
         }
         Ok(())
     }
@@ -273,8 +318,11 @@ pub struct Walk<'i> {
 #[derive(Clone)]
 enum Root {
     Page(u64),
-    /// A small bucket without a page of its own: the bytes of its only leaf, and their file offset.
-    Inline(Bytes, u64),
+    /// A small bucket without a page of its own. `offset` is the file offset of `leaf`.
+    Inline {
+        leaf: Bytes,
+        offset: u64,
+    },
 }
 
 impl<'i> Walk<'i> {
@@ -292,10 +340,13 @@ impl<'i> Walk<'i> {
         let root = found.map(|(_, root)| root.clone());
         match root {
             Some(root) => Rows::new(self, root, false),
-            None => {
-                let (path, last, after) = Default::default();
-                Ok(Rows { walk: self, path, last, after, buckets: false })
-            }
+            None => Ok(Rows {
+                walk: self,
+                path: Vec::new(),
+                last: Bytes::new(),
+                after: Vec::new(),
+                buckets: false,
+            }),
         }
     }
 
@@ -314,6 +365,7 @@ impl<'i> Walk<'i> {
         if end > image.meta.pages {
             return Err(image.damaged(offset + 12, "a node that goes on behind the last page"));
         }
+
         for page in id..end {
             let place = usize::try_from(page / 64).expect("the file's pages have their bits");
             let bit = 1 << (page % 64);
@@ -391,34 +443,71 @@ impl Node {
     fn element(&mut self, image: &Image) -> Result<Element, FileError> {
         let at = HEADER_BYTES as u64 + self.next * ELEMENT_BYTES as u64;
         let record = self.part(image, at, ELEMENT_BYTES)?;
-        let number = |place| u32_at(&record, place).expect("the record has 16 bytes");
-        let (position, key_bytes) =
-            if self.is_leaf { (number(4), number(8)) } else { (number(0), number(4)) };
-        let value_bytes = if self.is_leaf { number(12) as usize } else { 0 };
+        let fields = ElementFields::decode(&record, self.is_leaf).expect("the record has 16 bytes");
+        let ElementFields { position, key_bytes, value_bytes, flags, page } = fields;
+
         let offset = self.offset + at;
         if at + u64::from(position) != self.begins {
             return Err(
                 image.damaged(offset, "a row that does not begin where the one before ends")
             );
         }
-        let key_bytes = key_bytes as usize;
         if key_bytes == 0 || key_bytes > KEY_BYTES_MAX {
             return Err(image.damaged(offset, "a key of an impossible length"));
         }
         if value_bytes > VALUE_BYTES_MAX {
             return Err(image.damaged(offset, "a value of an impossible length"));
         }
+
         let both = self.part(image, self.begins, key_bytes + value_bytes)?;
         let content = self.offset + self.begins;
         self.next += 1;
         self.begins += (key_bytes + value_bytes) as u64;
         let key = both.slice(..key_bytes);
-        if self.is_leaf {
-            let value = both.slice(key_bytes..);
-            Ok(Element { key, value, flags: number(0), page: 0, offset, content })
+        let value = both.slice(key_bytes..);
+        Ok(Element { key, value, flags, page, offset, content })
+    }
+
+    /// Returns the key of the next element, but does not advance.
+    fn peek(&mut self, image: &Image) -> Result<Bytes, FileError> {
+        let next = self.next;
+        let begins = self.begins;
+        let key = self.element(image)?.key;
+        self.next = next;
+        self.begins = begins;
+        Ok(key)
+    }
+}
+
+/// The header of an element, not yet validated. Only a leaf's elements have `flags` and a value,
+/// and only a branch's have a `page`. The others are 0.
+struct ElementFields {
+    /// The offset of the key, relative to this header.
+    position: u32,
+    key_bytes: usize,
+    value_bytes: usize,
+    flags: u32,
+    page: u64,
+}
+
+impl ElementFields {
+    fn decode(record: &[u8], is_leaf: bool) -> Option<Self> {
+        if is_leaf {
+            Some(Self {
+                flags: u32_at(record, 0)?,
+                position: u32_at(record, 4)?,
+                key_bytes: u32_at(record, 8)? as usize,
+                value_bytes: u32_at(record, 12)? as usize,
+                page: 0,
+            })
         } else {
-            let page = u64_at(&record, 8).expect("the record has 16 bytes");
-            Ok(Element { key, value: Bytes::new(), flags: 0, page, offset, content })
+            Some(Self {
+                position: u32_at(record, 0)?,
+                key_bytes: u32_at(record, 4)? as usize,
+                page: u64_at(record, 8)?,
+                value_bytes: 0,
+                flags: 0,
+            })
         }
     }
 }
@@ -437,15 +526,20 @@ struct Element {
 /// The rows of a bucket in ascending order. After an error, there are no more rows.
 pub struct Rows<'w, 'i> {
     walk: &'w mut Walk<'i>,
-    /// The nodes from the root to the current leaf, each with the exclusive upper bound of its
-    /// keys.
-    path: Vec<(Node, Option<Bytes>)>,
+    /// The nodes from the root to the current leaf.
+    path: Vec<Level>,
     /// The last key that was read from a leaf or a branch, to check that the keys ascend.
     last: Bytes,
     /// The rows up to this key are skipped.
     after: Vec<u8>,
     /// Whether this is the root tree, whose values are buckets instead of rows.
     buckets: bool,
+}
+
+struct Level {
+    node: Node,
+    /// The exclusive upper bound of the node's keys, if there is one.
+    end: Option<Bytes>,
 }
 
 impl<'w, 'i> Rows<'w, 'i> {
@@ -466,15 +560,16 @@ impl<'w, 'i> Rows<'w, 'i> {
                 }
                 node
             }
-            Root::Inline(head, offset) => {
-                let header = Header::decode(&head).expect("the length was checked");
+            Root::Inline { leaf, offset } => {
+                let header = Header::decode(&leaf).expect("the length was checked");
                 if header.id != 0 || header.flags != Kind::Leaf as u16 || header.overflow != 0 {
                     return Err(image.damaged(offset, "an inline bucket that is no leaf"));
                 }
-                Node::new(image, header, offset, head.len() as u64, head)?
+                Node::new(image, header, offset, leaf.len() as u64, leaf)?
             }
         };
-        Ok(Self { walk, path: vec![(node, None)], last: Bytes::new(), after: Vec::new(), buckets })
+        let path = vec![Level { node, end: None }];
+        Ok(Self { walk, path, last: Bytes::new(), after: Vec::new(), buckets })
     }
 
     /// Skips the rows up to and including `key`, without reading most of their pages.
@@ -482,23 +577,24 @@ impl<'w, 'i> Rows<'w, 'i> {
         Self { after: key.to_vec(), ..self }
     }
 
-    /// Returns the next key and value, and the offset of the value.
-    fn next_element(&mut self) -> Result<Option<(Bytes, Bytes, u64)>, FileError> {
+    fn next_element(&mut self) -> Result<Option<FileRow>, FileError> {
         let image = self.walk.image;
-        while let Some((node, end)) = self.path.last_mut() {
+        while let Some(Level { node, end }) = self.path.last_mut() {
             if node.next == node.count {
                 self.path.pop();
                 continue;
             }
+
             let first = node.next == 0;
-            let element = node.element(image)?;
-            let Element { key, value, flags, page, offset, content } = element;
+            let Element { key, value, flags, page, offset, content } = node.element(image)?;
             let ascends = if first { key >= self.last } else { key > self.last };
             if !ascends || end.as_ref().is_some_and(|end| key >= end) {
                 return Err(image.damaged(content, "a key out of order"));
             }
+
             if node.is_leaf {
-                if flags != u32::from(self.buckets) * IS_BUCKET {
+                let expected_flags = if self.buckets { IS_BUCKET } else { 0 };
+                if flags != expected_flags {
                     return Err(
                         image.damaged(offset, "a bucket among rows, or a row among buckets")
                     );
@@ -508,8 +604,9 @@ impl<'w, 'i> Rows<'w, 'i> {
                     continue;
                 }
                 let value_at = content + key.len() as u64;
-                return Ok(Some((key, value, value_at)));
+                return Ok(Some(FileRow { key, value, offset: value_at }));
             }
+
             // The keys of this child must be smaller than the first key of the next child.
             let end = if node.next == node.count { end.clone() } else { Some(node.peek(image)?) };
             self.last = key;
@@ -523,28 +620,15 @@ impl<'w, 'i> Rows<'w, 'i> {
             if child.count == 0 {
                 return Err(image.damaged(child.offset, "an empty page within a tree"));
             }
-            self.path.push((child, end));
+            self.path.push(Level { node: child, end });
         }
         Ok(None)
     }
 }
 
-impl Node {
-    /// Returns the key of the next element, but does not advance.
-    fn peek(&mut self, image: &Image) -> Result<Bytes, FileError> {
-        let next = self.next;
-        let begins = self.begins;
-        let key = self.element(image)?.key;
-        self.next = next;
-        self.begins = begins;
-        Ok(key)
-    }
-}
-
 impl Iterator for Rows<'_, '_> {
-    type Item = Result<(Bytes, Bytes, u64), FileError>;
+    type Item = Result<FileRow, FileError>;
 
-    /// Returns the next key and value, and the offset of the value.
     fn next(&mut self) -> Option<Self::Item> {
         let next = self.next_element();
         if next.is_err() {

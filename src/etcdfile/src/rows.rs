@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mainstay_types::{Index, Revision, Term};
 
-use super::read::{FileError, Image};
+use super::read::{FileError, FileRow, Image};
 
 /// All revisions of all keys.
 pub const KEY: &[u8] = b"key";
@@ -102,7 +102,7 @@ impl MetaBucket {
         let mut walk = image.walk()?;
         let mut facts = Self::default();
         for row in walk.bucket(META)? {
-            let (key, value, offset) = row?;
+            let FileRow { key, value, offset } = row?;
             let taken = facts.take(&key, &value);
             taken.ok_or_else(|| image.damaged(offset, "an unreadable fact about the store"))?;
         }

@@ -7,7 +7,7 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::Revision;
 use prost::Message;
 
-use super::read::{FileError, Image};
+use super::read::{FileError, FileRow, Image};
 use super::rows::{KEY, MetaBucket, RowKey};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,14 +49,16 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
     for name in walk.names() {
         status.hash = crc32c::crc32c_append(status.hash, &name);
         for row in walk.bucket(&name)? {
-            let (key, value, offset) = row?;
+            let FileRow { key, value, offset } = row?;
             status.hash = crc32c::crc32c_append(status.hash, &key);
             status.hash = crc32c::crc32c_append(status.hash, &value);
             if name == KEY {
                 let (row, kv) = key_row(image, &key, value, offset)?;
                 status.revision = row.main.0;
                 if row.main < finished {
-                    keys += i64::from(!row.tombstone);
+                    if !row.tombstone {
+                        keys += 1;
+                    }
                 } else if row.main <= compact {
                     // Copy the key, because a slice would keep its whole page in memory.
                     between.insert(kv.key.to_vec(), !row.tombstone);
@@ -66,6 +68,7 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
             }
         }
     }
+
     keys += between.values().copied().map(i64::from).sum::<i64>();
     // A key in `between` may also have been counted for a row below `finished`. Undo that.
     if finished < compact {
@@ -84,12 +87,14 @@ fn puts_below(
     let mut puts = 0;
     let mut walk = image.walk()?;
     for row in walk.bucket(KEY)? {
-        let (key, value, offset) = row?;
+        let FileRow { key, value, offset } = row?;
         let (row, kv) = key_row(image, &key, value, offset)?;
         if row.main >= end {
             break;
         }
-        puts += i64::from(!row.tombstone && counts(&kv.key));
+        if !row.tombstone && counts(&kv.key) {
+            puts += 1;
+        }
     }
     Ok(puts)
 }

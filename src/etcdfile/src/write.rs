@@ -15,8 +15,8 @@
 use std::collections::BTreeMap;
 
 use super::page::{
-    ELEMENT_BYTES, FIRST_PAGE, HEADER_BYTES, Header, IS_BUCKET, KEY_BYTES_MAX, Kind, Meta,
-    PAGE_BYTES,
+    BUCKET_HEADER_BYTES, ELEMENT_BYTES, FIRST_PAGE, HEADER_BYTES, Header, IS_BUCKET, KEY_BYTES_MAX,
+    Kind, Meta, PAGE_BYTES,
 };
 
 /// The largest inline bucket. bbolt has the same limit.
@@ -53,10 +53,15 @@ pub struct Writer {
     out: Out,
     /// The result of the first pass. It is `None` during that pass.
     layout: Option<Layout>,
-    /// The name and the tree of the bucket that is being written.
-    bucket: Option<(Vec<u8>, Tree)>,
+    bucket: Option<OpenBucket>,
     /// The finished buckets: each name with its value in the root tree.
     buckets: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+/// The bucket that is being written.
+struct OpenBucket {
+    name: Vec<u8>,
+    tree: Tree,
 }
 
 /// The rows of the second pass differ from those of the first.
@@ -95,7 +100,7 @@ impl Writer {
     /// Starts a bucket and ends the previous one.
     pub fn bucket(&mut self, name: &[u8]) {
         self.end_bucket();
-        self.bucket = Some((name.to_vec(), Tree::default()));
+        self.bucket = Some(OpenBucket { name: name.to_vec(), tree: Tree::default() });
     }
 
     pub fn row(&mut self, key: &[u8], value: &[u8]) {
@@ -105,8 +110,8 @@ impl Writer {
     /// Adds a row and reserves `room` bytes for its value. The layout depends only on `room`, so
     /// the measuring pass may give an empty `value`.
     pub fn row_within(&mut self, room: usize, key: &[u8], value: &[u8]) {
-        let (_, tree) = self.bucket.as_mut().expect("a bucket was begun");
-        tree.add(&mut self.out, key, value, room.max(value.len()), 0);
+        let bucket = self.bucket.as_mut().expect("a bucket was begun");
+        bucket.tree.add(&mut self.out, key, value, room.max(value.len()), 0);
     }
 
     /// Returns the bytes that are finished, and removes them from the writer.
@@ -136,16 +141,17 @@ impl Writer {
     }
 
     fn end_bucket(&mut self) {
-        let Some((name, tree)) = self.bucket.take() else { return };
+        let Some(OpenBucket { name, tree }) = self.bucket.take() else { return };
         let fits = tree.branches.is_empty() && tree.leaf.bytes() <= INLINE_BYTES_MAX;
         // A bucket's value begins with its root page and a counter that etcd does not use. For a
         // small (inline) bucket, both are 0, and its only leaf follows.
         let value = if fits {
-            let mut value = vec![0; 16];
+            let mut value = vec![0; BUCKET_HEADER_BYTES];
             tree.leaf.encode(0, Kind::Leaf, 0, &mut value);
             value
         } else {
-            [tree.finish(&mut self.out), 0].map(u64::to_le_bytes).concat()
+            let root = tree.finish(&mut self.out);
+            [root.to_le_bytes(), [0; 8]].concat()
         };
         self.buckets.insert(name, value);
     }
@@ -283,18 +289,24 @@ fn branch_bytes(children: &[Child]) -> usize {
 #[derive(Default)]
 struct Node {
     first: Vec<u8>,
-    /// The elements, each with its offset in `content`. They are encoded last, because the stored
-    /// offsets depend on the number of elements.
-    elements: Vec<(Element, usize)>,
+    /// They are encoded last, because the stored offsets depend on the number of elements.
+    elements: Vec<Element>,
     content: Vec<u8>,
     /// The bytes that are reserved for the content.
     room: usize,
 }
 
+struct Element {
+    /// The offset of the key in `Node::content`.
+    begins: usize,
+    key_bytes: usize,
+    kind: ElementKind,
+}
+
 #[derive(Clone, Copy)]
-enum Element {
-    Row { flags: u32, key_bytes: usize, value_bytes: usize },
-    Child { key_bytes: usize, page: u64 },
+enum ElementKind {
+    Row { flags: u32, value_bytes: usize },
+    Child { page: u64 },
 }
 
 impl Node {
@@ -303,16 +315,16 @@ impl Node {
     }
 
     fn add(&mut self, flags: u32, key: &[u8], value: &[u8], room: usize) {
-        let key_bytes = key.len();
-        let value_bytes = value.len();
-        self.elements.push((Element::Row { flags, key_bytes, value_bytes }, self.content.len()));
+        let kind = ElementKind::Row { flags, value_bytes: value.len() };
+        self.elements.push(Element { begins: self.content.len(), key_bytes: key.len(), kind });
         self.room += key_room(key) + room;
         self.content.extend_from_slice(key);
         self.content.extend_from_slice(value);
     }
 
     fn add_child(&mut self, key: &[u8], page: u64) {
-        self.elements.push((Element::Child { key_bytes: key.len(), page }, self.content.len()));
+        let kind = ElementKind::Child { page };
+        self.elements.push(Element { begins: self.content.len(), key_bytes: key.len(), kind });
         self.room += key_room(key);
         self.content.extend_from_slice(key);
     }
@@ -323,18 +335,19 @@ impl Node {
         let count = self.elements.len();
         let end = image.len() + self.bytes();
         image.extend_from_slice(&Header::new(id, kind, count, overflow).encode());
-        for (place, (element, begins)) in self.elements.iter().enumerate() {
+        for (place, element) in self.elements.iter().enumerate() {
             // The position is relative to the element's own record.
-            let position = number((count - place) * ELEMENT_BYTES + begins);
-            match *element {
-                Element::Row { flags, key_bytes, value_bytes } => {
-                    for part in [flags, position, number(key_bytes), number(value_bytes)] {
+            let position = number((count - place) * ELEMENT_BYTES + element.begins);
+            let key_bytes = number(element.key_bytes);
+            match element.kind {
+                ElementKind::Row { flags, value_bytes } => {
+                    for part in [flags, position, key_bytes, number(value_bytes)] {
                         image.extend_from_slice(&part.to_le_bytes());
                     }
                 }
-                Element::Child { key_bytes, page } => {
+                ElementKind::Child { page } => {
                     image.extend_from_slice(&position.to_le_bytes());
-                    image.extend_from_slice(&number(key_bytes).to_le_bytes());
+                    image.extend_from_slice(&key_bytes.to_le_bytes());
                     image.extend_from_slice(&page.to_le_bytes());
                 }
             }

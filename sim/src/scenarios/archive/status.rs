@@ -255,5 +255,5 @@ impl Run {
 fn table<M: Message + Default>(image: &Image, name: &[u8]) -> Result<Vec<M>, Violation> {
     let mut walk = image.walk().map_err(violation)?;
     let rows = walk.bucket(name).map_err(violation)?;
-    rows.map(|row| M::decode(row.map_err(violation)?.1).map_err(violation)).collect()
+    rows.map(|row| M::decode(row.map_err(violation)?.value).map_err(violation)).collect()
 }

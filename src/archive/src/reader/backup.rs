@@ -83,7 +83,7 @@ impl State {
         let mut small = BTreeMap::<Bytes, Rows>::new();
         let mut walk = self.base.walk()?;
         for name in walk.names().into_iter().filter(|name| name != rows::KEY) {
-            let rows = walk.bucket(&name)?.map(|row| row.map(|(key, value, _)| (key, value)));
+            let rows = walk.bucket(&name)?.map(|row| row.map(|row| (row.key, row.value)));
             small.insert(name, rows.collect::<Result<_, _>>()?);
         }
         let guessed_ttls = self.update_leases(

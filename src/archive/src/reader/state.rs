@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
 use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
-use mainstay_etcdfile::{Image, hash_rows};
+use mainstay_etcdfile::{FileRow, Image, hash_rows};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::mvccpb::event::EventType;
 use mainstay_types as types;
@@ -325,7 +325,7 @@ impl State {
         };
         let finished = MetaBucket::read(&self.base)?.finished.unwrap_or_default();
         let compact = (compacted > 0).then_some(types::Revision(compacted));
-        Ok(Some(hash_rows(rows, finished, compact, types::Revision(revision))?.0))
+        Ok(Some(hash_rows(rows, finished, compact, types::Revision(revision))?.hash))
     }
 
     /// Searches the segments after the restore point for lease TTLs that are still unknown. The
@@ -338,7 +338,7 @@ impl State {
         let mut unknown = std::mem::take(&mut self.named_leases);
         unknown.remove(&0);
         for row in self.base.walk()?.bucket(rows::LEASE)? {
-            unknown.remove(&row?.0[..].try_into().map_or(0, i64::from_be_bytes));
+            unknown.remove(&row?.key[..].try_into().map_or(0, i64::from_be_bytes));
         }
         for note in &self.leases {
             unknown.remove(&note.id);
@@ -403,7 +403,7 @@ pub(super) fn base_rows(
     mut each: impl FnMut(RowKey, KeyValue) -> Result<(), Error>,
 ) -> Result<(), Error> {
     for found in image.walk()?.bucket(rows::KEY)? {
-        let (key, value, offset) = found?;
+        let FileRow { key, value, offset } = found?;
         let (row, kv) = mainstay_etcdfile::key_row(image, &key, value, offset)?;
         each(row, kv)?;
     }

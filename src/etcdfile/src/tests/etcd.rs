@@ -73,7 +73,7 @@ fn a_live_database_is_read_only_until_its_next_commit() {
     let open = || crate::Image::open_live(disk.open(path, OpenMode::Read).unwrap(), String::new());
     file.write_at(bytes, 0).unwrap();
     // Tear the meta page of the last commit, so that the one before it counts.
-    file.write_at(&[0; 64], open().unwrap().commit()[0] % 2 * 4096).unwrap();
+    file.write_at(&[0; 64], open().unwrap().commit().transaction % 2 * 4096).unwrap();
     let image = open().unwrap();
     assert!(image.walk().is_ok());
     file.write_at(bytes, 0).unwrap();

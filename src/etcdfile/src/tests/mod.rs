@@ -22,7 +22,7 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Content, FileError> {
     for name in walk.names() {
         let bucket = content.entry(name.to_vec()).or_default();
         for row in walk.bucket(&name)? {
-            let (key, value, _) = row?;
+            let FileRow { key, value, .. } = row?;
             assert!(bucket.insert(key.to_vec(), value.to_vec()).is_none(), "a key came twice");
         }
     }

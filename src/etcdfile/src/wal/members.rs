@@ -96,7 +96,10 @@ impl MemberLog {
             let context: Context = serde_json::from_slice(context).unwrap_or_default();
             match change.r#type() {
                 ConfChangeType::ConfChangeAddNode if context.promotes => {
-                    members.voters.extend(members.learners.take(&id));
+                    let was_learner = members.learners.remove(&id);
+                    if was_learner {
+                        members.voters.insert(id);
+                    }
                 }
                 ConfChangeType::ConfChangeAddNode if !is_known && is_listed(id) => {
                     members.voters.insert(id);

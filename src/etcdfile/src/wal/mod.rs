@@ -57,6 +57,9 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// An interrupted write ends at a multiple of this size.
 const SECTOR_BYTES: u64 = 512;
 
+/// The bits of a record's 8-byte prefix that hold its length. The top byte encodes its padding.
+const LENGTH_MASK: u64 = (1 << 56) - 1;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalEntry {
     pub position: LogPosition,
@@ -141,21 +144,17 @@ impl EtcdWal {
         after: Index,
         options: ReadOptions,
     ) -> Result<Self, FileError> {
-        let shown = || dir.display().to_string();
         let mut names = segments(disk, dir)?;
         if options.is_live {
             // The kill before a barrier may have torn the last record of the real log.
-            names.pop_if(|last| {
-                let mut head = [0; 256];
-                let file = disk.open(&dir.join(last.text()), OpenMode::Read);
-                file.and_then(|it| it.read_at(&mut head, 0)).is_ok() && Self::is_barrier(&head)
-            });
+            names.pop_if(|last| is_barrier_file(disk, &dir.join(last.text())));
         }
+
         // Start at the last segment that began at or before `after`. A new leader may have
         // overwritten that entry in a later segment, but those segments are read too.
         let Some(mut first) = names.iter().rposition(|name| name.index <= after.0) else {
             let why = "the log begins after the last entry in the database";
-            return Err(FileError::Damaged { path: shown(), offset: 0, why });
+            return Err(FileError::Damaged { path: dir.display().to_string(), offset: 0, why });
         };
         loop {
             let wal = Self::read_segments(disk, dir, &names[first..], after, options.is_live)?;
@@ -193,10 +192,10 @@ impl EtcdWal {
                     why,
                 });
             }
+            let is_last = names.last() == Some(name);
             match reading.segment(disk, &path) {
                 Err(FileError::Damaged { offset, .. })
-                    if names.last() == Some(name)
-                        && (is_live || is_torn(disk, &path, offset) == Some(true)) => {}
+                    if is_last && (is_live || is_torn(disk, &path, offset) == Some(true)) => {}
                 read => read?,
             }
             reading.wal.last_segment = number;
@@ -250,6 +249,13 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, FileError> 
     Ok(names)
 }
 
+/// Returns `true` if the file can be read and is an [`EtcdWal::barrier`].
+fn is_barrier_file(disk: &dyn Disk, path: &Path) -> bool {
+    let mut head = [0; 256];
+    let read = disk.open(path, OpenMode::Read).and_then(|file| file.read_at(&mut head, 0));
+    read.is_ok() && EtcdWal::is_barrier(&head)
+}
+
 /// Tells whether the record at `offset` is a torn write: the file has only zeros from a sector
 /// boundary within the record onwards. Returns `None` if the file cannot be read.
 fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
@@ -260,12 +266,15 @@ fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
     let mut head = [0; HEAD_BYTES];
     file.read_at(&mut head, offset).ok()?;
     let (size, mut rest) = head.split_first_chunk()?;
-    let size = u64::from_le_bytes(*size) & ((1 << 56) - 1);
+    let size = u64::from_le_bytes(*size) & LENGTH_MASK;
+
     // A damaged length prefix could span later records and hide them. So trust it only if it agrees
     // with the length of the data field, which is the record's sixth varint.
     let data_bytes = (0..6).try_fold(0, |_, _| prost::encoding::decode_varint(&mut rest)).ok();
-    let is_confirmed = data_bytes == (size + 8).checked_sub((HEAD_BYTES - rest.len()) as u64);
+    let before_data = (HEAD_BYTES - rest.len()) as u64;
+    let is_confirmed = data_bytes == (size + 8).checked_sub(before_data);
     let end = offset + if is_confirmed { 8 + size } else { HEAD_BYTES as u64 };
+
     let cut = (end - 1).min(len) / SECTOR_BYTES * SECTOR_BYTES;
     let mut window = Window { file, len, start: 0, bytes: Vec::new() };
     Some(cut > offset && window.is_zero_from(cut).ok()?)
@@ -290,12 +299,23 @@ fn frame(kind: u64, checksum: u32, data: Option<&[u8]>) -> Vec<u8> {
         put_bytes(&mut record, 3, data);
     }
     let len = record.len() as u64;
-    let pad = (8 - len % 8) % 8;
-    let mark = if pad == 0 { 0 } else { (0x80 | pad) << 56 };
-    let mut bytes = (len | mark).to_le_bytes().to_vec();
+    let mut bytes = length_prefix(len).to_le_bytes().to_vec();
     bytes.extend(record);
-    bytes.resize(bytes.len() + usize::try_from(pad).expect("less than 8"), 0);
+    bytes.resize(bytes.len() + usize::try_from(padding(len)).expect("less than 8"), 0);
     bytes
+}
+
+/// Returns the number of zeros that follow a record of `len` bytes.
+fn padding(len: u64) -> u64 {
+    (8 - len % 8) % 8
+}
+
+/// Returns the prefix of a record of `len` bytes.
+fn length_prefix(len: u64) -> u64 {
+    match padding(len) {
+        0 => len,
+        pad => ((0x80 | pad) << 56) | len,
+    }
 }
 
 /// The state of the reader between two records.
@@ -322,11 +342,8 @@ impl Reading {
         let mut window = Window { file, len, start: 0, bytes: Vec::new() };
         let mut offset = 0;
         let mut place = 0;
-        loop {
+        while offset != len {
             let damaged = |why| FileError::Damaged { path: shown.clone(), offset, why };
-            if offset == len {
-                break;
-            }
             let head = window.get(offset, 8).map_err(io)?.ok_or_else(|| damaged(CUT))?;
             let head = u64::from_le_bytes(head.try_into().expect("eight bytes"));
             if head == 0 {
@@ -335,24 +352,24 @@ impl Reading {
                 }
                 break;
             }
-            // The low 56 bits are the record's length, and the top byte encodes its padding.
-            let size = head & ((1 << 56) - 1);
-            let pad = (8 - size % 8) % 8;
-            let mark = if pad == 0 { 0 } else { 0x80 | pad };
-            if head >> 56 != mark {
+
+            let size = head & LENGTH_MASK;
+            if head != length_prefix(size) {
                 return Err(damaged("an impossible length of a record"));
             }
             if size > len {
                 return Err(damaged(CUT));
             }
-            let bytes = window.get(offset + 8, size + pad).map_err(io)?;
+
+            let padded_size = size + padding(size);
+            let bytes = window.get(offset + 8, padded_size).map_err(io)?;
             let bytes = bytes.ok_or_else(|| damaged(CUT))?;
-            let (record, padding) = bytes.split_at(usize::try_from(size).expect("it was read"));
-            if padding.iter().any(|byte| *byte != 0) {
+            let (record, zeros) = bytes.split_at(usize::try_from(size).expect("it was read"));
+            if zeros.iter().any(|byte| *byte != 0) {
                 return Err(damaged(FORM));
             }
             self.record(record, place).map_err(damaged)?;
-            offset += 8 + size + pad;
+            offset += 8 + padded_size;
             place += 1;
         }
         if place < 2 {
@@ -374,6 +391,7 @@ impl Reading {
         if (kind == CHECKSUM) != (place == 0) || (kind == METADATA) != (place == 1) {
             return Err("a record in the wrong place");
         }
+
         if kind == CHECKSUM {
             if data.is_some() || (self.began && stored != self.wal.checksum) {
                 return Err("the segment does not continue the one before it");
@@ -382,6 +400,7 @@ impl Reading {
             self.wal.checksum = stored;
             return Ok(());
         }
+
         let data = data.unwrap_or_default();
         let computed = crc32c::crc32c_append(self.wal.checksum, data);
         if computed != stored {
@@ -405,7 +424,8 @@ impl Reading {
             return Err("the segment belongs to another member");
         }
         self.owner = Some(owner);
-        (self.wal.member, self.wal.cluster) = owner;
+        self.wal.member = NodeId(member);
+        self.wal.cluster = ClusterId(cluster);
         Ok(())
     }
 
@@ -428,13 +448,15 @@ impl Reading {
         let index = fields.number(3).ok_or(FORM)?;
         let data = fields.bytes(4).ok_or(FORM)?.unwrap_or_default();
         fields.end().ok_or(FORM)?;
+        let is_conf_change = kind == 1;
         // Reject type 2 (`EntryConfChangeV2`) too, because etcd never writes it.
-        if term == 0 || index == 0 || kind > 1 || (kind == 1 && data.is_empty()) {
+        if term == 0 || index == 0 || kind > 1 || (is_conf_change && data.is_empty()) {
             return Err(FORM);
         }
+
         let position = LogPosition::new(Index(index), Term(term));
         let wal = &mut self.wal;
-        wal.members.entry(position.index, (kind == 1).then_some(data));
+        wal.members.entry(position.index, is_conf_change.then_some(data));
         if writes_v2_key(data) == Some(true) {
             wal.last_v2_write = position.index;
         }
@@ -445,6 +467,7 @@ impl Reading {
             wal.begin = (index == self.after.0).then_some(position);
             return Ok(());
         }
+
         while wal.entries.last().is_some_and(|last| last.position.index >= position.index) {
             wal.entries.pop();
         }
@@ -456,7 +479,7 @@ impl Reading {
             return Err("an entry that does not follow the one before it");
         }
         let data = Bytes::copy_from_slice(data);
-        wal.entries.push(WalEntry { position, is_conf_change: kind == 1, data });
+        wal.entries.push(WalEntry { position, is_conf_change, data });
         Ok(())
     }
 
@@ -471,10 +494,12 @@ impl Reading {
         if (index == 0) != (term == 0) || (is_of_3_4 && term > u32::MAX.into()) {
             return Err(FORM);
         }
+
         self.wal.snapshot = self.wal.snapshot.max(Index(index));
         if !is_of_3_4 {
             self.wal.members.snapshot(Index(index), conf_state.unwrap_or_default()).ok_or(FORM)?;
         }
+
         // A local snapshot ends at an entry of the log. If the log lacks that entry, the snapshot
         // came from the leader and replaces the log.
         let position = LogPosition::new(Index(index), Term(term));

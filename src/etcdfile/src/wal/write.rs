@@ -26,21 +26,26 @@ impl Beginning {
     pub fn segment(&self) -> (String, Vec<u8>) {
         let numbers = |values: &[u64]| {
             let mut message = Vec::new();
-            (1..).zip(values).for_each(|(field, value)| put_number(&mut message, field, *value));
+            for (field, value) in (1..).zip(values) {
+                put_number(&mut message, field, *value);
+            }
             message
         };
         let LogPosition { index, term } = self.position;
-        let mut snapshot = numbers(&[index.0, term.0]);
-        put_bytes(&mut snapshot, 3, &self.conf_state.encode_to_vec());
-        let mut bytes = frame(CHECKSUM, 0, None);
-        let mut checksum = 0;
-        let records = [
+        let mut records = vec![
             (METADATA, numbers(&[self.member.0, self.cluster.0])),
             (SNAPSHOT, numbers(&[0, 0])),
-            (STATE, numbers(&[self.term.0, 0, index.0])),
-            (SNAPSHOT, snapshot),
         ];
-        for (kind, data) in records.into_iter().take(if index.0 == 0 { 2 } else { 4 }) {
+        if index.0 > 0 {
+            let mut snapshot = numbers(&[index.0, term.0]);
+            put_bytes(&mut snapshot, 3, &self.conf_state.encode_to_vec());
+            records.push((STATE, numbers(&[self.term.0, 0, index.0])));
+            records.push((SNAPSHOT, snapshot));
+        }
+
+        let mut bytes = frame(CHECKSUM, 0, None);
+        let mut checksum = 0;
+        for (kind, data) in records {
             checksum = crc32c::crc32c_append(checksum, &data);
             bytes.extend(frame(kind, checksum, Some(&data)));
         }
@@ -61,13 +66,13 @@ impl Beginning {
             }
             node["Value"] = Value::from(value.as_str());
         }
+
         let index = self.position.index.0;
         let term = self.position.term.0;
-        let conf_state = Some(self.conf_state.clone());
         let snapshot = raftpb::Snapshot {
             data: Some(json!({"Root": root, "CurrentVersion": 2}).to_string().into()),
             metadata: Some(raftpb::SnapshotMetadata {
-                conf_state,
+                conf_state: Some(self.conf_state.clone()),
                 index: Some(index),
                 term: Some(term),
             }),

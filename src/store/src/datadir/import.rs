@@ -147,7 +147,7 @@ impl Import {
         }
         let source = switch.and_then(|it| Conversion::live_source(it.run, &outline.facts));
         let source = source
-            .unwrap_or_else(|| format!("{:?} {} {}", image.commit(), member.applied, wal.checksum));
+            .unwrap_or_else(|| format!("{} {} {}", image.commit(), member.applied, wal.checksum));
         let attempt = switch.map_or(Attempt::new(member.applied.index, 0), |it| it.attempt);
         let wal = EtcdWal { term: wal.term.max(member.applied.term), ..wal };
         member.applied = LogPosition::new(attempt.start(), Term(1));

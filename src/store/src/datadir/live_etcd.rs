@@ -152,7 +152,7 @@ impl Preparation {
             let mut found = Vec::new();
             for (bucket, table) in buckets.into_iter().zip(Table::AUTH) {
                 for row in walk.bucket(bucket)? {
-                    found.push(row.map(|(key, value, _)| (table, key, value))?);
+                    found.push(row.map(|row| (table, row.key, row.value))?);
                 }
             }
             Auth::load(found.into_iter())

@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 use mainstay_command::RowId;
 use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
-use mainstay_etcdfile::{FileError, Image};
+use mainstay_etcdfile::{FileError, FileRow, Image};
 use mainstay_proto::{etcdserverpb, leasepb};
 use mainstay_storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
 use mainstay_types::{Index, LeaseId, LogPosition, Revision};
@@ -125,8 +125,8 @@ pub(super) struct SourceRow<'i> {
 }
 
 impl<'i> SourceRow<'i> {
-    pub(crate) fn new(image: &'i Image, found: (Bytes, Bytes, u64)) -> Result<Self, RestoreError> {
-        let (key, value, offset) = found;
+    pub(crate) fn new(image: &'i Image, found: FileRow) -> Result<Self, RestoreError> {
+        let FileRow { key, value, offset } = found;
         let unreadable = || image.damaged(offset, "an unreadable revision of a key");
         let RowKey { main, sub, tombstone } = RowKey::decode(&key).ok_or_else(unreadable)?;
         Ok(Self { image, offset, id: RowId::new(main, sub), is_tombstone: tombstone, key, value })
@@ -195,7 +195,7 @@ pub(super) fn take_leases(
     let mut leases = Leases::default();
     let mut walk = image.walk()?;
     for found in walk.bucket(rows::LEASE)? {
-        let (key, value, offset) = found?;
+        let FileRow { key, value, offset } = found?;
         let damaged = || image.damaged(offset, "an unreadable lease");
         let stored = leasepb::Lease::decode(value).map_err(|_| damaged())?;
         if key[..] != stored.id.to_be_bytes() {
@@ -214,7 +214,7 @@ pub(super) fn take_alarms(image: &Image, loader: &mut BulkLoader) -> Result<usiz
     let mut alarms = Alarms::default();
     let mut walk = image.walk()?;
     for found in walk.bucket(rows::ALARM)? {
-        let (key, _, offset) = found?;
+        let FileRow { key, offset, .. } = found?;
         let stored = etcdserverpb::AlarmMember::decode(key);
         let stored = stored.map_err(|_| image.damaged(offset, "an unreadable alarm"))?;
         if super::take_over::attempt_of(&stored).is_some() {
@@ -236,7 +236,7 @@ pub(super) fn take_users(image: &Image, loader: &mut BulkLoader) -> Result<(), R
         (rows::AUTH_ROLES, Table::AuthRoles),
     ] {
         for found in walk.bucket(bucket)? {
-            let (key, value, _) = found?;
+            let FileRow { key, value, .. } = found?;
             loader.add(Write::put(table, copy(&key), copy(&value)))?;
         }
     }

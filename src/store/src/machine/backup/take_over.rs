@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mainstay_etcdfile::rows::{self, MetaBucket};
-use mainstay_etcdfile::{FileError, Image, MemberLog};
+use mainstay_etcdfile::{FileError, FileRow, Image, MemberLog};
 use mainstay_identity::switch::Attempt;
 use mainstay_proto::etcdserverpb;
 use mainstay_raft::ConfState;
@@ -91,7 +91,7 @@ impl Outline {
         let mut is_downgrading = false;
         for (bucket, table) in TABLES {
             for row in walk.bucket(bucket)? {
-                let (key, value, offset) = row?;
+                let FileRow { key, value, offset } = row?;
                 if table == Table::Cluster && &key[..] == b"downgrade" {
                     let json: Value = serde_json::from_slice(&value)
                         .map_err(|_| image.damaged(offset, "unreadable facts about a downgrade"))?;
@@ -106,7 +106,7 @@ impl Outline {
         let mut attempts = Vec::new();
         let mut alarms = Vec::new();
         for row in walk.bucket(rows::ALARM)? {
-            let (key, _, offset) = row?;
+            let FileRow { key, offset, .. } = row?;
             let alarm = etcdserverpb::AlarmMember::decode(key);
             let alarm = alarm.map_err(|_| image.damaged(offset, "an unreadable alarm"))?;
             // The id of a real member can look like an attempt by chance.
@@ -239,7 +239,7 @@ impl EtcdMember {
         let mut walk = image.walk()?;
         for (bucket, table) in TABLES {
             for row in walk.bucket(bucket)? {
-                let (key, value, _) = row?;
+                let FileRow { key, value, .. } = row?;
                 // Skip the `downgrade` row, because `read` has verified that no downgrade is in
                 // progress.
                 if table != Table::Cluster || &key[..] != b"downgrade" {

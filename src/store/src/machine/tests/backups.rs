@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstay_command::{DeleteRange, KeyRange, Op, Put, Range, Txn, TxnOp};
 use mainstay_etcdfile::rows::MEMBERS;
-use mainstay_etcdfile::{FileHash, Image, hash_kv, status};
+use mainstay_etcdfile::{FileHash, FileRow, Image, hash_kv, status};
 use mainstay_runtime::mem_disk::ReadOnlyFile;
 use mainstay_types::{FormatLevel, LeaseId, NodeId, Revision, Term};
 use proptest::prelude::*;
@@ -244,7 +244,7 @@ fn a_bumped_revision_has_the_hashes_of_etcd() {
 fn a_member_of_etcd_goes_on_where_it_stood() {
     let image = image(ETCD_3_7);
     let mut walk = image.walk().unwrap();
-    let (key, ..) = walk.bucket(MEMBERS).unwrap().next().unwrap().unwrap();
+    let key = walk.bucket(MEMBERS).unwrap().next().unwrap().unwrap().key;
     let id = NodeId(u64::from_str_radix(std::str::from_utf8(&key).unwrap(), 16).unwrap());
     let member = EtcdMember::of(&Outline::read(&image).unwrap(), id, CLUSTER).unwrap();
     let error = EtcdMember::of(&Outline::read(&image).unwrap(), NodeId(1), CLUSTER).unwrap_err();
@@ -347,7 +347,7 @@ fn the_hash_of_the_store_is_that_of_its_backup_without_three_records() {
         for name in walk.names() {
             hash = crc32c::crc32c_append(hash, &name);
             for row in walk.bucket(&name).unwrap() {
-                let (key, value, _) = row.unwrap();
+                let FileRow { key, value, .. } = row.unwrap();
                 if name != rows::META || !left_out.contains(&&key[..]) {
                     hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), &value);
                 }

@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use mainstay_archive::{Depth, Problem};
 use mainstay_client::{Client, Rejection};
-use mainstay_etcdfile::{FileError, Image, key_row, rows};
+use mainstay_etcdfile::{FileError, FileRow, Image, key_row, rows};
 use mainstay_metrics::stats::units;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
@@ -264,7 +264,7 @@ impl Content {
         let mut content = Self { members: Vec::new(), last_put: None };
         for bucket in walk.names() {
             for row in walk.bucket(&bucket)? {
-                let (key, value, offset) = row?;
+                let FileRow { key, value, offset } = row?;
                 if bucket == rows::MEMBERS {
                     content.members.push(String::from_utf8_lossy(&key).into_owned());
                 } else if bucket == rows::KEY {
