@@ -59,9 +59,11 @@ struct OldAttributes {
 /// # Errors
 /// If this program cannot apply the request as etcd does.
 pub fn from_etcd(stored: &Bytes) -> Result<Bytes, DecodeError> {
-    let request = pb::InternalRaftRequest::decode(stored.clone());
-    let request = request.map_err(|error| DecodeError::Malformed(error.to_string()));
-    match request.and_then(|mut request| Command::from_wire(&mut request)) {
+    let decoded = match pb::InternalRaftRequest::decode(stored.clone()) {
+        Ok(mut request) => Command::from_wire(&mut request),
+        Err(error) => Err(DecodeError::Malformed(error.to_string())),
+    };
+    match decoded {
         Ok(command @ Command { op: Op::LeaseGrant { id, ttl }, .. }) if ttl < LEASE_SECONDS_MIN => {
             let op = Op::LeaseGrant { id, ttl: LEASE_SECONDS_MIN };
             Ok(Command { op, ..command }.encode())

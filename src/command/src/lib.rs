@@ -42,7 +42,7 @@ pub use long_range::{Later, LaterOf, LongRange, RangeChunk};
 pub use mainstay_proto::internal::{Fence, FenceChange};
 use mainstay_types::{FormatLevel, HistoryName, LeaseId, NodeId, Revision, Term};
 pub use outcome::{
-    Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
+    AlarmMember, Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
 };
 pub use range::{KeyRange, RangeEnd};
 

@@ -241,8 +241,8 @@ pub enum Outcome {
         revoked: Vec<LeaseId>,
     },
     Alarm {
-        /// The alarms that were listed, raised or cleared, as `(member id, alarm type)`.
-        alarms: Vec<(u64, i32)>,
+        /// The alarms that were listed, raised or cleared.
+        alarms: Vec<AlarmMember>,
         revision: Revision,
     },
     Authenticated {
@@ -293,6 +293,14 @@ impl Outcome {
             other => other,
         }
     }
+}
+
+/// An alarm, and the member that it is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AlarmMember {
+    pub member: u64,
+    /// 1 for NOSPACE, 2 for CORRUPT, or an unknown number that a client has sent.
+    pub kind: i32,
 }
 
 /// Why a request is rejected. `api` adds codes and messages.

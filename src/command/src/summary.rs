@@ -45,28 +45,30 @@ impl Txn {
     /// Describes at most `left` operations, and subtracts them from `left`. Nested transactions
     /// share this limit, because together they may have thousands of operations.
     fn summary_up_to(&self, left: &mut usize) -> String {
-        let mut ops = |ops: &[TxnOp]| -> String {
-            let mut text = String::new();
-            for (at, op) in ops.iter().enumerate() {
-                if *left == 0 {
-                    return format!("{text}and {} more ", ops.len() - at);
-                }
-                *left -= 1;
-                text += &match op {
-                    TxnOp::Range(range) => format!("request_range:<{}> ", range.summary()),
-                    TxnOp::Put(put) => format!("request_{} ", of_put(put)),
-                    TxnOp::DeleteRange(delete) => {
-                        format!("request_delete_range:<{}> ", of_range(&delete.range))
-                    }
-                    TxnOp::Txn(txn) => format!("request_txn:<{}> ", txn.summary_up_to(left)),
-                };
-            }
-            text
-        };
-        let success = ops(&self.success);
-        let failure = ops(&self.failure);
+        let success = of_branch(&self.success, left);
+        let failure = of_branch(&self.failure, left);
         format!("compare:<{}> success:<{success}> failure:<{failure}>", self.compares.len())
     }
+}
+
+/// Describes at most `left` of `ops`, and subtracts them from `left`.
+fn of_branch(ops: &[TxnOp], left: &mut usize) -> String {
+    let mut text = String::new();
+    for (at, op) in ops.iter().enumerate() {
+        if *left == 0 {
+            return format!("{text}and {} more ", ops.len() - at);
+        }
+        *left -= 1;
+        text += &match op {
+            TxnOp::Range(range) => format!("request_range:<{}> ", range.summary()),
+            TxnOp::Put(put) => format!("request_{} ", of_put(put)),
+            TxnOp::DeleteRange(delete) => {
+                format!("request_delete_range:<{}> ", of_range(&delete.range))
+            }
+            TxnOp::Txn(txn) => format!("request_txn:<{}> ", txn.summary_up_to(left)),
+        };
+    }
+    text
 }
 
 /// The number of operations of a transaction that a line describes.

@@ -58,7 +58,7 @@ impl Maintenance for Api {
                 header: self.header(revision),
                 alarms: alarms
                     .into_iter()
-                    .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm })
+                    .map(|it| pb::AlarmMember { member_id: it.member, alarm: it.kind })
                     .collect(),
             })),
             other => Err(Status::internal(format!("mainstay: {other:?}"))),

@@ -81,8 +81,8 @@ impl AuthOp {
         if let Some(asked) = request.auth_user_add.take() {
             let no_password = asked.options.is_some_and(|options| options.no_password);
             let password = hashed(&asked.password, &asked.hashed_password)?;
-            found
-                .push(("auth_user_add", Self::UserAdd { user: asked.name, password, no_password }));
+            let op = Self::UserAdd { user: asked.name, password, no_password };
+            found.push(("auth_user_add", op));
         }
         if let Some(asked) = request.auth_user_delete.take() {
             found.push(("auth_user_delete", Self::UserDelete { user: asked.name }));

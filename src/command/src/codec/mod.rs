@@ -85,6 +85,7 @@ impl Command {
         };
         let mut request = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
         self.op.to_wire(&mut request);
+
         // A client may send undefined enum values. Record that the proposer did not know them
         // either, or `decode` would reject them as coming from a newer release.
         let knows_enums = !self.op.has_unknown_enum();
@@ -92,6 +93,7 @@ impl Command {
             let origin = internal::RequestOrigin { member: member.0, boot, sequence, knows_enums };
             request.mainstay.get_or_insert_default().origin = Some(origin);
         }
+
         let sender = match self.sender {
             Sender::Unmarked => None,
             Sender::Member => Some(extension::Sender::Own(true)),
@@ -119,6 +121,7 @@ impl Command {
         // expensive.
         let mut request = pb::InternalRaftRequest::default();
         request.merge(stored.clone()).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+
         let mut knows_enums = true;
         if let Some(extension) = &request.mainstay {
             // An operation of a newer release decodes as `None`, but `command_number` reveals it.
@@ -131,6 +134,7 @@ impl Command {
         if let Some(field) = unknown_field("etcdserverpb.InternalRaftRequest", &request, stored) {
             return Err(DecodeError::UnknownPart(field));
         }
+
         let command = Self::from_wire(&mut request)?;
         // An enum value that the proposer knew and we do not comes from a newer release.
         if knows_enums && command.op.has_unknown_enum() {
@@ -195,9 +199,8 @@ impl Op {
             Self::DeleteRange(delete) => request.delete_range = Some(delete.to_wire()),
             Self::Txn(txn) => request.txn = Some(txn.to_wire()),
             Self::Compact { revision, physical } => {
-                let revision = *revision;
-                let physical = *physical;
-                request.compaction = Some(pb::CompactionRequest { revision, physical });
+                request.compaction =
+                    Some(pb::CompactionRequest { revision: *revision, physical: *physical });
             }
             Self::LeaseGrant { id, ttl } => {
                 request.lease_grant = Some(pb::LeaseGrantRequest { id: id.0, ttl: *ttl });
@@ -286,14 +289,16 @@ impl Op {
                 })
             }
             Self::MemberStoreSet { member, store_id } => {
-                let member = member.0;
-                let store_id = *store_id;
-                Ours::MemberStoreSet(internal::MemberStoreSet { member, store_id })
+                Ours::MemberStoreSet(internal::MemberStoreSet {
+                    member: member.0,
+                    store_id: *store_id,
+                })
             }
             Self::MemberPlaceSet { member, place } => {
-                let member = member.0;
-                let place = place.clone();
-                Ours::MemberPlaceSet(internal::MemberPlaceSet { member, place })
+                Ours::MemberPlaceSet(internal::MemberPlaceSet {
+                    member: member.0,
+                    place: place.clone(),
+                })
             }
             Self::RevisionJump { revision } => Ours::RevisionJump(revision.0),
             Self::HistoryNamed { name } => {
@@ -314,10 +319,14 @@ impl Op {
             return Err(DecodeError::Unknown(name));
         }
         let mut found: Option<(&'static str, Self)> = None;
-        let mut add = |name, op| match found.replace((name, op)) {
-            None => Ok(()),
-            Some((before, _)) => Err(DecodeError::Several(before, name)),
+        let mut add = |name: &'static str, op: Self| {
+            if let Some((before, _)) = found {
+                return Err(DecodeError::Several(before, name));
+            }
+            found = Some((name, op));
+            Ok(())
         };
+
         for (name, op) in AuthOp::from_wire(request)? {
             add(name, Self::Auth(op))?;
         }
@@ -360,12 +369,15 @@ impl Op {
         }
         if let Some(set) = request.cluster_member_attr_set.take() {
             let attributes = set.member_attributes.unwrap_or_default();
-            let name = attributes.name;
-            let client_urls = attributes.client_urls;
-            let member = NodeId(set.member_id);
-            add("cluster_member_attr_set", Self::MemberAttributes { member, name, client_urls })?;
+            let op = Self::MemberAttributes {
+                member: NodeId(set.member_id),
+                name: attributes.name,
+                client_urls: attributes.client_urls,
+            };
+            add("cluster_member_attr_set", op)?;
         }
-        if let Some(command) = request.mainstay.take().and_then(|extension| extension.command) {
+        let extension = request.mainstay.take();
+        if let Some(command) = extension.and_then(|it| it.command) {
             add("mainstay", Self::from_extension(command))?;
         }
         found.map(|(_, op)| op).ok_or(DecodeError::Empty)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstay_command::{AlarmAction, FenceChange, Outcome, Rejection, RequestId};
+use mainstay_command::{AlarmAction, AlarmMember, FenceChange, Outcome, Rejection, RequestId};
 use mainstay_identity::switch::Attempt;
 use mainstay_raft::ConfChange;
 use mainstay_storage::Write;
@@ -33,7 +33,10 @@ impl Step<'_> {
         self.out.alarms_changed |= !writes.is_empty();
         self.commit_tables(writes);
         Outcome::Alarm {
-            alarms: listed.into_iter().map(|alarm| (alarm.member, alarm.kind)).collect(),
+            alarms: listed
+                .into_iter()
+                .map(|Alarm { member, kind }| AlarmMember { member, kind })
+                .collect(),
             revision: self.store.revision(),
         }
     }
