@@ -55,6 +55,7 @@ pub(super) struct Assembled {
 }
 
 /// Builds a member from its opened data directory. The caller must spawn the returned driver.
+#[expect(clippy::too_many_lines, reason = "it connects all parts of a member with each other")]
 pub(super) fn assemble(
     config: &Config,
     runtime: &Runtime,
