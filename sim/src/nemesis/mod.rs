@@ -385,6 +385,7 @@ impl Injection {
     /// Injects `fault` and, if it is a lasting one, undoes it after `self.length`. Returns `true`
     /// if it took effect. Scheduled crashes return `false`; `judge_end` counts them when they
     /// trigger.
+    #[expect(clippy::too_many_lines, reason = "a flat match with one arm for each fault")]
     async fn inject(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::IsolateOne => {

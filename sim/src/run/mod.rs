@@ -24,13 +24,14 @@ mod timeline;
 mod verdict;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use checker::history::Record;
 use checker::verdict::Options as Judgement;
 use madsim::runtime::Runtime;
+use madsim::task::JoinHandle;
 
 use self::late_snapshot::late_snapshot;
 pub(crate) use self::liveness::check_liveness;
@@ -450,107 +451,23 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     ground_truth::begin();
     let names: Vec<String> = (1..=plan.members).map(|i| format!("m{i}")).collect();
     let members: Members = Arc::new(Mutex::new(names));
-    let history = History::new(world.trace.clone());
-    let score = Arc::new(Mutex::new(Score::default()));
-    let compacted = Arc::<std::sync::atomic::AtomicI64>::default();
-    let leases = Arc::<Mutex<std::collections::BTreeSet<i64>>>::default();
-    let shared = |stop: &Arc<AtomicBool>| ClientContext {
-        history: history.clone(),
+    let for_clients = ClientContext {
+        history: History::new(world.trace.clone()),
         members: members.clone(),
-        stop: stop.clone(),
-        score: score.clone(),
-        compacted: compacted.clone(),
-        leases: leases.clone(),
+        stop: Arc::default(),
+        score: Arc::default(),
+        compacted: Arc::default(),
+        leases: Arc::default(),
     };
-    let stop_clients = Arc::<AtomicBool>::default();
-    let stop_watchers = Arc::<AtomicBool>::default();
+    let for_watchers = ClientContext { stop: Arc::default(), ..for_clients.clone() };
+    let book = users::Book::default();
+
     for i in 0..world.slots.len().min(plan.members as usize) {
         world.start(i).await;
     }
-    let mut clients = Vec::new();
-    for c in 0..u64::from(plan.load.clients) {
-        let rng = Rng::new(plan.seed, &format!("load {c}"));
-        let draw = Draw::new(rng, plan.load.clone(), c);
-        clients.push(crate::runtime::spawn(workload::client(
-            c,
-            world.endpoint(&format!("c{c}")),
-            draw,
-            plan.load.think,
-            Duration::from_millis(plan.load.timeout),
-            plan.load.wander,
-            shared(&stop_clients),
-        )));
-    }
-    for r in 0..u64::from(plan.load.readers) {
-        let load = Load { mix: vec![(Kind::Get, 1)], lull: (0, 0), ..plan.load.clone() };
-        let draw = Draw::new(Rng::new(plan.seed, &format!("read {r}")), load, 500 + r);
-        clients.push(crate::runtime::spawn(workload::client(
-            500 + r,
-            world.endpoint(&format!("r{r}")),
-            draw,
-            READERS_THINK,
-            Duration::from_millis(plan.load.timeout),
-            plan.load.wander,
-            shared(&stop_clients),
-        )));
-    }
-    let mut watchers = Vec::new();
-    let numbers = Numbers::default();
-    // The crowd of watches, if the plan has one, gets an extra client.
-    for w in 0..u64::from(plan.load.watchers) + u64::from(plan.rare.crowd > 0) {
-        let watcher = Watcher {
-            process: 1_000 + w,
-            endpoint: world.endpoint(&format!("w{w}")),
-            rng: Rng::new(plan.seed, &format!("watch {w}")),
-            keys: plan.load.keys,
-            shared: shared(&stop_watchers),
-            numbers: numbers.clone(),
-            found: base.found.clone(),
-            seen: 0,
-            crowd: if w == u64::from(plan.load.watchers) { plan.rare.crowd } else { 0 },
-        };
-        watchers.push(crate::runtime::spawn(watcher.run()));
-    }
-    let book = users::Book::default();
-    if plan.rare.users {
-        clients.extend(start_auth_clients(&world, &shared(&stop_clients), &book, &base.found));
-    } else {
-        let inspector = Inspector {
-            endpoint: world.endpoint("inspector"),
-            rng: Rng::new(plan.seed, "inspector"),
-            shared: shared(&stop_clients),
-            found: base.found.clone(),
-            timeout: Duration::from_millis(plan.load.timeout),
-        };
-        clients.push(crate::runtime::spawn(inspector.run()));
-        let prober = Prober {
-            endpoint: world.endpoint("prober"),
-            rng: Rng::new(plan.seed, "prober"),
-            shared: shared(&stop_clients),
-            found: base.found.clone(),
-            timeout: Duration::from_millis(plan.load.timeout),
-            tls: plan.mtls,
-        };
-        clients.push(crate::runtime::spawn(prober.run()));
-    }
-    if plan.rare.abusive_client {
-        let abusive_client = AbusiveClient {
-            endpoint: world.endpoint("abusive").with_small_windows(),
-            rng: Rng::new(plan.seed, "abusive"),
-            shared: shared(&stop_clients),
-            found: base.found.clone(),
-        };
-        clients.push(crate::runtime::spawn(abusive_client.run()));
-    }
-    if plan.background_load.flood > 0 {
-        let flood = Flood {
-            endpoint: world.endpoint("flood"),
-            rng: Rng::new(plan.seed, "flood"),
-            shared: shared(&stop_clients),
-            requests: plan.background_load.flood,
-        };
-        clients.push(crate::runtime::spawn(flood.run()));
-    }
+    let mut clients = start_load_clients(&world, &plan, &for_clients);
+    let watchers = start_watchers(&world, &plan, &for_watchers, &base.found);
+    clients.extend(start_special_clients(&world, &plan, &for_clients, &book, &base.found));
     let leaders = Arc::new(Mutex::new(Leaders::default()));
     world.background(observe(
         Admin::new(world.endpoint("observer"), Duration::from_millis(500)),
@@ -564,7 +481,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     world.background(nemesis.clone().supervise());
     nemesis.run().await;
 
-    stop_clients.store(true, Ordering::SeqCst);
+    for_clients.stop.store(true, Ordering::SeqCst);
     // Heal again, because a slow injection such as a graceful stop may have left its member down.
     nemesis.heal().await;
     for client in clients {
@@ -572,39 +489,19 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
         // cancelled.
         let _ = client.await;
     }
+
     let mut outcome = Outcome::default();
     let mut late_snapshots = 0;
     if plan.rare.late_snapshot && !base.found.any() && !plan.mask.no_liveness_checks {
         let names = lock(&members).clone();
-        let shared = ClientContext { members: Arc::default(), ..shared(&Arc::default()) };
+        let shared =
+            ClientContext { members: Arc::default(), stop: Arc::default(), ..for_clients.clone() };
         late_snapshots = late_snapshot(&world, &names, shared).await;
     }
     if !base.found.any() && !plan.mask.no_liveness_checks {
-        let limit = base.max_wait.unwrap_or_else(|| liveness_timeout(&plan));
-        let mut admin = Admin::new(world.endpoint("judge"), Duration::from_secs(5).min(limit));
-        let names = lock(&members).clone();
-        match check_liveness(&world, &mut admin, &names, &history, limit).await {
-            Ok(_) if plan.rare.users => {
-                let notes = std::mem::take(&mut *lock(&book));
-                let windows = u64::try_from(notes.windows.len()).unwrap_or(0);
-                outcome.report.ambient.push(("settled-permissions", windows));
-                notes
-                    .windows
-                    .iter()
-                    .for_each(|it| world.audit.expect_users(it.revisions.0..it.revisions.1));
-                let mut endpoint = world.endpoint("judge of users");
-                let violation = users::judge::verdict(&mut endpoint, &names, &notes).await;
-                violation.into_iter().for_each(|violation| base.found.add(violation));
-            }
-            Ok(states) => {
-                let last = states.iter().map(|state| state.revision).max();
-                outcome.judgement.watch_complete_to = last;
-                outcome.judgement.final_states = states;
-            }
-            Err(violation) => base.found.add(violation),
-        }
+        check_healed_cluster(&world, &plan, &base, &for_clients, &book, &mut outcome).await;
     }
-    stop_watchers.store(true, Ordering::SeqCst);
+    for_watchers.stop.store(true, Ordering::SeqCst);
     for watcher in watchers {
         // Don't wait for the watchers to catch up if liveness isn't being checked or the run has
         // already failed.
@@ -613,22 +510,9 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
         }
         let _ = watcher.await;
     }
-    let drift = plan.drift_max();
-    // The server raises a TTL to at least 1.5 election timeouts, rounded up to whole seconds.
-    let least = (plan.tuning.election * 3 / 2).div_ceil(1_000);
-    let ttl_max = u64::try_from(plan.load.ttl.1).unwrap_or(0).max(least) * 1_000_000_000;
-    outcome.judgement.lease_slack_ns = ttl_max / 1_000_000 * drift * 2;
-    // During a leadership transfer, the leader also rejects its own lease proposals, so leases may
-    // expire late.
-    let moves_leader = plan.faults.iter().any(|(fault, _)| *fault == Fault::MoveLeader);
-    // A lease's TTL starts when the leader applies the grant. If the leader is slow to apply, that
-    // can be long after a follower has responded to the client.
-    let applies_slowly = plan.background_load != BackgroundLoad::default()
-        || ["entry_is_offloaded", "pages_are_offloaded"].map(crate::runtime::buggify::fired)
-            != [0; 2];
-    let leases_expire_on_time = !moves_leader && !applies_slowly;
-    outcome.judgement.lease_late = leases_expire_on_time.then_some(drift);
-    outcome.records = history.take();
+
+    set_lease_tolerances(&plan, &mut outcome.judgement);
+    outcome.records = for_clients.history.take();
     if let Err(why) = world.audit.check(&outcome.records) {
         base.found.add(Violation::new("audit-log", why));
     }
@@ -640,10 +524,11 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
         // The users' writes aren't recorded, so the checker would reject this history.
         outcome.records.clear();
     }
+
     let settled = std::mem::take(&mut outcome.report.ambient);
     outcome.report = report_of(&world);
     outcome.report.ambient.extend(settled);
-    outcome.report.score = lock(&score).clone();
+    outcome.report.score = lock(&for_clients.score).clone();
     outcome.report.fired = nemesis.fired();
     outcome.report.ambient.extend(nemesis.rare());
     outcome.report.ambient.push(("late-snapshot", late_snapshots));
@@ -653,13 +538,179 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     outcome
 }
 
+/// Checks liveness, and in a run with authentication, the final users and roles.
+async fn check_healed_cluster(
+    world: &Arc<World>,
+    plan: &Plan,
+    base: &Base,
+    shared: &ClientContext,
+    book: &users::Book,
+    outcome: &mut Outcome,
+) {
+    let limit = base.max_wait.unwrap_or_else(|| liveness_timeout(plan));
+    let mut admin = Admin::new(world.endpoint("judge"), Duration::from_secs(5).min(limit));
+    let names = lock(&shared.members).clone();
+    match check_liveness(world, &mut admin, &names, &shared.history, limit).await {
+        Ok(_) if plan.rare.users => {
+            let notes = std::mem::take(&mut *lock(book));
+            let windows = u64::try_from(notes.windows.len()).unwrap_or(0);
+            outcome.report.ambient.push(("settled-permissions", windows));
+            notes
+                .windows
+                .iter()
+                .for_each(|it| world.audit.expect_users(it.revisions.0..it.revisions.1));
+            let mut endpoint = world.endpoint("judge of users");
+            let violation = users::judge::verdict(&mut endpoint, &names, &notes).await;
+            violation.into_iter().for_each(|violation| base.found.add(violation));
+        }
+        Ok(states) => {
+            let last = states.iter().map(|state| state.revision).max();
+            outcome.judgement.watch_complete_to = last;
+            outcome.judgement.final_states = states;
+        }
+        Err(violation) => base.found.add(violation),
+    }
+}
+
+/// Tells the checker how early and how late leases may expire in a run of `plan`.
+fn set_lease_tolerances(plan: &Plan, judgement: &mut Judgement) {
+    let drift = plan.drift_max();
+    // The server raises a TTL to at least 1.5 election timeouts, rounded up to whole seconds.
+    let least = (plan.tuning.election * 3 / 2).div_ceil(1_000);
+    let ttl_max = u64::try_from(plan.load.ttl.1).unwrap_or(0).max(least) * 1_000_000_000;
+    judgement.lease_slack_ns = ttl_max / 1_000_000 * drift * 2;
+    // During a leadership transfer, the leader also rejects its own lease proposals, so leases may
+    // expire late.
+    let moves_leader = plan.faults.iter().any(|(fault, _)| *fault == Fault::MoveLeader);
+    // A lease's TTL starts when the leader applies the grant. If the leader is slow to apply, that
+    // can be long after a follower has responded to the client.
+    let applies_slowly = plan.background_load != BackgroundLoad::default()
+        || ["entry_is_offloaded", "pages_are_offloaded"].map(crate::runtime::buggify::fired)
+            != [0; 2];
+    let leases_expire_on_time = !moves_leader && !applies_slowly;
+    judgement.lease_late = leases_expire_on_time.then_some(drift);
+}
+
+/// Starts the clients that send the plan's mix of operations, and those that only read.
+fn start_load_clients(
+    world: &Arc<World>,
+    plan: &Plan,
+    shared: &ClientContext,
+) -> Vec<JoinHandle<()>> {
+    let mut clients = Vec::new();
+    for c in 0..u64::from(plan.load.clients) {
+        let rng = Rng::new(plan.seed, &format!("load {c}"));
+        let draw = Draw::new(rng, plan.load.clone(), c);
+        clients.push(crate::runtime::spawn(workload::client(
+            c,
+            world.endpoint(&format!("c{c}")),
+            draw,
+            plan.load.think,
+            Duration::from_millis(plan.load.timeout),
+            plan.load.wander,
+            shared.clone(),
+        )));
+    }
+    for r in 0..u64::from(plan.load.readers) {
+        let load = Load { mix: vec![(Kind::Get, 1)], lull: (0, 0), ..plan.load.clone() };
+        let draw = Draw::new(Rng::new(plan.seed, &format!("read {r}")), load, 500 + r);
+        clients.push(crate::runtime::spawn(workload::client(
+            500 + r,
+            world.endpoint(&format!("r{r}")),
+            draw,
+            READERS_THINK,
+            Duration::from_millis(plan.load.timeout),
+            plan.load.wander,
+            shared.clone(),
+        )));
+    }
+    clients
+}
+
+fn start_watchers(
+    world: &Arc<World>,
+    plan: &Plan,
+    shared: &ClientContext,
+    found: &Found,
+) -> Vec<JoinHandle<()>> {
+    let mut watchers = Vec::new();
+    let numbers = Numbers::default();
+    // The crowd of watches, if the plan has one, gets an extra client.
+    for w in 0..u64::from(plan.load.watchers) + u64::from(plan.rare.crowd > 0) {
+        let watcher = Watcher {
+            process: 1_000 + w,
+            endpoint: world.endpoint(&format!("w{w}")),
+            rng: Rng::new(plan.seed, &format!("watch {w}")),
+            keys: plan.load.keys,
+            shared: shared.clone(),
+            numbers: numbers.clone(),
+            found: found.clone(),
+            seen: 0,
+            crowd: if w == u64::from(plan.load.watchers) { plan.rare.crowd } else { 0 },
+        };
+        watchers.push(crate::runtime::spawn(watcher.run()));
+    }
+    watchers
+}
+
+/// Starts the clients that do their own checks, or that only add load.
+fn start_special_clients(
+    world: &Arc<World>,
+    plan: &Plan,
+    shared: &ClientContext,
+    book: &users::Book,
+    found: &Found,
+) -> Vec<JoinHandle<()>> {
+    let mut clients = Vec::new();
+    if plan.rare.users {
+        clients.extend(start_auth_clients(world, shared, book, found));
+    } else {
+        let inspector = Inspector {
+            endpoint: world.endpoint("inspector"),
+            rng: Rng::new(plan.seed, "inspector"),
+            shared: shared.clone(),
+            found: found.clone(),
+            timeout: Duration::from_millis(plan.load.timeout),
+        };
+        clients.push(crate::runtime::spawn(inspector.run()));
+        let prober = Prober {
+            endpoint: world.endpoint("prober"),
+            rng: Rng::new(plan.seed, "prober"),
+            shared: shared.clone(),
+            found: found.clone(),
+            timeout: Duration::from_millis(plan.load.timeout),
+            tls: plan.mtls,
+        };
+        clients.push(crate::runtime::spawn(prober.run()));
+    }
+    if plan.rare.abusive_client {
+        let abusive_client = AbusiveClient {
+            endpoint: world.endpoint("abusive").with_small_windows(),
+            rng: Rng::new(plan.seed, "abusive"),
+            shared: shared.clone(),
+            found: found.clone(),
+        };
+        clients.push(crate::runtime::spawn(abusive_client.run()));
+    }
+    if plan.background_load.flood > 0 {
+        let flood = Flood {
+            endpoint: world.endpoint("flood"),
+            rng: Rng::new(plan.seed, "flood"),
+            shared: shared.clone(),
+            requests: plan.background_load.flood,
+        };
+        clients.push(crate::runtime::spawn(flood.run()));
+    }
+    clients
+}
+
 /// Starts the clients of a run with authentication: an administrator and two clients per user.
 fn start_auth_clients(
     world: &Arc<World>,
     shared: &ClientContext,
     book: &users::Book,
     found: &Found,
-) -> Vec<madsim::task::JoinHandle<()>> {
+) -> Vec<JoinHandle<()>> {
     let seed = world.plan.seed;
     let auth_admin = AuthAdmin::new(
         world.endpoint("auth admin"),

@@ -46,35 +46,100 @@ pub(crate) fn data() -> impl Iterator<Item = pb::TxnRequest> {
 }
 
 pub(crate) fn all() -> Vec<Abuser> {
-    let abuser = |seconds, attacks| (Duration::from_secs(seconds), attacks);
-    let calling = |seconds, calls: Vec<Calls>| {
-        abuser(seconds, calls.into_iter().map(Attack::Calls).collect())
+    let abuser = |&abuse: &Abuse| Abuser {
+        name: abuse.name(),
+        round: round(abuse),
+        attacks: attacks(abuse),
     };
-    let every = |millis| Some(Duration::from_millis(millis));
-    let lists = |prefix, streams| Calls { streams, ..plain(RANGE, &list(prefix)) };
-    let sorted = |prefix| {
-        let request = pb::RangeRequest { sort_order: 2, sort_target: 4, limit: 10, ..list(prefix) };
-        Calls { streams: 10, repeat: every(2000), ..plain(RANGE, &request) }
+    Abuse::ALL.iter().map(abuser).collect()
+}
+
+fn round(abuse: Abuse) -> Duration {
+    let seconds = match abuse {
+        Abuse::HugeTxn | Abuse::ExpiredLists | Abuse::NestedReads => 5,
+        Abuse::StalledReaders => 15,
+        Abuse::IdleConnections | Abuse::LaggingWatch => 20,
+        _ => 10,
     };
-    let watches = |prefix, count| {
-        let one = plain(WATCH, &watch(prefix));
-        Calls { body: one.body.repeat(count).into(), stays_open: true, ..one }
+    Duration::from_secs(seconds)
+}
+
+fn attacks(abuse: Abuse) -> Vec<Attack> {
+    let calls = match abuse {
+        Abuse::UnreadResponses => return unread_responses(),
+        Abuse::Resets => return resets(),
+        Abuse::IdleConnections => return idle_connections(),
+        Abuse::JsonBodies => return json_bodies(),
+        Abuse::GzipWatches => {
+            // An unknown protobuf field (number 15) with 2,000,000 bytes of zeros.
+            let padding = [&[0x7a, 0x80, 0x89, 0x7a][..], &vec![0; 2_000_000]].concat();
+            vec![Calls { streams: 600, stays_open: true, ..gzip(WATCH, &padding) }]
+        }
+        Abuse::RejectedPuts => {
+            vec![Calls { repeat: every(250), ..gzip(PUT, &rejected_put().encode_to_vec()) }]
+        }
+        Abuse::HugeTxn => vec![gzip(TXN, &huge_txn().encode_to_vec())],
+        Abuse::UnfinishedPuts => {
+            let upload = plain(PUT, &put("upload", 1_400_000));
+            let body = upload.body.slice(..1_399_000);
+            vec![Calls { body, streams: 100, stays_open: true, ..upload }]
+        }
+        Abuse::ExpiredLists => vec![Calls { deadline: Some("20m"), ..lists("large/", 2000) }],
+        Abuse::SortedLists => vec![sorted_lists("large/"), sorted_lists("small/")],
+        Abuse::NestedReads => {
+            let range = pb::RangeRequest { key: key("large/0"), ..Default::default() };
+            let reads = txn(vec![Request::RequestRange(range); 63]);
+            let nested_reads = txn(vec![Request::RequestTxn(reads); 63]);
+            vec![Calls { reader: Reader::Slow, ..plain(TXN, &nested_reads) }]
+        }
+        Abuse::LargeValues => {
+            vec![Calls { repeat: every(250), ..plain(PUT, &put("value", 1_000_000)) }]
+        }
+        Abuse::PreviousValues => {
+            let previous =
+                pb::PutRequest { prev_kv: true, ignore_value: true, ..put("previous", 0) };
+            vec![Calls { streams: 100, reader: Reader::StallsStreams, ..plain(PUT, &previous) }]
+        }
+        Abuse::LeaseGrants => vec![Calls {
+            streams: 50,
+            repeat: every(50),
+            ..plain("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 60, id: 0 })
+        }],
+        Abuse::ManyWatchers => {
+            let mut number = 0_u32;
+            let fan_out = tree(&[30, 60], &mut || {
+                number += 1;
+                Request::RequestPut(put(&format!("fan/{number}"), 0))
+            });
+            vec![watches("fan/", 20_000), Calls { repeat: every(4000), ..plain(TXN, &fan_out) }]
+        }
+        Abuse::LaggingWatch => vec![
+            Calls { reader: Reader::Slow, ..watches("busy", 2) },
+            Calls { repeat: every(100), ..plain(PUT, &put("busy", 100_000)) },
+        ],
+        Abuse::StalledReaders => vec![
+            Calls { reader: Reader::StallsStreams, ..lists("large/", 50) },
+            Calls { reader: Reader::StallsStreams, ..lists("large/1", 50) },
+            Calls { reader: Reader::StallsSocket, ..lists("small/", 50) },
+            Calls { reader: Reader::StallsStreams, streams: 500, ..watches("", 1) },
+            Calls { reader: Reader::StallsSocket, streams: 500, ..watches("", 1) },
+        ],
     };
-    // Lease 1 doesn't exist, so this put fails even for an authorized user, but not until it is
-    // applied.
-    let zeros = pb::PutRequest { value: vec![0; 1_500_000].into(), lease: 1, ..put("rejected", 0) };
-    let read =
-        Request::RequestRange(pb::RangeRequest { key: key("large/0"), ..Default::default() });
-    let nested_reads = txn(vec![Request::RequestTxn(txn(vec![read; 63])); 63]);
-    let mut number = 0_u32;
-    let mut fan_out = || {
-        number += 1;
-        Request::RequestPut(put(&format!("fan/{number}"), 0))
+    calls.into_iter().map(Attack::Calls).collect()
+}
+
+fn unread_responses() -> Vec<Attack> {
+    let headers = |port, block: &[u8]| {
+        flood(port, |bytes, stream| {
+            frame::write(bytes, frame::HEADERS, frame::END_HEADERS, stream, block)
+        })
     };
-    let previous = pb::PutRequest { prev_kv: true, ignore_value: true, ..put("previous", 0) };
-    let upload = plain(PUT, &put("upload", 1_400_000));
-    // An unknown protobuf field (number 15) with 2,000,000 bytes of zeros.
-    let padding = [&[0x7a, 0x80, 0x89, 0x7a][..], &vec![0; 2_000_000]].concat();
+    vec![headers(Port::Metrics, b"\x82\x86\x84"), headers(Port::Client, b"\x83")]
+}
+
+/// Either we cancel each stream, or we provoke the member into resetting it with an illegal
+/// WINDOW_UPDATE of 0.
+fn resets() -> Vec<Attack> {
     let range = frame::grpc_headers(RANGE, "a", &[]);
     let opened_and = |kind, payload: [u8; 4]| {
         flood(Port::Client, |bytes, stream| {
@@ -82,127 +147,51 @@ pub(crate) fn all() -> Vec<Abuser> {
             frame::write(bytes, kind, 0, stream, &payload);
         })
     };
-    let headers = |port, block: &[u8]| {
-        flood(port, |bytes, stream| {
-            frame::write(bytes, frame::HEADERS, frame::END_HEADERS, stream, block)
-        })
-    };
+    vec![opened_and(frame::RST_STREAM, [0, 0, 0, 8]), opened_and(frame::WINDOW_UPDATE, [0; 4])]
+}
+
+fn idle_connections() -> Vec<Attack> {
     let idle =
         |greeting: &[u8]| Attack::Idle { connections: 600, greeting: greeting.to_vec().into() };
+    vec![idle(b""), idle(&preface()), idle(b"GET /version HTTP/1.1\r\nHost: a\r\n")]
+}
+
+fn json_bodies() -> Vec<Attack> {
     let json =
         |path, connections, body: String| Attack::Json { path, connections, body: body.into() };
     let text = |bytes: &[u8]| BASE64_STANDARD.encode(bytes);
+    let zeros = rejected_put();
     let large = list("large/");
-    let mut plan = |abuse| match abuse {
-        Abuse::UnreadResponses => abuser(
-            10,
-            vec![headers(Port::Metrics, b"\x82\x86\x84"), headers(Port::Client, b"\x83")],
-        ),
-        // Either we cancel each stream, or we provoke the member into resetting it with an illegal
-        // WINDOW_UPDATE of 0.
-        Abuse::Resets => abuser(
-            10,
-            vec![
-                opened_and(frame::RST_STREAM, [0, 0, 0, 8]),
-                opened_and(frame::WINDOW_UPDATE, [0; 4]),
-            ],
-        ),
-        Abuse::IdleConnections => abuser(
-            20,
-            vec![idle(b""), idle(&preface()), idle(b"GET /version HTTP/1.1\r\nHost: a\r\n")],
-        ),
-        Abuse::JsonBodies => abuser(
-            10,
-            vec![
-                json(
-                    "kv/put",
-                    20,
-                    format!(
-                        r#"{{"key":"{}","lease":1,"value":"{}"}}"#,
-                        text(&zeros.key),
-                        text(&zeros.value)
-                    ),
-                ),
-                json("kv/txn", 2, format!(r#"{{"compare":[{}{{}}]}}"#, "{},".repeat(500_000))),
-                json(
-                    "kv/range",
-                    10,
-                    format!(
-                        r#"{{"key":"{}","range_end":"{}"}}"#,
-                        text(&large.key),
-                        text(&large.range_end)
-                    ),
-                ),
-            ],
-        ),
-        Abuse::GzipWatches => {
-            calling(10, vec![Calls { streams: 600, stays_open: true, ..gzip(WATCH, &padding) }])
-        }
-        Abuse::RejectedPuts => {
-            calling(10, vec![Calls { repeat: every(250), ..gzip(PUT, &zeros.encode_to_vec()) }])
-        }
-        Abuse::HugeTxn => calling(5, vec![gzip(TXN, &huge_txn().encode_to_vec())]),
-        Abuse::UnfinishedPuts => calling(
-            10,
-            vec![Calls {
-                body: upload.body.slice(..1_399_000),
-                streams: 100,
-                stays_open: true,
-                ..upload.clone()
-            }],
-        ),
-        Abuse::ExpiredLists => {
-            calling(5, vec![Calls { deadline: Some("20m"), ..lists("large/", 2000) }])
-        }
-        Abuse::SortedLists => calling(10, vec![sorted("large/"), sorted("small/")]),
-        Abuse::NestedReads => {
-            calling(5, vec![Calls { reader: Reader::Slow, ..plain(TXN, &nested_reads) }])
-        }
-        Abuse::LargeValues => {
-            calling(10, vec![Calls { repeat: every(250), ..plain(PUT, &put("value", 1_000_000)) }])
-        }
-        Abuse::PreviousValues => calling(
-            10,
-            vec![Calls { streams: 100, reader: Reader::StallsStreams, ..plain(PUT, &previous) }],
-        ),
-        Abuse::LeaseGrants => calling(
-            10,
-            vec![Calls {
-                streams: 50,
-                repeat: every(50),
-                ..plain("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 60, id: 0 })
-            }],
-        ),
-        Abuse::ManyWatchers => calling(
-            10,
-            vec![
-                watches("fan/", 20_000),
-                Calls { repeat: every(4000), ..plain(TXN, &tree(&[30, 60], &mut fan_out)) },
-            ],
-        ),
-        Abuse::LaggingWatch => calling(
-            20,
-            vec![
-                Calls { reader: Reader::Slow, ..watches("busy", 2) },
-                Calls { repeat: every(100), ..plain(PUT, &put("busy", 100_000)) },
-            ],
-        ),
-        Abuse::StalledReaders => calling(
-            15,
-            vec![
-                Calls { reader: Reader::StallsStreams, ..lists("large/", 50) },
-                Calls { reader: Reader::StallsStreams, ..lists("large/1", 50) },
-                Calls { reader: Reader::StallsSocket, ..lists("small/", 50) },
-                Calls { reader: Reader::StallsStreams, streams: 500, ..watches("", 1) },
-                Calls { reader: Reader::StallsSocket, streams: 500, ..watches("", 1) },
-            ],
-        ),
-    };
-    let named = |abuse: &Abuse| {
-        let (round, attacks) = plan(*abuse);
-        Abuser { name: abuse.name(), round, attacks }
-    };
-    Abuse::ALL.iter().map(named).collect()
+    let put =
+        format!(r#"{{"key":"{}","lease":1,"value":"{}"}}"#, text(&zeros.key), text(&zeros.value));
+    let txn = format!(r#"{{"compare":[{}{{}}]}}"#, "{},".repeat(500_000));
+    let range =
+        format!(r#"{{"key":"{}","range_end":"{}"}}"#, text(&large.key), text(&large.range_end));
+    vec![json("kv/put", 20, put), json("kv/txn", 2, txn), json("kv/range", 10, range)]
+}
+
+/// Lease 1 doesn't exist, so this put fails even for an authorized user, but not until it is
+/// applied.
+fn rejected_put() -> pb::PutRequest {
+    pb::PutRequest { value: vec![0; 1_500_000].into(), lease: 1, ..put("rejected", 0) }
+}
+
+fn every(millis: u64) -> Option<Duration> {
+    Some(Duration::from_millis(millis))
+}
+
+fn lists(prefix: &str, streams: usize) -> Calls {
+    Calls { streams, ..plain(RANGE, &list(prefix)) }
+}
+
+fn sorted_lists(prefix: &str) -> Calls {
+    let request = pb::RangeRequest { sort_order: 2, sort_target: 4, limit: 10, ..list(prefix) };
+    Calls { streams: 10, repeat: every(2000), ..plain(RANGE, &request) }
+}
+
+fn watches(prefix: &str, count: usize) -> Calls {
+    let one = plain(WATCH, &watch(prefix));
+    Calls { body: one.body.repeat(count).into(), stays_open: true, ..one }
 }
 
 fn key(name: &str) -> Bytes {

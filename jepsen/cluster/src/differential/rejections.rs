@@ -171,6 +171,7 @@ fn case(what: &'static str, request: Request, code: Code, text: &str) -> Case {
     Case { what, request, outcome: Outcome::Error(code, text.to_owned()), older: None, ours: None }
 }
 
+#[expect(clippy::too_many_lines, reason = "a flat table of requests and their errors")]
 fn cases() -> Vec<Case> {
     use Code::{FailedPrecondition, InvalidArgument, NotFound, OutOfRange, ResourceExhausted};
     let mut cases = vec![
