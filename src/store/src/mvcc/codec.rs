@@ -37,6 +37,14 @@ pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
 const TOMBSTONE: u8 = 1;
 const HAS_PREV: u8 = 2;
 
+// The protobuf tags (field number and wire type) of the fields of etcd's `KeyValue`.
+const TAG_KEY: u8 = 0x0a;
+const TAG_CREATE: u8 = 0x10;
+const TAG_MODIFIED: u8 = 0x18;
+const TAG_VERSION: u8 = 0x20;
+const TAG_VALUE: u8 = 0x2a;
+const TAG_LEASE: u8 = 0x30;
+
 pub(super) fn row_key(id: RowId) -> [u8; 12] {
     let mut key = [0; 12];
     let main = u64::try_from(id.main.0).expect("revisions of rows are positive");
@@ -108,10 +116,17 @@ pub(super) struct KeyState {
     pub chain: Chain,
 }
 
+/// The skip-list links after a row was appended to the history of a key.
+#[derive(Default)]
+pub(super) struct Links {
+    pub in_row: Chain,
+    /// For the key's updated entry in `Keys`.
+    pub in_keys: Chain,
+}
+
 impl KeyState {
-    /// Computes the skip-list links for appending the row `id` to this key's history. Returns the
-    /// links for the new row, and those for the key's updated entry in `Keys`.
-    pub(super) fn link(&self, id: RowId) -> (Chain, Chain) {
+    /// Computes the skip-list links for appending the row `id` to this key's history.
+    pub(super) fn link(&self, id: RowId) -> Links {
         let depth = self.chain.depth + 1;
         let levels = levels_of(depth);
         let mut newest = self.chain.anchors.clone();
@@ -122,7 +137,10 @@ impl KeyState {
                 None => newest.push(id),
             }
         }
-        (Chain { depth, anchors: before }, Chain { depth, anchors: newest })
+        Links {
+            in_row: Chain { depth, anchors: before },
+            in_keys: Chain { depth, anchors: newest },
+        }
     }
 
     /// Encodes the state, using the empty `buf` as scratch space.
@@ -238,8 +256,9 @@ fn user_key(stored: &[u8]) -> Option<&[u8]> {
 /// Verifies a row, and finds its value with the tag and the length before it.
 fn value_field(row_key: &RowKey, stored: &[u8]) -> Option<std::ops::Range<usize>> {
     let value = Body::parse(Row::decode(row_key, stored)?.body)?.value;
-    let at = std::ptr::from_ref(value.first()?).addr() - stored.as_ptr().addr();
-    Some(at - 1 - prost::length_delimiter_len(value.len())..at + value.len())
+    let start = std::ptr::from_ref(value.first()?).addr() - stored.as_ptr().addr();
+    let tag_and_length = 1 + prost::length_delimiter_len(value.len());
+    Some(start - tag_and_length..start + value.len())
 }
 
 /// Encodes a row. `kv` is what etcd would store, which is only the key for a tombstone. Returns the
@@ -256,7 +275,13 @@ pub(super) fn encode_row(
     debug_assert!(buf.is_empty());
     buf.reserve(kv.key.len() + kv.value.len() + 96);
     buf.extend_from_slice(&[0; 4]);
-    let flags = if tombstone { TOMBSTONE } else { 0 } | if prev.is_some() { HAS_PREV } else { 0 };
+    let mut flags = 0;
+    if tombstone {
+        flags |= TOMBSTONE;
+    }
+    if prev.is_some() {
+        flags |= HAS_PREV;
+    }
     buf.extend_from_slice(&[flags]);
     put_u64(buf, chain.depth);
     if let Some(prev) = prev {
@@ -267,16 +292,22 @@ pub(super) fn encode_row(
     (add_checksum(&row_key(id), buf), fields)
 }
 
-/// Encodes a new row of a key, linked to the key's previous state `old`. Returns the encoded row,
-/// the byte ranges of key and value in it, and the key's new state.
+/// An encoded row, and the state of its key after it.
+pub(super) struct NextRow {
+    pub row: Bytes,
+    pub fields: Fields,
+    pub state: KeyState,
+}
+
+/// Encodes a new row of a key, linked to the key's previous state `old`.
 pub(super) fn encode_next_row(
     id: RowId,
     old: Option<&KeyState>,
     tombstone: bool,
     kv: &KeyValue,
     buf: &mut BytesMut,
-) -> (Bytes, Fields, KeyState) {
-    let (in_row, in_keys) = old.map(|old| old.link(id)).unwrap_or_default();
+) -> NextRow {
+    let Links { in_row, in_keys } = old.map(|old| old.link(id)).unwrap_or_default();
     let (row, fields) = encode_row(id, tombstone, old.map(|old| old.id), &in_row, kv, buf);
     let state = KeyState {
         id,
@@ -286,7 +317,7 @@ pub(super) fn encode_next_row(
         lease: kv.lease,
         chain: in_keys,
     };
-    (row, fields, state)
+    NextRow { row, fields, state }
 }
 
 /// The byte ranges of the key and the value in a stored row.
@@ -302,17 +333,15 @@ pub(super) struct Fields {
 fn put_key_value(buf: &mut BytesMut, kv: &KeyValue) -> Fields {
     let mut fields = Fields::default();
     if !kv.key.is_empty() {
-        fields.key = put_bytes_field(buf, 0x0a, &kv.key);
+        fields.key = put_bytes_field(buf, TAG_KEY, &kv.key);
     }
-    for (tag, number) in
-        [(0x10, kv.create_revision.0), (0x18, kv.mod_revision.0), (0x20, kv.version)]
-    {
-        put_number_field(buf, tag, number);
-    }
+    put_number_field(buf, TAG_CREATE, kv.create_revision.0);
+    put_number_field(buf, TAG_MODIFIED, kv.mod_revision.0);
+    put_number_field(buf, TAG_VERSION, kv.version);
     if !kv.value.is_empty() {
-        fields.value = put_bytes_field(buf, 0x2a, &kv.value);
+        fields.value = put_bytes_field(buf, TAG_VALUE, &kv.value);
     }
-    put_number_field(buf, 0x30, kv.lease.0);
+    put_number_field(buf, TAG_LEASE, kv.lease.0);
     fields
 }
 
@@ -357,12 +386,12 @@ impl<'a> Body<'a> {
             }
             last = tag;
             match tag {
-                0x0a => parsed.key = take_bytes(&mut rest)?,
-                0x10 => parsed.create = Revision(take_i64(&mut rest)?),
-                0x18 => parsed.modified = Revision(take_i64(&mut rest)?),
-                0x20 => parsed.version = take_i64(&mut rest)?,
-                0x2a => parsed.value = take_bytes(&mut rest)?,
-                0x30 => parsed.lease = LeaseId(take_i64(&mut rest)?),
+                TAG_KEY => parsed.key = take_bytes(&mut rest)?,
+                TAG_CREATE => parsed.create = Revision(take_i64(&mut rest)?),
+                TAG_MODIFIED => parsed.modified = Revision(take_i64(&mut rest)?),
+                TAG_VERSION => parsed.version = take_i64(&mut rest)?,
+                TAG_VALUE => parsed.value = take_bytes(&mut rest)?,
+                TAG_LEASE => parsed.lease = LeaseId(take_i64(&mut rest)?),
                 _ => return None,
             }
         }
@@ -640,7 +669,7 @@ mod tests {
         let mut rows = vec![(None, Chain::default())];
         for main in 1..ROWS {
             let id = RowId::new(Revision(main), 0);
-            let (in_row, in_keys) = state.link(id);
+            let Links { in_row, in_keys } = state.link(id);
             rows.push((Some(state.id), in_row));
             state = KeyState { id, chain: in_keys, ..KeyState::default() };
         }
@@ -692,7 +721,7 @@ mod tests {
         let mut state = None;
         for main in 1..600 {
             let id = RowId::new(Revision(main), 300);
-            let (row, _, next) =
+            let NextRow { row, state: next, .. } =
                 encode_next_row(id, state.as_ref(), false, &kv, &mut BytesMut::new());
             assert_eq!(user_key(&row), Some(&kv.key[..]), "{id}");
             state = Some(next);

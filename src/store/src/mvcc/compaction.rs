@@ -39,9 +39,9 @@ use mainstay_runtime::buggify;
 use mainstay_storage::{Detail, RowKey, Table, TxnOutcome, View, Write, WriteTxn};
 use mainstay_types::Revision;
 
-use super::codec::{self, Body, KeyState};
+use super::codec::{self, Body};
 use super::hash::{HashKv, Present, Remembered, Rows, head_weight};
-use super::read_view::{Corruption, decode_head};
+use super::read_view::{Corruption, decode_head, decode_state};
 use super::store::{Inner, Store};
 
 /// In `Meta`, followed by the revision of a compaction that is not physically complete. The value
@@ -136,6 +136,23 @@ pub struct HistoryGuard {
     _reading: Reading,
 }
 
+/// A compaction that was applied.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Compaction {
+    pub revision: Revision,
+    /// The compact revision before it, or `None` for the first compaction.
+    pub previous: Option<Revision>,
+}
+
+impl Compaction {
+    /// Returns the row at which the delete phase starts. That is at the previous compact revision,
+    /// not after it: that compaction kept all rows of its own revision, so they may need deleting
+    /// now.
+    fn first_row(self) -> RowId {
+        RowId::new(self.previous.unwrap_or_default(), 0)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PhysicalCompaction {
     /// The revision of the newest compaction that may have started to delete rows. The history is
@@ -144,8 +161,8 @@ pub(super) struct PhysicalCompaction {
     /// The transaction of the latest deletion step, which may still be running.
     deletion: TxnOutcome,
     finished_compaction: Option<Revision>,
-    /// The unfinished compactions, oldest first, as (revision, previous compact revision).
-    pending: VecDeque<(Revision, Option<Revision>)>,
+    /// The unfinished compactions, oldest first.
+    pending: VecDeque<Compaction>,
     hashes: BTreeMap<Revision, HashKv>,
     work: Option<Work>,
     /// Set when a compaction finishes. It tells the writer to look for key-count buckets (`counts`)
@@ -168,49 +185,51 @@ enum Work {
 impl PhysicalCompaction {
     /// Reads the stored state of physical compaction.
     pub(super) fn load(view: &View<'_>, compact: Option<Revision>) -> Result<Self, Corruption> {
-        let mut physical_compaction = Self {
+        let mut loaded = Self {
             finished_compaction: finished_compaction_in(view)?,
             deleting: compact,
             ..Self::default()
         };
         let meta = view.read_table(Table::Meta)?;
-        let with_prefix = |prefix| meta.iter().filter(move |it| it.0.starts_with(prefix)).cloned();
-        for (key, stored) in with_prefix(META_COMPACTION) {
-            let (previous, _) = parse(&key, &stored)?;
-            physical_compaction.pending.push_back((suffix(META_COMPACTION, &key)?, previous));
+        for (key, stored) in meta.iter().filter(|(key, _)| key.starts_with(META_COMPACTION)) {
+            let previous = parse(key, stored)?.revision;
+            let revision = suffix(META_COMPACTION, key)?;
+            loaded.pending.push_back(Compaction { revision, previous });
         }
-        for (key, stored) in with_prefix(META_HASH) {
-            let revision = suffix(META_HASH, &key)?;
-            let (previous, hash) = parse(&key, &stored)?;
+        for (key, stored) in meta.iter().filter(|(key, _)| key.starts_with(META_HASH)) {
+            let revision = suffix(META_HASH, key)?;
+            let Record { revision: previous, hash } = parse(key, stored)?;
             let hash = hash.ok_or(Corruption::Meta("compaction hash"))?;
-            physical_compaction.hashes.insert(revision, hash_kv(revision, previous, hash));
+            loaded.hashes.insert(revision, hash_kv(revision, previous, hash));
         }
-        let newest = physical_compaction
-            .pending
-            .back()
-            .map(|(revision, _)| *revision)
-            .or(physical_compaction.finished_compaction);
-        if newest != compact {
+        if loaded.newest() != compact {
             return Err(Corruption::Meta("compact revision"));
         }
-        Ok(physical_compaction)
+        Ok(loaded)
+    }
+
+    /// Returns the revision of the newest compaction, whether it is finished or not.
+    fn newest(&self) -> Option<Revision> {
+        self.pending.back().map(|it| it.revision).or(self.finished_compaction)
     }
 
     /// Adds a compaction that was just applied.
-    pub(super) fn compacted(&mut self, revision: Revision, previous: Option<Revision>) {
-        self.pending.push_back((revision, previous));
+    pub(super) fn compacted(&mut self, compaction: Compaction) {
+        self.pending.push_back(compaction);
     }
 
     /// Asserts that the compactions up to the newest one, `compact`, follow each other without a
     /// gap.
     pub(super) fn check(&self, compact: Option<Revision>) {
-        let newest =
-            self.pending.back().map(|(revision, _)| *revision).or(self.finished_compaction);
+        let newest = self.newest();
         assert_eq!(newest, compact, "physical compaction does not know the newest compaction");
-        for ((before, _), (revision, previous)) in
-            self.pending.iter().zip(self.pending.iter().skip(1))
-        {
-            assert_eq!(*previous, Some(*before), "a compaction before {revision} is missing");
+        for (before, next) in self.pending.iter().zip(self.pending.iter().skip(1)) {
+            let Compaction { revision, previous } = *next;
+            assert_eq!(
+                previous,
+                Some(before.revision),
+                "a compaction before {revision} is missing"
+            );
         }
         assert!(self.hashes.len() <= HASHES_MAX, "{} hashes are remembered", self.hashes.len());
         let last = self.hashes.last_key_value().map(|(revision, _)| *revision);
@@ -228,12 +247,9 @@ impl PhysicalCompaction {
     /// Returns `None` unless that is one of the last `HASHES_MAX` compactions.
     pub(super) fn compaction_hash(&self, revision: i64) -> Option<Remembered> {
         let revision = Revision(revision);
-        let newer = |other: &Revision| *other > revision;
-        let pending = self.pending.iter().map(|(other, _)| other);
-        let newer = pending
-            .filter(|other| !self.hashes.contains_key(other))
-            .chain(self.hashes.keys())
-            .filter(|other| newer(other));
+        let pending = self.pending.iter().map(|it| &it.revision);
+        let unhashed = pending.filter(|other| !self.hashes.contains_key(*other));
+        let newer = unhashed.chain(self.hashes.keys()).filter(|other| **other > revision);
         // Only the last `HASHES_MAX` compactions have a hash. `newer` includes those that are not
         // hashed yet, so that fast and slow members give the same answer.
         if newer.count() >= HASHES_MAX {
@@ -242,15 +258,36 @@ impl PhysicalCompaction {
         if let Some(hash) = self.hashes.get(&revision) {
             return Some(Remembered::Known(*hash));
         }
-        let (_, previous) = self.pending.iter().find(|(other, _)| *other == revision)?;
-        Some(Remembered::Computable { revision, previous: *previous })
+        let compaction = self.pending.iter().find(|it| it.revision == revision)?;
+        Some(Remembered::Computable(*compaction))
+    }
+
+    /// Takes the work at which `compaction`, the oldest pending one, begins or continues.
+    fn take_work(&mut self, txn: &WriteTxn<'_>, compaction: Compaction, present: Present) -> Work {
+        let unfinished = self.work.take();
+        if let Some(work) = unfinished
+            && !buggify!("compaction_restarts")
+        {
+            return work;
+        }
+
+        // Skip the hash if `HASHES_MAX` later compactions would evict it anyway.
+        // NB: They must be durable. Otherwise, a crash could undo the latest one, and `compaction`
+        // would need a hash again after half of its rows are deleted.
+        let later = self.pending.get(HASHES_MAX);
+        let is_forgotten = later.is_some_and(|later| is_durable(txn, later.revision));
+        if is_forgotten || self.hashes.contains_key(&compaction.revision) {
+            Work::Delete(compaction.first_row())
+        } else {
+            Work::Hash(Box::new(Rows::of_compaction(compaction, present)))
+        }
     }
 }
 
 /// Returns the revision of the last finished physical compaction, as recorded in `view`.
 pub(super) fn finished_compaction_in(view: &View<'_>) -> Result<Option<Revision>, Corruption> {
     match view.try_get(Table::Meta, META_FINISHED_COMPACTION)? {
-        Some(stored) => Ok(parse(META_FINISHED_COMPACTION, &stored)?.0),
+        Some(stored) => Ok(parse(META_FINISHED_COMPACTION, &stored)?.revision),
         None => Ok(None),
     }
 }
@@ -261,13 +298,13 @@ pub(super) fn finished_compaction_fact(
     key: &[u8],
     stored: &[u8],
 ) -> Result<Option<Revision>, Corruption> {
-    if key == META_FINISHED_COMPACTION { Ok(parse(key, stored)?.0) } else { Ok(None) }
+    if key == META_FINISHED_COMPACTION { Ok(parse(key, stored)?.revision) } else { Ok(None) }
 }
 
 /// Returns the revision in a `Meta` key that records an unfinished physical compaction, or `None`
 /// for any other key.
 pub(super) fn pending_fact(key: &[u8]) -> Result<Option<Revision>, Corruption> {
-    key.starts_with(META_COMPACTION).then(|| suffix(META_COMPACTION, key)).transpose()
+    if key.starts_with(META_COMPACTION) { suffix(META_COMPACTION, key).map(Some) } else { Ok(None) }
 }
 
 impl Store {
@@ -295,8 +332,10 @@ impl Store {
         // NB: The lock keeps a deletion step from starting after the check, but before the
         // `Reading` is registered.
         let physical_compaction = self.inner.physical_compaction();
-        (physical_compaction.deleting <= Some(from))
-            .then(|| HistoryGuard { _reading: self.reading(from) })
+        if physical_compaction.deleting > Some(from) {
+            return None;
+        }
+        Some(HistoryGuard { _reading: self.reading(from) })
     }
 
     /// Returns the hashes of the latest compactions that have been computed so far, newest first.
@@ -317,7 +356,7 @@ impl Store {
 
     /// Tells whether somebody still reads rows that the current compaction removes.
     pub fn compaction_is_held(&self) -> bool {
-        let target = self.inner.physical_compaction().pending.front().map(|(target, _)| *target);
+        let target = self.inner.physical_compaction().pending.front().map(|it| it.revision);
         target.is_some_and(|target| self.is_held(target))
     }
 
@@ -350,33 +389,19 @@ impl Store {
         }
         // NB: Lock `published` before the compaction state. `Store::commit` uses that order too.
         let present = Present::of(&self.inner.published());
-        let (target, previous, work) = {
-            let mut physical_compaction = self.inner.physical_compaction();
-            let Some(&(target, previous)) = physical_compaction.pending.front() else {
-                return Ok(CompactionProgress::Idle);
-            };
-            if !is_durable(txn, target) {
-                return Ok(CompactionProgress::Idle);
-            }
-            let work = physical_compaction.work.take().filter(|_| !buggify!("compaction_restarts"));
-            let work = work.unwrap_or_else(|| {
-                // Skip the hash if `HASHES_MAX` later compactions would evict it anyway.
-                // NB: They must be durable. Otherwise, a crash could undo the latest one, and
-                // `target` would need a hash again after half of its rows are deleted.
-                let later = physical_compaction.pending.get(HASHES_MAX);
-                let forgotten = later.is_some_and(|(later, _)| is_durable(txn, *later));
-                if forgotten || physical_compaction.hashes.contains_key(&target) {
-                    // Start at the previous compact revision, not after it. That compaction kept
-                    // all rows of its own revision, so they may need deleting now.
-                    Work::Delete(RowId::new(previous.unwrap_or_default(), 0))
-                } else {
-                    Work::Hash(Box::new(Rows::new(previous, target, true, present)))
-                }
-            });
-            (target, previous, work)
+        let mut physical_compaction = self.inner.physical_compaction();
+        let Some(&compaction) = physical_compaction.pending.front() else {
+            return Ok(CompactionProgress::Idle);
         };
+        let target = compaction.revision;
+        if !is_durable(txn, target) {
+            return Ok(CompactionProgress::Idle);
+        }
+        let work = physical_compaction.take_work(txn, compaction, present);
+        drop(physical_compaction);
+
         let stepped = match work {
-            Work::Hash(rows) => self.step_hash(txn, rows, previous, rows_max),
+            Work::Hash(rows) => self.step_hash(txn, rows, compaction, rows_max),
             Work::Delete(next) => self.step_delete(txn, target, next, rows_max),
             Work::Repack(from) => Ok(self.step_repack(txn, target, &from)),
         };
@@ -390,7 +415,7 @@ impl Store {
         &self,
         txn: &mut WriteTxn<'_>,
         mut rows: Box<Rows>,
-        previous: Option<Revision>,
+        compaction: Compaction,
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
         let is_complete = rows.step(&self.inner, rows_max)?;
@@ -399,16 +424,17 @@ impl Store {
             physical_compaction.work = Some(Work::Hash(rows));
             return Ok(CompactionProgress::More);
         }
+
         let hash = rows.hash();
         let revision = Revision(hash.hash_revision);
         let key = meta_key(META_HASH, revision);
-        txn.put(Table::Meta, &key, &value(&key, previous, Some(hash.hash)));
+        txn.put(Table::Meta, &key, &value(&key, compaction.previous, Some(hash.hash)));
         physical_compaction.hashes.insert(revision, hash);
         while physical_compaction.hashes.len() > HASHES_MAX {
             let (old, _) = physical_compaction.hashes.pop_first().expect("there are more than ten");
             txn.delete(Table::Meta, &meta_key(META_HASH, old));
         }
-        physical_compaction.work = Some(Work::Delete(RowId::new(previous.unwrap_or_default(), 0)));
+        physical_compaction.work = Some(Work::Delete(compaction.first_row()));
         drop(physical_compaction);
         tracing::info!(
             hash = hash.hash,
@@ -420,14 +446,12 @@ impl Store {
     }
 
     /// Does one step of the delete phase for the compaction at `target`, scanning about `rows_max`
-    /// rows from `next` on. For each row, it deletes the key's previous row, and also the row
-    /// itself if it is a tombstone. Rows of `target` itself stay. At the end of the scan, it starts
-    /// the repack phase.
+    /// rows from `next` on. At the end of the scan, it starts the repack phase.
     fn step_delete(
         &self,
         txn: &mut WriteTxn<'_>,
         target: Revision,
-        mut next: RowId,
+        next: RowId,
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
         let mut physical_compaction = self.inner.physical_compaction();
@@ -438,56 +462,21 @@ impl Store {
         physical_compaction.deleting = physical_compaction.deleting.max(Some(target));
         physical_compaction.deletion = txn.outcome();
         drop(physical_compaction);
-        let mut rows = Vec::new();
-        let mut keys = Vec::new();
-        let mut seen = 0;
-        let mut key_bytes = 0;
-        let from = codec::row_key(next);
-        let to = codec::row_key(RowId::new(target.next(), 0));
-        for (key, stored) in
-            txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to), Detail::Head).take(rows_max)
-        {
-            let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
-            let head = decode_head(id, &stored)?;
-            let row = &head.row;
-            if let Some(prev) = row.prev
-                && prev.main < target
-            {
-                rows.push(prev);
-            }
-            if row.tombstone && id.main < target {
-                let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
-                keys.push((Bytes::copy_from_slice(body.key), id));
-                rows.push(id);
-                key_bytes += body.key.len();
-            }
-            next = RowId::new(id.main, id.sub + 1);
-            // Reaching the limit on key bytes ends the step, just like the limit on rows.
-            seen = if key_bytes < KEY_BYTES_MAX { seen + head_weight(&head) } else { rows_max };
-            if seen >= rows_max {
-                break;
-            }
-        }
+
+        let Obsolete { mut rows, deleted_keys, resume_at } =
+            find_obsolete(txn, target, next, rows_max)?;
         // A tombstone can be listed twice, for itself and as a later row's `prev`. So count only
         // the removals that find a row.
         rows.sort_unstable();
         let removed = txn.remove_rows(&Vec::from_iter(rows.into_iter().map(codec::row_key)));
-        // Remove deleted keys from the index, unless they were written again since.
-        for (key, id) in keys {
-            let newest = match txn.get(Table::Keys, &key) {
-                None => continue,
-                Some(stored) => {
-                    KeyState::decode(&key, stored).ok_or_else(|| Corruption::Key(key.clone()))?.id
-                }
-            };
-            if newest == id {
-                txn.delete(Table::Keys, &key);
-            }
+        for (key, tombstone) in deleted_keys {
+            remove_from_index(txn, &key, tombstone)?;
         }
+
         let mut physical_compaction = self.inner.physical_compaction();
         physical_compaction.removed += removed;
         physical_compaction.removed_now += removed;
-        if seen >= rows_max {
+        if let Some(next) = resume_at {
             physical_compaction.work = Some(Work::Delete(next));
             return Ok(CompactionProgress::More);
         }
@@ -512,14 +501,12 @@ impl Store {
             physical_compaction.work = Some(Work::Repack(next));
             return CompactionProgress::More;
         }
-        txn.put(
-            Table::Meta,
-            META_FINISHED_COMPACTION,
-            &value(META_FINISHED_COMPACTION, Some(target), None),
-        );
+
+        let finished = value(META_FINISHED_COMPACTION, Some(target), None);
+        txn.put(Table::Meta, META_FINISHED_COMPACTION, &finished);
         txn.delete(Table::Meta, &meta_key(META_COMPACTION, target));
         let front = physical_compaction.pending.pop_front();
-        assert!(front.is_some_and(|(front, _)| front == target), "compactions out of order");
+        assert!(front.is_some_and(|it| it.revision == target), "compactions out of order");
         physical_compaction.finished_compaction = Some(target);
         physical_compaction.sweep = true;
         let is_last = physical_compaction.pending.is_empty();
@@ -534,6 +521,71 @@ impl Store {
     }
 }
 
+/// What one step of the delete phase removes.
+struct Obsolete {
+    rows: Vec<RowId>,
+    /// The keys whose tombstones are among `rows`, each with its tombstone.
+    deleted_keys: Vec<(Bytes, RowId)>,
+    /// Where the next step continues, or `None` if the scan is complete.
+    resume_at: Option<RowId>,
+}
+
+/// Scans about `rows_max` rows from `next` on for the compaction at `target`. Each row makes its
+/// key's previous row obsolete, and a tombstone also itself. Rows of `target` itself stay.
+fn find_obsolete(
+    txn: &WriteTxn<'_>,
+    target: Revision,
+    mut next: RowId,
+    rows_max: usize,
+) -> Result<Obsolete, Corruption> {
+    let from = codec::row_key(next);
+    let to = codec::row_key(RowId::new(target.next(), 0));
+    let scan = txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to), Detail::Head);
+    let is_full = |seen: usize, key_bytes: usize| seen >= rows_max || key_bytes >= KEY_BYTES_MAX;
+
+    let mut rows = Vec::new();
+    let mut deleted_keys = Vec::new();
+    let mut seen = 0;
+    let mut key_bytes = 0;
+    for (key, stored) in scan.take(rows_max) {
+        let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
+        let head = decode_head(id, &stored)?;
+        let row = &head.row;
+        if let Some(prev) = row.prev
+            && prev.main < target
+        {
+            rows.push(prev);
+        }
+        if row.tombstone && id.main < target {
+            let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
+            deleted_keys.push((Bytes::copy_from_slice(body.key), id));
+            rows.push(id);
+            key_bytes += body.key.len();
+        }
+        next = RowId::new(id.main, id.sub + 1);
+        seen += head_weight(&head);
+        if is_full(seen, key_bytes) {
+            break;
+        }
+    }
+    let resume_at = is_full(seen, key_bytes).then_some(next);
+    Ok(Obsolete { rows, deleted_keys, resume_at })
+}
+
+/// Removes a deleted key from table `Keys`, unless it was written again after `tombstone`.
+fn remove_from_index(
+    txn: &mut WriteTxn<'_>,
+    key: &[u8],
+    tombstone: RowId,
+) -> Result<(), Corruption> {
+    let Some(stored) = txn.get(Table::Keys, key) else { return Ok(()) };
+    let newest = decode_state(key, stored)?.id;
+    if newest == tombstone {
+        txn.delete(Table::Keys, key);
+    }
+    Ok(())
+}
+
 /// Tells whether the record of a pending compaction has reached LMDB, so that a crash cannot undo
 /// the compaction.
 fn is_durable(txn: &WriteTxn<'_>, compaction: Revision) -> bool {
@@ -541,9 +593,9 @@ fn is_durable(txn: &WriteTxn<'_>, compaction: Revision) -> bool {
 }
 
 /// Returns the write that schedules a physical compaction.
-pub(super) fn compaction_write(revision: Revision, previous: Option<Revision>) -> Write {
-    let key = meta_key(META_COMPACTION, revision);
-    let value = value(&key, previous, None);
+pub(super) fn compaction_write(compaction: Compaction) -> Write {
+    let key = meta_key(META_COMPACTION, compaction.revision);
+    let value = value(&key, compaction.previous, None);
     Write::put(Table::Meta, key, value)
 }
 
@@ -576,13 +628,20 @@ fn suffix(prefix: &[u8], key: &[u8]) -> Result<Revision, Corruption> {
 /// Encodes a compaction record for `Meta`: a revision (−1 for `None`) and an optional hash.
 fn value(key: &[u8], revision: Option<Revision>, hash: Option<u32>) -> Bytes {
     let revision = revision.map_or(-1, |revision| revision.0);
-    let hash = hash.map(u32::to_be_bytes);
-    let parts = [&revision.to_be_bytes()[..], hash.as_ref().map_or(&[], |hash| &hash[..])];
-    codec::encode_fact(key, &parts.concat())
+    let mut fact = revision.to_be_bytes().to_vec();
+    if let Some(hash) = hash {
+        fact.extend_from_slice(&hash.to_be_bytes());
+    }
+    codec::encode_fact(key, &fact)
 }
 
-/// Decodes a compaction record of `Meta` into its revision and its hash.
-fn parse(key: &[u8], stored: &[u8]) -> Result<(Option<Revision>, Option<u32>), Corruption> {
+/// A decoded compaction record of `Meta`. The record's key says what `revision` stands for.
+struct Record {
+    revision: Option<Revision>,
+    hash: Option<u32>,
+}
+
+fn parse(key: &[u8], stored: &[u8]) -> Result<Record, Corruption> {
     let damaged = || Corruption::Meta("compaction");
     let fact = codec::decode_fact(key, stored).ok_or_else(damaged)?;
     let (revision, hash) = fact.split_first_chunk::<8>().ok_or_else(damaged)?;
@@ -591,5 +650,5 @@ fn parse(key: &[u8], stored: &[u8]) -> Result<(Option<Revision>, Option<u32>), C
         [] => None,
         hash => Some(u32::from_be_bytes(hash.try_into().map_err(|_| damaged())?)),
     };
-    Ok(((revision >= 0).then_some(Revision(revision)), hash))
+    Ok(Record { revision: (revision >= 0).then_some(Revision(revision)), hash })
 }

@@ -31,17 +31,13 @@ pub fn alter_value(storage: &Storage) -> Result<Option<RowId>, StorageError> {
             *value.last_mut().expect("it is not empty") ^= 1;
             kv.value = Bytes::from(value);
             let mut buf = BytesMut::new();
-            newest = Some((
-                id,
-                codec::encode_row(
-                    id, /* tombstone */ false, row.prev, &row.chain, &kv, &mut buf,
-                )
-                .0,
-            ));
+            let (altered, _) = codec::encode_row(
+                id, /* tombstone */ false, row.prev, &row.chain, &kv, &mut buf,
+            );
+            newest = Some((id, altered));
         }
-        newest.map(|(id, row)| {
-            txn.put(Table::Rows, &codec::row_key(id), &row);
-            id
-        })
+        let (id, row) = newest?;
+        txn.put(Table::Rows, &codec::row_key(id), &row);
+        Some(id)
     })
 }

@@ -12,9 +12,8 @@ use bytes::Bytes;
 use mainstay_command::{CompareTarget, KeyRange, Op, Put, Txn, TxnOp};
 
 use super::Store;
-use super::read_view::{Direction, Flow, bounds_after};
+use super::read_view::{Corruption, Direction, Flow, bounds_after};
 use super::scan::BATCH_KEYS;
-use super::store::Published;
 
 /// The size of a tombstone's row and index entry, without the key.
 const DELETED_KEY_BYTES: usize = 96;
@@ -44,15 +43,19 @@ impl Cost {
     /// Returns the size of the writes that delete a key of `len` bytes. The key is in its row, in
     /// the index, and in the table of its lease's keys.
     pub(crate) fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
-        DELETED_KEY_BYTES + (2 + usize::from(has_lease)) * len
+        let copies = if has_lease { 3 } else { 2 };
+        DELETED_KEY_BYTES + copies * len
     }
 
     /// Tells whether the command scans more than `READ_BYTES_MAX`, and also more than twice the
     /// whole store.
     pub fn reads_too_much(self, store: &Store) -> bool {
-        let keys = || store.estimate_keys(&KeyRange::all()) * PASSED_KEY_BYTES as u64;
-        self.read_bytes > READ_BYTES_MAX
-            && self.read_bytes as u64 > 2 * (store.storage().logical_bytes() + keys())
+        if self.read_bytes <= READ_BYTES_MAX {
+            return false;
+        }
+        let row_bytes = store.storage().logical_bytes();
+        let key_bytes = store.estimate_keys(&KeyRange::all()) * PASSED_KEY_BYTES as u64;
+        self.read_bytes as u64 > 2 * (row_bytes + key_bytes)
     }
 }
 
@@ -93,7 +96,7 @@ impl CostWalk {
             Op::Txn(txn) => walk.add_txn(txn),
             _ => {}
         }
-        walk.ranges.sort_by_cached_key(|(range, _)| Reverse(range.to_wire().0));
+        walk.ranges.sort_by_cached_key(|(range, _)| Reverse(range.start().clone()));
         walk
     }
 
@@ -168,55 +171,63 @@ impl CostWalk {
 
     /// Scans about `bytes` more, and adds to the cost.
     fn step(&mut self, store: &Store, bytes: usize) {
-        let Self { ranges, after, passed, has_put, deleted, cost } = self;
-        let end = cost.read_bytes + bytes;
-        while cost.read_bytes < end
-            && let Some((range, action)) = ranges.last()
-        {
-            let published = store.inner.published();
-            let Published { counts, revision, .. } = &*published;
-            // Skip tombstones only where the command will: after each full batch.
-            let skips =
-                passed.is_multiple_of(BATCH_KEYS) && !(*has_put && *action == Action::Delete);
-            let skip = |it: Bytes| {
-                if skips { counts.skip_empty(&it, Direction::Up, *revision) } else { it }
-            };
-            let start = after.take().map(skip);
-            let entered = store.inner.enter_with(published);
-            let view = entered.read_view(entered.revision);
-            let (from, to) = bounds_after(range, start.as_deref(), Direction::Up);
-            cost.read_bytes += PASSED_KEY_BYTES;
-            let walked = view.walk(from, to, Direction::Up, |key, state| {
-                let row_bytes = || view.row_data(state.id).map(|row| row.map_or(0, |it| it.len()));
-                cost.read_bytes += PASSED_KEY_BYTES + key.len();
-                match action {
-                    _ if state.tombstone => {}
-                    Action::CompareValue => cost.read_bytes += row_bytes()?,
-                    Action::CopyValue => {
-                        let bytes = row_bytes()?;
-                        cost.read_bytes += bytes;
-                        cost.memory_bytes += COPIES * bytes;
-                    }
-                    Action::Delete if key > &deleted[..] => {
-                        key.clone_into(deleted);
-                        cost.tombstone_bytes +=
-                            Cost::deleted_key_bytes(key.len(), state.lease.0 != 0);
-                    }
-                    Action::Delete | Action::CompareState => {}
-                }
-                *passed += 1;
-                let pauses = (cost.read_bytes >= end || passed.is_multiple_of(BATCH_KEYS))
-                    && matches!(range, KeyRange::Span { .. });
-                *after = pauses.then(|| Bytes::copy_from_slice(key));
-                Ok(if pauses { Flow::Stop } else { Flow::Go })
-            });
+        let read_bytes_max = self.cost.read_bytes + bytes;
+        while self.cost.read_bytes < read_bytes_max && !self.is_done() {
+            let scanned = self.scan_batch(store, read_bytes_max);
             // Move on if the range is finished or damaged. Running the command will report the
             // damage.
-            if walked.is_err() || after.is_none() {
-                *after = None;
-                *passed = 0;
-                ranges.pop();
+            if scanned.is_err() || self.after.is_none() {
+                self.after = None;
+                self.passed = 0;
+                self.ranges.pop();
             }
         }
+    }
+
+    /// Scans the next keys of the current range in one view. If it pauses before the end of the
+    /// range, after a full batch or at `read_bytes_max`, it sets `after`.
+    fn scan_batch(&mut self, store: &Store, read_bytes_max: usize) -> Result<(), Corruption> {
+        let Self { ranges, after, passed, has_put, deleted, cost } = self;
+        let (range, action) = ranges.last().expect("the walk is not done");
+        let is_span = matches!(range, KeyRange::Span { .. });
+
+        // Skip tombstones only where the command will: after each full batch.
+        let published = store.inner.published();
+        let visits_all_tombstones = *has_put && *action == Action::Delete;
+        let mut start = after.take();
+        if passed.is_multiple_of(BATCH_KEYS) && !visits_all_tombstones {
+            let at = published.revision;
+            start = start.map(|last| published.counts.skip_empty(&last, Direction::Up, at));
+        }
+
+        let entered = store.inner.enter_with(published);
+        let view = entered.read_view(entered.revision);
+        let (from, to) = bounds_after(range, start.as_deref(), Direction::Up);
+        cost.read_bytes += PASSED_KEY_BYTES;
+        view.walk(from, to, Direction::Up, |key, state| {
+            let row_bytes = || view.row_data(state.id).map(|row| row.map_or(0, |row| row.len()));
+            cost.read_bytes += PASSED_KEY_BYTES + key.len();
+            match action {
+                _ if state.tombstone => {}
+                Action::CompareValue => cost.read_bytes += row_bytes()?,
+                Action::CopyValue => {
+                    let bytes = row_bytes()?;
+                    cost.read_bytes += bytes;
+                    cost.memory_bytes += COPIES * bytes;
+                }
+                Action::Delete if key > &deleted[..] => {
+                    key.clone_into(deleted);
+                    cost.tombstone_bytes += Cost::deleted_key_bytes(key.len(), state.lease.0 != 0);
+                }
+                Action::Delete | Action::CompareState => {}
+            }
+            *passed += 1;
+            let is_full = cost.read_bytes >= read_bytes_max || passed.is_multiple_of(BATCH_KEYS);
+            if is_span && is_full {
+                *after = Some(Bytes::copy_from_slice(key));
+                return Ok(Flow::Stop);
+            }
+            Ok(Flow::Go)
+        })
     }
 }

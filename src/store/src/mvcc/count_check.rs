@@ -47,12 +47,8 @@ pub(super) struct Audit<'l> {
 impl<'l> Audit<'l> {
     pub(super) fn new(count_check: Option<&'l CountCheck>, direction: Direction) -> Self {
         let count_check = count_check.filter(|count_check| !count_check.lives.is_empty());
-        Self {
-            count_check,
-            direction,
-            at: usize::from(count_check.is_some_and(|l| l.begun)),
-            found: 0,
-        }
+        let is_past_first_bound = count_check.is_some_and(|it| it.begun);
+        Self { count_check, direction, at: usize::from(is_past_first_bound), found: 0 }
     }
 
     /// Records the next key of the walk. `lives` is false for a tombstone. If the key is in a new
@@ -60,9 +56,13 @@ impl<'l> Audit<'l> {
     #[inline]
     pub(super) fn see(&mut self, key: &[u8], lives: bool) -> Result<(), Corruption> {
         let Some(count_check) = self.count_check else { return Ok(()) };
-        // The walk has crossed a bound if `key < bound` going down, or `key >= bound` going up.
+        let direction = self.direction;
+        let has_crossed = |bound: &[u8]| match direction {
+            Direction::Up => key >= bound,
+            Direction::Down => key < bound,
+        };
         while let Some(bound) = count_check.bounds.get(self.at)
-            && (key < &bound[..]) == (self.direction == Direction::Down)
+            && has_crossed(&bound[..])
         {
             self.pass(count_check)?;
         }
@@ -81,8 +81,8 @@ impl<'l> Audit<'l> {
 
     /// Crosses the next bucket boundary, and verifies the key count of the bucket that ends there.
     fn pass(&mut self, count_check: &CountCheck) -> Result<(), Corruption> {
-        if let Some(stretch) = self.at.checked_sub(1)
-            && let Some(counted) = count_check.lives.get(stretch)
+        if let Some(bucket) = self.at.checked_sub(1)
+            && let Some(counted) = count_check.lives.get(bucket)
             && *counted != self.found
         {
             let found = i64::from(self.found);

@@ -12,7 +12,7 @@ use mainstay_command::{KeyRange, RangeEnd};
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
-use super::counts::{BUCKET_KEYS_MAX, Plan};
+use super::counts::{BUCKET_KEYS_MAX, PartialPlan, Plan};
 use super::read::{OnCompaction, Stop};
 use super::read_view::{ALL_ROWS, Corruption, Direction, ReadView, span};
 use super::scan::BATCH_KEYS;
@@ -44,24 +44,49 @@ impl Plan {
 pub(super) struct Count {
     sum: u64,
     /// The part of the range that is not counted yet.
-    rest: Option<(Bytes, RangeEnd)>,
-    /// If set, `sum` counts the keys that this earlier page has before the range.
+    rest: Option<Span>,
+    /// The count of an earlier page of the same list. If set, `sum` counts the keys that this page
+    /// has before the range, and the result is the difference.
     earlier: Option<u64>,
     /// The range, if its count is to be remembered.
-    page: Option<(Bytes, RangeEnd)>,
+    page: Option<Span>,
 }
 
 /// A range, and the number of keys that it had at a revision. That never changes.
 pub(super) struct PageCount {
     at: Revision,
-    start: Bytes,
-    end: RangeEnd,
+    span: Span,
     count: u64,
 }
 
 /// The maximum number of concurrent lists that have a [`PageCount`].
 const PAGE_COUNTS_MAX: usize = 8;
 const PAGE_KEY_BYTES_MAX: usize = 4096;
+
+#[derive(Clone, Debug)]
+struct Span {
+    start: Bytes,
+    end: RangeEnd,
+}
+
+impl Span {
+    fn of(range: &KeyRange) -> Self {
+        let KeyRange::Span { start, end } = range else { unreachable!("one key fits any limit") };
+        Self { start: start.clone(), end: end.clone() }
+    }
+
+    /// Copies the bounds, because slices would keep their whole request in memory. Returns `None`
+    /// if one is too long to be remembered.
+    fn detached(&self) -> Option<Self> {
+        let copy =
+            |key: &Bytes| (key.len() <= PAGE_KEY_BYTES_MAX).then(|| Bytes::copy_from_slice(key));
+        let end = match &self.end {
+            RangeEnd::Before(key) => RangeEnd::Before(copy(key)?),
+            RangeEnd::Open => RangeEnd::Open,
+        };
+        Some(Self { start: copy(&self.start)?, end })
+    }
+}
 
 impl Count {
     pub(super) fn done(sum: u64) -> Self {
@@ -70,37 +95,37 @@ impl Count {
 
     /// Starts to count a non-empty span from its buckets and keys.
     pub(super) fn walk(range: &KeyRange) -> Self {
-        let KeyRange::Span { start, end } = range else { unreachable!("one key fits any limit") };
-        Self { rest: Some((start.clone(), end.clone())), ..Self::default() }
+        Self { rest: Some(Span::of(range)), ..Self::default() }
     }
 
     /// Like `walk`, but continues from an earlier page of the same list if there was one.
     pub(super) fn page(store: &Store, range: &KeyRange, at: Revision) -> Self {
-        let (start, end) = Self::walk(range).rest.expect("nothing is counted yet");
+        let whole = Span::of(range);
+        let page = whole.detached();
+
         let mut known = store.inner.page_counts();
-        let place = known.iter().rposition(|it| it.at == at && it.end == end && it.start < start);
-        let (rest, earlier) = match place.map(|place| known.remove(place)) {
-            Some(it) => ((it.start, RangeEnd::Before(start.clone())), Some(it.count)),
-            None => ((start.clone(), end.clone()), None),
+        let place = known.iter().rposition(|other| {
+            other.at == at && other.span.end == whole.end && other.span.start < whole.start
+        });
+        let Some(place) = place else {
+            return Self { sum: 0, rest: Some(whole), earlier: None, page };
         };
-        // A slice would keep its whole request in memory.
-        let copy = |key: &[u8]| (key.len() <= PAGE_KEY_BYTES_MAX).then(|| key.to_vec().into());
-        let end = match end {
-            RangeEnd::Before(key) => copy(&key).map(RangeEnd::Before),
-            open => Some(open),
-        };
-        Self { sum: 0, rest: Some(rest), earlier, page: copy(&start).zip(end) }
+        let earlier = known.remove(place);
+        let between = Span { start: earlier.span.start, end: RangeEnd::Before(whole.start) };
+        Self { sum: 0, rest: Some(between), earlier: Some(earlier.count), page }
     }
 
     fn finish(&mut self, store: &Store, at: Revision) -> Result<u64, Corruption> {
-        let count = self.earlier.map_or(Some(self.sum), |all| all.checked_sub(self.sum));
-        let count = count.ok_or(Corruption::Meta("number of keys"))?;
-        if let Some((start, end)) = self.page.take() {
+        let count = match self.earlier {
+            Some(all) => all.checked_sub(self.sum).ok_or(Corruption::Meta("number of keys"))?,
+            None => self.sum,
+        };
+        if let Some(span) = self.page.take() {
             let mut known = store.inner.page_counts();
             if known.len() == PAGE_COUNTS_MAX {
                 known.remove(0);
             }
-            known.push(PageCount { at, start, end, count });
+            known.push(PageCount { at, span, count });
         }
         Ok(count)
     }
@@ -110,29 +135,35 @@ impl Count {
     pub(super) fn step(
         &mut self,
         store: &Store,
-        (at, rows): (Revision, u32),
+        at: Revision,
+        rows: u32,
         on_compaction: OnCompaction,
     ) -> Result<Option<u64>, Stop> {
-        let Some((start, end)) = &self.rest else { return Ok(Some(self.finish(store, at)?)) };
+        let Some(rest) = &self.rest else { return Ok(Some(self.finish(store, at)?)) };
         let published = store.inner.published();
         on_compaction.check(at, published.compact)?;
+
         // The buckets know nothing about the middle of a revision.
         let stable = if rows == ALL_ROWS { at } else { Revision(0) };
         let walks_max = buggify!("read_counts_one_bucket", 1, BATCH_KEYS / BUCKET_KEYS_MAX);
-        let (Plan { whole: mut sum, edges }, next) =
-            published.counts.plan_at((start, end), stable, walks_max);
-        let walks = Vec::from_iter(edges.into_iter().map(|(start, end)| {
+        let PartialPlan { plan, next } =
+            published.counts.plan_at(&rest.start, &rest.end, stable, walks_max);
+        let mut walks = Vec::with_capacity(plan.edges.len());
+        for (start, end) in plan.edges {
             let range = span(start, end);
             let (from, to) = range.bounds();
-            (published.counts.count_check(from, to, Direction::Up, usize::MAX), range)
-        }));
-        let entered = store.inner.enter_with(published);
-        for (check, range) in &walks {
-            sum += ReadView { rows, count_check: Some(check), ..entered.read_view(at) }
-                .count(range)?;
+            let check = published.counts.count_check(from, to, Direction::Up, usize::MAX);
+            walks.push((range, check));
         }
-        self.sum = self.sum + sum;
-        self.rest = next.map(|it| (it, end.clone()));
+
+        let entered = store.inner.enter_with(published);
+        let mut sum = plan.whole;
+        for (range, check) in &walks {
+            let read_view = ReadView { rows, count_check: Some(check), ..entered.read_view(at) };
+            sum += read_view.count(range)?;
+        }
+        self.sum += sum;
+        self.rest = next.map(|start| Span { start, end: rest.end.clone() });
         Ok(None)
     }
 }

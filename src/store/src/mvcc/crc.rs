@@ -97,7 +97,7 @@ mod tests {
             let value = vec![7; len];
             let lease = LeaseId(lease);
             let kv = KeyValue { key: "k".into(), value: value.into(), lease, ..Default::default() };
-            let stored = encode_next_row(id, None, false, &kv, &mut BytesMut::new()).0;
+            let stored = encode_next_row(id, None, false, &kv, &mut BytesMut::new()).row;
             let key = row_key(id);
             let body = Row::decode_unchecked(&stored).unwrap().body;
             let value = (ROW_FORMAT.value)(&key, &stored).unwrap();

@@ -9,7 +9,7 @@ use mainstay_command::{KeyValue, RowId};
 use mainstay_storage::{Table, Write};
 use mainstay_types::{LeaseId, Revision};
 
-use super::codec::{self, Body, KeyState, Row};
+use super::codec::{self, Body, KeyState, NextRow, Row};
 use super::compaction;
 use super::hash::etcd_row_key;
 use super::read_view::Corruption;
@@ -135,7 +135,8 @@ impl RowImporter {
         };
         let kv = body.to_key_value(value);
         check(id, tombstone, &kv, before.as_ref(), self.compact)?;
-        let (row, _, state) =
+
+        let NextRow { row, state, .. } =
             codec::encode_next_row(id, before.as_ref(), tombstone, &kv, &mut self.buffer);
         // HashKV covers the encoded bytes, so reject a row that does not re-encode identically.
         if Row::decode_unchecked(&row).is_none_or(|row| row.body != &value[..]) {
@@ -143,12 +144,14 @@ impl RowImporter {
         }
         let key = Bytes::copy_from_slice(&kv.key);
         let entry = state.encode(&key, &mut self.buffer);
+
         let mut writes = Vec::with_capacity(3);
         // Finish etcd's last compaction: drop the rows that `compaction.rs` would delete.
-        let prev = before.as_ref().map(|state| state.id);
-        if let Some(prev) = prev.filter(|prev| id.main <= self.compact && prev.main < self.compact)
+        if let Some(before) = &before
+            && id.main <= self.compact
+            && before.id.main < self.compact
         {
-            writes.push(Write::delete(Table::Rows, row_key(prev)));
+            writes.push(Write::delete(Table::Rows, row_key(before.id)));
         }
         if tombstone && id.main < self.compact {
             writes.push(Write::delete(Table::Keys, key.clone()));
@@ -181,12 +184,14 @@ fn check(
     let alive = before.filter(|state| !state.tombstone);
     if tombstone {
         let bare = KeyValue { key: kv.key.clone(), ..KeyValue::default() };
+        if *kv != bare {
+            return Err(EtcdRowError::Form);
+        }
         // A tombstone must follow a live row, unless compaction may have removed that row.
-        return match alive {
-            _ if *kv != bare => Err(EtcdRowError::Form),
-            None if id.main > compact => Err(EtcdRowError::Order),
-            _ => Ok(()),
-        };
+        if alive.is_none() && id.main > compact {
+            return Err(EtcdRowError::Order);
+        }
+        return Ok(());
     }
     if kv.mod_revision != id.main || kv.version < 1 || kv.create_revision > id.main {
         return Err(EtcdRowError::Form);

@@ -41,7 +41,7 @@ use mainstay_command::{Rejection, RowId};
 use mainstay_types::Revision;
 
 use super::codec::{self, Body, Head};
-use super::compaction::{CompactionGuard, finished_compaction_in};
+use super::compaction::{Compaction, CompactionGuard, finished_compaction_in};
 use super::crc::append_body;
 use super::read_view::{Corruption, GapCheck, decode_head};
 use super::store::{Inner, Published, Store};
@@ -87,9 +87,9 @@ impl Store {
         let hold = self.hold_compaction();
         let (present, remembered) = self.remembered(revision);
         // NB: 0 means the current revision, even if there was a compaction at revision 0.
-        match remembered.filter(|_| revision != 0) {
-            Some(remembered) => Ok(self.remembered_job(remembered, present, hold)),
-            None => self.plain_hash_job(revision, hold),
+        match remembered {
+            Some(remembered) if revision != 0 => Ok(self.remembered_job(remembered, present, hold)),
+            _ => self.plain_hash_job(revision, hold),
         }
     }
 
@@ -132,8 +132,8 @@ impl Store {
     ) -> HashJob {
         match remembered {
             Remembered::Known(hash) => HashJob::done(hash),
-            Remembered::Computable { revision, previous } => {
-                self.rows_job(Rows::new(previous, revision, true, present), hold)
+            Remembered::Computable(compaction) => {
+                self.rows_job(Rows::of_compaction(compaction, present), hold)
             }
         }
     }
@@ -145,8 +145,9 @@ impl Store {
         let compact = published.compact;
         let present = Present::of(&published);
         drop(published);
-        let compact_revision = compact.map_or(-1, |compact| compact.0);
+
         if revision < 0 {
+            let compact_revision = compact.map_or(-1, |compact| compact.0);
             let hash = HashKv { hash: seed(), compact_revision, hash_revision: revision };
             return Ok(HashJob::done(hash));
         }
@@ -159,7 +160,7 @@ impl Store {
         {
             return Err(Rejection::Compacted(compact));
         }
-        Ok(self.rows_job(Rows::new(compact, revision, false, present), hold))
+        Ok(self.rows_job(Rows::new(compact, revision, present), hold))
     }
 
     fn rows_job(&self, rows: Rows, hold: CompactionGuard) -> HashJob {
@@ -186,7 +187,7 @@ impl Present {
 /// compaction has deleted no rows yet.
 pub(super) enum Remembered {
     Known(HashKv),
-    Computable { revision: Revision, previous: Option<Revision> },
+    Computable(Compaction),
 }
 
 pub struct HashJob {
@@ -274,20 +275,14 @@ pub(super) struct Rows {
 
 impl Rows {
     /// Prepares to hash the rows up to `revision`, as of the compact revision `compact`.
-    /// `compaction` is true if the hash is for a compaction at `revision`.
-    pub(super) fn new(
-        compact: Option<Revision>,
-        revision: Revision,
-        compaction: bool,
-        present: Present,
-    ) -> Self {
+    fn new(compact: Option<Revision>, revision: Revision, present: Present) -> Self {
         let counted = present.revision;
         assert!(revision <= counted, "{revision} is hashed, and the keys are counted at {counted}");
         assert!(compact <= Some(revision), "{revision} is hashed after {compact:?}");
         Self {
             compact,
             revision,
-            compaction,
+            compaction: false,
             gone: Vec::new(),
             superseded: Vec::new(),
             learning: compact.is_some(),
@@ -300,6 +295,11 @@ impl Rows {
             keeping: seed(),
             keeping_all: seed(),
         }
+    }
+
+    /// Prepares the hash that is saved for `compaction`.
+    pub(super) fn of_compaction(compaction: Compaction, present: Present) -> Self {
+        Self { compaction: true, ..Self::new(compaction.previous, compaction.revision, present) }
     }
 
     /// Returns the result of a complete scan.
@@ -318,25 +318,23 @@ impl Rows {
     /// Continues the scan. Tells whether it is complete.
     pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
-        // A jump skips revisions, also for the compactions that were pending at that time.
-        let gap_check = GapCheck::above(self.compact.max(inner.keyless).unwrap_or_default());
         if self.next.is_none() {
-            self.gap_check = gap_check;
+            self.gap_check = self.new_gap_check(inner);
         }
         // The first pass looks for replaced rows that still exist. Rows below the last finished
         // compaction replace no such row, so the pass starts at that revision.
         //
         // NB: Read that revision from the view. The copy in memory may already reflect deletions
         // that are not committed, and whose rows are still in the view.
-        let start = match self.next {
+        let mut next = match self.next {
             Some(next) => next,
             None if self.learning => {
                 RowId::new(finished_compaction_in(&entered.view)?.unwrap_or_default(), 0)
             }
             None => RowId::new(Revision(0), 0),
         };
-        let mut next = start;
-        let from = codec::row_key(start);
+
+        let from = codec::row_key(next);
         let upto = if self.learning { self.revision } else { self.present.revision };
         let to = codec::row_key(RowId::new(upto.next(), 0));
         let rows = entered.view.try_scan_heads(Bound::Included(&from), Bound::Excluded(&to));
@@ -348,11 +346,11 @@ impl Rows {
             self.gap_check.see(id)?;
             self.pass_keyless(inner, next, Some(id));
             if self.learning {
-                self.learn(id, &head.row)
+                self.learn(id, &head.row);
             } else if id.main > self.revision {
                 self.gained += change_of(id, &head.row)?;
             } else {
-                self.feed(id, &head)?
+                self.feed(id, &head)?;
             }
             next = RowId::new(id.main, id.sub + 1);
             seen += head_weight(&head);
@@ -364,22 +362,32 @@ impl Rows {
         if seen >= rows_max {
             return Ok(false);
         }
+
         self.gap_check.end(upto)?;
         self.pass_keyless(inner, next, None);
-        if !self.learning {
-            let found = self.alive + self.gained;
-            return match u64::try_from(found) {
-                Ok(found) if found == self.present.live => Ok(true),
-                _ => Err(Corruption::Live { found, counted: self.present.live }),
-            };
+        if self.learning {
+            self.begin_second_pass(inner);
+            return Ok(false);
         }
-        // The first pass is complete. Rewind for the second, which computes the hash.
-        self.gap_check = gap_check;
+        let found = self.alive + self.gained;
+        if u64::try_from(found) != Ok(self.present.live) {
+            return Err(Corruption::Live { found, counted: self.present.live });
+        }
+        Ok(true)
+    }
+
+    fn new_gap_check(&self, inner: &Inner) -> GapCheck {
+        // A jump skips revisions, also for the compactions that were pending at that time.
+        GapCheck::above(self.compact.max(inner.keyless).unwrap_or_default())
+    }
+
+    /// Rewinds the scan, and sorts what the first pass has learnt for `take_row`.
+    fn begin_second_pass(&mut self, inner: &Inner) {
+        self.gap_check = self.new_gap_check(inner);
         self.gone.sort_unstable_by(|a, b| b.cmp(a));
         self.superseded.sort_unstable_by(|a, b| b.cmp(a));
         self.learning = false;
         self.next = Some(RowId::new(Revision(0), 0));
-        Ok(false)
     }
 
     /// First pass: notes the previous row of the same key, so that the second pass can leave it out
@@ -399,7 +407,11 @@ impl Rows {
         let row = &head.row;
         let mut keep = true;
         if self.compact.is_some_and(|compact| id.main <= compact) {
-            if row.tombstone || take_row(&mut self.gone, id) {
+            if row.tombstone {
+                return Ok(());
+            }
+            let is_gone = take_row(&mut self.gone, id);
+            if is_gone {
                 return Ok(());
             }
             keep = !take_row(&mut self.superseded, id);
@@ -416,7 +428,8 @@ impl Rows {
     /// table `Rows`, so the scan never finds it.
     fn pass_keyless(&mut self, inner: &Inner, from: RowId, to: Option<RowId>) {
         let Some(id) = inner.keyless.map(|revision| RowId::new(revision, 0)) else { return };
-        if !self.learning && id.main <= self.revision && from <= id && to.is_none_or(|to| id < to) {
+        let is_passed = from <= id && to.is_none_or(|to| id < to);
+        if is_passed && !self.learning && id.main <= self.revision {
             self.keeps_other = true;
             self.add(id, /* tombstone */ false, |crc| crc, /* keep */ true);
         }

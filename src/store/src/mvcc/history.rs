@@ -17,13 +17,14 @@
 use std::ops::Bound;
 
 use mainstay_command::{Event, KeyValue, Rejection, RowId};
+use mainstay_runtime::buggify;
 use mainstay_storage::{Data, Table};
 use mainstay_types::Revision;
 
 use super::codec::{self, Body};
 use super::hash::head_weight;
 use super::read_view::{Copier, Corruption, ReadView, decode_head, decode_row};
-use super::store::Store;
+use super::store::{Entered, Store};
 
 /// The size limit of one batch. A revision that begins within the limit is included completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,12 +65,14 @@ impl Store {
     #[cfg(test)]
     pub fn history(&self, from: Revision, budget: Budget) -> Result<HistoryBatch, Rejection> {
         let mut revisions: Vec<(Revision, Vec<Event>)> = Vec::new();
-        let (next, upto) =
-            self.read_history(from, budget, false, &mut |event| match revisions.last_mut() {
-                Some((main, events)) if *main == event.revision() => events.push(event),
-                _ => revisions.push((event.revision(), vec![event])),
-            })?;
-        Ok(HistoryBatch { revisions, next, upto })
+        let mut add = |event: Event| match revisions.last_mut() {
+            Some((main, events)) if *main == event.revision() => events.push(event),
+            _ => revisions.push((event.revision(), vec![event])),
+        };
+        let entered = self.enter();
+        let next =
+            self.read_history(&entered, from, budget, /* is_guarded */ false, &mut add)?;
+        Ok(HistoryBatch { revisions, next, upto: entered.revision })
     }
 
     /// Calls `each` for every event of one batch that starts at `from`, and returns the start of
@@ -84,7 +87,8 @@ impl Store {
         each: &mut dyn FnMut(Event),
     ) -> Result<Revision, Rejection> {
         let guard = self.guard_history(from);
-        self.read_history(from, budget, guard.is_some(), each).map(|(next, _)| next)
+        let entered = self.enter();
+        self.read_history(&entered, from, budget, guard.is_some(), each)
     }
 
     /// Skips revisions that change no wanted key, without decompressing their values. It begins at
@@ -103,14 +107,16 @@ impl Store {
         }
         let solid = entered.compact.unwrap_or_default().max(Revision(1));
         let first = codec::row_key(RowId::new(start, 0));
-        let mut last = None;
+        let mut last: Option<RowId> = None;
         let mut seen = 0;
         for entry in entered.view.try_scan_heads(Bound::Included(&first), Bound::Unbounded) {
             let (key, stored) = entry.ok()?;
             let id = codec::parse_row_key(&key)?;
             let head = decode_head(id, &stored).ok()?;
-            check_place(id, last.replace(id), start, solid).ok()?;
-            if (seen >= EVENTS_MAX && id.sub == 0) || is_wanted(Body::parse(head.row.body)?.key) {
+            check_place(id, last, start, solid).ok()?;
+            last = Some(id);
+            let has_read_enough = seen >= EVENTS_MAX && id.sub == 0;
+            if has_read_enough || is_wanted(Body::parse(head.row.body)?.key) {
                 return (id.main > start).then_some(id.main);
             }
             seen += head_weight(&head);
@@ -119,17 +125,15 @@ impl Store {
     }
 
     /// Calls `each` for every event of one batch. `is_guarded` says that a guard keeps the rows
-    /// from `from` on, even compacted ones. Returns the start of the next batch, and the store's
-    /// revision.
+    /// from `from` on, even compacted ones. Returns the start of the next batch.
     fn read_history(
         &self,
+        entered: &Entered<'_>,
         from: Revision,
         budget: Budget,
         is_guarded: bool,
         each: &mut dyn FnMut(Event),
-    ) -> Result<(Revision, Revision), Rejection> {
-        let entered = self.enter();
-        let upto = entered.revision;
+    ) -> Result<Revision, Rejection> {
         let compact = if is_guarded { entered.compact.min(Some(from)) } else { entered.compact };
         if let Some(compact) = compact
             && from < compact
@@ -138,42 +142,12 @@ impl Store {
         }
 
         let start = from.max(Revision(1));
-        if start > upto {
-            return Ok((from, upto));
+        if start > entered.revision {
+            return Ok(from);
         }
-        let mut copier = Copier::default();
-        let from = codec::row_key(RowId::new(start, 0));
-        let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
         // Every revision above `solid` must have rows. Revision 1 is the empty store.
         let solid = compact.unwrap_or_default().max(Revision(1));
-        let mut revisions = 0;
-        let mut last = None::<RowId>;
-        for (count, entry) in rows.enumerate() {
-            let (key, stored) = entry.map_err(|damage| self.damaged(damage.into()))?;
-            let read = next_event(&key, stored, &mut copier);
-            let (id, event) = read.map_err(|damage| self.damaged(damage))?;
-            if last.is_none_or(|last| last.main != id.main) {
-                let most =
-                    mainstay_runtime::buggify!("history_gives_one_revision", 1, budget.revisions);
-                if revisions >= most.max(1)
-                    || count >= EVENTS_MAX
-                    || (copier.bytes > budget.bytes && revisions > 0)
-                {
-                    assert!(id.main > start, "the next batch would begin at {start} again");
-                    return Ok((id.main, upto));
-                }
-                revisions += 1;
-                copier.bytes = copier.bytes.max(1);
-            }
-            if let Err(damage) = check_place(id, last.replace(id), start, solid) {
-                return Err(self.damaged(damage));
-            }
-            each(event);
-        }
-        if upto > solid && last.map(|last| last.main) != Some(upto) {
-            return Err(self.damaged(Corruption::MissingRevision(upto)));
-        }
-        Ok((upto.next(), upto))
+        read_events(entered, start, solid, budget, each).map_err(|damage| self.damaged(damage))
     }
 
     /// Returns the state of a key at the revision before an event. Returns `None` if the key did
@@ -193,6 +167,48 @@ impl Store {
         let read_view = entered.read_view(before);
         previous_in(&read_view, event).map_err(|damage| self.damaged(damage))
     }
+}
+
+/// Calls `each` for the events of the whole revisions from `start` on that fit into `budget`.
+/// Returns the start of the next batch. Rows may be missing only up to the revision `solid`.
+fn read_events(
+    entered: &Entered<'_>,
+    start: Revision,
+    solid: Revision,
+    budget: Budget,
+    each: &mut dyn FnMut(Event),
+) -> Result<Revision, Corruption> {
+    let from = codec::row_key(RowId::new(start, 0));
+    let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
+    let mut copier = Copier::default();
+    let mut revisions = 0;
+    let mut last: Option<RowId> = None;
+    for (events, entry) in rows.enumerate() {
+        let (key, stored) = entry?;
+        let (id, event) = next_event(&key, stored, &mut copier)?;
+        let begins_revision = last.is_none_or(|last| last.main != id.main);
+        if begins_revision {
+            let revisions_max = buggify!("history_gives_one_revision", 1, budget.revisions);
+            let is_full = revisions >= revisions_max.max(1)
+                || events >= EVENTS_MAX
+                || (copier.bytes > budget.bytes && revisions > 0);
+            if is_full {
+                assert!(id.main > start, "the next batch would begin at {start} again");
+                return Ok(id.main);
+            }
+            revisions += 1;
+            copier.bytes = copier.bytes.max(1);
+        }
+        check_place(id, last, start, solid)?;
+        last = Some(id);
+        each(event);
+    }
+
+    let upto = entered.revision;
+    if upto > solid && last.map(|last| last.main) != Some(upto) {
+        return Err(Corruption::MissingRevision(upto));
+    }
+    Ok(upto.next())
 }
 
 /// Follows the `prev` links from an event to its key's state before the event's revision.

@@ -61,15 +61,12 @@ impl ImportedRow {
         let row = decode_row(id, stored)?;
         let body = Body::parse(row.body).filter(|body| !body.key.is_empty());
         let Body { key, create, version, lease, .. } = body.ok_or(Corruption::Row(id))?;
-        let tombstone = row.tombstone;
-        let prev = row.prev;
-        let depth = row.chain.depth;
         Ok(Self {
             id,
             key: Bytes::copy_from_slice(key),
-            tombstone,
-            prev,
-            depth,
+            tombstone: row.tombstone,
+            prev: row.prev,
+            depth: row.chain.depth,
             create,
             version,
             lease,
@@ -130,7 +127,7 @@ impl ImportedRow {
             self.prev == Some(state.id) && state.chain.depth.checked_add(1) == Some(depth)
         });
         match follows {
-            Some(state) => state.link(self.id).1,
+            Some(state) => state.link(self.id).in_keys,
             // This row has no direct predecessor here: it is the key's first row, or compaction
             // removed the previous one. Start new links at this row.
             None => Chain { depth, anchors: vec![self.id; codec::levels_of(depth)] },
@@ -158,14 +155,13 @@ impl CountsBuilder {
     pub fn add(&mut self, key: &[u8], entry: &[u8]) -> Result<Option<Write>, Corruption> {
         let state = KeyState::decode(key, entry)
             .ok_or_else(|| Corruption::Key(Bytes::copy_from_slice(key)))?;
-        let full = self.keys == BUCKET_KEYS;
-        let write = full.then(|| {
-            let write = self.write();
+        let mut write = None;
+        if self.keys == BUCKET_KEYS {
+            write = Some(self.write());
             self.fence = Counts::fence_between(&self.last, key);
             self.keys = 0;
             self.live = 0;
-            write
-        });
+        }
         key.clone_into(&mut self.last);
         self.keys += 1;
         self.live += u32::from(!state.tombstone);

@@ -17,17 +17,10 @@ use mainstay_types::LeaseId;
 /// Returns the writes that move a key from its old lease to its new one. 0 means no lease.
 pub fn moved(key: &Bytes, before: LeaseId, after: LeaseId) -> impl Iterator<Item = Write> {
     let stays = before == after;
-    let detach = (!stays && before.0 != 0).then(|| Write {
-        table: Table::LeaseKeys,
-        key: row(before, key),
-        value: None,
-    });
-    // If the lease did not change, there is nothing to write.
-    let attach = (before != after && after.0 != 0).then(|| Write {
-        table: Table::LeaseKeys,
-        key: row(after, key),
-        value: Some(Bytes::new()),
-    });
+    let detaches = !stays && before.0 != 0;
+    let attaches = before != after && after.0 != 0;
+    let detach = detaches.then(|| Write::delete(Table::LeaseKeys, row(before, key)));
+    let attach = attaches.then(|| Write::put(Table::LeaseKeys, row(after, key), Bytes::new()));
     detach.into_iter().chain(attach)
 }
 

@@ -7,7 +7,7 @@ use mainstay_types::Revision;
 use super::compaction::Reading;
 use super::read::{Begun, OnCompaction, Stop};
 use super::read_view::ALL_ROWS;
-use super::scan::Scan;
+use super::scan::{Scan, limit_of};
 use super::sorting::Order;
 use super::store::Store;
 
@@ -122,11 +122,12 @@ impl LongRange for LongRead {
 
     fn working_bytes(&self) -> usize {
         let Self { store, request, .. } = self;
-        Order::of(request).filter(|_| !request.count_only).map_or(0, |order| {
-            let keys = usize::try_from(store.estimate_keys(&request.range)).unwrap_or(usize::MAX);
-            let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-            order.working_bytes(keys, limit.unwrap_or(usize::MAX), self.sorting_bytes)
-        })
+        let Some(order) = Order::of(request) else { return 0 };
+        if request.count_only {
+            return 0;
+        }
+        let keys = usize::try_from(store.estimate_keys(&request.range)).unwrap_or(usize::MAX);
+        order.working_bytes(keys, limit_of(request), self.sorting_bytes)
     }
 }
 

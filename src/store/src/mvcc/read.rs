@@ -226,9 +226,9 @@ impl Store {
         assert!(at <= current, "a read at {at} begins before its revision exists: {current}");
         // A limited or count-only read gets its total from `counts`. That does not work in the
         // middle of a transaction, because the counts reflect only whole revisions.
-        let counts = (scan.is_limited() || request.count_only) && scan.rows == ALL_ROWS;
+        let uses_counts = (scan.is_limited() || request.count_only) && scan.rows == ALL_ROWS;
         let counted_span = match &request.range {
-            KeyRange::Span { start, end } if counts && !request.range.is_empty() => {
+            KeyRange::Span { start, end } if uses_counts && !request.range.is_empty() => {
                 Some((start, end))
             }
             _ => None,
@@ -237,17 +237,20 @@ impl Store {
             Some((start, end)) if at == current => Some(published.counts.plan(start, end)),
             _ => None,
         };
-        let walks = !request.count_only || counted_span.is_none();
-        let count_check = walks.then(|| scan.count_check(request, &published.counts));
+        let needs_walk = !request.count_only || counted_span.is_none();
+        let count_check = needs_walk.then(|| scan.count_check(request, &published.counts));
+
         let entered = self.inner.enter_with(published);
-        if walks {
+        if needs_walk {
             let read_view = ReadView { count_check: count_check.as_ref(), ..entered.read_view(at) };
             scan.step(request, &read_view, keys_in_view(), FIRST_BATCH_BYTES)?;
             scan.read_ahead(request, &read_view)?;
+        } else {
+            scan.done = true;
         }
+
         // A walk that has covered the whole range has already counted it.
-        let is_counted = scan.done && !scan.full();
-        scan.done |= !walks;
+        let is_counted = needs_walk && scan.done && !scan.full();
         let counting = if counted_span.is_none() || is_counted {
             None
         } else if let Some(plan) = plan {
@@ -278,9 +281,15 @@ pub(super) struct Begun {
     pub scan: Scan,
     /// `None` if the total comes from a walk.
     counting: Option<Counting>,
-    /// The computation of the response's `count`, and its `more` flag. `None` until the first walk
-    /// over the range has ended.
-    total: Option<(Count, bool)>,
+    /// `None` until the first walk over the range has ended.
+    total: Option<Total>,
+}
+
+/// The response's `count`, which may still need steps, and its `more` flag.
+#[derive(Clone)]
+struct Total {
+    count: Count,
+    more: bool,
 }
 
 impl Begun {
@@ -301,18 +310,25 @@ impl Begun {
             store.next_step(request, &mut self.scan, at, room, on_compaction)?;
         }
         if self.scan.done && self.total.is_none() {
-            self.total = Some((self.count(store, request, at), self.scan.has_more(request)));
+            let count = self.count(store, request, at);
+            self.total = Some(Total { count, more: self.scan.has_more(request) });
         }
+
         let kvs = store.next_keys(request, &mut self.scan, at, on_compaction)?;
-        if !kvs.is_empty() || !self.scan.done || self.scan.next_round() {
+        if !kvs.is_empty() || !self.scan.done {
             return Ok(RangeChunk::Keys(kvs));
         }
+        let walks_again = self.scan.next_round();
+        if walks_again {
+            return Ok(RangeChunk::Keys(Vec::new()));
+        }
+
         // All keys are returned, and only the count remains. If it needs more steps, return an
         // empty chunk, so that the caller calls again.
-        let (count, more) = self.total.as_mut().expect("the walk is done");
+        let total = self.total.as_mut().expect("the walk is done");
         for _ in 0..CHUNK_BATCHES {
-            if let Some(count) = count.step(store, (at, self.scan.rows), on_compaction)? {
-                return Ok(RangeChunk::End { count, more: *more });
+            if let Some(count) = total.count.step(store, at, self.scan.rows, on_compaction)? {
+                return Ok(RangeChunk::End { count, more: total.more });
             }
         }
         Ok(RangeChunk::Keys(Vec::new()))

@@ -93,7 +93,13 @@ pub(super) struct Pending {
     pub rows: Vec<(RowId, Bytes)>,
     /// Caches the last key that was looked up in the view, with its state. Most transactions
     /// compare a key and then write it.
-    last_read: RefCell<Option<(Vec<u8>, Option<KeyState>)>>,
+    last_read: RefCell<Option<LastRead>>,
+}
+
+#[derive(Debug)]
+struct LastRead {
+    key: Vec<u8>,
+    state: Option<KeyState>,
 }
 
 impl Pending {
@@ -163,6 +169,14 @@ pub(super) struct Found<'v> {
     row: Option<Data<'v>>,
 }
 
+/// The last row of a key that is visible at the read view's revision. Compaction may have removed
+/// it if it is a tombstone.
+struct LastVisible {
+    id: RowId,
+    /// Whether it holds a value, according to the key's next row.
+    held_value: bool,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
     Go,
@@ -185,17 +199,19 @@ impl<'v> Found<'v> {
 impl<'v> ReadView<'v, '_> {
     /// Returns the newest state of a key, which may be newer than the read view's revision.
     pub(super) fn state(&self, key: &[u8]) -> Result<Option<KeyState>, Corruption> {
-        let stored =
-            || self.view.try_get(Table::Keys, key)?.map(|it| decode_state(key, &it)).transpose();
-        let Some(pending) = self.pending else { return stored() };
+        let Some(pending) = self.pending else { return stored_state(self.view, key) };
         if let Some(found) = pending.keys.get(key) {
             return Ok(Some(found.state.clone()));
         }
         let mut last_read = pending.last_read.borrow_mut();
-        match &*last_read {
-            Some((last, state)) if last == key => Ok(state.clone()),
-            _ => Ok(last_read.insert((key.to_vec(), stored()?)).1.clone()),
+        if let Some(last) = &*last_read
+            && last.key == key
+        {
+            return Ok(last.state.clone());
         }
+        let state = stored_state(self.view, key)?;
+        *last_read = Some(LastRead { key: key.to_vec(), state: state.clone() });
+        Ok(state)
     }
 
     /// Returns the first row that is too new to be visible.
@@ -218,48 +234,39 @@ impl<'v> ReadView<'v, '_> {
             let KeyState { id, create, version, lease, .. } = *state;
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
         }
-        let Some((next, held_value)) = self.last_visible(key, state)? else { return Ok(None) };
-        let Some(data) = self.stored_row(next, Detail::Head)? else {
-            return self.compacted_away(next, held_value).map(|()| None);
+
+        let Some(LastVisible { id, held_value }) = self.last_visible(key, state)? else {
+            return Ok(None);
         };
-        let Head { row, omitted, .. } = decode_head(next, &data)?;
+        let Some(data) = self.stored_row(id, Detail::Head)? else {
+            self.compacted_away(id, held_value)?;
+            return Ok(None);
+        };
+        let Head { row, omitted, .. } = decode_head(id, &data)?;
         if row.tombstone {
             return Ok(None);
         }
-        let body = Body::parse(row.body).ok_or(Corruption::Row(next))?;
-        let create = body.create;
-        let version = body.version;
-        let lease = body.lease;
-        Ok(Some(Found { id: next, create, version, lease, row: (omitted == 0).then_some(data) }))
+        let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
+        let Body { create, version, lease, .. } = body;
+        let is_whole = omitted == 0;
+        Ok(Some(Found { id, create, version, lease, row: is_whole.then_some(data) }))
     }
 
-    /// For a key whose newest row is too new, returns its last visible row and whether that holds
-    /// a value. The row itself is not read.
+    /// For a key whose newest row is too new, finds its last visible row without reading that row.
     fn last_visible(
         &self,
         key: &[u8],
         state: &KeyState,
-    ) -> Result<Option<(RowId, bool)>, Corruption> {
+    ) -> Result<Option<LastVisible>, Corruption> {
         // The key was created later, and has no row from before that.
         if state.create > self.at && state.chain.depth + 1 == state.version.cast_unsigned() {
             return Ok(None);
         }
-        let beyond = |id: &&RowId| **id >= self.end();
-        // Skip-list search: take the longest link that still lands on a row too new to be visible.
-        // The longest links come last in `anchors`, hence `rev`.
-        let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
-        let read = |id, detail| self.stored_row(id, detail)?.ok_or(Corruption::MissingRow(id));
-        loop {
-            let front = read(here, Detail::Front)?;
-            let row = Head::decode_unchecked(&front).ok_or(Corruption::Row(here))?.row;
-            match row.chain.anchors.iter().rev().chain(&row.prev).find(beyond) {
-                Some(next) if *next < here => here = *next,
-                _ => break,
-            }
-        }
-        // The search has verified nothing. But only one row of the key is too new while its
-        // predecessor is not, so it is enough to verify that we have arrived there.
-        let data = read(here, Detail::Head)?;
+
+        // The search verifies nothing. But only one row of the key is too new while its predecessor
+        // is not, so it is enough to verify that we have arrived there.
+        let here = self.oldest_too_new(state)?;
+        let data = self.stored_row(here, Detail::Head)?.ok_or(Corruption::MissingRow(here))?;
         let row = decode_head(here, &data)?.row;
         let is_oldest = row.prev.is_none_or(|prev| prev < self.end());
         let has_arrived = is_oldest && Body::parse(row.body).is_some_and(|body| body.key == key);
@@ -267,7 +274,26 @@ impl<'v> ReadView<'v, '_> {
             return Err(Corruption::Links(state.id));
         }
         let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
-        Ok(row.prev.map(|prev| (prev, held_value)))
+        Ok(row.prev.map(|id| LastVisible { id, held_value }))
+    }
+
+    /// Searches the skip list of a key for its oldest row that is too new to be visible. It checks
+    /// no checksum.
+    fn oldest_too_new(&self, state: &KeyState) -> Result<RowId, Corruption> {
+        // Always take the longest link that still lands on a row that is too new. The longest links
+        // come last in `anchors`, hence `rev`.
+        let is_too_new = |id: &&RowId| **id >= self.end();
+        let longest = state.chain.anchors.iter().rev().find(is_too_new);
+        let mut here = longest.copied().unwrap_or(state.id);
+        loop {
+            let front =
+                self.stored_row(here, Detail::Front)?.ok_or(Corruption::MissingRow(here))?;
+            let row = Head::decode_unchecked(&front).ok_or(Corruption::Row(here))?.row;
+            match row.chain.anchors.iter().rev().chain(&row.prev).find(is_too_new) {
+                Some(next) if *next < here => here = *next,
+                _ => return Ok(here),
+            }
+        }
     }
 
     /// Decides whether it is legitimate that the row `id`, which a read needs, is missing. That is
@@ -289,7 +315,8 @@ impl<'v> ReadView<'v, '_> {
         if let Some(pending) = self.pending
             && let Ok(at) = pending.rows.binary_search_by_key(&id, |(id, _)| *id)
         {
-            return Ok(Some(Data::Shared(&pending.rows[at].1)));
+            let (_, row) = &pending.rows[at];
+            return Ok(Some(Data::Shared(row)));
         }
         Ok(self.view.try_get_row(&codec::row_key(id), detail)?)
     }
@@ -346,28 +373,36 @@ impl<'v> ReadView<'v, '_> {
             (Some(range), Direction::Up) => range.next(),
             (Some(range), Direction::Down) => range.next_back(),
         };
-        let before = |a: &[u8], b: &[u8]| if direction == Direction::Up { a < b } else { a > b };
+        let comes_before =
+            |a: &[u8], b: &[u8]| if direction == Direction::Up { a < b } else { a > b };
+
         // Merge the two sorted sequences. A pending write overrides the stored entry of its key.
         let mut head = next_written();
         for entry in &mut stored {
             let (key, value) = entry?;
             let key = key.as_slice();
-            let mut overridden = false;
-            while let Some((mine, pending)) = head
-                && !before(key, mine)
+            let mut is_overridden = false;
+            while let Some((written_key, pending)) = head
+                && !comes_before(key, written_key)
             {
-                overridden |= key == mine;
-                if visit(mine, pending.state.clone())? == Flow::Stop {
+                is_overridden |= key == written_key;
+                let flow = visit(written_key, pending.state.clone())?;
+                if flow == Flow::Stop {
                     return Ok(());
                 }
                 head = next_written();
             }
-            if !overridden && visit(key, decode_state(key, value.as_slice())?)? == Flow::Stop {
+            if is_overridden {
+                continue;
+            }
+            let flow = visit(key, decode_state(key, value.as_slice())?)?;
+            if flow == Flow::Stop {
                 return Ok(());
             }
         }
-        while let Some((mine, pending)) = head {
-            if visit(mine, pending.state.clone())? == Flow::Stop {
+        while let Some((written_key, pending)) = head {
+            let flow = visit(written_key, pending.state.clone())?;
+            if flow == Flow::Stop {
                 return Ok(());
             }
             head = next_written();
@@ -431,10 +466,12 @@ impl<'v> ReadView<'v, '_> {
             audit.see(key, !state.tombstone)?;
             // Updates do not matter, so a key that has existed throughout needs no row.
             let is_older = !state.tombstone && RowId::new(state.create, ALL_ROWS) <= self.end();
-            count += u64::from(match is_older || state.id < self.end() {
-                true => !state.tombstone,
-                false => self.last_visible(key, &state)?.is_some_and(|(_, held_value)| held_value),
-            });
+            let exists = if is_older || state.id < self.end() {
+                !state.tombstone
+            } else {
+                self.last_visible(key, &state)?.is_some_and(|row| row.held_value)
+            };
+            count += u64::from(exists);
             Ok(Flow::Go)
         })?;
         audit.end()?;
@@ -546,6 +583,11 @@ pub(super) fn decode_head(id: RowId, stored: &[u8]) -> Result<Head<'_>, Corrupti
 
 pub(super) fn decode_state(key: &[u8], stored: &[u8]) -> Result<KeyState, Corruption> {
     KeyState::decode(key, stored).ok_or_else(|| Corruption::Key(Bytes::copy_from_slice(key)))
+}
+
+/// Reads the entry of `key` in table `Keys`.
+pub(super) fn stored_state(view: &View<'_>, key: &[u8]) -> Result<Option<KeyState>, Corruption> {
+    view.try_get(Table::Keys, key)?.map(|stored| decode_state(key, &stored)).transpose()
 }
 
 pub(super) fn span(start: Bytes, end: RangeEnd) -> KeyRange {

@@ -48,26 +48,39 @@ fn is_filtered(request: &Range) -> bool {
     [request.min_mod, request.max_mod, request.min_create, request.max_create] != [0; 4]
 }
 
+/// Returns the most keys that the result may have, which is `usize::MAX` without a limit.
+pub(super) fn limit_of(request: &Range) -> usize {
+    match usize::try_from(request.limit) {
+        Ok(limit) if limit > 0 => limit,
+        _ => usize::MAX,
+    }
+}
+
 impl Scan {
     /// Starts a walk. If the result is sorted by a field other than the key, about `sorting_bytes`
     /// of it stay in memory at a time.
     pub(super) fn new(request: &Range, sorting_bytes: usize) -> Self {
-        let filtered = is_filtered(request);
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+        let (sort_order, sort_target) = request.sort;
+        let is_in_key_order = sort_target == SortTarget::Key;
+        let direction = if is_in_key_order && sort_order == SortOrder::Descend {
+            Direction::Down
+        } else {
+            Direction::Up
+        };
+        let limit = limit_of(request);
         // Only a walk in key order can stop at the limit. It reads one extra key to set `more`.
-        let stops = request.sort.1 == SortTarget::Key;
-        let sorted = Order::of(request).filter(|_| !request.count_only);
-        let selection = |order| Selection::new(order, limit.unwrap_or(usize::MAX), sorting_bytes);
-        let selection = sorted.map(|order| Box::new(selection(order)));
+        let want = if is_in_key_order { limit.saturating_add(1) } else { usize::MAX };
+        let selection = match Order::of(request) {
+            Some(order) if !request.count_only => {
+                Some(Box::new(Selection::new(order, limit, sorting_bytes)))
+            }
+            _ => None,
+        };
         Self {
             rows: ALL_ROWS,
-            direction: if request.sort == (SortOrder::Descend, SortTarget::Key) {
-                Direction::Down
-            } else {
-                Direction::Up
-            },
-            filtered,
-            want: limit.filter(|_| stops).map_or(usize::MAX, |limit| limit.saturating_add(1)),
+            direction,
+            filtered: is_filtered(request),
+            want,
             kvs: Vec::new(),
             selection,
             copier: Copier::default(),
@@ -81,7 +94,9 @@ impl Scan {
     /// Moves the cursor past buckets that have no live key at `at`. Does nothing in the middle of
     /// a transaction, because the counts reflect only whole revisions.
     pub(super) fn skip_empty(&mut self, counts: &Counts, at: Revision) {
-        if let (Some(last), ALL_ROWS) = (&mut self.last, self.rows) {
+        if self.rows == ALL_ROWS
+            && let Some(last) = &mut self.last
+        {
             *last = counts.skip_empty(last, self.direction, at);
         }
     }
@@ -179,13 +194,14 @@ impl Scan {
                 self.copier.bytes += value.len();
                 selection.see(order.place(self.matched, found, value), found.id);
             };
-            match order.needs_values() {
-                true => read_view.with_value(found, see)?,
-                false => see(&[]),
+            if order.needs_values() {
+                read_view.with_value(found, see)?;
+            } else {
+                see(&[]);
             }
             return Ok(());
         }
-        self.kvs.push(if request.keys_only {
+        let kv = if request.keys_only {
             KeyValue {
                 key: self.copier.keep(key),
                 create_revision: found.create,
@@ -196,7 +212,8 @@ impl Scan {
             }
         } else {
             read_view.key_value(found, &mut self.copier)?
-        });
+        };
+        self.kvs.push(kv);
         Ok(())
     }
 
@@ -229,11 +246,13 @@ impl Scan {
         if !self.kvs.is_empty() {
             return Ok(std::mem::take(&mut self.kvs));
         }
+        if !self.done {
+            return Ok(Vec::new());
+        }
+        let Some(selection) = &mut self.selection else { return Ok(Vec::new()) };
+
         let mut kvs = Vec::new();
         let mut copier = Copier::default();
-        let Some(selection) = self.selection.as_mut().filter(|_| self.done) else {
-            return Ok(kvs);
-        };
         while kvs.len() < keys_max
             && copier.bytes < bytes_max
             && let Some(id) = selection.next()
@@ -269,7 +288,8 @@ impl Scan {
     /// Starts to walk the range again for the next part of a sorted result. Returns `false` if the
     /// result is complete.
     pub(super) fn next_round(&mut self) -> bool {
-        let again = self.selection.as_mut().is_some_and(|selection| selection.next_round());
+        let Some(selection) = &mut self.selection else { return false };
+        let again = selection.next_round();
         if again {
             self.last = None;
             self.matched = 0;

@@ -244,7 +244,9 @@ impl Selection {
         self.kept = Vec::new();
         self.bytes = 0;
         self.upto = None;
-        std::mem::take(&mut self.is_partial) && self.left > 0
+        let needs_walk = self.is_partial && self.left > 0;
+        self.is_partial = false;
+        needs_walk
     }
 }
 
@@ -268,9 +270,15 @@ mod tests {
         (found, vec![field % 5; usize::from(field) * 3])
     }
 
-    /// Reads everything in rounds. Returns the result, the number of rounds, and the most bytes
-    /// that were kept.
-    fn select(keys: &[Key], mut selection: Selection) -> (Vec<RowId>, usize, usize) {
+    struct Selected {
+        result: Vec<RowId>,
+        rounds: usize,
+        /// The most bytes that were kept at a time.
+        most: usize,
+    }
+
+    /// Reads everything in rounds.
+    fn select(keys: &[Key], mut selection: Selection) -> Selected {
         let mut result = Vec::new();
         let mut rounds = 0;
         let mut most = 0;
@@ -283,7 +291,7 @@ mod tests {
             }
             result.extend(std::iter::from_fn(|| selection.next()));
             if !selection.next_round() {
-                return (result, rounds, most);
+                return Selected { result, rounds, most };
             }
         }
     }
@@ -314,7 +322,7 @@ mod tests {
                 });
                 let sorted: Vec<_> = sorted.iter().take(limit).map(|(found, _)| found.id).collect();
                 let order = Order { target, descending };
-                let (selected, ..) = select(&keys, Selection::new(order, limit, bytes_max));
+                let selected = select(&keys, Selection::new(order, limit, bytes_max)).result;
                 prop_assert_eq!(selected, sorted);
             }
         }
@@ -324,10 +332,12 @@ mod tests {
     fn a_small_limit_or_little_memory_keeps_few_keys() {
         let keys: Vec<_> = (0..40_000).map(|n| key(n, n.to_le_bytes()[0])).collect();
         let order = Order { target: SortTarget::Mod, descending: true };
-        let (few, rounds, most) = select(&keys, Selection::new(order, 10, usize::MAX));
+        let Selected { result: few, rounds, most } =
+            select(&keys, Selection::new(order, 10, usize::MAX));
         assert_eq!((few.len(), rounds), (10, 1));
         assert!(most < 100 * 1024, "{most} bytes for ten keys");
-        let (all, rounds, most) = select(&keys, Selection::new(order, usize::MAX, 256 << 10));
+        let Selected { result: all, rounds, most } =
+            select(&keys, Selection::new(order, usize::MAX, 256 << 10));
         assert_eq!(all.len(), keys.len());
         assert!((4..20).contains(&rounds), "{rounds} rounds");
         assert!(most < (512 << 10) + 2048, "{most} bytes in memory");

@@ -19,7 +19,7 @@ use mainstay_storage::{ChangeSet, Damage, Spilled, Storage, StorageError, Table,
 use mainstay_types::{LogPosition, Revision};
 
 use super::codec;
-use super::compaction::PhysicalCompaction;
+use super::compaction::{Compaction, PhysicalCompaction};
 use super::counting::PageCount;
 use super::counts::{self, Counts};
 use super::read_view::{self, Corruption, ReadView};
@@ -100,8 +100,7 @@ pub struct Publish {
     /// The revision before that entry.
     base: Revision,
     pub(super) revision: Option<Revision>,
-    /// The new compact revision and the previous one, if the entry compacts.
-    pub(super) compact: Option<(Revision, Option<Revision>)>,
+    pub(super) compaction: Option<Compaction>,
     pub(super) counts: Vec<counts::Change>,
     /// The created keys minus the deleted ones. The commit asserts that `counts` agrees.
     pub(super) gained_keys: i64,
@@ -126,7 +125,7 @@ impl Publish {
             "{revision} follows {} and is committed after {current}",
             self.base
         );
-        if let Some((compact, previous)) = self.compact {
+        if let Some(Compaction { revision: compact, previous }) = self.compaction {
             let last = published.compact;
             assert!(
                 previous == last,
@@ -155,35 +154,11 @@ impl Store {
     pub fn open(storage: Storage) -> Result<Self, StoreError> {
         storage.compress_by(codec::ROW_FORMAT);
         let view = storage.view();
-        let revision = match view.try_get(Table::Meta, META_REVISION)? {
-            None => FIRST,
-            Some(stored) => {
-                parse_revision(META_REVISION, &stored).ok_or(Corruption::Meta("revision"))?
-            }
-        };
-        let compact = match view.try_get(Table::Meta, META_COMPACT)? {
-            None => None,
-            Some(stored) => {
-                let compact = parse_revision(META_COMPACT, &stored);
-                Some(compact.ok_or(Corruption::Meta("compact revision"))?)
-            }
-        };
-        let keyless = match view.try_get(Table::Meta, META_KEYLESS)? {
-            None => None,
-            Some(stored) => {
-                let keyless = parse_revision(META_KEYLESS, &stored);
-                Some(keyless.ok_or(Corruption::Meta("row without a key"))?)
-            }
-        };
-        let newest = view.try_scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded).next();
-        let newest = match newest.transpose()? {
-            None => FIRST,
-            Some((key, stored)) => {
-                let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("newest row"))?;
-                read_view::decode_row(id, &stored)?;
-                id.main
-            }
-        };
+        let revision = stored_revision(&view, META_REVISION, "revision")?.unwrap_or(FIRST);
+        let compact = stored_revision(&view, META_COMPACT, "compact revision")?;
+        let keyless = stored_revision(&view, META_KEYLESS, "row without a key")?;
+        let newest = newest_row_revision(&view)?;
+
         if newest > revision {
             return Err(Corruption::Meta("revision").into());
         }
@@ -197,6 +172,7 @@ impl Store {
         if newest < revision && revision > compact.unwrap_or_default().max(FIRST) {
             return Err(Corruption::MissingRevision(revision).into());
         }
+
         let counts = stored_counts(&view, revision)?;
         let physical_compaction = PhysicalCompaction::load(&view, compact)?;
         drop(view);
@@ -312,10 +288,10 @@ impl Store {
             published.revision = revision;
             self.inner.revision.store(revision.0, Ordering::Release);
         }
-        if let Some((compact, previous)) = publish.compact {
-            published.compact = Some(compact);
-            self.inner.compact.store(compact.0, Ordering::Release);
-            self.inner.physical_compaction().compacted(compact, previous);
+        if let Some(compaction) = publish.compaction {
+            published.compact = Some(compaction.revision);
+            self.inner.compact.store(compaction.revision.0, Ordering::Release);
+            self.inner.physical_compaction().compacted(compaction);
         }
     }
 
@@ -406,13 +382,12 @@ impl Inner {
 impl<'s> Entered<'s> {
     /// Returns a view of the keys as they were at the revision `at`.
     pub(super) fn read_view(&self, at: Revision) -> ReadView<'_, 's> {
-        let compact = self.compact;
         ReadView {
             view: &self.view,
             pending: None,
             at,
             rows: read_view::ALL_ROWS,
-            compact,
+            compact: self.compact,
             count_check: None,
         }
     }
@@ -446,6 +421,26 @@ pub(super) fn count_writes(changes: &[counts::Change]) -> impl Iterator<Item = W
 pub(super) fn revision_write(key: &'static [u8], revision: Revision) -> Write {
     let value = codec::encode_fact(key, &revision.0.to_be_bytes());
     Write::put(Table::Meta, Bytes::from_static(key), value)
+}
+
+/// Reads the revision under `key` in table `Meta`. `what` names it in the error.
+fn stored_revision(
+    view: &View<'_>,
+    key: &[u8],
+    what: &'static str,
+) -> Result<Option<Revision>, Corruption> {
+    let Some(stored) = view.try_get(Table::Meta, key)? else { return Ok(None) };
+    let revision = parse_revision(key, &stored).ok_or(Corruption::Meta(what))?;
+    Ok(Some(revision))
+}
+
+/// Verifies the newest row and returns its revision, or `FIRST` if there is no row.
+fn newest_row_revision(view: &View<'_>) -> Result<Revision, Corruption> {
+    let newest = view.try_scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded).next();
+    let Some((key, stored)) = newest.transpose()? else { return Ok(FIRST) };
+    let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("newest row"))?;
+    read_view::decode_row(id, &stored)?;
+    Ok(id.main)
 }
 
 fn stored_counts(view: &View<'_>, revision: Revision) -> Result<Counts, Corruption> {

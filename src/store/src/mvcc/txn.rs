@@ -133,11 +133,14 @@ fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corr
             BATCH_KEYS,
             each,
         )?;
-        let Some(last) = after.filter(|_| all) else { break };
+        if !all {
+            return Ok(false);
+        }
+        let Some(last) = after else { break };
         after = Some(read_views.next_batch(&last));
     }
     if any {
-        return Ok(all);
+        return Ok(true);
     }
     // No key exists. As in etcd, a value compare then fails, and other compares see zeros.
     if compare.target == CompareTarget::Value {
@@ -182,26 +185,21 @@ struct Properties {
 /// Compares the targeted numeric field of a key with the operand. As in etcd, an operand of the
 /// wrong kind counts as 0.
 fn number(compare: &Compare, key: &Properties) -> Ordering {
-    let operand = |fits: Option<i64>| fits.unwrap_or(0);
-    match compare.target {
-        CompareTarget::Version => key.version.cmp(&operand(match compare.operand {
-            Operand::Version(number) => Some(number),
-            _ => None,
-        })),
-        CompareTarget::Create => key.create.cmp(&operand(match compare.operand {
-            Operand::Create(number) => Some(number),
-            _ => None,
-        })),
-        CompareTarget::Mod => key.modified.cmp(&operand(match compare.operand {
-            Operand::Mod(number) => Some(number),
-            _ => None,
-        })),
-        CompareTarget::Lease => key.lease.cmp(&operand(match compare.operand {
-            Operand::Lease(number) => Some(number),
-            _ => None,
-        })),
-        CompareTarget::Value | CompareTarget::Unknown(_) => Ordering::Equal,
-    }
+    let field = match compare.target {
+        CompareTarget::Version => key.version,
+        CompareTarget::Create => key.create,
+        CompareTarget::Mod => key.modified,
+        CompareTarget::Lease => key.lease,
+        CompareTarget::Value | CompareTarget::Unknown(_) => return Ordering::Equal,
+    };
+    let operand = match (&compare.target, &compare.operand) {
+        (CompareTarget::Version, Operand::Version(number))
+        | (CompareTarget::Create, Operand::Create(number))
+        | (CompareTarget::Mod, Operand::Mod(number))
+        | (CompareTarget::Lease, Operand::Lease(number)) => *number,
+        _ => 0,
+    };
+    field.cmp(&operand)
 }
 
 /// Tells whether `ordering` satisfies the operator of a compare.
@@ -238,7 +236,9 @@ impl Store {
             let mut before = StateBefore { store: self, entered: Some(entered), at: current };
             let path =
                 decide(&mut before, txn).map_err(|damage| Retry::Never(self.damaged(damage)))?;
-            drop((before, reading));
+            drop(before);
+            drop(reading);
+
             check_path(txn, &path, &mut |op| match op {
                 TxnOp::Range(range) => check_range(range, current, compact),
                 _ => Ok(()),
@@ -298,13 +298,16 @@ impl Store {
         if long {
             return Ok(later(long_read(self.reading(at))));
         }
+
         // Even a span of few keys becomes a long read if its first batch finds large values. So
         // protect its revision from compaction now, before `begin` releases the lock.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
         let stopped = |stop| self.stopped(stop, newest);
         let scan = Scan::new(request, self.sorting_bytes(request));
         let begun = self.begin(request, at, published, scan).map_err(stopped)?;
-        if let Some(reading) = reading.filter(|_| !begun.is_short()) {
+        if let Some(reading) = reading
+            && !begun.is_short()
+        {
             allowance.spend_all();
             return Ok(later(long_read(reading).begun(begun)));
         }

@@ -18,7 +18,7 @@ use super::hash::step_weight;
 use super::history::check_place;
 use super::index_builder::row_id;
 use super::inspect::stored_count;
-use super::read_view::{Corruption, decode_row, decode_state};
+use super::read_view::{Corruption, decode_row, decode_state, stored_state};
 use super::store::{Entered, Store};
 
 /// Verifies about `rows_max` rows after the row `last`, up to the revision `upto`. Returns the
@@ -39,7 +39,8 @@ pub(crate) fn rows(
         let (key, stored) = entry.map_err(|_| Corruption::Row(last.unwrap_or_default()))?;
         let id = row_id(&key)?;
         check_row(&entered, id, &stored)?;
-        check_place(id, last.replace(id), Revision(1), solid)?;
+        check_place(id, last, Revision(1), solid)?;
+        last = Some(id);
         seen += step_weight(&stored);
         if seen >= rows_max {
             return Ok(last);
@@ -72,15 +73,18 @@ pub(crate) fn newest_rows(store: &Store, rows_max: usize) -> Result<(), Corrupti
 fn check_row(entered: &Entered<'_>, id: RowId, stored: &[u8]) -> Result<(), Corruption> {
     let row = decode_row(id, stored)?;
     let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
-    if state_of(&entered.view, body.key)?.is_none_or(|state| state.id < id) {
+    if stored_state(&entered.view, body.key)?.is_none_or(|state| state.id < id) {
         return Err(Corruption::Index(id));
     }
     // The gap check cannot detect rows that are lost from the end of a revision. `prev` could be
     // such a row if its sub-revision is above 0. So look it up, unless it may be compacted.
-    match row.prev.filter(|prev| prev.sub > 0 && Some(prev.main) > entered.compact) {
-        Some(prev) => row_of(&entered.view, prev).map(drop),
-        None => Ok(()),
+    if let Some(prev) = row.prev
+        && prev.sub > 0
+        && Some(prev.main) > entered.compact
+    {
+        row_of(&entered.view, prev)?;
     }
+    Ok(())
 }
 
 /// Verifies that about `keys_max` index entries after the key `after` agree with their rows. Calls
@@ -106,8 +110,10 @@ pub(crate) fn keys(
             let stored = row_of(&view, id)?;
             let row = decode_row(id, &stored)?;
             let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
-            let agrees = (body.create, body.version, body.lease) == (create, version, lease);
-            if key != *body.key || row.tombstone != tombstone || !(tombstone || agrees) {
+            let has_same_fields =
+                body.create == create && body.version == version && body.lease == lease;
+            let agrees = row.tombstone == tombstone && (tombstone || has_same_fields);
+            if key != *body.key || !agrees {
                 return Err(Corruption::Index(id));
             }
             seen += step_weight(&stored);
@@ -133,10 +139,13 @@ pub(crate) fn counts(
     let mut seen = 0;
     let mut buckets = view.try_scan(Table::Counts, Bound::Included(from), Bound::Unbounded);
     let mut next = buckets.next().transpose()?;
-    while let Some((fence, stored)) = next.take_if(|_| seen < keys_max) {
+    while let Some((fence, stored)) = next {
+        if seen >= keys_max {
+            return Ok(Some(fence.to_bytes()));
+        }
         next = buckets.next().transpose()?;
         let end = next.as_ref().map_or(Bound::Unbounded, |(end, _)| Bound::Excluded(&end[..]));
-        let counted = stored_count(&fence, &stored)?.1;
+        let (_, counted) = stored_count(&fence, &stored)?;
         let mut found = 0;
         for entry in view.try_scan(Table::Keys, Bound::Included(&fence), end) {
             let (key, stored) = entry?;
@@ -148,16 +157,12 @@ pub(crate) fn counts(
         }
         seen += 1;
     }
-    Ok(next.map(|(fence, _)| fence.to_bytes()))
+    Ok(None)
 }
 
 /// Returns the lease that the index has for a key, or `None` if the key does not exist.
 pub(crate) fn lease_of(view: &View<'_>, key: &[u8]) -> Result<Option<LeaseId>, Corruption> {
-    Ok(state_of(view, key)?.filter(|state| !state.tombstone).map(|state| state.lease))
-}
-
-fn state_of(view: &View<'_>, key: &[u8]) -> Result<Option<KeyState>, Corruption> {
-    view.try_get(Table::Keys, key)?.map(|stored| decode_state(key, &stored)).transpose()
+    Ok(stored_state(view, key)?.filter(|state| !state.tombstone).map(|state| state.lease))
 }
 
 fn row_of<'v>(view: &'v View<'_>, id: RowId) -> Result<Data<'v>, Corruption> {

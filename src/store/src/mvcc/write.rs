@@ -31,8 +31,9 @@ use mainstay_types::{LeaseId, LogPosition, Revision};
 use spill::Spill;
 pub use spill::Unlisted;
 
-use super::codec::{self, KeyState};
-use super::counts::{self, Counts};
+use super::codec::{self, KeyState, NextRow};
+use super::compaction::{Compaction, compaction_write};
+use super::counts::{self, BucketKey, Counts, Neighbours};
 use super::lease_keys;
 use super::long_read::Allowance;
 use super::read_view::{
@@ -99,8 +100,8 @@ pub struct Writer<'s> {
     lease_changes: Vec<LeaseChange>,
     /// Whether this writer has created a key, which the published counts do not have yet.
     has_created: bool,
-    /// The new compact revision and the previous one, if this entry compacts.
-    compaction: Option<(Revision, Option<Revision>)>,
+    /// Set if this entry compacts.
+    compaction: Option<Compaction>,
     spill: Option<Box<Spill>>,
     /// The memory that deleted ranges and leases take in the buffers.
     deleted_bytes: usize,
@@ -141,12 +142,12 @@ impl Store {
     /// learn of the marker row that explains the gap.
     pub fn jump(&self, position: LogPosition, revision: Revision) {
         let Finished { mut set, mut publish, .. } = self.writer(position).finish();
-        let previous = self.compact_revision();
+        let compaction = Compaction { revision, previous: self.compact_revision() };
         let facts = [META_REVISION, META_COMPACT, super::store::META_KEYLESS];
         set.writes.extend(facts.map(|key| revision_write(key, revision)));
-        set.writes.push(super::compaction::compaction_write(revision, previous));
+        set.writes.push(compaction_write(compaction));
         publish.revision = Some(revision);
-        publish.compact = Some((revision, previous));
+        publish.compaction = Some(compaction);
         self.commit(set, publish);
     }
 }
@@ -201,8 +202,11 @@ impl Writer<'_> {
 
     /// Deletes the keys of a lease in byte order.
     pub fn delete_leased(&mut self, lease: LeaseId) {
-        self.delete_all(|writer, after, batch| writer.next_leased_keys(lease, after, batch))
-            .map_or_else(|damage| self.store.halt(damage), drop);
+        let deleted =
+            self.delete_all(|writer, after, batch| writer.next_leased_keys(lease, after, batch));
+        if let Err(damage) = deleted {
+            self.store.halt(damage);
+        }
     }
 
     /// Runs a transaction. It must be the only operation of its entry.
@@ -227,7 +231,7 @@ impl Writer<'_> {
     /// Compacts the history below a revision. Readers notice this at once. The rows are removed
     /// later.
     pub fn compact(&mut self, revision: i64) -> Outcome {
-        let compact = self.compaction.map_or(self.compact, |(now, _)| Some(now));
+        let compact = self.compaction.map_or(self.compact, |it| Some(it.revision));
         if revision <= compact.map_or(-1, |compact| compact.0) {
             return self.rejected(Rejection::Compacted(compact.unwrap_or_default()).into());
         }
@@ -235,7 +239,7 @@ impl Writer<'_> {
             return self.rejected(Rejection::FutureRevision.into());
         }
         assert!(self.compaction.is_none(), "one entry compacts once");
-        self.compaction = Some((Revision(revision), self.compact));
+        self.compaction = Some(Compaction { revision: Revision(revision), previous: self.compact });
         Outcome::Compact { revision: self.revision() }
     }
 
@@ -248,7 +252,9 @@ impl Writer<'_> {
         let mut publish = Publish::new(self.group.first, self.group.base);
         let mut unlisted = None;
         if self.spill.is_some() {
-            self.spill().unwrap_or_else(|damage| self.store.halt(damage));
+            if let Err(damage) = self.spill() {
+                self.store.halt(damage);
+            }
             unlisted = self.spill.take().map(|spill| spill.finish(&mut publish));
         } else if changed {
             publish.gained_keys = self.pending.gained_keys();
@@ -257,23 +263,24 @@ impl Writer<'_> {
                 Err(damage) => self.store.halt(damage),
             }
         }
+
         if changed && self.store.halted().is_none() {
             self.view = None;
             self.check_rows();
             self.check_keys();
-            let rows = self.pending.rows.len();
-            let keys = self.pending.keys.len();
-            set.writes.reserve(rows + keys);
-            self.buf.reserve(((rows + keys) * INDEX_BYTES).min(deleting::ROWS_BUFFER));
+            let writes = self.pending.rows.len() + self.pending.keys.len();
+            set.writes.reserve(writes);
+            self.buf.reserve((writes * INDEX_BYTES).min(deleting::ROWS_BUFFER));
             set.writes.extend(count_writes(&publish.counts));
             publish.revision = Some(revision);
             set.writes.push(revision_write(META_REVISION, revision));
             self.drain_writes(|write| set.writes.push(write));
         }
-        if let Some((compact, previous)) = self.compaction {
-            set.writes.push(revision_write(META_COMPACT, compact));
-            set.writes.push(super::compaction::compaction_write(compact, previous));
-            publish.compact = Some((compact, previous));
+
+        if let Some(compaction) = self.compaction {
+            set.writes.push(revision_write(META_COMPACT, compaction.revision));
+            set.writes.push(compaction_write(compaction));
+            publish.compaction = Some(compaction);
         }
         Finished { set, events: self.events, unlisted, revision, publish }
     }
@@ -364,36 +371,61 @@ impl Writer<'_> {
             return Ok(Vec::new());
         }
         let published = self.store.inner.published();
-        if self.store.inner.physical_compaction().take_sweep() {
+        let has_compacted = self.store.inner.physical_compaction().take_sweep();
+        if has_compacted {
             published.counts.start_sweep();
         }
         let mut changes = published.counts.changes(deltas())?;
         if many {
             self.view = Some(self.store.storage().view());
         }
+
+        let has_split = self.split_large_buckets(&published.counts, &mut changes)?;
+        if !has_split {
+            self.merge_small_buckets(&published.counts, &mut changes)?;
+        }
+        Ok(changes)
+    }
+
+    /// Splits some of the buckets that may be too large. Returns `false` if there were none.
+    fn split_large_buckets(
+        &self,
+        counts: &Counts,
+        changes: &mut Vec<counts::Change>,
+    ) -> Result<bool, Corruption> {
         let mut has_split = false;
+        // The part of a huge bucket that the previous split has not read.
         let mut rest = None;
         for _ in 0..Counts::splits(self.pending.keys.len()) {
-            let large = rest.take().or_else(|| published.counts.next_large());
+            let large = rest.take().or_else(|| counts.next_large());
             let Some((fence, end)) = large else { break };
             let mut keys = Vec::new();
             self.walk_keys(&fence, end.clone(), &mut |key, state| {
-                keys.push((Bytes::copy_from_slice(key), !state.tombstone));
-                if keys.len() < published.counts.split_scan_limit() { Flow::Go } else { Flow::Stop }
+                let key = Bytes::copy_from_slice(key);
+                keys.push(BucketKey { key, is_live: !state.tombstone });
+                if keys.len() < counts.split_scan_limit() { Flow::Go } else { Flow::Stop }
             })?;
-            let last = published.counts.split(&mut changes, &fence, &keys)?;
+            let last = counts.split(changes, &fence, &keys)?;
             rest = last.map(|fence| (fence, end));
             has_split = true;
         }
-        if !has_split && let Some((left, right, end)) = published.counts.next_small() {
-            let mut keys = 0;
-            self.walk_keys(&left, end, &mut |_, _| {
-                keys += 1;
-                if keys < published.counts.merge_scan_limit() { Flow::Go } else { Flow::Stop }
-            })?;
-            published.counts.merge(&mut changes, &left, &right, keys);
-        }
-        Ok(changes)
+        Ok(has_split)
+    }
+
+    /// Merges the next two neighbouring buckets that are small enough, if there are any.
+    fn merge_small_buckets(
+        &self,
+        counts: &Counts,
+        changes: &mut Vec<counts::Change>,
+    ) -> Result<(), Corruption> {
+        let Some(Neighbours { left, right, end }) = counts.next_small() else { return Ok(()) };
+        let mut keys = 0;
+        self.walk_keys(&left, end, &mut |_, _| {
+            keys += 1;
+            if keys < counts.merge_scan_limit() { Flow::Go } else { Flow::Stop }
+        })?;
+        counts.merge(changes, &left, &right, keys);
+        Ok(())
     }
 
     fn walk_keys(
@@ -426,7 +458,9 @@ impl Writer<'_> {
     fn release_view(&mut self) {
         self.view = None;
         let view = self.view.insert(self.store.storage().view());
-        self.spill.iter().for_each(|spill| view.include(spill.writes.clone()));
+        if let Some(spill) = &self.spill {
+            view.include(spill.writes.clone());
+        }
     }
 
     /// Moves the cursor of an ascending walk past buckets that hold only tombstones.
@@ -453,7 +487,6 @@ impl Writer<'_> {
     /// of this member is waiting. Pass `reads_prev = false` to skip that read, if it will happen
     /// after the commit.
     fn do_put(&mut self, put: &Put, reads_prev: bool) -> Result<Option<KeyValue>, Failure> {
-        let prev_kv = put.prev_kv && reads_prev && self.allowance.is_some();
         if put.key.is_empty() {
             return Err(Rejection::KeyNotProvided.into());
         }
@@ -463,13 +496,16 @@ impl Writer<'_> {
         if alive.is_none() && (put.ignore_value || put.ignore_lease) {
             return Err(Rejection::KeyNotFound.into());
         }
+
+        let returns_old = put.prev_kv && reads_prev && self.allowance.is_some();
         let old = match alive {
-            Some(alive) if prev_kv || put.ignore_value => {
+            Some(alive) if returns_old || put.ignore_value => {
                 let data = read_view.row_data(alive.id)?.ok_or(Corruption::MissingRow(alive.id))?;
                 Some(Copier::default().key_value(alive.id, data)?)
             }
             _ => None,
         };
+
         let value = match &old {
             Some(old) if put.ignore_value => old.value.clone(),
             _ => put.value.clone(),
@@ -477,33 +513,29 @@ impl Writer<'_> {
         let old_lease = alive.map_or(LeaseId(0), |alive| alive.lease);
         let lease = if put.ignore_lease { old_lease } else { put.lease };
         let main = self.base.next();
-        let (create, version) = match alive {
-            Some(alive) => (alive.create, alive.version + 1),
-            None => (main, 1),
-        };
-        self.has_created |= alive.is_none();
         let kv = KeyValue {
             key: put.key.clone(),
-            create_revision: create,
+            create_revision: alive.map_or(main, |alive| alive.create),
             mod_revision: main,
-            version,
+            version: alive.map_or(1, |alive| alive.version + 1),
             value,
             lease,
         };
+
+        self.has_created |= alive.is_none();
         if old_lease != lease {
             let key = kv.key.clone();
             self.lease_changes.push(LeaseChange { key, from: old_lease, to: lease });
         }
         self.write(state, /* tombstone */ false, kv)?;
-        Ok(old.filter(|_| prev_kv))
+        Ok(if returns_old { old } else { None })
     }
 
     /// Detaches a key from its lease, because the key is deleted.
     fn detach(&mut self, key: &Bytes, state: &KeyState) {
         if state.lease != LeaseId(0) {
-            let key = key.clone();
-            let from = state.lease;
-            self.lease_changes.push(LeaseChange { key, from, to: LeaseId(0) });
+            let change = LeaseChange { key: key.clone(), from: state.lease, to: LeaseId(0) };
+            self.lease_changes.push(change);
         }
     }
 
@@ -594,10 +626,14 @@ impl Writer<'_> {
         let main = self.base.next();
         let id = RowId::new(main, sub);
         let prev = old.map(|old| old.id);
-        if let Some(row) = prev.filter(|row| *row >= id) {
+        if let Some(row) = prev
+            && row >= id
+        {
             return Err(Corruption::RowTooNew { key: kv.key, row, next: id });
         }
-        let (row, fields, state) = codec::encode_next_row(id, old, tombstone, &kv, &mut self.buf);
+
+        let NextRow { row, fields, state } =
+            codec::encode_next_row(id, old, tombstone, &kv, &mut self.buf);
         // Slice the key and value out of the encoded row. Those in `kv` would keep the whole log
         // entry's buffer alive.
         let key = row.slice(fields.key);

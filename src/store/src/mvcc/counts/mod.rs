@@ -36,6 +36,7 @@ use bytes::Bytes;
 use mainstay_command::RangeEnd;
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
+pub(super) use rebalance::{BucketKey, Neighbours};
 
 use super::count_check::CountCheck;
 use super::read_view::{Corruption, Direction};
@@ -115,6 +116,18 @@ struct Bucket {
     changed: Revision,
 }
 
+/// The place of a bucket in [`Counts`]. Positions are ordered like the fences of their buckets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    group: usize,
+    /// The index within the group.
+    bucket: usize,
+}
+
+impl Position {
+    const FIRST: Self = Self { group: 0, bucket: 0 };
+}
+
 /// The new counts of a bucket, or its removal. The change is applied in memory and also stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Change {
@@ -146,6 +159,13 @@ pub(super) struct Plan {
     pub edges: Vec<(Bytes, RangeEnd)>,
 }
 
+/// A plan to count the beginning of a range.
+pub(super) struct PartialPlan {
+    pub plan: Plan,
+    /// The start of the rest of the range, or `None` if `plan` covers all of it.
+    pub next: Option<Bytes>,
+}
+
 impl Default for Counts {
     fn default() -> Self {
         Self::load(std::iter::empty(), Revision(1))
@@ -157,32 +177,27 @@ impl Counts {
     /// `changed` is the store's revision.
     pub(super) fn load(stored: impl Iterator<Item = (Bytes, u32)>, changed: Revision) -> Self {
         let sizes = Sizes::choose();
+        // The first bucket must start at the empty key. Add one if none is stored.
+        let mut stored = stored.peekable();
+        let has_first = stored.peek().is_some_and(|(fence, _)| fence.is_empty());
+        let added: Option<(Bytes, u32)> = if has_first { None } else { Some((Bytes::new(), 0)) };
+
         let mut groups: Vec<Group> = Vec::new();
-        // The first bucket must start at the empty key. Add this one if none is stored.
-        let mut first = Some(Bucket { fence: Bytes::new(), live: 0, dead: 0, changed });
-        let mut push = |bucket: Bucket| match groups.last_mut() {
-            Some(group) if group.buckets.len() < sizes.group / 2 => {
-                group.live += u64::from(bucket.live);
-                group.buckets.push(bucket);
-            }
-            _ => groups.push(Group { live: u64::from(bucket.live), buckets: vec![bucket] }),
-        };
         let mut pending_rebalance = PendingRebalance::default();
-        for (fence, live) in stored {
+        for (fence, live) in added.into_iter().chain(stored) {
             if usize::try_from(live).is_ok_and(|live| live > sizes.bucket) {
                 pending_rebalance.large.insert(fence.clone());
             }
-            if let Some(bucket) = first.take()
-                && !fence.is_empty()
-            {
-                push(bucket);
+            let bucket = Bucket { fence, live, dead: 0, changed };
+            match groups.last_mut() {
+                Some(group) if group.buckets.len() < sizes.group / 2 => {
+                    group.live += u64::from(live);
+                    group.buckets.push(bucket);
+                }
+                _ => groups.push(Group { live: u64::from(live), buckets: vec![bucket] }),
             }
-            push(Bucket { fence, live, dead: 0, changed });
         }
-        if let Some(bucket) = first {
-            push(bucket);
-        }
-        let total = groups.iter().map(|group| group.live).sum();
+        let total = live_in_groups(&groups);
         Self { groups, total, sizes, pending_rebalance: Mutex::new(pending_rebalance) }
     }
 
@@ -195,30 +210,24 @@ impl Counts {
     /// summed here. The partly covered ones at both ends are left for the caller to walk.
     pub(super) fn plan(&self, start: &Bytes, end: &RangeEnd) -> Plan {
         let mut plan = Plan { whole: 0, edges: Vec::new() };
-        let (group, bucket) = self.locate(start);
-        let mut at = (group, bucket);
+        let mut at = self.locate(start);
         // No valid key sorts before `"\0"`. So a range from there covers the first bucket from its
         // start, which is the empty key.
         let least: &[u8] = if start[..] == [0] { &[] } else { start };
+
         // If the range starts in the middle of a bucket, that part must be walked.
-        if *self.groups[group].buckets[bucket].fence != *least {
-            let next = self.after(at);
-            let stop = match next.map(|next| &self.bucket(next).fence) {
-                Some(fence) if end.is_after(fence) => RangeEnd::Before(fence.clone()),
-                _ => end.clone(),
+        if *self.bucket(at).fence != *least {
+            let Some(next) = self.after_within(at, end) else {
+                plan.edges.push((start.clone(), end.clone()));
+                return plan;
             };
-            let last = stop == *end;
-            plan.edges.push((start.clone(), stop));
-            match next {
-                Some(next) if !last => at = next,
-                _ => return plan,
-            }
+            plan.edges.push((start.clone(), RangeEnd::Before(self.bucket(next).fence.clone())));
+            at = next;
         }
+
         let RangeEnd::Before(stop) = end else {
-            let (group, bucket) = at;
-            let rest = &self.groups[group].buckets[bucket..];
-            plan.whole = rest.iter().map(|bucket| u64::from(bucket.live)).sum::<u64>()
-                + self.groups[group + 1..].iter().map(|group| group.live).sum::<u64>();
+            plan.whole = live_in_buckets(&self.groups[at.group].buckets[at.bucket..])
+                + live_in_groups(&self.groups[at.group + 1..]);
             return plan;
         };
         let to = self.locate(stop);
@@ -234,29 +243,35 @@ impl Counts {
 
     /// Plans the next part of a count of the non-empty range `start..end` at an older revision.
     /// Buckets that have changed after `at` must be walked, and the plan ends after `walks_max` of
-    /// them. Also returns the start of the next part, if there is one.
+    /// them.
     pub(super) fn plan_at(
         &self,
-        (start, end): (&Bytes, &RangeEnd),
+        start: &Bytes,
+        end: &RangeEnd,
         at: Revision,
         walks_max: usize,
-    ) -> (Plan, Option<Bytes>) {
+    ) -> PartialPlan {
         let mut plan = Plan { whole: 0, edges: Vec::new() };
         let mut walks = 0;
         let buckets = std::iter::successors(Some(self.locate(start)), |it| self.after(*it));
         for (passed, here) in buckets.enumerate() {
             let Bucket { fence, live, changed, .. } = self.bucket(here);
             if walks == walks_max || passed == SKIPPED_BUCKETS_MAX {
-                return (plan, Some(fence.clone()));
+                return PartialPlan { plan, next: Some(fence.clone()) };
             }
-            let next = self.after(here).map(|it| &self.bucket(it).fence);
-            let next = next.filter(|it| end.is_after(it));
-            if fence >= start && next.is_some() && *changed <= at {
+            let next = self.after_within(here, end);
+            let is_covered = fence >= start && next.is_some();
+            if is_covered && *changed <= at {
                 plan.whole += u64::from(*live);
                 continue;
             }
+
             walks += 1;
-            let stop = next.cloned().map_or_else(|| end.clone(), RangeEnd::Before);
+            let stop = match next {
+                Some(next) => RangeEnd::Before(self.bucket(next).fence.clone()),
+                None => end.clone(),
+            };
+            // Neighbouring buckets share one walk.
             match plan.edges.last_mut() {
                 Some((_, last)) if *last == RangeEnd::Before(fence.clone()) => *last = stop,
                 _ => plan.edges.push((fence.max(start).clone(), stop)),
@@ -265,7 +280,7 @@ impl Counts {
                 break;
             }
         }
-        (plan, None)
+        PartialPlan { plan, next: None }
     }
 
     /// Moves the cursor of a walk, which has visited `last`, over the buckets that have no existing
@@ -287,8 +302,8 @@ impl Counts {
         let to = match end {
             RangeEnd::Before(end) => self.locate(end),
             RangeEnd::Open => {
-                let (group, bucket) = self.last();
-                (group, bucket + 1)
+                let last = self.last();
+                Position { bucket: last.bucket + 1, ..last }
             }
         };
         if to <= from {
@@ -296,11 +311,12 @@ impl Counts {
         }
         // The walk also visits tombstones, but their number is unknown after a restart. So assume
         // that each bucket is at least half full, even if it has few live keys.
-        let buckets = if from.0 == to.0 {
-            to.1 - from.1
+        let buckets = if from.group == to.group {
+            to.bucket - from.bucket
         } else {
-            let between = self.groups[from.0 + 1..to.0].iter().map(|group| group.buckets.len());
-            self.groups[from.0].buckets.len() - from.1 + between.sum::<usize>() + to.1
+            let in_first_group = self.groups[from.group].buckets.len() - from.bucket;
+            let between = self.groups[from.group + 1..to.group].iter().map(|it| it.buckets.len());
+            in_first_group + between.sum::<usize>() + to.bucket
         };
         let keys = buckets.saturating_mul(self.sizes.bucket / 2);
         self.sum(from, to).max(u64::try_from(keys).unwrap_or(u64::MAX))
@@ -316,13 +332,12 @@ impl Counts {
         direction: Direction,
         keys_max: usize,
     ) -> CountCheck {
-        let mut count_check = CountCheck::default();
         // The first bucket that begins within the range, and the bucket that contains the end of
         // the range.
         let first = match from {
             // `"\0"` is the smallest valid key, so such a range includes the start of the first
             // bucket.
-            Bound::Unbounded | Bound::Included([] | [0]) => Some((0, 0)),
+            Bound::Unbounded | Bound::Included([] | [0]) => Some(Position::FIRST),
             Bound::Included(key) => self.begins_at(key, /* equal */ true),
             Bound::Excluded(key) => self.begins_at(key, /* equal */ false),
         };
@@ -330,66 +345,88 @@ impl Counts {
             Bound::Unbounded => None,
             Bound::Included(key) | Bound::Excluded(key) => Some(self.locate(key)),
         };
-        let Some(first) = first else { return count_check };
-        let mut keys = 0;
-        // Adds a bucket's count, and returns whether there is room for another bucket.
-        let mut push = |count_check: &mut CountCheck, bucket: &Bucket| {
-            count_check.lives.push(bucket.live);
-            keys += usize::try_from(bucket.live).expect("a bucket is small");
-            keys < keys_max && count_check.lives.len() < COUNT_CHECK_BUCKETS_MAX
-        };
+        let Some(first) = first else { return CountCheck::default() };
         match direction {
-            Direction::Up => {
-                let mut at = Some(first);
-                while let Some(here) = at.filter(|here| end.is_none_or(|end| *here < end)) {
-                    count_check.bounds.push(self.bucket(here).fence.clone());
-                    at = self.after(here);
-                    if !push(&mut count_check, self.bucket(here)) {
-                        break;
-                    }
-                }
-                if let Some(next) = at.filter(|_| !count_check.lives.is_empty()) {
-                    count_check.bounds.push(self.bucket(next).fence.clone());
-                }
-            }
-            Direction::Down => {
-                let mut at = end;
-                count_check.begun = end.is_none();
-                count_check
-                    .bounds
-                    .push(end.map_or(Bytes::new(), |end| self.bucket(end).fence.clone()));
-                loop {
-                    at = match at {
-                        Some(at) => self.before(at),
-                        None => Some(self.last()),
-                    };
-                    let Some(here) = at.filter(|here| *here >= first) else { break };
-                    count_check.bounds.push(self.bucket(here).fence.clone());
-                    if !push(&mut count_check, self.bucket(here)) {
-                        break;
-                    }
-                }
-            }
+            Direction::Up => self.count_check_up(first, end, keys_max),
+            Direction::Down => self.count_check_down(first, end, keys_max),
         }
-        count_check
     }
 
-    /// Returns the (group, bucket) indexes of the first bucket that starts after `key`. With
-    /// `equal`, a bucket that starts exactly at `key` also qualifies.
-    fn begins_at(&self, key: &[u8], equal: bool) -> Option<(usize, usize)> {
+    /// Lists the buckets in `first..end` in ascending order, until they have `keys_max` keys.
+    fn count_check_up(
+        &self,
+        first: Position,
+        end: Option<Position>,
+        keys_max: usize,
+    ) -> CountCheck {
+        let mut check = CountCheck::default();
+        let mut keys: usize = 0;
+        let mut next = Some(first);
+        while let Some(here) = next
+            && end.is_none_or(|end| here < end)
+        {
+            let bucket = self.bucket(here);
+            check.bounds.push(bucket.fence.clone());
+            check.lives.push(bucket.live);
+            keys += usize::try_from(bucket.live).expect("a bucket is small");
+            next = self.after(here);
+            if keys >= keys_max || check.lives.len() >= COUNT_CHECK_BUCKETS_MAX {
+                break;
+            }
+        }
+        // The last listed bucket ends at the fence of the next one.
+        if let Some(next) = next
+            && !check.lives.is_empty()
+        {
+            check.bounds.push(self.bucket(next).fence.clone());
+        }
+        check
+    }
+
+    /// Lists the buckets in `first..end` in descending order, until they have `keys_max` keys.
+    fn count_check_down(
+        &self,
+        first: Position,
+        end: Option<Position>,
+        keys_max: usize,
+    ) -> CountCheck {
+        let mut check = CountCheck { begun: end.is_none(), ..CountCheck::default() };
+        check.bounds.push(end.map_or(Bytes::new(), |end| self.bucket(end).fence.clone()));
+        let mut keys: usize = 0;
+        let mut next = match end {
+            Some(end) => self.before(end),
+            None => Some(self.last()),
+        };
+        while let Some(here) = next
+            && here >= first
+        {
+            let bucket = self.bucket(here);
+            check.bounds.push(bucket.fence.clone());
+            check.lives.push(bucket.live);
+            keys += usize::try_from(bucket.live).expect("a bucket is small");
+            next = self.before(here);
+            if keys >= keys_max || check.lives.len() >= COUNT_CHECK_BUCKETS_MAX {
+                break;
+            }
+        }
+        check
+    }
+
+    /// Returns the first bucket that starts after `key`. With `equal`, a bucket that starts exactly
+    /// at `key` also qualifies.
+    fn begins_at(&self, key: &[u8], equal: bool) -> Option<Position> {
         let at = self.locate(key);
         if equal && self.bucket(at).fence[..] == *key { Some(at) } else { self.after(at) }
     }
 
-    /// Sums the live keys of the buckets in `from..to`. Both are (group, bucket) indexes.
-    fn sum(&self, from: (usize, usize), to: (usize, usize)) -> u64 {
-        let live = |buckets: &[Bucket]| buckets.iter().map(|b| u64::from(b.live)).sum::<u64>();
-        if from.0 == to.0 {
-            return live(&self.groups[from.0].buckets[from.1..to.1]);
+    /// Sums the live keys of the buckets in `from..to`.
+    fn sum(&self, from: Position, to: Position) -> u64 {
+        if from.group == to.group {
+            return live_in_buckets(&self.groups[from.group].buckets[from.bucket..to.bucket]);
         }
-        live(&self.groups[from.0].buckets[from.1..])
-            + self.groups[from.0 + 1..to.0].iter().map(|group| group.live).sum::<u64>()
-            + live(&self.groups[to.0].buckets[..to.1])
+        live_in_buckets(&self.groups[from.group].buckets[from.bucket..])
+            + live_in_groups(&self.groups[from.group + 1..to.group])
+            + live_in_buckets(&self.groups[to.group].buckets[..to.bucket])
     }
 
     /// Returns the new counts of the buckets that `deltas` affect. The keys must be in ascending
@@ -455,52 +492,64 @@ impl Counts {
 
     pub(super) fn check(&self) {
         assert!(self.groups.iter().all(|group| !group.buckets.is_empty()), "an empty group");
-        assert!(self.bucket((0, 0)).fence.is_empty(), "the first fence is not the empty key");
+        assert!(
+            self.bucket(Position::FIRST).fence.is_empty(),
+            "the first fence is not the empty key"
+        );
         let fences: Vec<_> = self.buckets().map(|(fence, _)| fence).collect();
         assert!(fences.is_sorted_by(|a, b| a < b), "fences out of order");
         for group in &self.groups {
-            let sum: u64 = group.buckets.iter().map(|bucket| u64::from(bucket.live)).sum();
+            let sum = live_in_buckets(&group.buckets);
             assert!(sum == group.live, "a group's sum is {}, not {sum}", group.live);
         }
-        let total: u64 = self.groups.iter().map(|group| group.live).sum();
+        let total = live_in_groups(&self.groups);
         assert!(total == self.total, "the total is {}, not {total}", self.total);
     }
 
-    /// Returns the (group, bucket) indexes of the bucket that contains `key`.
-    fn locate(&self, key: &[u8]) -> (usize, usize) {
+    /// Returns the bucket that contains `key`.
+    fn locate(&self, key: &[u8]) -> Position {
         let group = self.groups.partition_point(|group| group.buckets[0].fence[..] <= *key);
         let group = group.checked_sub(1).expect("the first fence is the empty key");
         let buckets = &self.groups[group].buckets;
         let bucket = buckets.partition_point(|bucket| bucket.fence[..] <= *key);
-        (group, bucket.checked_sub(1).expect("a group begins with its first fence"))
+        let bucket = bucket.checked_sub(1).expect("a group begins with its first fence");
+        Position { group, bucket }
     }
 
-    fn bucket(&self, (group, bucket): (usize, usize)) -> &Bucket {
-        &self.groups[group].buckets[bucket]
+    fn bucket(&self, at: Position) -> &Bucket {
+        &self.groups[at.group].buckets[at.bucket]
     }
 
-    fn after(&self, (group, bucket): (usize, usize)) -> Option<(usize, usize)> {
-        if bucket + 1 < self.groups[group].buckets.len() {
-            return Some((group, bucket + 1));
+    fn after(&self, at: Position) -> Option<Position> {
+        if at.bucket + 1 < self.groups[at.group].buckets.len() {
+            return Some(Position { bucket: at.bucket + 1, ..at });
         }
-        (group + 1 < self.groups.len()).then_some((group + 1, 0))
+        let group = at.group + 1;
+        (group < self.groups.len()).then_some(Position { group, bucket: 0 })
     }
 
-    fn before(&self, (group, bucket): (usize, usize)) -> Option<(usize, usize)> {
-        if let Some(bucket) = bucket.checked_sub(1) {
-            return Some((group, bucket));
+    /// Returns the bucket after `at`, if it starts before `end`.
+    fn after_within(&self, at: Position, end: &RangeEnd) -> Option<Position> {
+        self.after(at).filter(|next| end.is_after(&self.bucket(*next).fence))
+    }
+
+    fn before(&self, at: Position) -> Option<Position> {
+        if let Some(bucket) = at.bucket.checked_sub(1) {
+            return Some(Position { bucket, ..at });
         }
-        let group = group.checked_sub(1)?;
-        Some((group, self.groups[group].buckets.len() - 1))
+        Some(self.last_in(at.group.checked_sub(1)?))
     }
 
-    fn last(&self) -> (usize, usize) {
-        let group = self.groups.len() - 1;
-        (group, self.groups[group].buckets.len() - 1)
+    fn last(&self) -> Position {
+        self.last_in(self.groups.len() - 1)
+    }
+
+    fn last_in(&self, group: usize) -> Position {
+        Position { group, bucket: self.groups[group].buckets.len() - 1 }
     }
 
     /// Returns the key range of a bucket.
-    fn stretch(&self, at: (usize, usize)) -> (Bytes, RangeEnd) {
+    fn stretch(&self, at: Position) -> (Bytes, RangeEnd) {
         let end = match self.after(at) {
             Some(next) => RangeEnd::Before(self.bucket(next).fence.clone()),
             None => RangeEnd::Open,
@@ -511,9 +560,9 @@ impl Counts {
     /// Sets the counts of the bucket at `fence`, and inserts the bucket if it is new. Splits a full
     /// group at once, and queues an oversized bucket for a later split.
     fn set(&mut self, fence: &Bytes, now: Numbers, changed: Revision) {
-        let (at, bucket) = self.locate(fence);
-        let group = &mut self.groups[at];
-        let found = &mut group.buckets[bucket];
+        let at = self.locate(fence);
+        let group = &mut self.groups[at.group];
+        let found = &mut group.buckets[at.bucket];
         if found.fence == *fence {
             group.live = group.live - u64::from(found.live) + u64::from(now.live);
             self.total = self.total - u64::from(found.live) + u64::from(now.live);
@@ -522,14 +571,14 @@ impl Counts {
             found.changed = changed;
         } else {
             let new = Bucket { fence: fence.clone(), live: now.live, dead: now.dead, changed };
-            group.buckets.insert(bucket + 1, new);
+            group.buckets.insert(at.bucket + 1, new);
             group.live += u64::from(now.live);
             self.total += u64::from(now.live);
             if group.buckets.len() >= self.sizes.group {
                 let right = group.buckets.split_off(self.sizes.group / 2);
-                let live = right.iter().map(|bucket| u64::from(bucket.live)).sum();
+                let live = live_in_buckets(&right);
                 group.live -= live;
-                self.groups.insert(at + 1, Group { live, buckets: right });
+                self.groups.insert(at.group + 1, Group { live, buckets: right });
             }
         }
         let keys = usize::try_from(u64::from(now.live) + u64::from(now.dead));
@@ -541,16 +590,24 @@ impl Counts {
     /// Removes the bucket that starts at the key `fence`, and its group if that becomes empty.
     fn remove(&mut self, fence: &Bytes) {
         self.pending_rebalance().large.remove(fence);
-        let (at, bucket) = self.locate(fence);
-        let group = &mut self.groups[at];
-        let gone = group.buckets.remove(bucket);
+        let at = self.locate(fence);
+        let group = &mut self.groups[at.group];
+        let gone = group.buckets.remove(at.bucket);
         assert!(gone.fence == *fence && !fence.is_empty(), "no bucket begins at {fence:?}");
         group.live -= u64::from(gone.live);
         self.total -= u64::from(gone.live);
         if group.buckets.is_empty() {
-            self.groups.remove(at);
+            self.groups.remove(at.group);
         }
     }
+}
+
+fn live_in_buckets(buckets: &[Bucket]) -> u64 {
+    buckets.iter().map(|bucket| u64::from(bucket.live)).sum()
+}
+
+fn live_in_groups(groups: &[Group]) -> u64 {
+    groups.iter().map(|group| group.live).sum()
 }
 
 #[cfg(test)]
@@ -604,11 +661,11 @@ mod tests {
             self.counts.start_sweep();
         }
 
-        fn stretch(&self, from: &Bytes, end: &RangeEnd) -> Vec<(Bytes, bool)> {
+        fn stretch(&self, from: &Bytes, end: &RangeEnd) -> Vec<BucketKey> {
             self.keys
                 .range(from.clone()..)
                 .take_while(|(key, _)| end.is_after(key))
-                .map(|(key, alive)| (key.clone(), *alive))
+                .map(|(key, alive)| BucketKey { key: key.clone(), is_live: *alive })
                 .collect()
         }
 
@@ -620,7 +677,7 @@ mod tests {
                 self.counts.split(&mut changes, &fence, &keys).unwrap();
                 self.take(changes);
             }
-            if let Some((left, right, end)) = self.counts.next_small() {
+            if let Some(Neighbours { left, right, end }) = self.counts.next_small() {
                 let keys = self.stretch(&left, &end).len().min(self.counts.merge_scan_limit());
                 let mut changes = Vec::new();
                 self.counts.merge(&mut changes, &left, &right, keys);
@@ -633,7 +690,7 @@ mod tests {
             assert!(plan.edges.len() <= 2);
             let edges = plan.edges.iter().map(|(from, to)| {
                 let keys = self.stretch(from, to);
-                u64::try_from(keys.iter().filter(|(_, alive)| *alive).count()).expect("few")
+                u64::try_from(keys.iter().filter(|it| it.is_live).count()).expect("few")
             });
             plan.whole + edges.sum::<u64>()
         }
@@ -651,7 +708,7 @@ mod tests {
                 let ends = bounds.iter().filter(|end| *end > start).cloned().map(RangeEnd::Before);
                 for end in ends.chain([RangeEnd::Open]) {
                     let keys = self.stretch(start, &end);
-                    let expected = keys.iter().filter(|(_, alive)| *alive).count();
+                    let expected = keys.iter().filter(|it| it.is_live).count();
                     let count = self.count(start, &end);
                     assert_eq!(count, u64::try_from(expected).expect("few"), "{start:?}..{end:?}");
                 }

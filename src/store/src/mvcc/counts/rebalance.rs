@@ -19,6 +19,21 @@ const SPLITS_MAX: usize = 16;
 /// they grow, even if every key goes to a different bucket.
 const KEYS_PER_SPLIT: usize = 16;
 
+/// An entry of the index in a bucket that is being split.
+pub(in crate::mvcc) struct BucketKey {
+    pub key: Bytes,
+    /// `false` for a tombstone.
+    pub is_live: bool,
+}
+
+/// Two neighbouring buckets, by their fences.
+pub(in crate::mvcc) struct Neighbours {
+    pub left: Bytes,
+    pub right: Bytes,
+    /// The end of the right bucket.
+    pub end: RangeEnd,
+}
+
 impl Counts {
     /// Returns a short start for the bucket of `key`, which follows the key `previous`. Each change
     /// of a count writes the fence again.
@@ -37,12 +52,8 @@ impl Counts {
     pub(in crate::mvcc) fn next_large(&self) -> Option<(Bytes, RangeEnd)> {
         let mut pending_rebalance = self.pending_rebalance();
         let behind = (Bound::Excluded(&pending_rebalance.split), Bound::Unbounded);
-        let fence = pending_rebalance
-            .large
-            .range::<Bytes, _>(behind)
-            .next()
-            .or(pending_rebalance.large.first())?
-            .clone();
+        let large = &pending_rebalance.large;
+        let fence = large.range::<Bytes, _>(behind).next().or(large.first())?.clone();
         pending_rebalance.large.remove(&fence);
         pending_rebalance.split = fence.clone();
         Some(self.stretch(self.locate(&fence)))
@@ -50,10 +61,9 @@ impl Counts {
 
     /// Splits the bucket that starts at the key `fence`, and adds the new buckets to `changes`.
     ///
-    /// `keys` lists the bucket's keys in ascending order, including pending writes, with `true` for
-    /// a live key and `false` for a tombstone. The caller cuts the list off at
-    /// [`split_scan_limit`](Self::split_scan_limit) keys. In that case, the last new bucket may
-    /// still be too large, and its start key is returned.
+    /// `keys` lists the bucket's keys in ascending order, including pending writes. The caller cuts
+    /// the list off at [`split_scan_limit`](Self::split_scan_limit) keys. In that case, the last
+    /// new bucket may still be too large, and its start key is returned.
     ///
     /// # Errors
     /// If the bucket's count contradicts the existing keys that were found in it.
@@ -61,43 +71,19 @@ impl Counts {
         &self,
         changes: &mut Vec<Change>,
         fence: &Bytes,
-        keys: &[(Bytes, bool)],
+        keys: &[BucketKey],
     ) -> Result<Option<Bytes>, Corruption> {
         let before = self.take_numbers(changes, fence);
         // If `keys` was cut off at the limit, its last key starts a remainder bucket, which gets
         // all unread keys.
+        let is_cut_off = keys.len() >= self.split_scan_limit();
         let (keys, rest) = match keys.split_last() {
-            Some(((last, _), keys)) if keys.len() + 1 >= self.split_scan_limit() => {
-                (keys, Some(last))
-            }
+            Some((last, others)) if is_cut_off => (others, Some(&last.key)),
             _ => (keys, None),
         };
-        // If the keys overflow one bucket, spread them evenly over buckets that are at most 3/4
-        // full.
-        let size = if keys.len() <= self.sizes.bucket {
-            keys.len().max(1)
-        } else {
-            keys.len().div_ceil(keys.len().div_ceil(self.sizes.bucket * 3 / 4))
-        };
-        let mut sum = Numbers { live: 0, dead: 0 };
-        for (piece, part) in keys.chunks(size).enumerate() {
-            let live = part.iter().filter(|(_, alive)| *alive).count();
-            let now = Numbers {
-                live: u32::try_from(live).expect("a bucket is small"),
-                dead: u32::try_from(part.len() - live).expect("a bucket is small"),
-            };
-            sum = Numbers { live: sum.live + now.live, dead: sum.dead + now.dead };
-            let fence = if piece == 0 {
-                fence.clone()
-            } else {
-                Self::fence_between(&keys[piece * size - 1].0, &part[0].0)
-            };
-            changes.push(Change { fence, now: Some(now) });
-        }
-        if keys.is_empty() {
-            changes.push(Change { fence: fence.clone(), now: Some(Numbers { live: 0, dead: 0 }) });
-        }
-        let fits = if rest.is_some() { sum.live <= before.live } else { sum.live == before.live };
+
+        let sum = self.spread(changes, fence, keys);
+        let fits = if is_cut_off { sum.live <= before.live } else { sum.live == before.live };
         if !fits {
             return Err(Corruption::Live { found: sum.live.into(), counted: before.live.into() });
         }
@@ -107,6 +93,40 @@ impl Counts {
             changes.push(Change { fence: last.clone(), now: Some(now) });
         }
         Ok(rest.cloned())
+    }
+
+    /// Adds buckets for `keys` to `changes`, of which the first starts at `fence`. Returns the sum
+    /// of their counts.
+    fn spread(&self, changes: &mut Vec<Change>, fence: &Bytes, keys: &[BucketKey]) -> Numbers {
+        let mut sum = Numbers { live: 0, dead: 0 };
+        if keys.is_empty() {
+            changes.push(Change { fence: fence.clone(), now: Some(sum) });
+            return sum;
+        }
+
+        // If the keys overflow one bucket, spread them evenly over buckets that are at most 3/4
+        // full.
+        let size = if keys.len() <= self.sizes.bucket {
+            keys.len()
+        } else {
+            let buckets = keys.len().div_ceil(self.sizes.bucket * 3 / 4);
+            keys.len().div_ceil(buckets)
+        };
+        for (piece, part) in keys.chunks(size).enumerate() {
+            let live = part.iter().filter(|it| it.is_live).count();
+            let now = Numbers {
+                live: u32::try_from(live).expect("a bucket is small"),
+                dead: u32::try_from(part.len() - live).expect("a bucket is small"),
+            };
+            sum = Numbers { live: sum.live + now.live, dead: sum.dead + now.dead };
+            let fence = if piece == 0 {
+                fence.clone()
+            } else {
+                Self::fence_between(&keys[piece * size - 1].key, &part[0].key)
+            };
+            changes.push(Change { fence, now: Some(now) });
+        }
+        sum
     }
 
     /// Returns the maximum number of keys to read for one call of [`split`](Self::split).
@@ -132,9 +152,8 @@ impl Counts {
     }
 
     /// Examines the next few buckets for two neighbours that may be small enough to merge. Returns
-    /// (start of the left bucket, start of the right bucket, end of the right bucket), or `None` if
-    /// this call found no such pair.
-    pub(in crate::mvcc) fn next_small(&self) -> Option<(Bytes, Bytes, RangeEnd)> {
+    /// `None` if this call found no such pair.
+    pub(in crate::mvcc) fn next_small(&self) -> Option<Neighbours> {
         const LOOKS: usize = 32;
         let mut pending_rebalance = self.pending_rebalance();
         let mut at = self.locate(&pending_rebalance.sweep.take()?);
@@ -150,7 +169,7 @@ impl Counts {
                 // Resume at `right` next time. If the caller merges the two buckets, that key lies
                 // in the merged bucket, so the search resumes there.
                 pending_rebalance.sweep = Some(right.clone());
-                return Some((left, right, end));
+                return Some(Neighbours { left, right, end });
             }
             at = next;
         }

@@ -118,30 +118,9 @@ impl Interpreter for World {
                 self.hold = None;
                 self.guard = None;
             }
-            "guard" => {
-                let from = mainstay_types::Revision(words.0[0].parse().expect("a revision"));
-                self.guard = self.member.store().guard_history(from);
-                let mut revisions = 0;
-                let count = &mut |event: Event| revisions += usize::from(event.sub() == 0);
-                let _ = match self.member.store().retained_history(from, Budget::default(), count) {
-                    Ok(_) => writeln!(out, "{revisions} revisions"),
-                    Err(rejection) => writeln!(out, "{rejection:?}"),
-                };
-            }
+            "guard" => self.guard(&words, &mut out),
             "history" => self.history(&words, &mut out),
-            "hash" => {
-                for revision in &words.0 {
-                    let revision = revision.parse().expect("a revision");
-                    let _ = match self.member.store().hash_kv(revision) {
-                        Ok(hash) => writeln!(
-                            out,
-                            "hash {:08x} of r{} under r{}",
-                            hash.hash, hash.hash_revision, hash.compact_revision
-                        ),
-                        Err(rejection) => writeln!(out, "{rejection}"),
-                    };
-                }
-            }
+            "hash" => self.hash(&words, &mut out),
             "rows" => self.rows(&mut out),
             "keys" => self.keys(&mut out),
             "counts" => {
@@ -190,6 +169,31 @@ impl World {
         }
         for event in events {
             let _ = writeln!(out, "  event {}", show_event(&event));
+        }
+    }
+
+    fn guard(&mut self, words: &Words<'_>, out: &mut String) {
+        let from = Revision(words.0[0].parse().expect("a revision"));
+        self.guard = self.member.store().guard_history(from);
+        let mut revisions = 0;
+        let count = &mut |event: Event| revisions += usize::from(event.sub() == 0);
+        let _ = match self.member.store().retained_history(from, Budget::default(), count) {
+            Ok(_) => writeln!(out, "{revisions} revisions"),
+            Err(rejection) => writeln!(out, "{rejection:?}"),
+        };
+    }
+
+    fn hash(&self, words: &Words<'_>, out: &mut String) {
+        for revision in &words.0 {
+            let revision = revision.parse().expect("a revision");
+            let _ = match self.member.store().hash_kv(revision) {
+                Ok(hash) => writeln!(
+                    out,
+                    "hash {:08x} of r{} under r{}",
+                    hash.hash, hash.hash_revision, hash.compact_revision
+                ),
+                Err(rejection) => writeln!(out, "{rejection}"),
+            };
         }
     }
 

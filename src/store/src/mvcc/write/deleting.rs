@@ -32,20 +32,23 @@ const BUFFERED_BYTES_MAX: usize = 1 << 20;
 impl Writer<'_> {
     /// Deletes the existing keys of a range. Returns their number.
     pub(super) fn do_delete(&mut self, range: &KeyRange) -> Result<u64, Failure> {
-        let mut deleted = 0;
-        if let KeyRange::One(key) = range {
-            if let Some(state) = self.read_view().state(key)?.filter(|state| !state.tombstone) {
-                self.detach(key, &state);
-                self.write(
-                    Some(state),
-                    /* tombstone */ true,
-                    KeyValue { key: key.clone(), ..KeyValue::default() },
-                )?;
-                deleted = 1;
+        let deleted = match range {
+            KeyRange::One(key) => self.delete_key(key)?,
+            KeyRange::Span { .. } => {
+                self.delete_all(|writer, after, batch| writer.next_live_keys(range, after, batch))?
             }
-            return Ok(deleted);
-        }
-        Ok(self.delete_all(|writer, after, batch| writer.next_live_keys(range, after, batch))?)
+        };
+        Ok(deleted)
+    }
+
+    /// Deletes one key. Returns 1, or 0 if it does not exist.
+    fn delete_key(&mut self, key: &Bytes) -> Result<u64, Corruption> {
+        let alive = self.read_view().state(key)?.filter(|state| !state.tombstone);
+        let Some(state) = alive else { return Ok(0) };
+        self.detach(key, &state);
+        let kv = KeyValue { key: key.clone(), ..KeyValue::default() };
+        self.write(Some(state), /* tombstone */ true, kv)?;
+        Ok(1)
     }
 
     /// Deletes keys in batches, and returns their number. `fill` adds ascending keys to a batch,
@@ -84,11 +87,8 @@ impl Writer<'_> {
     /// Buffers the row and the event for the deletion of a key, and returns the key's new state.
     fn tombstone(&mut self, key: Bytes, old: &KeyState) -> Result<(Bytes, PendingKey), Corruption> {
         let before = self.pending.keys.get(&key).map_or(Before::Alive, |it| it.before);
-        let (key, state) = self.change(
-            Some(old),
-            /* tombstone */ true,
-            KeyValue { key, ..KeyValue::default() },
-        )?;
+        let kv = KeyValue { key, ..KeyValue::default() };
+        let (key, state) = self.change(Some(old), /* tombstone */ true, kv)?;
         self.detach(&key, old);
         Ok((key, PendingKey { state, before }))
     }
@@ -129,7 +129,8 @@ impl Writer<'_> {
             let (row, _) = entry?;
             let (_, key) = lease_keys::parse(&row).ok_or(Corruption::LeaseKeys(lease))?;
             let state = read_view.state(key)?.filter(|it| !it.tombstone && it.lease == lease);
-            if batch.add(key, state.ok_or(Corruption::LeaseKeys(lease))?) == Flow::Stop {
+            let flow = batch.add(key, state.ok_or(Corruption::LeaseKeys(lease))?);
+            if flow == Flow::Stop {
                 break;
             }
         }

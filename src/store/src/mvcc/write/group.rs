@@ -56,7 +56,9 @@ impl Writer<'_> {
     pub fn pause(&mut self) -> Option<Vec<Event>> {
         let is_update = |event: &Event| matches!(event, Event::Put { .. }) && !event.is_create();
         let has_room = self.group.entries.max(self.pending.rows.len()) < GROUP_MAX;
-        if !(has_room && self.lease_changes.is_empty() && self.events.iter().all(is_update)) {
+        let can_share =
+            has_room && self.lease_changes.is_empty() && self.events.iter().all(is_update);
+        if !can_share {
             return None;
         }
         let at = self.position;
@@ -71,7 +73,8 @@ impl Writer<'_> {
 
     /// Begins the next entry after a [`pause`](Self::pause). It may use only single keys.
     pub fn resume(&mut self, position: LogPosition) {
-        let last = std::mem::replace(&mut self.position, position);
+        let last = self.position;
+        self.position = position;
         assert!(position.index == last.index.next(), "{position} follows {last} in a group");
         assert!(self.revision() == self.base, "{last} has not ended");
     }
@@ -83,7 +86,8 @@ impl Writer<'_> {
         self.pending.keys.extend(self.group.replaced.drain(..));
         self.events.clear();
         self.lease_changes.clear();
-        if self.spill.take().is_some() {
+        if self.spill.is_some() {
+            self.spill = None;
             mainstay_runtime::observe::report(&self.events);
             self.release_view();
         }

@@ -21,8 +21,19 @@ use crate::mvcc::long_read::{Allowance, LongRead};
 use crate::mvcc::read_view::{ALL_ROWS, ReadView};
 use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 
-/// A point within a transaction, as (revision, number of its writes that are visible).
-type Position = (Revision, u32);
+/// A point within a transaction, at which a read sees the store.
+#[derive(Clone, Copy)]
+struct ReadPoint {
+    at: Revision,
+    /// The number of writes of the revision `at` that are visible.
+    rows: u32,
+}
+
+impl ReadPoint {
+    fn end_of(at: Revision) -> Self {
+        Self { at, rows: ALL_ROWS }
+    }
+}
 
 impl Writer<'_> {
     /// Sets whether a client of this member waits for the outcome of the current entry. If none
@@ -34,7 +45,9 @@ impl Writer<'_> {
     /// Postpones all reads for the current entry's response until after the commit. Call this when
     /// earlier entries have used up the allowance for inline reads.
     pub fn respond_later(&mut self) {
-        self.allowance.iter_mut().for_each(Allowance::spend_all);
+        if let Some(allowance) = &mut self.allowance {
+            allowance.spend_all();
+        }
     }
 
     /// Runs a range of a transaction. `rest` are the operations after it.
@@ -47,30 +60,29 @@ impl Writer<'_> {
         if self.allowance.is_none() {
             return Ok(OpOutcome::Range(RangeOutcome::default()));
         }
-        let position = match request.revision {
-            1.. => (Revision(request.revision), ALL_ROWS),
-            _ if rest.changes(&request.range) => self.position(),
+        let point = if request.revision > 0 {
+            ReadPoint::end_of(Revision(request.revision))
+        } else if rest.changes(&request.range) {
+            self.read_point()
+        } else {
             // No later operation changes the range, so the read may see the whole revision. That
             // lets it use the bucket counts.
-            _ => (self.revision(), ALL_ROWS),
+            ReadPoint::end_of(self.revision())
         };
         if self.reads_later(&request.range) {
-            return Ok(self.later(request.clone(), position, LaterOf::Range));
+            return Ok(self.later(request.clone(), point, LaterOf::Range));
         }
-        self.read_key(request, position.0).map(OpOutcome::Range)
+        self.read_key(request, point.at).map(OpOutcome::Range)
     }
 
     /// Runs a put. If the allowance for inline reads is spent, `prev_kv` is read after the commit.
     pub(super) fn put_op(&mut self, put: &Put) -> Result<OpOutcome, Failure> {
-        let before = self.position();
+        let before = self.read_point();
         let is_later = put.prev_kv && self.allowance.is_some_and(Allowance::is_spent);
         let prev = self.do_put(put, !is_later)?;
         if is_later {
-            return Ok(self.later(
-                Range::newest(KeyRange::One(put.key.clone())),
-                before,
-                LaterOf::Put,
-            ));
+            let request = Range::newest(KeyRange::One(put.key.clone()));
+            return Ok(self.later(request, before, LaterOf::Put));
         }
         if let Some(allowance) = &mut self.allowance {
             allowance.spend(prev.as_slice());
@@ -81,12 +93,15 @@ impl Writer<'_> {
     /// Runs a deletion, and reads the previous values if a client wants them, either now or after
     /// the commit.
     pub(super) fn delete_op(&mut self, delete: &DeleteRange) -> Result<OpOutcome, Failure> {
-        let before = self.position();
+        let before = self.read_point();
         let wanted = delete.prev_kv && self.allowance.is_some();
         let is_later = wanted && self.reads_later(&delete.range);
         let request = || Range::newest(delete.range.clone());
-        let prevs =
-            if wanted && !is_later { self.read_key(&request(), before.0)?.kvs } else { Vec::new() };
+        let prevs = if wanted && !is_later {
+            self.read_key(&request(), before.at)?.kvs
+        } else {
+            Vec::new()
+        };
         let deleted = self.do_delete(&delete.range)?;
         if is_later && deleted > 0 {
             return Ok(self.later(request(), before, LaterOf::DeleteRange(deleted)));
@@ -94,11 +109,11 @@ impl Writer<'_> {
         Ok(OpOutcome::DeleteRange { revision: self.revision(), deleted, prevs })
     }
 
-    /// Returns the position at which a read sees exactly the writes made so far.
-    fn position(&self) -> Position {
+    /// Returns the point at which a read sees exactly the writes made so far.
+    fn read_point(&self) -> ReadPoint {
         match self.next_sub() {
-            0 => (self.base, ALL_ROWS),
-            rows => (self.base.next(), rows),
+            0 => ReadPoint::end_of(self.base),
+            rows => ReadPoint { at: self.base.next(), rows },
         }
     }
 
@@ -107,9 +122,10 @@ impl Writer<'_> {
         matches!(range, KeyRange::Span { .. }) || self.allowance.is_some_and(Allowance::is_spent)
     }
 
-    /// Returns an outcome that runs `request` after the commit. That read sees the store up to the
-    /// first `rows` writes of the revision `at`. `of` is the kind of response to build.
-    fn later(&self, request: Range, (at, rows): Position, of: LaterOf) -> OpOutcome {
+    /// Returns an outcome that runs `request` after the commit. That read sees the store as it
+    /// was at `point`. `of` is the kind of response to build.
+    fn later(&self, request: Range, point: ReadPoint, of: LaterOf) -> OpOutcome {
+        let ReadPoint { at, rows } = point;
         // Protect the revision before this entry too. A compaction at the new revision would remove
         // the rows that this entry replaces, and the read may need them.
         let reading = self.store.reading(at.min(self.base));

@@ -59,11 +59,13 @@ impl Writer<'_> {
         });
         spill.lowest_key = low.min(&spill.lowest_key).clone();
         spill.highest_key = high.max(&spill.highest_key).clone();
+
         let deltas = keys.iter().filter_map(|(key, written)| Some((key, written.delta()?)));
         let counts = self.store.inner.published().counts.changes_after(&spill.counts, deltas)?;
         spill.counts.extend(counts.into_iter().filter_map(|it| Some((it.fence, it.now?))));
         spill.gained_keys += self.pending.gained_keys();
         spill.rows += self.pending.rows.len();
+
         mainstay_runtime::observe::report(&self.events);
         for event in self.events.drain(..) {
             match event {
@@ -71,6 +73,7 @@ impl Writer<'_> {
                 Event::Delete { .. } => spill.deleted += 1,
             }
         }
+
         self.view = None;
         let writes = Arc::get_mut(&mut spill.writes).expect("only the view shared them");
         self.drain_writes(|write| writes.push(write));
