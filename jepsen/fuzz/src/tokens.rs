@@ -66,7 +66,7 @@ pub(crate) fn read(input: &[u8]) -> Result<(), String> {
     let Ok(text) = std::str::from_utf8(input) else { return Ok(()) };
     let known = VALID.get(text);
     for jwt in SIGNERS.iter() {
-        let who = jwt.verify(text, NOW).map(|(who, _)| who);
+        let who = jwt.verify(text, NOW).map(|it| it.who);
         if who.is_some() && who.as_ref() != known {
             return Err(format!("a forged token authenticates {who:?}"));
         }
@@ -92,7 +92,7 @@ pub(crate) fn read_key(input: &[u8]) -> Result<(), String> {
         let Some(jwt) = jwt(method, None, Some(input)) else { continue };
         let token =
             jwt.sign(&who, 0, NOW).map_err(|error| format!("{method} does not sign: {error}"))?;
-        if jwt.verify(&token, NOW).is_none_or(|(known, _)| known != who) {
+        if jwt.verify(&token, NOW).is_none_or(|known| known.who != who) {
             return Err(format!("{method} rejects its own token"));
         }
     }

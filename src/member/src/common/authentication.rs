@@ -137,7 +137,9 @@ impl Authentication {
                 lock(tokens).user(&token.0, auth, runtime.now().0).map(|user| (now(user), None))
             }
             (Credentials::Token(token), TokenKind::Signed(jwt)) => {
-                std::str::from_utf8(&token.0).ok().and_then(|text| jwt.verify(text, runtime.wall()))
+                let text = std::str::from_utf8(&token.0).ok();
+                let verified = text.and_then(|text| jwt.verify(text, runtime.wall()));
+                verified.map(|it| (it.who, it.credential))
             }
             (Credentials::Token(_), TokenKind::Disabled) => None,
         };

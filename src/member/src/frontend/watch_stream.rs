@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_budget::{Charge, Claim, Shortage};
 use mainstay_command::{Event, KeyValue};
 use mainstay_runtime::{Executor, Runtime, yield_now};
-use mainstay_store::auth::Known;
+use mainstay_store::auth::{Known, Version};
 use mainstay_types::Revision;
 use mainstay_watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
 use tokio::sync::{Notify, oneshot};
@@ -83,8 +83,8 @@ struct AuthState {
     /// The user, if one has authenticated. It is stored because a token may expire before the
     /// watchers end.
     user: Option<Known>,
-    /// The `Auth::version` at the last check: whether authentication was on, and the auth revision.
-    by: (bool, u64),
+    /// The `Auth::version` at the last check.
+    by: Version,
 }
 
 impl Drop for WatchStream {

@@ -54,9 +54,8 @@ enum Method {
     Hmac256,
     Hmac384,
     Hmac512,
-    /// A public-key method. For ECDSA, the number is the byte length of each of the signature's
-    /// integers `r` and `s`. It is 0 for other schemes.
-    Pair(Scheme, usize),
+    /// A public-key method.
+    Pair(Scheme),
 }
 
 impl Method {
@@ -65,19 +64,39 @@ impl Method {
             "HS256" => Self::Hmac256,
             "HS384" => Self::Hmac384,
             "HS512" => Self::Hmac512,
-            "RS256" => Self::Pair(Scheme::RSA_PKCS1_SHA256, 0),
-            "RS384" => Self::Pair(Scheme::RSA_PKCS1_SHA384, 0),
-            "RS512" => Self::Pair(Scheme::RSA_PKCS1_SHA512, 0),
-            "PS256" => Self::Pair(Scheme::RSA_PSS_SHA256, 0),
-            "PS384" => Self::Pair(Scheme::RSA_PSS_SHA384, 0),
-            "PS512" => Self::Pair(Scheme::RSA_PSS_SHA512, 0),
-            "ES256" => Self::Pair(Scheme::ECDSA_NISTP256_SHA256, 32),
-            "ES384" => Self::Pair(Scheme::ECDSA_NISTP384_SHA384, 48),
-            "ES512" => Self::Pair(Scheme::ECDSA_NISTP521_SHA512, 66),
-            "EdDSA" => Self::Pair(Scheme::ED25519, 0),
+            "RS256" => Self::Pair(Scheme::RSA_PKCS1_SHA256),
+            "RS384" => Self::Pair(Scheme::RSA_PKCS1_SHA384),
+            "RS512" => Self::Pair(Scheme::RSA_PKCS1_SHA512),
+            "PS256" => Self::Pair(Scheme::RSA_PSS_SHA256),
+            "PS384" => Self::Pair(Scheme::RSA_PSS_SHA384),
+            "PS512" => Self::Pair(Scheme::RSA_PSS_SHA512),
+            "ES256" => Self::Pair(Scheme::ECDSA_NISTP256_SHA256),
+            "ES384" => Self::Pair(Scheme::ECDSA_NISTP384_SHA384),
+            "ES512" => Self::Pair(Scheme::ECDSA_NISTP521_SHA512),
+            "EdDSA" => Self::Pair(Scheme::ED25519),
             _ => return None,
         })
     }
+}
+
+/// Returns the length of each half of an ECDSA signature in a token, the integers `r` and `s`.
+/// Returns `None` for other schemes.
+fn ecdsa_half_bytes(scheme: Scheme) -> Option<usize> {
+    match scheme {
+        Scheme::ECDSA_NISTP256_SHA256 => Some(32),
+        Scheme::ECDSA_NISTP384_SHA384 => Some(48),
+        Scheme::ECDSA_NISTP521_SHA512 => Some(66),
+        _ => None,
+    }
+}
+
+/// What a valid token says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verified {
+    pub who: Identity,
+    /// The fingerprint of the password ([`Auth::credential`](super::Auth::credential)). Tokens that
+    /// other programs have signed have none.
+    pub credential: Option<u32>,
 }
 
 pub struct Jwt {
@@ -133,7 +152,7 @@ impl Jwt {
         let private = private.filter(|key| !key.is_empty());
         let public = public.filter(|key| !key.is_empty());
         let key = match method {
-            Method::Pair(scheme, _) => pair(&provider, scheme, public, private)?,
+            Method::Pair(scheme) => pair(&provider, scheme, public, private)?,
             _ => Key::Shared(private.ok_or(JwtError::MissingKey)?.to_vec()),
         };
         let jwt = Self { name, method, ttl, provider, key };
@@ -177,10 +196,7 @@ impl Jwt {
     }
 
     /// Verifies a token at the wall time `wall`, and returns `None` if it is invalid or expired.
-    /// Otherwise, returns its identity and its password fingerprint
-    /// ([`Auth::credential`](super::Auth::credential)). Tokens that other programs have signed have
-    /// no fingerprint.
-    pub fn verify(&self, token: &str, wall: Duration) -> Option<(Identity, Option<u32>)> {
+    pub fn verify(&self, token: &str, wall: Duration) -> Option<Verified> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
@@ -194,13 +210,13 @@ impl Jwt {
             && claims.nbf.is_none_or(|start| now >= start)
             && claims.revision >= 0.0;
         let who = Identity { revision: claims.revision(), user: claims.username };
-        is_valid.then_some((who, claims.credential))
+        is_valid.then_some(Verified { who, credential: claims.credential })
     }
 
-    /// Signs `message`. An ECDSA signature (`half > 0`) is converted to JWT's fixed-length form.
+    /// Signs `message`. An ECDSA signature is converted to JWT's fixed-length form.
     fn signature(&self, message: &[u8]) -> Result<Vec<u8>, JwtError> {
-        let (scheme, half) = match (self.method, &self.key) {
-            (Method::Pair(scheme, half), _) => (scheme, half),
+        let scheme = match (self.method, &self.key) {
+            (Method::Pair(scheme), _) => scheme,
             (Method::Hmac256, Key::Shared(key)) => return Ok(mac::<Hmac<Sha256>>(key, message)),
             (Method::Hmac384, Key::Shared(key)) => return Ok(mac::<Hmac<Sha384>>(key, message)),
             (_, Key::Shared(key)) => return Ok(mac::<Hmac<Sha512>>(key, message)),
@@ -211,20 +227,24 @@ impl Jwt {
         };
         let signer = key.choose_scheme(&[scheme]).ok_or(JwtError::BadKey)?;
         let signature = signer.sign(message).map_err(|_| JwtError::BadKey)?;
-        if half == 0 { Ok(signature) } else { to_fixed(&signature, half).ok_or(JwtError::BadKey) }
+        match ecdsa_half_bytes(scheme) {
+            Some(half) => to_fixed(&signature, half).ok_or(JwtError::BadKey),
+            None => Ok(signature),
+        }
     }
 
     /// Verifies the `signature` of `message` with the configured method and key.
     fn is_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         match (self.method, &self.key) {
-            (Method::Pair(scheme, half), Key::Pair { public, .. }) => {
-                if half == 0 {
+            (Method::Pair(scheme), Key::Pair { public, .. }) => {
+                let Some(half) = ecdsa_half_bytes(scheme) else {
                     return is_signed(&self.provider, scheme, public, message, signature);
+                };
+                if signature.len() != 2 * half {
+                    return false;
                 }
-                signature.len() == 2 * half && {
-                    let signature = to_asn1(signature.split_at(half));
-                    is_signed(&self.provider, scheme, public, message, &signature)
-                }
+                let (r, s) = signature.split_at(half);
+                is_signed(&self.provider, scheme, public, message, &to_asn1(r, s))
             }
             (Method::Hmac256, Key::Shared(key)) => is_mac::<Hmac<Sha256>>(key, message, signature),
             (Method::Hmac384, Key::Shared(key)) => is_mac::<Hmac<Sha384>>(key, message, signature),
@@ -253,10 +273,9 @@ fn is_signed(
     signature: &[u8],
 ) -> bool {
     let known = provider.signature_verification_algorithms.mapping.iter();
-    let algorithms = known.filter(|(known, _)| *known == scheme).flat_map(|(_, list)| list.iter());
-    algorithms
-        .into_iter()
-        .any(|algorithm| algorithm.verify_signature(public, message, signature).is_ok())
+    let mut algorithms =
+        known.filter(|(known, _)| *known == scheme).flat_map(|(_, list)| list.iter());
+    algorithms.any(|algorithm| algorithm.verify_signature(public, message, signature).is_ok())
 }
 
 /// Reads a key pair, or only the public key.
@@ -313,21 +332,28 @@ fn to_fixed(signature: &[u8], half: usize) -> Option<Vec<u8>> {
 }
 
 /// Converts an ECDSA signature from JWT's fixed-length `r` and `s` to ASN.1 DER.
-fn to_asn1((r, s): (&[u8], &[u8])) -> Vec<u8> {
+fn to_asn1(r: &[u8], s: &[u8]) -> Vec<u8> {
+    const INTEGER: u8 = 0x02;
+    const SEQUENCE: u8 = 0x30;
+    // Lengths from 128 on follow this marker, in one byte.
+    const LONG_LENGTH: u8 = 0x81;
+
     let mut numbers = Vec::new();
     for half in [r, s] {
         let digits = without_zeros(half);
         // DER integers are signed and never empty. So prepend a zero byte if the top bit is set, or
         // if the number is zero.
-        let zero = digits.first().is_none_or(|first| first & 0x80 != 0);
+        let needs_zero = digits.first().is_none_or(|first| first & 0x80 != 0);
+        let padding: &[u8] = if needs_zero { &[0] } else { &[] };
         let length =
-            u8::try_from(digits.len() + usize::from(zero)).expect("a half has 66 bytes at most");
-        numbers.extend_from_slice(&[0x02, length]);
-        numbers.extend(zero.then_some(0));
+            u8::try_from(padding.len() + digits.len()).expect("a half has 66 bytes at most");
+        numbers.extend_from_slice(&[INTEGER, length]);
+        numbers.extend_from_slice(padding);
         numbers.extend_from_slice(digits);
     }
     let length = u8::try_from(numbers.len()).expect("two numbers have 138 bytes at most");
-    let mut sequence = if length < 0x80 { vec![0x30, length] } else { vec![0x30, 0x81, length] };
+    let mut sequence =
+        if length < 0x80 { vec![SEQUENCE, length] } else { vec![SEQUENCE, LONG_LENGTH, length] };
     sequence.append(&mut numbers);
     sequence
 }

@@ -27,11 +27,8 @@ impl Auth {
     /// As [`Auth::permits_read`].
     pub fn recognise(&self, who: &Identity, range: &KeyRange) -> Result<Option<Known>, Rejection> {
         self.permits_read(who, range)?;
-        Ok(self.user(&who.user).map(|user| Known {
-            who: who.clone(),
-
-            password: user.password.clone(),
-        }))
+        let Some(user) = self.user(&who.user) else { return Ok(None) };
+        Ok(Some(Known { who: who.clone(), password: user.password.clone() }))
     }
 
     /// Tells whether the user's password has changed since `known` was recorded, or the user was

@@ -63,7 +63,7 @@ impl Ranges {
     pub fn of<'r>(ranges: impl Iterator<Item = &'r KeyRange>) -> Self {
         let mut sorted: Vec<(Bytes, RangeEnd)> =
             ranges.filter(|range| is_grantable(range)).map(span).collect();
-        sorted.sort_by(|a, b| a.0.cmp(&b.0));
+        sorted.sort_by(|(a, _), (b, _)| a.cmp(b));
         let mut merged: Vec<(Bytes, RangeEnd)> = Vec::new();
         for (start, end) in sorted {
             match merged.last_mut() {

@@ -116,7 +116,7 @@ impl Auth {
             return Err(Rejection::AuthOldRevision);
         }
         let permissions = self.permissions_of(&who.user).ok_or(Rejection::PermissionDenied)?;
-        Ok((!permissions.root).then(|| pick(permissions)))
+        if permissions.root { Ok(None) } else { Ok(Some(pick(permissions))) }
     }
 
     /// Checks a put. If the put attaches the key to a lease, the user must also be able to write
@@ -172,7 +172,9 @@ impl Auth {
                 TxnOp::Range(range) => self.permits_read(who, &range.range)?,
                 TxnOp::Put(put) => {
                     self.permits_put_alone(who, put)?;
-                    leases.extend((put.lease.0 != 0).then_some(put.lease));
+                    if put.lease.0 != 0 {
+                        leases.insert(put.lease);
+                    }
                 }
                 TxnOp::DeleteRange(delete) => self.permits_delete(who, delete)?,
                 TxnOp::Txn(txn) => self.permits_txn_alone(who, txn, leases)?,
@@ -250,8 +252,7 @@ impl Auth {
     /// # Errors
     /// As [`Auth::permits_admin`].
     pub fn permits_user_get(&self, who: &Identity, name: &str) -> Permitted {
-        self.permits_admin(who)
-            .or_else(|rejection| if who.user == name { Ok(()) } else { Err(rejection) })
+        if who.user == name { Ok(()) } else { self.permits_admin(who) }
     }
 
     /// Checks that the user may see a role's permissions. Users may see the permissions of their
@@ -260,8 +261,8 @@ impl Auth {
     /// # Errors
     /// As [`Auth::permits_admin`].
     pub fn permits_role_get(&self, who: &Identity, role: &str) -> Permitted {
-        let has = self.user(&who.user).is_some_and(|user| user.roles.contains(role));
-        self.permits_admin(who).or_else(|rejection| if has { Ok(()) } else { Err(rejection) })
+        let has_role = self.user(&who.user).is_some_and(|user| user.roles.contains(role));
+        if has_role { Ok(()) } else { self.permits_admin(who) }
     }
 
     /// Authorises a client's command when its entry is applied. `credential` is the fingerprint of

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_command::{Access, AuthOp, KeyRange, Permission, Rejection, Secret};
+use mainstay_command::{Access, AuthOp, KeyRange, Permission, RangeEnd, Rejection, Secret};
 use mainstay_proto::authpb;
 use mainstay_storage::{Table, Write};
 use mainstay_types::Index;
@@ -58,6 +58,14 @@ pub enum Change {
     Permissions,
 }
 
+/// Differs whenever permissions may have changed. The auth revision alone is not enough, because
+/// enabling authentication does not increase it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Version {
+    is_enabled: bool,
+    revision: u64,
+}
+
 /// The users, the roles, and whether authentication is on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Auth {
@@ -88,28 +96,22 @@ impl Auth {
     /// Estimates the memory of the table. It iterates over all users and roles.
     pub fn bytes(&self) -> usize {
         const ITEM: usize = 128;
-        let user = |(name, user): (&String, &User)| {
-            let roles: usize = user.roles.iter().map(|role| ITEM + role.len()).sum();
-            4 * ITEM + 2 * name.len() + user.password.0.len() + roles
-        };
-        let permission = |it: &Permission| match &it.range {
-            KeyRange::Span { start, end: mainstay_command::RangeEnd::Before(end) } => {
-                ITEM + start.len() + end.len()
+        let mut bytes: usize = self.by_role.values().map(Permissions::bytes).sum();
+        for (name, user) in &self.users {
+            bytes += 4 * ITEM + 2 * name.len() + user.password.0.len();
+            bytes += user.roles.iter().map(|role| ITEM + role.len()).sum::<usize>();
+        }
+        for (name, permissions) in &self.roles {
+            bytes += ITEM + name.len();
+            for Permission { range, .. } in permissions {
+                bytes += ITEM + range.start().len();
+                if let KeyRange::Span { end: RangeEnd::Before(end), .. } = range {
+                    bytes += end.len();
+                }
             }
-            range => ITEM + range.start().len(),
-        };
-        let role = |(name, all): (&String, &Vec<Permission>)| {
-            ITEM + name.len() + all.iter().map(permission).sum::<usize>()
-        };
-        let merged = self.by_role.values().map(Permissions::bytes);
+        }
         // Count everything twice, because a change is applied to a copy of the table.
-        2 * self
-            .users
-            .iter()
-            .map(user)
-            .chain(self.roles.iter().map(role))
-            .chain(merged)
-            .sum::<usize>()
+        2 * bytes
     }
 
     /// Reads the table from its stored rows. If a row is not valid, `Err` contains its table and
@@ -165,10 +167,8 @@ impl Auth {
         self.revision
     }
 
-    /// Returns `(is_enabled, auth revision)`, for detecting changes of permissions. The revision
-    /// alone is not enough, because enabling authentication does not increase it.
-    pub fn version(&self) -> (bool, u64) {
-        (self.enabled, self.revision)
+    pub fn version(&self) -> Version {
+        Version { is_enabled: self.enabled, revision: self.revision }
     }
 
     pub fn user(&self, name: &str) -> Option<&User> {
@@ -209,104 +209,78 @@ impl Auth {
         writes: &mut Vec<Write>,
         changes: &mut Vec<Change>,
     ) -> Result<(), Rejection> {
-        // `affected` lists the users whose stored row and cached permissions must be updated.
-        let affected = match op {
+        match op {
             AuthOp::Enable => return self.enable(writes, changes),
             AuthOp::Authenticate { user, token } => {
                 return self.authenticate(index, user, token, changes);
             }
             AuthOp::Disable if !self.enabled => return Ok(()),
-            AuthOp::Disable => {
-                self.enabled = false;
-                writes.push(self.enabled_row());
-                self.users.values_mut().for_each(|user| user.epoch = Epoch::default());
-                Vec::new()
-            }
+            AuthOp::Disable => self.disable(writes),
             AuthOp::UserAdd { user, password, no_password } => {
                 self.add_user(user, password, *no_password)?;
-                vec![user.clone()]
+                self.user_changed(user, writes);
             }
             AuthOp::UserDelete { user } => {
                 self.keep_root(user == ROOT)?;
                 self.users.remove(user).ok_or(Rejection::UserNotFound)?;
-                vec![user.clone()]
+                self.user_changed(user, writes);
             }
             AuthOp::UserChangePassword { user, password } => {
-                let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
-                // A user who was created with `no_password` never gets one, so ignore the new
-                // password. The API rejects such a request anyway.
-                if !known.no_password {
-                    known.password = password.clone();
-                }
-                known.epoch = Epoch::default();
-                vec![user.clone()]
+                self.change_password(user, password)?;
+                self.user_changed(user, writes);
             }
             AuthOp::UserGrantRole { user, role } => {
-                let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
-                if role != ROOT && !self.roles.contains_key(role) {
-                    return Err(Rejection::RoleNotFound);
-                }
-                if !known.roles.insert(role.clone()) {
+                let is_new = self.grant_role(user, role)?;
+                if !is_new {
                     return Ok(());
                 }
-                vec![user.clone()]
+                self.user_changed(user, writes);
             }
             AuthOp::UserRevokeRole { user, role } => {
-                self.keep_root(user == ROOT && role == ROOT)?;
-                let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
-                if !known.roles.remove(role) {
-                    return Err(Rejection::RoleNotGranted);
-                }
-                vec![user.clone()]
+                self.revoke_role(user, role)?;
+                self.user_changed(user, writes);
             }
             AuthOp::RoleAdd { role } => {
                 self.add_role(role)?;
-                writes.push(self.role_row(role));
-                Vec::new()
+                self.role_changed(role, Vec::new(), writes);
             }
             AuthOp::RoleDelete { role } => {
-                self.keep_root(role == ROOT)?;
-                self.roles.remove(role).ok_or(Rejection::RoleNotFound)?;
-                writes.push(self.role_row(role));
-                let holders = self.holders(role);
-                for holder in &holders {
-                    self.users.get_mut(holder).expect("it was just listed").roles.remove(role);
-                }
-                holders
+                let holders = self.delete_role(role)?;
+                self.role_changed(role, holders, writes);
             }
             AuthOp::RoleGrantPermission { role, permission } => {
-                self.grant(role, permission.as_ref())?;
-                writes.push(self.role_row(role));
-                self.holders(role)
+                self.grant_permission(role, permission.as_ref())?;
+                let holders = self.holders(role);
+                self.role_changed(role, holders, writes);
             }
             AuthOp::RoleRevokePermission { role, range } => {
-                let permissions = self.roles.get_mut(role).ok_or(Rejection::RoleNotFound)?;
-                let before = permissions.len();
-                permissions.retain(|permission| permission.range != *range);
-                if permissions.len() == before {
-                    return Err(Rejection::PermissionNotGranted);
-                }
-                writes.push(self.role_row(role));
-                self.holders(role)
+                self.revoke_permission(role, range)?;
+                let holders = self.holders(role);
+                self.role_changed(role, holders, writes);
             }
-        };
-        if let AuthOp::RoleAdd { role }
-        | AuthOp::RoleDelete { role }
-        | AuthOp::RoleGrantPermission { role, .. }
-        | AuthOp::RoleRevokePermission { role, .. } = op
-        {
-            self.refresh_role(role);
         }
-        for user in &affected {
-            writes.push(self.user_row(user));
-            self.refresh(user);
-        }
+
         self.revision += 1;
         self.date_epochs();
-        let value = Some(Bytes::copy_from_slice(&self.revision.to_be_bytes()));
-        writes.push(Write { table: Table::Auth, key: Bytes::from_static(ROW_REVISION), value });
+        let revision = Bytes::copy_from_slice(&self.revision.to_be_bytes());
+        writes.push(Write::put(Table::Auth, ROW_REVISION, revision));
         changes.push(Change::Permissions);
         Ok(())
+    }
+
+    /// Updates the stored row and the cached permissions of a user.
+    fn user_changed(&mut self, name: &str, writes: &mut Vec<Write>) {
+        writes.push(self.user_row(name));
+        self.refresh(name);
+    }
+
+    /// Updates the stored rows and the cached permissions of a role and of the users `holders`.
+    fn role_changed(&mut self, name: &str, holders: Vec<String>, writes: &mut Vec<Write>) {
+        writes.push(self.role_row(name));
+        self.refresh_role(name);
+        for holder in holders {
+            self.user_changed(&holder, writes);
+        }
     }
 
     /// Stamps each new token generation (`Epoch`) with the current auth revision. JWTs from an
@@ -317,9 +291,10 @@ impl Auth {
         }
     }
 
+    /// Returns the users who have `role`.
     fn holders(&self, role: &str) -> Vec<String> {
-        let has = |(name, user): (&String, &User)| user.roles.contains(role).then(|| name.clone());
-        self.users.iter().filter_map(has).collect()
+        let holders = self.users.iter().filter(|(_, user)| user.roles.contains(role));
+        holders.map(|(name, _)| name.clone()).collect()
     }
 
     fn enable(
@@ -338,6 +313,13 @@ impl Auth {
         writes.push(self.enabled_row());
         changes.push(Change::Permissions);
         Ok(())
+    }
+
+    /// Turns authentication off, and revokes all tokens.
+    fn disable(&mut self, writes: &mut Vec<Write>) {
+        self.enabled = false;
+        writes.push(self.enabled_row());
+        self.users.values_mut().for_each(|user| user.epoch = Epoch::default());
     }
 
     /// Issues a simple token to the user `name`, and reports it in `changes`. `token` is its random
@@ -388,6 +370,34 @@ impl Auth {
         Ok(())
     }
 
+    /// Sets the password of a user, and revokes the user's tokens.
+    fn change_password(&mut self, user: &str, password: &Secret) -> Result<(), Rejection> {
+        let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
+        // A user who was created with `no_password` never gets one, so ignore the new password. The
+        // API rejects such a request anyway.
+        if !known.no_password {
+            known.password = password.clone();
+        }
+        known.epoch = Epoch::default();
+        Ok(())
+    }
+
+    /// Returns `false` if the user already had the role.
+    fn grant_role(&mut self, user: &str, role: &str) -> Result<bool, Rejection> {
+        let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
+        if role != ROOT && !self.roles.contains_key(role) {
+            return Err(Rejection::RoleNotFound);
+        }
+        Ok(known.roles.insert(role.to_owned()))
+    }
+
+    fn revoke_role(&mut self, user: &str, role: &str) -> Result<(), Rejection> {
+        self.keep_root(user == ROOT && role == ROOT)?;
+        let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
+        let had_role = known.roles.remove(role);
+        if had_role { Ok(()) } else { Err(Rejection::RoleNotGranted) }
+    }
+
     fn add_role(&mut self, name: &str) -> Result<(), Rejection> {
         if name.is_empty() {
             return Err(Rejection::RoleEmpty);
@@ -399,8 +409,23 @@ impl Auth {
         Ok(())
     }
 
+    /// Deletes a role, and takes it from its users. Returns those users.
+    fn delete_role(&mut self, role: &str) -> Result<Vec<String>, Rejection> {
+        self.keep_root(role == ROOT)?;
+        self.roles.remove(role).ok_or(Rejection::RoleNotFound)?;
+        let holders = self.holders(role);
+        for holder in &holders {
+            self.users.get_mut(holder).expect("it was just listed").roles.remove(role);
+        }
+        Ok(holders)
+    }
+
     /// Adds a permission to a role, or replaces the access type of one with the same range.
-    fn grant(&mut self, role: &str, permission: Option<&Permission>) -> Result<(), Rejection> {
+    fn grant_permission(
+        &mut self,
+        role: &str,
+        permission: Option<&Permission>,
+    ) -> Result<(), Rejection> {
         let permission = permission.ok_or(Rejection::PermissionNotGiven)?;
         if !is_grantable(&permission.range) {
             return Err(Rejection::InvalidAuthManagement);
@@ -415,6 +440,13 @@ impl Auth {
             }
         }
         Ok(())
+    }
+
+    fn revoke_permission(&mut self, role: &str, range: &KeyRange) -> Result<(), Rejection> {
+        let permissions = self.roles.get_mut(role).ok_or(Rejection::RoleNotFound)?;
+        let before = permissions.len();
+        permissions.retain(|permission| permission.range != *range);
+        if permissions.len() == before { Err(Rejection::PermissionNotGranted) } else { Ok(()) }
     }
 
     /// Recomputes the cached permissions of the user `name`, or drops them if the user is gone.

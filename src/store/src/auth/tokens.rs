@@ -32,10 +32,14 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// begins when the user is added or changes password, and when authentication is turned off. It
 /// also begins when the table is loaded, because a snapshot may hide any of these changes.
 ///
-/// The `Arc`'s address identifies the epoch, and the number is the auth revision at which it began.
 /// Epochs are not replicated state, so `==` treats them all as equal.
 #[derive(Clone, Debug, Default)]
-pub struct Epoch(Arc<()>, Option<u64>);
+pub struct Epoch {
+    /// Its address identifies the epoch.
+    id: Arc<()>,
+    /// The auth revision at which it began. `None` until [`Epoch::date`] is called.
+    began: Option<u64>,
+}
 
 impl PartialEq for Epoch {
     fn eq(&self, _: &Self) -> bool {
@@ -48,7 +52,7 @@ impl Eq for Epoch {}
 impl Epoch {
     /// Records the auth revision at which this epoch began, unless it is already set.
     pub(super) fn date(&mut self, revision: u64) {
-        self.1.get_or_insert(revision);
+        self.began.get_or_insert(revision);
     }
 }
 
@@ -56,14 +60,14 @@ impl Auth {
     /// Tells whether a JWT is revoked: it was issued before its user's current `Epoch` began (for
     /// example, before a password change), or before the user was deleted.
     pub fn has_revoked(&self, token: &Identity) -> bool {
-        let began = self.user(&token.user).and_then(|user| user.epoch.1);
+        let began = self.user(&token.user).and_then(|user| user.epoch.began);
         token.revision < began.unwrap_or(self.revision())
     }
 
     /// Tells whether `user` exists, and `epoch` is still the current generation of the user's
     /// tokens.
     pub(super) fn has_epoch(&self, user: &str, epoch: &Epoch) -> bool {
-        self.user(user).is_some_and(|user| Arc::ptr_eq(&user.epoch.0, &epoch.0))
+        self.user(user).is_some_and(|user| Arc::ptr_eq(&user.epoch.id, &epoch.id))
     }
 }
 
@@ -108,10 +112,11 @@ impl Tokens {
     pub fn user(&mut self, token: &[u8], auth: &Auth, now: Duration) -> Option<String> {
         self.sweep(now);
         let owner = self.users.get_mut(token).filter(|owner| now < owner.until)?;
-        auth.has_epoch(&owner.user, &owner.epoch).then(|| {
-            owner.until = now + self.ttl;
-            owner.user.clone()
-        })
+        if !auth.has_epoch(&owner.user, &owner.epoch) {
+            return None;
+        }
+        owner.until = now + self.ttl;
+        Some(owner.user.clone())
     }
 
     /// Estimates the memory of the tokens.

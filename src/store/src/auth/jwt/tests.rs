@@ -64,7 +64,8 @@ fn every_method_accepts_its_own_tokens_and_no_others() {
         let token = signer.sign(&who(), 0, NOW).expect("there is a private key");
         for verifier in &all {
             let known = verifier.verify(&token, NOW);
-            let wanted = (signer.name == verifier.name).then(|| (who(), Some(0)));
+            let wanted = (signer.name == verifier.name)
+                .then(|| Verified { who: who(), credential: Some(0) });
             assert_eq!(known, wanted, "{} by {}", signer.name, verifier.name);
         }
         let (signed, signature) = token.rsplit_once('.').expect("three parts");
@@ -98,7 +99,7 @@ fn the_published_attacks_fail_with_every_method() {
         let jwt = Jwt::new(method, None, Some(&private), TTL, provider()).unwrap();
         let header = |alg: &str, more: &str| format!(r#"{{"alg":"{alg}"{more}}}"#);
         let valid = forge(&header(method, ""), CLAIMS, Some(&jwt));
-        assert_eq!(jwt.verify(&valid, NOW).map(|it| it.0), Some(who()), "{method}");
+        assert_eq!(jwt.verify(&valid, NOW).map(|it| it.who), Some(who()), "{method}");
         let (signed, signature) = valid.rsplit_once('.').unwrap();
         let signature = BASE64.decode(signature).unwrap();
         let with = |signature: &[u8]| format!("{signed}.{}", BASE64.encode(signature));
@@ -139,7 +140,8 @@ fn the_published_attacks_fail_with_every_method() {
         // Only the owner of the key can leave out the expiry.
         let lasting =
             forge(&header(method, ""), r#"{"username":"alice","revision":17}"#, Some(&jwt));
-        assert_eq!(jwt.verify(&lasting, NOW), Some((who(), None)), "{method}");
+        let verified = Verified { who: who(), credential: None };
+        assert_eq!(jwt.verify(&lasting, NOW), Some(verified), "{method}");
         forged.push(format!(
             "{}.{}",
             lasting.rsplit_once('.').unwrap().0,
@@ -166,7 +168,7 @@ fn a_public_key_verifies_and_does_not_sign() {
     let signer = Jwt::new("ES256", None, Some(&private), TTL, provider.clone()).unwrap();
     let verifier = Jwt::new("ES256", Some(&public), None, TTL, provider.clone()).unwrap();
     let token = signer.sign(&who(), 0, NOW).unwrap();
-    assert_eq!(verifier.verify(&token, NOW).map(|it| it.0), Some(who()));
+    assert_eq!(verifier.verify(&token, NOW).map(|it| it.who), Some(who()));
     assert_eq!(verifier.sign(&who(), 0, NOW), Err(JwtError::VerifyOnly));
 
     let rejected = |method: &str, public: Option<&[u8]>, private: Option<&[u8]>| {
@@ -189,7 +191,8 @@ fn halves_of_a_signature_survive_both_forms() {
             signature[0] = first;
             signature[half] = 0;
             signature[half + 1] = first;
-            let asn1 = to_asn1(signature.split_at(half));
+            let (r, s) = signature.split_at(half);
+            let asn1 = to_asn1(r, s);
             assert_eq!(to_fixed(&asn1, half), Some(signature));
         }
     }
