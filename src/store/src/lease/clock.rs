@@ -38,6 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+use mainstay_command::LeaseRemaining;
 use mainstay_types::{Index, LeaseId, Term};
 
 use super::table::{Change, Lease, Leases, seconds};
@@ -92,9 +93,8 @@ pub enum Proposal {
         term: Term,
         /// The lease time: the total time that all leaders have counted so far, in milliseconds.
         time_millis: u64,
-        /// For each lease: its id, the log index of its grant, and its remaining milliseconds. A
-        /// remaining time of 0 clears the stored deadline, so the lease has its whole TTL again.
-        leases: Vec<(LeaseId, Index, u64)>,
+        /// A remaining time of 0 clears the stored deadline, so the lease has its whole TTL again.
+        leases: Vec<LeaseRemaining>,
     },
 }
 
@@ -147,6 +147,13 @@ struct Timer {
     reset: Reset,
 }
 
+impl Timer {
+    /// Returns the item of a checkpoint that gives this lease, `id`, the remaining time `millis`.
+    fn checkpoint(&self, id: LeaseId, millis: u64) -> LeaseRemaining {
+        LeaseRemaining { id, mark: self.mark.0, remaining_millis: millis }
+    }
+}
+
 /// The progress of a checkpoint that clears a lease's stored deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reset {
@@ -161,9 +168,10 @@ pub struct Clock {
     options: ClockOptions,
     /// The term in which this member leads, if it leads.
     term: Option<Term>,
-    /// Two readings from when this member became leader: its local time, and the stored lease time.
-    /// Adding the local time elapsed since then gives the current lease time.
-    started: (Duration, Duration),
+    /// The local time at which this member became leader.
+    started: Duration,
+    /// The stored lease time at that moment.
+    lease_time_at_start: Duration,
     /// The local time at which the last checkpoint was proposed.
     ticked: Duration,
     timers: BTreeMap<LeaseId, Timer>,
@@ -183,7 +191,8 @@ impl Clock {
         Self {
             options,
             term: None,
-            started: (Duration::ZERO, Duration::ZERO),
+            started: Duration::ZERO,
+            lease_time_at_start: Duration::ZERO,
             ticked: Duration::ZERO,
             timers: BTreeMap::new(),
             reported: BTreeSet::new(),
@@ -199,7 +208,8 @@ impl Clock {
     pub fn lead(&mut self, term: Term, now: Duration, leases: &Leases) {
         self.stop();
         self.term = Some(term);
-        self.started = (now, leases.time());
+        self.started = now;
+        self.lease_time_at_start = leases.time();
         self.ticked = now;
         for (id, lease) in leases.iter() {
             self.start(id, lease, now);
@@ -244,10 +254,10 @@ impl Clock {
             Proposal::Checkpoint { leases, .. } => {
                 // Only the per-lease state needs a rollback. Losing the checkpoint's `time_millis`
                 // is harmless, because the next checkpoint carries a newer value.
-                for (id, _, millis) in leases {
+                for LeaseRemaining { id, remaining_millis, .. } in leases {
                     let Some(timer) = self.timers.get_mut(id) else { continue };
                     // A remaining time of 0 was a request to clear the stored deadline.
-                    if *millis == 0 {
+                    if *remaining_millis == 0 {
                         timer.reset = Reset::Wanted;
                         self.resets.insert(*id);
                     } else {
@@ -279,30 +289,27 @@ impl Clock {
         if over {
             return Renewal::Wait;
         }
-        timer.awaited = true;
+
         // A stored or proposed deadline must be cleared first. Otherwise, a new leader would use it
         // and expire the renewed lease too early.
         if timer.reported || timer.reporting > 0 || timer.reset != Reset::No {
+            timer.awaited = true;
             if timer.reset == Reset::No {
                 timer.reset = Reset::Wanted;
                 self.resets.insert(id);
             }
             return Renewal::Wait;
         }
+
+        self.expiries.remove(&(timer.due, id));
+        self.reports.remove(&(timer.report_at, id));
         timer.awaited = false;
-        let old_due = timer.due;
-        let old_report = timer.report_at;
         timer.deadline = now + timer.ttl;
         timer.due = timer.deadline;
         timer.report_at = report_at(now, timer.ttl, &self.options);
-        let ttl = timer.ttl_seconds;
-        if timer.state == State::Alive {
-            self.expiries.remove(&(old_due, id));
-            self.expiries.insert((timer.due, id));
-            self.reports.remove(&(old_report, id));
-            self.reports.insert((timer.report_at, id));
-        }
-        Renewal::Renewed { ttl }
+        self.expiries.insert((timer.due, id));
+        self.reports.insert((timer.report_at, id));
+        Renewal::Renewed { ttl: timer.ttl_seconds }
     }
 
     /// Returns the remaining time of a lease. It is zero if the deadline has passed but the expiry
@@ -343,11 +350,14 @@ impl Clock {
         Some(self.ticked + self.tick()?)
     }
 
-    /// Converts the local time `now` to lease time, the total time counted by all leaders. It
-    /// rounds down, because a value that is too high would shorten leases.
+    /// Converts the local time `now` to lease time, the total time counted by all leaders.
+    fn lease_time(&self, now: Duration) -> Duration {
+        self.lease_time_at_start + now.saturating_sub(self.started)
+    }
+
+    /// Rounds the lease time down, because a value that is too high would shorten leases.
     fn time_millis(&self, now: Duration) -> u64 {
-        let (at, time) = self.started;
-        u64::try_from((time + now.saturating_sub(at)).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.lease_time(now).as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Returns the expiries and checkpoints that should be proposed now. The clock treats them as
@@ -356,6 +366,20 @@ impl Clock {
         let Some(term) = self.term else { return Vec::new() };
         // First clear the stored deadlines of leases being renewed, because clients wait for that.
         let mut proposals = self.due_resets(term, now);
+        self.push_expiries(term, now, &mut proposals);
+        let reports = self.due_reports(now);
+        self.push_checkpoints(term, now, reports, &mut proposals);
+        if self.next_tick().is_some_and(|at| at <= now) {
+            self.push_checkpoint(term, now, Vec::new(), &mut proposals);
+        }
+        if mainstay_runtime::buggify!("lease_clock_checks_itself") {
+            self.check();
+        }
+        proposals
+    }
+
+    /// Appends the expiries that are due to `proposals`, and marks their leases as ending.
+    fn push_expiries(&mut self, term: Term, now: Duration, proposals: &mut Vec<Proposal>) {
         let most = mainstay_runtime::buggify!(
             "lease_ends_one_by_one",
             1,
@@ -378,15 +402,6 @@ impl Clock {
             self.reports.remove(&(timer.report_at, id));
             proposals.push(Proposal::Expire { term, id, mark: timer.mark });
         }
-        let reports = self.due_reports(now);
-        self.push_checkpoints(term, now, reports, &mut proposals);
-        if self.next_tick().is_some_and(|at| at <= now) {
-            self.push_checkpoint(term, now, Vec::new(), &mut proposals);
-        }
-        if mainstay_runtime::buggify!("lease_clock_checks_itself") {
-            self.check();
-        }
-        proposals
     }
 
     /// Returns checkpoints that store the current clock reading and all deadlines that are not
@@ -396,7 +411,6 @@ impl Clock {
         let Some(term) = self.term else { return Vec::new() };
         let mut leases = Vec::new();
         for (id, timer) in &mut self.timers {
-            let rest = timer.deadline.saturating_sub(now);
             if timer.state == State::Ending || timer.awaited {
                 continue;
             }
@@ -405,9 +419,10 @@ impl Clock {
             if timer.reported {
                 continue;
             }
+            let rest = timer.deadline.saturating_sub(now);
             if let Some(millis) = remainder(rest, timer.ttl) {
                 timer.reporting += 1;
-                leases.push((*id, timer.mark, millis));
+                leases.push(timer.checkpoint(*id, millis));
             }
         }
         let mut proposals = self.due_resets(term, now);
@@ -455,8 +470,7 @@ impl Clock {
     fn start(&mut self, id: LeaseId, lease: &Lease, now: Duration) {
         self.remove(id);
         let ttl = seconds(lease.granted_seconds);
-        let (started, time) = self.started;
-        let life = lease.life(time + now.saturating_sub(started));
+        let life = lease.life(self.lease_time(now));
         let deadline = now + life;
         let reported = lease.until.is_some();
         let timer = Timer {
@@ -505,30 +519,29 @@ impl Clock {
         }
     }
 
-    /// Updates a lease's timer once a checkpoint from this clock is committed. `mark` is the log
-    /// index of the grant. `millis` is the stored remaining time, or 0 if the deadline was cleared.
+    /// Updates a lease's timer once a checkpoint from this clock is committed. A remaining time
+    /// of 0 means that the deadline was cleared.
     ///
     /// This runs at commit rather than at apply, because the effect is already certain. So renewals
     /// do not wait for a backlog of unapplied entries.
-    pub fn checkpointed(&mut self, (id, mark, millis): (LeaseId, Index, u64), now: Duration) {
-        let Some(timer) = self.timers.get_mut(&id).filter(|timer| timer.mark == mark) else {
+    pub fn checkpointed(&mut self, lease: LeaseRemaining, now: Duration) {
+        let LeaseRemaining { id, mark, remaining_millis } = lease;
+        let Some(timer) = self.timers.get_mut(&id).filter(|timer| timer.mark == Index(mark)) else {
             return;
         };
         self.reports.remove(&(timer.report_at, id));
-        timer.reported = millis > 0;
+        timer.reported = remaining_millis > 0;
         if timer.reported {
             timer.reporting = timer.reporting.saturating_sub(1);
-        } else {
-            // `millis == 0` clears the stored deadline. All checkpoints with a deadline were
-            // proposed before this one, so none is in flight any more.
-            timer.reporting = 0;
-            if timer.reset == Reset::InFlight {
-                timer.reset = Reset::No;
-            }
-        }
-        if timer.reported {
             self.reported.insert((timer.ttl, id));
             return;
+        }
+
+        // The stored deadline is cleared. All checkpoints with a deadline were proposed before this
+        // one, so none is in flight any more.
+        timer.reporting = 0;
+        if timer.reset == Reset::InFlight {
+            timer.reset = Reset::No;
         }
         self.reported.remove(&(timer.ttl, id));
         timer.report_at = report_at(now, timer.ttl, &self.options);
@@ -540,22 +553,19 @@ impl Clock {
     /// Returns the checkpoints that clear stored deadlines for waiting renewals, and marks them as
     /// in flight.
     fn due_resets(&mut self, term: Term, now: Duration) -> Vec<Proposal> {
-        let resets: Vec<_> = std::mem::take(&mut self.resets)
-            .into_iter()
-            .filter_map(|id| {
-                let timer = self.timers.get_mut(&id)?;
-                timer.reset = Reset::InFlight;
-                Some((id, timer.mark, 0))
-            })
-            .collect();
+        let mut resets = Vec::new();
+        while let Some(id) = self.resets.pop_first() {
+            let Some(timer) = self.timers.get_mut(&id) else { continue };
+            timer.reset = Reset::InFlight;
+            resets.push(timer.checkpoint(id, 0));
+        }
         let mut proposals = Vec::new();
         self.push_checkpoints(term, now, resets, &mut proposals);
         proposals
     }
 
-    /// Returns the leases whose deadline should be checkpointed now, each with the log index of its
-    /// grant and its remaining milliseconds.
-    fn due_reports(&mut self, now: Duration) -> Vec<(LeaseId, Index, u64)> {
+    /// Returns the leases whose deadline should be checkpointed now.
+    fn due_reports(&mut self, now: Duration) -> Vec<LeaseRemaining> {
         let mut leases = Vec::new();
         while let Some(&(at, id)) = self.reports.first() {
             if at > now || leases.len() == self.options.checkpoint_leases_max {
@@ -574,7 +584,7 @@ impl Clock {
                 && let Some(millis) = remainder(rest, timer.ttl)
             {
                 timer.reporting += 1;
-                leases.push((id, timer.mark, millis));
+                leases.push(timer.checkpoint(id, millis));
             }
         }
         leases
@@ -585,7 +595,7 @@ impl Clock {
         &mut self,
         term: Term,
         now: Duration,
-        leases: Vec<(LeaseId, Index, u64)>,
+        leases: Vec<LeaseRemaining>,
         proposals: &mut Vec<Proposal>,
     ) {
         self.ticked = now;
@@ -597,7 +607,7 @@ impl Clock {
         &mut self,
         term: Term,
         now: Duration,
-        leases: Vec<(LeaseId, Index, u64)>,
+        leases: Vec<LeaseRemaining>,
         proposals: &mut Vec<Proposal>,
     ) {
         for some in leases.chunks(self.options.checkpoint_leases_max) {

@@ -17,6 +17,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mainstay_command::LeaseRemaining;
 use mainstay_storage::{Table, Write};
 use mainstay_types::{Index, LeaseId, LogPosition, Term};
 
@@ -214,17 +215,20 @@ impl Leases {
         &mut self,
         position: LogPosition,
         term: Term,
-        (id, mark, remaining_millis): (LeaseId, Index, u64),
+        remaining: LeaseRemaining,
         writes: &mut Vec<Write>,
     ) -> Option<Lease> {
         if position.term != term {
             return None;
         }
-        let lease = self.by_id.get_mut(&id).filter(|lease| lease.mark == mark)?;
+        let LeaseRemaining { id, mark, remaining_millis } = remaining;
+        let lease = self.by_id.get_mut(&id).filter(|lease| lease.mark == Index(mark))?;
         let rest = Duration::from_millis(remaining_millis);
-        let full = rest.is_zero() || rest >= seconds(lease.granted_seconds);
-        lease.until =
-            (!full).then(|| self.time.saturating_add(rest).min(Duration::from_millis(u64::MAX)));
+        lease.until = if rest.is_zero() || rest >= seconds(lease.granted_seconds) {
+            None
+        } else {
+            Some(self.time.saturating_add(rest).min(Duration::from_millis(u64::MAX)))
+        };
         writes.push(stored(id, Some(lease)));
         Some(*lease)
     }

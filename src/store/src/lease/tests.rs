@@ -84,15 +84,36 @@ impl World {
                     match self.leases.checkpoint(position, term, entry, &mut writes) {
                         Some(lease) => {
                             self.clock.checkpointed(entry, self.now);
-                            changes.push(Change::Checkpointed(entry.0, lease));
+                            changes.push(Change::Checkpointed(entry.id, lease));
                         }
-                        None => out.push_str(&format!("{} not written\n", entry.0)),
+                        None => out.push_str(&format!("{} not written\n", entry.id)),
                     }
                 }
             }
         }
         self.store(writes);
         changes.into_iter().for_each(|change| self.changed(change, out));
+    }
+
+    fn grant(&mut self, id: LeaseId, ttl: i64, out: &mut String) {
+        self.index = self.index.next();
+        let mut writes = Vec::new();
+        match self.leases.grant(self.index, id, ttl, &mut writes) {
+            Ok(lease) => self.changed(Change::Granted(id, lease), out),
+            Err(error) => *out = format!("rejected: {error:?}"),
+        }
+        self.store(writes);
+    }
+
+    fn revoke(&mut self, id: LeaseId, out: &mut String) {
+        self.index = self.index.next();
+        let has_existed = self.leases.revoke(id);
+        if has_existed {
+            self.changed(Change::Revoked(id), out);
+            self.store(vec![Leases::removal(id)]);
+        } else {
+            out.push_str("no such lease");
+        }
     }
 
     fn propose(&mut self, proposals: Vec<Proposal>, out: &mut String) {
@@ -102,8 +123,10 @@ impl World {
                     writeln!(out, "expire {id} of {mark} in {term}")
                 }
                 Proposal::Checkpoint { term, time_millis, leases } => {
-                    let list: Vec<_> =
-                        leases.iter().map(|(id, _, millis)| format!(" {id}:{millis}ms")).collect();
+                    let list: Vec<_> = leases
+                        .iter()
+                        .map(|it| format!(" {}:{}ms", it.id, it.remaining_millis))
+                        .collect();
                     writeln!(out, "checkpoint at {time_millis}ms{} in {term}", list.concat())
                 }
             };
@@ -118,26 +141,8 @@ impl Interpreter for World {
         let id = || LeaseId(line.arg(0).parse().expect("a lease id"));
         match line.name.as_str() {
             "at" => self.now = Duration::from_secs_f64(line.arg(0).parse().expect("seconds")),
-            "grant" => {
-                self.index = self.index.next();
-                let mut writes = Vec::new();
-                match self.leases.grant(self.index, id(), line.number("ttl", 10), &mut writes) {
-                    Ok(lease) => self.changed(Change::Granted(id(), lease), &mut out),
-                    Err(error) => out = format!("rejected: {error:?}"),
-                }
-                self.store(writes);
-            }
-            "revoke" => {
-                self.index = self.index.next();
-                let mut writes = Vec::new();
-                if self.leases.revoke(id()) {
-                    writes.push(Leases::removal(id()));
-                    self.changed(Change::Revoked(id()), &mut out);
-                } else {
-                    out.push_str("no such lease");
-                }
-                self.store(writes);
-            }
+            "grant" => self.grant(id(), line.number("ttl", 10), &mut out),
+            "revoke" => self.revoke(id(), &mut out),
             // A new leader starts with a new clock.
             "lead" => {
                 self.term = Term(line.number("term", self.term.0));

@@ -34,7 +34,9 @@ fn encode(change: &Change, request: Option<RequestId>, client: Option<&Principal
     if let Some(request) = request {
         let mut object: Map<String, Value> = serde_json::from_slice(&context).unwrap_or_default();
         object.insert(REQUEST.to_owned(), stored(request));
-        object.extend(client.map(|client| (CLIENT.to_owned(), serde_json::json!(client))));
+        if let Some(client) = client {
+            object.insert(CLIENT.to_owned(), serde_json::json!(client));
+        }
         context = json(&Value::Object(object));
     }
     match item(change) {

@@ -137,12 +137,18 @@ pub struct Machine {
     applied: LogPosition,
     /// Whether the next entry has to store the id of the cluster.
     must_store_cluster_id: bool,
-    /// This member's id and boot number. Only a command whose `RequestId` matches both can have a
-    /// client waiting here.
-    responds_to: Option<(NodeId, u64)>,
+    /// Only the commands of this proposer can have a client waiting here.
+    responds_to: Option<Proposer>,
     /// The highest format level that this member supports. It refuses to apply an entry that raises
     /// the cluster's level further.
     supported_level: FormatLevel,
+}
+
+/// One start of one member, as a [`RequestId`] names it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Proposer {
+    member: NodeId,
+    boot: u64,
 }
 
 /// The results of several entries, in the order of the entries.
@@ -213,10 +219,10 @@ impl Applied {
     /// Counts an applied command for the metrics. As in etcd, `Compacted` does not count as a
     /// failure.
     fn count(&mut self, kind: &'static str, outcome: &Outcome) {
-        let ok = !matches!(
-            outcome,
-            Outcome::Rejected(rejection, _) if !matches!(rejection, Rejection::Compacted(_))
-        );
+        let ok = match outcome {
+            Outcome::Rejected(rejection, _) => matches!(rejection, Rejection::Compacted(_)),
+            _ => true,
+        };
         match self.counts.last_mut() {
             Some(last) if last.ok == ok && last.kind == kind => last.count += 1,
             _ => self.counts.push(CommandCount { kind, ok, count: 1 }),
@@ -253,7 +259,12 @@ impl Machine {
     /// of this process. Only their outcomes contain key-value pairs. No client waits here for other
     /// members' entries or for replayed ones.
     pub fn respond_to(&mut self, member: NodeId, boot: u64) {
-        self.responds_to = Some((member, boot));
+        self.responds_to = Some(Proposer { member, boot });
+    }
+
+    /// Returns `true` if a client of this process may be waiting for the outcome of `request`.
+    fn is_awaited(&self, request: RequestId) -> bool {
+        self.responds_to == Some(Proposer { member: request.member, boot: request.boot })
     }
 
     pub fn applied(&self) -> LogPosition {

@@ -78,9 +78,12 @@ impl Reader {
     /// Returns a counter that grows whenever a client changes a key or a user. It is 0 only if no
     /// client has ever done that, and there is no lease.
     pub fn writes(&self) -> u64 {
-        let changes =
-            self.revision().0.unsigned_abs() - 1 + self.auth().revision().saturating_sub(1);
-        changes.max((self.with_leases(Leases::len) > 0).into())
+        // Both revisions begin at 1.
+        let key_changes = self.revision().0.unsigned_abs() - 1;
+        let auth_changes = self.auth().revision().saturating_sub(1);
+        let changes = key_changes + auth_changes;
+        let has_leases = self.with_leases(Leases::len) > 0;
+        if has_leases { changes.max(1) } else { changes }
     }
 
     pub(crate) const LEASE_BYTES: usize = 256;
@@ -176,15 +179,17 @@ pub(super) fn lease_keys(
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();
     let rows = view.try_scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
-    rows.take(most)
-        .filter_map(|entry| {
-            entry.map(|(row, _)| key_of(&row[..row.len().min(len_max)])).transpose()
-        })
-        .collect()
+    let mut keys = Vec::new();
+    for entry in rows.take(most) {
+        let (row, _) = entry?;
+        keys.extend(key_of(&row[..row.len().min(len_max)]));
+    }
+    Ok(keys)
 }
 
 fn key_of(row: &[u8]) -> Option<Bytes> {
-    Some(Bytes::copy_from_slice(lease::keys::parse(row)?.1))
+    let (_, key) = lease::keys::parse(row)?;
+    Some(Bytes::copy_from_slice(key))
 }
 
 /// Returns the first key of the lease `id` at or after `from`.
@@ -206,8 +211,11 @@ pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();
     let rows = view.try_scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
-    let weights = (0..=most).zip(rows).map(|(_, it)| it.map_or(1, |it| it.0.len().div_ceil(512)));
-    weights.sum::<usize>() as u64
+    let mut weight: usize = 0;
+    for (_, entry) in (0..=most).zip(rows) {
+        weight += entry.map_or(1, |(row, _)| row.len().div_ceil(512));
+    }
+    weight as u64
 }
 
 fn as_slice(bound: &Bound<[u8; 8]>) -> Bound<&[u8]> {

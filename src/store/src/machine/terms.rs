@@ -25,8 +25,9 @@ const OPENING_BYTES_MAX: usize = 32;
 fn read(storage: &Storage, row: &[u8]) -> Result<Vec<[u64; NUMBERS]>, Damage> {
     let view = storage.view();
     let row = view.try_get(Table::Cluster, row)?;
-    let (numbers, _) = row.as_deref().unwrap_or_default().as_chunks();
-    Ok(numbers.as_chunks().0.iter().map(|record| record.map(u64::from_be_bytes)).collect())
+    let (numbers, _) = row.as_deref().unwrap_or_default().as_chunks::<8>();
+    let (records, _) = numbers.as_chunks::<NUMBERS>();
+    Ok(records.iter().map(|record| record.map(u64::from_be_bytes)).collect())
 }
 
 fn append(storage: &Storage, row: &'static [u8], record: [u64; NUMBERS]) -> Result<Write, Damage> {
@@ -38,7 +39,7 @@ fn append(storage: &Storage, row: &'static [u8], record: [u64; NUMBERS]) -> Resu
 
 /// Returns the write that records a term change, from the last position of the old term and the
 /// first position of the new one.
-pub(super) fn add(storage: &Storage, [old, new]: [LogPosition; 2]) -> Result<Write, Damage> {
+pub(super) fn add(storage: &Storage, old: LogPosition, new: LogPosition) -> Result<Write, Damage> {
     append(storage, TERMS, [old.term.0, old.index.0, new.term.0, new.index.0])
 }
 
@@ -74,29 +75,48 @@ pub fn span(entry: &Entry) -> Span {
     Span { name, ..Span::unnamed(entry.position()) }
 }
 
+/// Returns the positions on both sides of each recorded change of term, oldest first.
+fn term_boundaries(storage: &Storage) -> Vec<LogPosition> {
+    let mut positions = Vec::new();
+    for [old_term, old_index, new_term, new_index] in read(storage, TERMS).unwrap_or_default() {
+        positions.push(LogPosition::new(Index(old_index), Term(old_term)));
+        positions.push(LogPosition::new(Index(new_index), Term(new_term)));
+    }
+    positions
+}
+
+/// Returns a span for each recorded name, oldest first.
+fn named_spans(storage: &Storage) -> Vec<Span> {
+    let mut spans = Vec::new();
+    for [term, index, name, writes] in read(storage, NAMES).unwrap_or_default() {
+        spans.push(Span {
+            first: LogPosition::new(Index(index), Term(term)),
+            name: HistoryName::new(name),
+            writes_before: Some(writes),
+        });
+    }
+    spans
+}
+
 /// Returns the history that leads to the state in `storage`, without its count of writes. Damaged
 /// rows count as empty, so the history then proves nothing.
 pub fn stored(storage: &Storage) -> History {
-    let at = |term, index| LogPosition::new(Index(index), Term(term));
-    let [terms, names] = [TERMS, NAMES].map(|row| read(storage, row).unwrap_or_default());
-    let ends = terms.iter().flat_map(|&[a, b, c, d]| [at(a, b), at(c, d)]).map(Span::unnamed);
+    let boundaries = term_boundaries(storage);
     // An older name would seem to cover the terms in between, which are no longer recorded.
-    let oldest = terms.first().map_or(0, |[term, ..]| *term);
-    let names = names.iter().filter(|[term, ..]| *term >= oldest);
-    let named = names.map(|&[term, index, name, writes]| Span {
-        first: at(term, index),
-        name: HistoryName::new(name),
-        writes_before: Some(writes),
-    });
+    let oldest = boundaries.first().map_or(Term(0), |it| it.term);
+    let named = named_spans(storage).into_iter().filter(|it| it.first.term >= oldest);
+    let unnamed = boundaries.into_iter().map(Span::unnamed);
+
     // The sort is stable, so a name at the beginning of a term replaces the unnamed span there.
-    let mut spans = Vec::from_iter(ends.chain(named));
+    let mut spans = Vec::from_iter(unnamed.chain(named));
     spans.sort_by_key(|it| it.first.index);
     spans.dedup_by(|later, earlier| later.name.is_none() && later.first == earlier.first);
-    let mut history = History::default();
     let applied = storage.applied();
     if applied.index.0 > 0 && spans.last().is_none_or(|it| it.first.index < applied.index) {
         spans.push(Span::unnamed(applied));
     }
+
+    let mut history = History::default();
     for span in spans {
         history.push(span);
     }
@@ -115,21 +135,23 @@ pub fn with_log(stored: History, base: LogPosition, entries: &[Entry], commit: I
     // Before a cluster has a level, only the log knows the terms of applied entries.
     let is_recorded = stored.spans.iter().any(|it| it.first != applied || it.name.is_some());
     let from = if is_recorded { applied.index } else { base.index };
-    let applied = applied.index;
     if !is_recorded && base.index.0 > 0 {
         history.push(Span::unnamed(base));
     }
     for entry in entries.iter().filter(|it| it.index > from) {
         history.push(span(entry));
-        if entry.index > applied && matches!(entry.payload, Payload::ConfChange(_)) {
+        if entry.index <= applied.index {
+            continue;
+        }
+        if matches!(entry.payload, Payload::ConfChange(_)) {
             history.last_change = entry.index;
         }
-        if entry.index > applied && is_write(entry) {
+        if is_write(entry) {
             history.last_write = entry.index;
             history.writes = history.writes.saturating_add(1);
         }
     }
-    History { committed: commit.max(applied), ..history }
+    History { committed: commit.max(applied.index), ..history }
 }
 
 /// Returns `true` if an entry may change a key, a lease, a user or a role. A command that cannot be

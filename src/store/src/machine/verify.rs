@@ -117,24 +117,20 @@ impl Verification {
                 last => Stage::Rows(last),
             },
             Stage::Keys(after) => {
-                let mut is_missing = false;
-                let last = verify::keys(store, after, rows_max, |view, key, id| {
-                    let row = lease::keys::row(id, key);
-                    is_missing |= view.try_get(Table::LeaseKeys, &row)?.is_none();
-                    Ok(())
-                })?;
-                // A key imported from etcd may refer to a lease that does not exist, and then has
-                // no row in `LeaseKeys`. So a missing row is damage only if the table's digest is
-                // wrong.
-                if is_missing && !self.has_confirmed_leases {
-                    storage.verify_digest(Table::LeaseKeys, u64::MAX)?;
-                    self.has_confirmed_leases = true;
-                }
+                let last = keys(store, after, rows_max, &mut self.has_confirmed_leases)?;
                 last.map_or(Stage::Done, Stage::Keys)
             }
             Stage::Done => Stage::Done,
         };
         Ok(matches!(self.stage, Stage::Done))
+    }
+
+    /// Runs all remaining stages without a pause.
+    fn finish(mut self, store: &Store) -> Result<(), Corruption> {
+        while !matches!(self.stage, Stage::Done) {
+            self.advance(store, usize::MAX)?;
+        }
+        Ok(())
     }
 }
 
@@ -157,19 +153,23 @@ pub(super) fn at_start_within(reader: &Reader, whole_bytes_max: u64) -> Result<(
     for table in [Table::Counts, Table::Leases, Table::LeaseKeys] {
         check_digest(&store, table)?;
     }
-    let judge = |result| match result {
-        Err(row @ Corruption::Row(_)) => {
-            store.damaged(row);
-            Ok(true)
-        }
-        result => result,
-    };
-    judge(verify::newest_rows(&store, NEWEST_ROWS).map(|()| true))?;
+    unless_unreadable_row(&store, verify::newest_rows(&store, NEWEST_ROWS))?;
     if store.storage().logical_bytes() <= whole_bytes_max {
-        let mut rest = Verification { stage: Stage::Digests(&[]), ..Verification::new(reader) };
-        while !judge(rest.advance(&store, usize::MAX))? {}
+        let rest = Verification { stage: Stage::Digests(&[]), ..Verification::new(reader) };
+        unless_unreadable_row(&store, rest.finish(&store))?;
     }
     Ok(())
+}
+
+/// Passes on the result of a check, except that an unreadable row is only recorded as damage.
+fn unless_unreadable_row(store: &Store, checked: Result<(), Corruption>) -> Result<(), Corruption> {
+    match checked {
+        Err(row @ Corruption::Row(_)) => {
+            store.damaged(row);
+            Ok(())
+        }
+        other => other,
+    }
 }
 
 /// Tells whether the first damage in a store is a wrong checksum in its index, which can then be
@@ -191,6 +191,29 @@ fn check_digest(store: &Store, table: Table) -> Result<(), Damage> {
     store.storage().verify_digest(table, rows_max)
 }
 
+/// Checks about `keys_max` index entries after the key `after` against their rows and against
+/// `LeaseKeys`. Returns the last key checked, or `None` at the end of the index.
+fn keys(
+    store: &Store,
+    after: &[u8],
+    keys_max: usize,
+    has_confirmed_leases: &mut bool,
+) -> Result<Option<Bytes>, Corruption> {
+    let mut is_missing = false;
+    let last = verify::keys(store, after, keys_max, |view, key, id| {
+        let row = lease::keys::row(id, key);
+        is_missing |= view.try_get(Table::LeaseKeys, &row)?.is_none();
+        Ok(())
+    })?;
+    // A key imported from etcd may refer to a lease that does not exist, and then has no row in
+    // `LeaseKeys`. So a missing row is damage only if the table's digest is wrong.
+    if is_missing && !*has_confirmed_leases {
+        store.storage().verify_digest(Table::LeaseKeys, u64::MAX)?;
+        *has_confirmed_leases = true;
+    }
+    Ok(last)
+}
+
 /// Checks up to `rows_max` rows of `LeaseKeys` after the row `after`: each key must exist and have
 /// that lease. Returns the last row checked, or `None` at the end of the table.
 fn lease_keys(store: &Store, after: &[u8], rows_max: usize) -> Result<Option<Bytes>, Corruption> {
@@ -198,11 +221,12 @@ fn lease_keys(store: &Store, after: &[u8], rows_max: usize) -> Result<Option<Byt
     let mut last = None;
     let rows = view.try_scan(Table::LeaseKeys, Bound::Excluded(after), Bound::Unbounded);
     for entry in rows.take(rows_max) {
-        let row = last.insert(entry?.0);
-        let (id, key) = lease::keys::parse(row).ok_or(Corruption::Meta("key of a lease"))?;
+        let (row, _) = entry?;
+        let (id, key) = lease::keys::parse(&row).ok_or(Corruption::Meta("key of a lease"))?;
         if verify::lease_of(&view, key)? != Some(id) {
             return Err(Corruption::LeaseKeys(id));
         }
+        last = Some(row);
     }
     Ok(last.map(|row| row.to_bytes()))
 }

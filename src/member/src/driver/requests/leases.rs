@@ -210,8 +210,7 @@ impl LeaderLeases {
             }
             Op::LeaseCheckpoint { term, leases, .. } if term == entry.term => {
                 for lease in leases {
-                    self.clock
-                        .checkpointed((lease.id, Index(lease.mark), lease.remaining_millis), now.0);
+                    self.clock.checkpointed(lease, now.0);
                     self.ask_again(lease.id, now);
                 }
             }
@@ -363,7 +362,7 @@ impl LeaderLeases {
             Op::LeaseCheckpoint { term, time_millis, leases } => Some(Proposal::Checkpoint {
                 term: *term,
                 time_millis: *time_millis,
-                leases: leases.iter().map(|l| (l.id, l.mark.into(), l.remaining_millis)).collect(),
+                leases: leases.clone(),
             }),
             _ => None,
         };

@@ -6,10 +6,10 @@ use mainstay_command::{AlarmAction, AlarmMember, FenceChange, Outcome, Rejection
 use mainstay_identity::switch::Attempt;
 use mainstay_raft::ConfChange;
 use mainstay_storage::Write;
-use mainstay_types::FormatLevel;
+use mainstay_types::{FormatLevel, NodeId};
 
 use super::Step;
-use crate::cluster::{self, Alarm, Version};
+use crate::cluster::{self, Alarm, MembershipError, Version};
 use crate::machine::{conf, tables};
 
 impl Step<'_> {
@@ -100,6 +100,47 @@ impl Step<'_> {
         self.done()
     }
 
+    pub(super) fn publish(
+        &mut self,
+        member: NodeId,
+        name: &str,
+        client_urls: &[String],
+    ) -> Outcome {
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
+        let members = Arc::make_mut(&mut state.membership);
+        let is_known = members.publish(member, name, client_urls, &mut writes);
+        drop(state);
+        self.out.membership_changed |= is_known;
+        self.commit_tables(writes);
+        if is_known { self.done() } else { self.rejected(Rejection::MemberNotFound) }
+    }
+
+    pub(super) fn tie_store(&mut self, member: NodeId, store_id: u64) -> Outcome {
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
+        let members = Arc::make_mut(&mut state.membership);
+        let result = members.tie_store(member, store_id, &mut writes);
+        drop(state);
+        self.out.membership_changed |= !writes.is_empty();
+        self.commit_tables(writes);
+        match result {
+            Ok(()) => self.done(),
+            Err(MembershipError::IdExists) => self.rejected(Rejection::MemberIdExists),
+            Err(_) => self.rejected(Rejection::MemberNotFound),
+        }
+    }
+
+    pub(super) fn set_place(&mut self, member: NodeId, place: &str) -> Outcome {
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
+        Arc::make_mut(&mut state.membership).set_place(member, place, &mut writes);
+        drop(state);
+        self.out.membership_changed |= !writes.is_empty();
+        self.commit_tables(writes);
+        self.done()
+    }
+
     /// Applies a membership entry, and reports the result to Raft and to the waiting caller. `read`
     /// is the decoded and authorised change, or the reason for its rejection.
     pub(super) fn change_members(
@@ -129,11 +170,11 @@ impl Step<'_> {
     ) -> Result<(), Rejection> {
         let mut state = self.machine.shared.write();
         // The members are exporting their list for etcd. The changes of `recover` have no request.
-        if state.membership.fence().is_some_and(|it| Attempt::of(it.id).is_some())
-            && conf::request(change).is_some()
-        {
+        let is_exporting = state.membership.fence().is_some_and(|it| Attempt::of(it.id).is_some());
+        if is_exporting && conf::request(change).is_some() {
             return Err(Rejection::Fenced);
         }
+
         let mut membership = (*state.membership).clone();
         membership.apply(read, writes).map_err(|error| conf::rejection(error, read))?;
         let conf_state = state.conf_state.changed(change).map_err(|error| {
@@ -142,6 +183,7 @@ impl Step<'_> {
                 configuration");
             Rejection::UnhealthyCluster
         })?;
+
         if conf_state != state.conf_state {
             writes.push(tables::conf_state_row(&conf_state));
             state.conf_state = conf_state;

@@ -60,7 +60,7 @@ impl Step<'_> {
     /// of each lease in byte order. All deletes have the same revision. Readers see the leases and
     /// their keys go together.
     fn end_leases(&mut self, by: RequestId, ids: &[LeaseId]) {
-        if self.machine.responds_to == Some((by.member, by.boot)) {
+        if self.machine.is_awaited(by) {
             let keys = |id: &_| lease_keys(self.store, *id, RELEASED_KEYS_MAX, RELEASED_KEY_BYTES);
             let keys = ids.iter().flat_map(|id| or_halt(self.store, keys(id)));
             self.out.released.push((by, keys.take(RELEASED_KEYS_MAX).collect()));
@@ -78,7 +78,8 @@ impl Step<'_> {
         self.commit_with(writer.finish(), writes, || {
             let mut state = shared.write();
             for id in ids {
-                assert!(state.leases.revoke(*id), "{id} was there a moment ago");
+                let has_existed = state.leases.revoke(*id);
+                assert!(has_existed, "{id} was there a moment ago");
             }
             state
         });
@@ -96,10 +97,10 @@ impl Step<'_> {
         let mut writes = Vec::new();
         let mut state = self.machine.shared.write();
         state.leases.advance(self.position, term, time_millis, &mut writes);
-        for LeaseRemaining { id, mark, remaining_millis } in leases {
-            let rest = (*id, Index(*mark), *remaining_millis);
-            if let Some(lease) = state.leases.checkpoint(self.position, term, rest, &mut writes) {
-                self.out.leases.push(Change::Checkpointed(*id, lease));
+        for &remaining in leases {
+            let updated = state.leases.checkpoint(self.position, term, remaining, &mut writes);
+            if let Some(lease) = updated {
+                self.out.leases.push(Change::Checkpointed(remaining.id, lease));
             }
         }
         drop(state);
@@ -115,10 +116,7 @@ impl From<lease::Proposal> for Op {
                 Self::LeaseExpire { term, leases: vec![LeaseMark { id, mark: mark.0 }] }
             }
             lease::Proposal::Checkpoint { term, time_millis, leases } => {
-                let leases = leases.into_iter().map(|(id, mark, remaining_millis)| {
-                    LeaseRemaining { id, mark: mark.0, remaining_millis }
-                });
-                Self::LeaseCheckpoint { term, time_millis, leases: leases.collect() }
+                Self::LeaseCheckpoint { term, time_millis, leases }
             }
         }
     }

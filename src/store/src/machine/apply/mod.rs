@@ -16,12 +16,28 @@ use mainstay_types::{HistoryName, LeaseId, LogPosition};
 use super::reader::{lease_key_from, lease_keys_up_to};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, terms};
 use crate::auth::{self, Auth, Identity};
-use crate::cluster::{Alarm, ChangeError, MembershipError, alarms, level};
+use crate::cluster::{Alarm, ChangeError, alarms, level};
 use crate::lease::Change;
 use crate::mvcc::{CostWalk, Finished, Store, Writer};
 
 /// The base cost of applying one entry, in the simulator's units of work.
 const ENTRY_WORK: usize = 50;
+
+/// The result of [`Machine::apply_while`].
+struct Progress {
+    applied: Applied,
+    /// The number of entries that were applied or skipped.
+    done: usize,
+    error: Option<ApplyError>,
+}
+
+/// Where [`Step::run_all`] has stopped.
+struct Stop {
+    /// The number of entries that were applied or skipped.
+    done: usize,
+    /// Set if this program does not understand the next entry.
+    unknown: Option<UnknownEntry>,
+}
 
 impl Machine {
     /// Applies committed entries in order. It skips entries that are already applied.
@@ -31,8 +47,11 @@ impl Machine {
     /// entry, or if the store is damaged. If the member continued, its state would differ from that
     /// of the other members.
     pub fn apply(&mut self, entries: &[Entry]) -> Applied {
-        let (applied, _, unknown) = self.apply_while(entries, /* is_inline */ false);
-        unknown.map_or(applied, |unknown| panic!("{unknown}"))
+        let progress = self.apply_while(entries, /* is_inline */ false);
+        if let Some(error) = progress.error {
+            panic!("{error}");
+        }
+        progress.applied
     }
 
     /// Applies one committed entry, however long that takes.
@@ -44,9 +63,11 @@ impl Machine {
     /// # Panics
     /// If an entry is missing before this one.
     pub fn try_apply(&mut self, entry: &Entry) -> Result<Applied, ApplyError> {
-        let (applied, _, unknown) =
-            self.apply_while(std::slice::from_ref(entry), /* is_inline */ false);
-        unknown.map_or(Ok(applied), Err)
+        let progress = self.apply_while(std::slice::from_ref(entry), /* is_inline */ false);
+        match progress.error {
+            Some(error) => Err(error),
+            None => Ok(progress.applied),
+        }
     }
 
     /// Applies as many committed entries as can be applied quickly. Returns their results and their
@@ -58,20 +79,14 @@ impl Machine {
     /// # Panics
     /// As [`Machine::try_apply`].
     pub fn apply_inline(&mut self, entries: &[Entry]) -> (Applied, usize) {
-        let (applied, done, _) = self.apply_while(entries, /* is_inline */ true);
+        let Progress { applied, done, .. } = self.apply_while(entries, /* is_inline */ true);
         (applied, done)
     }
 
     /// Applies entries until one fails. With `is_inline`, it also stops at the limits of
-    /// `apply_inline`. Returns the results, the number of consumed entries, and the error, if any.
-    fn apply_while(
-        &mut self,
-        entries: &[Entry],
-        is_inline: bool,
-    ) -> (Applied, usize, Option<ApplyError>) {
+    /// `apply_inline`.
+    fn apply_while(&mut self, entries: &[Entry], is_inline: bool) -> Progress {
         let mut applied = Applied::default();
-        let mut done = entries.len();
-        let mut unknown = None;
         let store = self.shared.read().store.clone();
         let mut step = Step {
             position: self.applied,
@@ -82,45 +97,21 @@ impl Machine {
             read_bytes: 0,
             out: &mut applied,
         };
-        let mut written_bytes = 0;
-        let mut weighed = 0;
-        for (at, entry) in entries.iter().enumerate() {
-            let last = step.machine.applied;
-            if entry.index <= last.index {
-                continue;
-            }
-            written_bytes +=
-                step.out.events[weighed..].iter().map(|(_, it)| weight(it)).sum::<usize>();
-            weighed = step.out.events.len();
-            if is_inline && written_bytes >= PAGE_BYTES {
-                done = at;
-                break;
-            }
-            let next = last.index.next();
-            assert!(entry.index == next, "entry {} where {next} should be", entry.position());
-            assert!(entry.term >= last.term, "term regression at {}", entry.position());
-            step.position = entry.position();
-            mainstay_runtime::work::count(ENTRY_WORK);
-            let ran = step.run(&entry.payload, is_inline);
-            if ran != Ok(true) || store.halted().is_some() {
-                done = at;
-                unknown = ran.err().map(|why| UnknownEntry { position: entry.position(), why });
-                break;
-            }
-            step.machine.applied = entry.position();
-        }
+        let Stop { done, unknown } = step.run_all(entries, is_inline);
         step.commit_group();
         drop(step);
+
         if let Some(damage) = store.halted() {
             self.applied = store.storage().applied();
-            return (Applied::default(), 0, Some(ApplyError::Damaged(damage.clone())));
+            let error = Some(ApplyError::Damaged(damage.clone()));
+            return Progress { applied: Applied::default(), done: 0, error };
         }
         applied.position = self.applied;
         applied.revision = store.revision();
         if buggify!("machine_checks_itself") {
             self.check();
         }
-        (applied, done, unknown.map(ApplyError::from))
+        Progress { applied, done, error: unknown.map(ApplyError::from) }
     }
 }
 
@@ -145,7 +136,13 @@ const SHORT_KEYS: u64 = 1000;
 /// Unwraps the result of a read. On damage, it halts the store and returns a default value, which
 /// is harmless because a halted store commits nothing.
 fn or_halt<T: Default>(store: &Store, read: Result<T, Damage>) -> T {
-    read.map_err(|damage| store.halt(damage)).unwrap_or_default()
+    match read {
+        Ok(value) => value,
+        Err(damage) => {
+            store.halt(damage);
+            T::default()
+        }
+    }
 }
 
 /// Tells whether an operation may share a commit with the entries around it (see
@@ -171,12 +168,10 @@ struct Rules {
 impl Rules {
     fn of(machine: &Machine) -> Self {
         let state = machine.shared.read();
-        let corrupt = state.alarms.any(alarms::CORRUPT);
-        let full = state.alarms.any(alarms::NOSPACE);
         Self {
             auth: state.auth.clone(),
-            corrupt,
-            full,
+            corrupt: state.alarms.any(alarms::CORRUPT),
+            full: state.alarms.any(alarms::NOSPACE),
             is_fenced: state.membership.fence().is_some(),
         }
     }
@@ -215,6 +210,42 @@ struct Step<'m> {
 }
 
 impl Step<'_> {
+    /// Applies the entries that are not applied yet, until one cannot be applied or, with
+    /// `is_inline`, until the batch has written enough.
+    fn run_all(&mut self, entries: &[Entry], is_inline: bool) -> Stop {
+        let mut written_bytes = 0;
+        let mut weighed_revisions = 0;
+        for (done, entry) in entries.iter().enumerate() {
+            let last = self.machine.applied;
+            if entry.index <= last.index {
+                continue;
+            }
+            for (_, changes) in &self.out.events[weighed_revisions..] {
+                written_bytes += weight(changes);
+            }
+            weighed_revisions = self.out.events.len();
+            if is_inline && written_bytes >= PAGE_BYTES {
+                return Stop { done, unknown: None };
+            }
+
+            let position = entry.position();
+            let next = last.index.next();
+            assert!(entry.index == next, "entry {position} where {next} should be");
+            assert!(entry.term >= last.term, "term regression at {position}");
+            self.position = position;
+            mainstay_runtime::work::count(ENTRY_WORK);
+            let is_applied = match self.run(&entry.payload, is_inline) {
+                Ok(is_applied) => is_applied,
+                Err(why) => return Stop { done, unknown: Some(UnknownEntry { position, why }) },
+            };
+            if !is_applied || self.is_halted() {
+                return Stop { done, unknown: None };
+            }
+            self.machine.applied = position;
+        }
+        Stop { done: entries.len(), unknown: None }
+    }
+
     /// Applies one entry. Returns `false` without applying it if damage has halted the store, or if
     /// `is_inline` is set and the entry may take long.
     ///
@@ -236,7 +267,10 @@ impl Step<'_> {
                 };
                 let client = conf::client(change).map_err(|error| error.to_string())?;
                 let auth = &self.rules.auth;
-                let permitted = client.map_or(Ok(()), |it| auth.permits_admin(&auth.verify(&it)?));
+                let permitted = match client {
+                    Some(client) => auth.verify(&client).and_then(|who| auth.permits_admin(&who)),
+                    None => Ok(()),
+                };
                 self.commit_group();
                 self.change_members(change, permitted.and(read));
             }
@@ -272,7 +306,7 @@ impl Step<'_> {
         let storage = self.store.storage();
         let is_recorded = before.term < self.position.term
             && self.machine.shared.read().membership.level().is_set();
-        let term = is_recorded.then(|| terms::add(storage, [before, self.position]));
+        let term = is_recorded.then(|| terms::add(storage, before, self.position));
         let writes = self.machine.reader().writes();
         let name = name.map(|name| terms::add_name(storage, self.position, name, writes));
         self.commit_tables(or_halt(self.store, term.into_iter().chain(name).collect()));
@@ -352,42 +386,15 @@ impl Step<'_> {
             Op::FormatLevelSet { level } => self.raise_level(*level),
             Op::FenceChange(change) => self.change_fence(change),
             Op::MemberAttributes { member, name, client_urls } => {
-                let mut writes = Vec::new();
-                let mut state = self.machine.shared.write();
-                let members = Arc::make_mut(&mut state.membership);
-                let known = members.publish(*member, name, client_urls, &mut writes);
-                drop(state);
-                self.out.membership_changed |= known;
-                self.commit_tables(writes);
-                if known { self.done() } else { self.rejected(Rejection::MemberNotFound) }
+                self.publish(*member, name, client_urls)
             }
-            Op::MemberStoreSet { member, store_id } => {
-                let mut writes = Vec::new();
-                let mut state = self.machine.shared.write();
-                let members = Arc::make_mut(&mut state.membership);
-                let result = members.tie_store(*member, *store_id, &mut writes);
-                drop(state);
-                self.out.membership_changed |= !writes.is_empty();
-                self.commit_tables(writes);
-                match result {
-                    Ok(()) => self.done(),
-                    Err(MembershipError::IdExists) => self.rejected(Rejection::MemberIdExists),
-                    Err(_) => self.rejected(Rejection::MemberNotFound),
-                }
-            }
-            Op::MemberPlaceSet { member, place } => {
-                let mut writes = Vec::new();
-                let mut state = self.machine.shared.write();
-                Arc::make_mut(&mut state.membership).set_place(*member, place, &mut writes);
-                drop(state);
-                self.out.membership_changed |= !writes.is_empty();
-                self.commit_tables(writes);
-                self.done()
-            }
+            Op::MemberStoreSet { member, store_id } => self.tie_store(*member, *store_id),
+            Op::MemberPlaceSet { member, place } => self.set_place(*member, place),
             Op::RevisionJump { revision } => {
-                match *revision > self.store.revision() {
-                    true => self.store.jump(self.position, *revision),
-                    false => self.commit_tables(Vec::new()),
+                if *revision > self.store.revision() {
+                    self.store.jump(self.position, *revision);
+                } else {
+                    self.commit_tables(Vec::new());
                 }
                 self.done()
             }
@@ -448,11 +455,13 @@ impl Step<'_> {
             writer.resume(self.position);
         }
         let writer = self.group.get_or_insert_with(|| self.store.writer(self.position));
-        writer.respond(self.machine.responds_to == Some((id.member, id.boot)));
+        writer.respond(self.machine.is_awaited(id));
         if self.read_bytes >= PAGE_BYTES {
             writer.respond_later();
         }
-        let outcome = write(writer, &|id| self.machine.shared.read().leases.get(id).is_some());
+
+        let outcome =
+            write(writer, &|lease| self.machine.shared.read().leases.get(lease).is_some());
         if self.store.halted().is_some() {
             return outcome;
         }
@@ -462,7 +471,9 @@ impl Step<'_> {
             Outcome::Txn(txn) => txn.data_bytes(),
             _ => 0,
         };
-        match joins.then(|| writer.pause()).flatten() {
+
+        let paused = if joins { writer.pause() } else { None };
+        match paused {
             Some(events) => self.out.list(events),
             None => self.commit_group(),
         }
@@ -471,9 +482,8 @@ impl Step<'_> {
 
     /// Commits the applied entries whose commit was postponed so that they could share one.
     fn commit_group(&mut self) {
-        if let Some(writer) = self.group.take()
-            && !self.is_halted()
-        {
+        let Some(writer) = self.group.take() else { return };
+        if !self.is_halted() {
             self.commit(writer.finish(), Vec::new());
         }
     }
@@ -504,7 +514,8 @@ impl Step<'_> {
         }
         let Finished { mut set, events, unlisted, revision, publish } = finished;
         set.writes.extend(writes);
-        if std::mem::take(&mut self.machine.must_store_cluster_id) {
+        if self.machine.must_store_cluster_id {
+            self.machine.must_store_cluster_id = false;
             set.writes.push(self.machine.shared.read().membership.cluster_row());
         }
         self.store.commit_with(set, publish, change);
@@ -534,6 +545,7 @@ impl Step<'_> {
             self.machine.shared.write().auth_bytes = bytes;
         }
         let auth_revision = auth.revision();
+        // The old table may be large, so free it only after the lock is released.
         let before = std::mem::replace(&mut self.machine.shared.write().auth, auth);
         drop(before);
         self.commit_tables(writes);

@@ -7,12 +7,9 @@
 //! NB: As in etcd, this hash differs between members whose physical compaction has made different
 //! progress. HashKV does not.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use mainstay_etcdfile::rows;
 
-use super::send::{Backup, BackupError};
+use super::send::{Backup, BackupError, Bucket};
 use crate::machine::Reader;
 
 /// The records of the bucket `meta` that are not hashed.
@@ -23,7 +20,7 @@ pub struct FullHash {
     backup: Backup,
     hash: u32,
     /// The buckets whose names sort after `key`, and which are therefore hashed last.
-    after: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>,
+    after: Vec<Bucket>,
 }
 
 impl FullHash {
@@ -34,7 +31,7 @@ impl FullHash {
     pub fn begin(reader: &Reader) -> Result<Self, BackupError> {
         let mut backup = Backup::new(reader)?;
         let small = backup.take_small();
-        let (before, after) = small.into_iter().partition(|(name, _)| *name < rows::KEY);
+        let (before, after) = small.into_iter().partition(|it| it.name < rows::KEY);
         let mut hash = Self { backup, hash: 0, after };
         hash.add_buckets(before);
         hash.add(rows::KEY);
@@ -47,7 +44,7 @@ impl FullHash {
     /// If the store is damaged.
     pub fn step(&mut self) -> Result<Option<u32>, BackupError> {
         let mut hash = self.hash;
-        let more = self.backup.next_rows(false, |row| {
+        let more = self.backup.next_rows(/* measures */ false, |row| {
             hash = crc32c::crc32c_append(hash, row.key());
             hash = crc32c::crc32c_append(hash, row.value);
         })?;
@@ -64,8 +61,8 @@ impl FullHash {
         self.hash = crc32c::crc32c_append(self.hash, bytes);
     }
 
-    fn add_buckets(&mut self, buckets: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>) {
-        for (name, records) in buckets {
+    fn add_buckets(&mut self, buckets: Vec<Bucket>) {
+        for Bucket { name, records } in buckets {
             self.add(name);
             let hashed = |key: &[u8]| name != rows::META || !LEFT_OUT.contains(&key);
             for (key, value) in records.iter().filter(|(key, _)| hashed(key)) {

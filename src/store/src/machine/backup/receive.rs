@@ -66,34 +66,40 @@ pub fn restore(image: &Image, dir: &Path, bump_revision: u64) -> Result<Restored
     let leases = take_leases(image, &mut loader, Index(0))?;
     let alarms = take_alarms(image, &mut loader)?;
     take_users(image, &mut loader)?;
-    let (newest, keyless) = take_rows(image, &mut loader, &facts, &leases, bump_revision > 0)?;
-    let (revision, compact, keyless) = match bump_revision {
-        0 => (newest, facts.compact(), keyless),
-        bump => {
-            let bumped = newest.checked_add(bump).ok_or(RestoreError::TooFar(bump))?;
-            // Set the current revision, the compact revision, and the revision of the empty row
-            // with which etcd marks a bump. That row replaces the marker of any earlier bump.
-            (bumped, Some(bumped), Some(bumped))
-        }
-    };
-    for write in etcd_facts(revision, compact, keyless) {
-        loader.add(write)?;
+    let Taken { newest, mut keyless } =
+        take_rows(image, &mut loader, &facts, &leases, bump_revision > 0)?;
+
+    let mut revision = newest;
+    let mut compact = facts.compact();
+    if bump_revision > 0 {
+        revision = newest.checked_add(bump_revision).ok_or(RestoreError::TooFar(bump_revision))?;
+        compact = Some(revision);
+        // etcd marks a bump with an empty row, which replaces the marker of any earlier bump.
+        keyless = Some(revision);
     }
+    add(&mut loader, etcd_facts(revision, compact, keyless))?;
+
     count_keys::<RestoreError>(&mut loader)?;
     let storage = loader.finish(LogPosition::default())?;
     Ok(Restored { storage, revision, alarms })
 }
 
+/// The result of [`take_rows`].
+struct Taken {
+    newest: Revision,
+    /// The revision of the marker row from `--bump-revision`, if there is one.
+    keyless: Option<Revision>,
+}
+
 /// Imports all rows of etcd's bucket `key`. With `compacts_all`, it drops their history. `leases`
-/// are the leases that exist. Returns the newest revision, and the revision of the marker row from
-/// `--bump-revision` if there is one.
+/// are the leases that exist.
 fn take_rows(
     image: &Image,
     loader: &mut BulkLoader,
     facts: &MetaBucket,
     leases: &BTreeSet<LeaseId>,
     compacts_all: bool,
-) -> Result<(Revision, Option<Revision>), RestoreError> {
+) -> Result<Taken, RestoreError> {
     let compact = facts.compact();
     let mut newest = compact.unwrap_or_default().max(Revision(1));
     let mut gap_check = GapCheck::above(compact.unwrap_or_default());
@@ -111,7 +117,7 @@ fn take_rows(
         newest = newest.max(row.id.main);
     }
     detach_orphans(loader, leases)?;
-    Ok((newest, keyless))
+    Ok(Taken { newest, keyless })
 }
 
 /// A row of etcd's bucket `key`.
@@ -147,10 +153,8 @@ impl<'i> SourceRow<'i> {
         let damaged = |error| RestoreError::Row { path: image.path().to_owned(), offset, error };
         let before = loader.get(Table::Keys, RowImporter::key_of(value).map_err(damaged)?)?;
         let new = importer.import(id, is_tombstone, value, before.as_deref()).map_err(damaged)?;
-        Ok(add(
-            loader,
-            lease::keys::moved(&new.key, new.lease_before, new.lease).chain(new.writes),
-        )?)
+        let lease_writes = lease::keys::moved(&new.key, new.lease_before, new.lease);
+        Ok(add(loader, lease_writes.chain(new.writes))?)
     }
 }
 
@@ -159,7 +163,8 @@ pub(super) fn detach_orphans(
     loader: &mut BulkLoader,
     leases: &BTreeSet<LeaseId>,
 ) -> Result<(), StorageError> {
-    let is_orphan = |row: &[u8]| lease::keys::parse(row).is_some_and(|it| !leases.contains(&it.0));
+    let is_orphan =
+        |row: &[u8]| lease::keys::parse(row).is_some_and(|(lease, _)| !leases.contains(&lease));
     loader.written()?;
     delete_rows(loader, Table::LeaseKeys, is_orphan)
 }

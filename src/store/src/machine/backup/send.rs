@@ -63,13 +63,39 @@ pub enum Piece {
     Hash([u8; HASH_BYTES]),
 }
 
+/// One of etcd's buckets that fits into memory.
+pub(super) struct Bucket {
+    pub name: &'static [u8],
+    pub records: BTreeMap<Bytes, Bytes>,
+}
+
+impl Bucket {
+    fn new(name: &'static [u8], records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Self {
+        Self { name, records: records.into_iter().collect() }
+    }
+
+    fn write(&self, writer: &mut Writer) -> Result<(), BackupError> {
+        writer.bucket(self.name);
+        for (key, value) in &self.records {
+            if key.len() > NAME_BYTES_MAX {
+                // Only names of users and roles can be this long. Other buckets have short keys.
+                let kind = if self.name == rows::AUTH_USERS { "user" } else { "role" };
+                let start = String::from_utf8_lossy(&key[..32]).into_owned();
+                return Err(BackupError::LongName { kind, start });
+            }
+            writer.row(key, value);
+        }
+        Ok(())
+    }
+}
+
 /// A backup in progress.
 pub struct Backup {
     store: Store,
     hold: CompactionGuard,
     revision: Revision,
     /// All buckets except `key`.
-    small: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>,
+    small: Vec<Bucket>,
     /// The inclusive upper bound of the row scan. It excludes rows written after the backup began.
     last: Bytes,
     /// The empty marker row from `--bump-revision`, which is not in table `Rows`.
@@ -132,12 +158,13 @@ impl Backup {
     /// Produces the `member/snap/db` of an etcd at `position` instead of a backup. Call it before
     /// the first step.
     pub(crate) fn make_database(&mut self, position: LogPosition, version: Option<Version>) {
-        version.into_iter().for_each(|it| self.set_version(it));
-        for (key, number) in
-            [(rows::CONSISTENT_INDEX, position.index.0), (rows::TERM, position.term.0)]
-        {
-            self.bucket(rows::META).insert(key.into(), number.to_be_bytes().to_vec().into());
+        if let Some(version) = version {
+            self.set_version(version);
         }
+        let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
+        let meta = self.bucket(rows::META);
+        meta.insert(rows::CONSISTENT_INDEX.into(), number(position.index.0));
+        meta.insert(rows::TERM.into(), number(position.term.0));
         self.hasher = None;
     }
 
@@ -146,8 +173,8 @@ impl Backup {
     }
 
     fn bucket(&mut self, wanted: &[u8]) -> &mut BTreeMap<Bytes, Bytes> {
-        let found = self.small.iter_mut().find(|(name, _)| *name == wanted);
-        &mut found.expect("a backup has all of etcd's buckets").1
+        let found = self.small.iter_mut().find(|it| it.name == wanted);
+        &mut found.expect("a backup has all of etcd's buckets").records
     }
 
     pub fn revision(&self) -> Revision {
@@ -171,26 +198,21 @@ impl Backup {
             return Ok(Piece::Hash(hash.unwrap_or_default()));
         };
         let measures = self.layout.is_none();
-        if self.next_rows(measures, |row| writer.row_within(row.room, row.key(), row.value))? {
+        let has_written =
+            self.next_rows(measures, |row| writer.row_within(row.room, row.key(), row.value))?;
+        if has_written {
             let bytes = writer.take();
             self.writer = Some(writer);
             return Ok(self.piece(bytes));
         }
-        for (name, rows) in &self.small {
-            writer.bucket(name);
-            for (key, value) in rows {
-                if key.len() > NAME_BYTES_MAX {
-                    // Only names of users and roles can be this long. All other buckets have short
-                    // keys.
-                    let kind = if *name == rows::AUTH_USERS { "user" } else { "role" };
-                    let start = String::from_utf8_lossy(&key[..32]).into_owned();
-                    return Err(BackupError::LongName { kind, start });
-                }
-                writer.row(key, value);
-            }
+
+        // Bucket `key` is complete, so this pass ends with the other buckets.
+        for bucket in &self.small {
+            bucket.write(&mut writer)?;
         }
         let (layout, rest) = writer.finish()?;
-        if self.layout.is_none() {
+        if measures {
+            // Rewind for the second pass, which writes the file.
             self.layout = Some(layout);
             self.after.clear();
             self.keyless_ahead = self.keyless.is_some();
@@ -204,12 +226,14 @@ impl Backup {
         if bytes.is_empty() {
             return Piece::Nothing;
         }
-        self.hasher.iter_mut().for_each(|hasher| hasher.update(&bytes));
+        if let Some(hasher) = &mut self.hasher {
+            hasher.update(&bytes);
+        }
         Piece::Bytes(bytes)
     }
 
     /// Takes all buckets except `key`, in the order of their names.
-    pub(super) fn take_small(&mut self) -> Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)> {
+    pub(super) fn take_small(&mut self) -> Vec<Bucket> {
         std::mem::take(&mut self.small)
     }
 
@@ -231,55 +255,75 @@ impl Backup {
         measures: bool,
         mut each: impl FnMut(EtcdRow<'_>),
     ) -> Result<bool, Corruption> {
-        // A newer view is fine, because rows never change and the scan stops at `self.last`.
-        let view = self.hold.view();
-        let after = self.after.clone();
         // The marker row of `--bump-revision` is not stored in `Rows`, so merge it in by its key.
-        let mut ahead = self.keyless.filter(|_| self.keyless_ahead);
-        let mut take = |key: &[u8], row: EtcdRow<'_>| {
-            if let Some(keyless) = ahead.take_if(|keyless| keyless.key() < row.key()) {
+        let mut keyless = if self.keyless_ahead { self.keyless } else { None };
+        let has_read = self.read_stored_rows(measures, |row| {
+            if let Some(keyless) = keyless.take_if(|keyless| keyless.key() < row.key()) {
                 each(keyless);
             }
             each(row);
-            key.clone_into(&mut self.after);
-        };
-        let mut packed = view.packed_rows_after(&after)?;
-        packed.retain(|(key, _)| key[..] <= self.last);
-        // A block lists the sizes of its rows, so measuring them needs no decompression.
-        if measures && !packed.is_empty() {
-            for (key, bytes) in packed {
-                take(&key, EtcdRow::measure(&key, bytes as usize)?);
-            }
-        } else {
-            let (last, rows_max, mut bytes_left) = match packed.last() {
-                Some((last, _)) => (&last[..], usize::MAX, usize::MAX),
-                None => (&self.last[..], VIEW_ROWS_MAX, VIEW_BYTES),
-            };
-            let rows = view.try_scan(Table::Rows, Bound::Excluded(&after), Bound::Included(last));
-            for entry in rows.take(buggify!("backup_reads_each_row", 1, rows_max)) {
-                let (key, stored) = entry?;
-                if measures {
-                    take(&key, EtcdRow::measure(&key, stored.len())?);
-                } else {
-                    self.gap_check.see(mvcc::row_id(&key)?)?;
-                    take(&key, EtcdRow::read(&key, &stored)?);
-                }
-                bytes_left = bytes_left.saturating_sub(stored.len());
-                if bytes_left == 0 {
-                    break;
-                }
-            }
-        }
-        drop(view);
-        if self.after != after {
-            self.keyless_ahead = ahead.is_some();
+        })?;
+        if has_read {
+            self.keyless_ahead = keyless.is_some();
             return Ok(true);
         }
+
+        // All stored rows are done. Only the marker row may still follow.
         if !measures {
             self.gap_check.end(self.revision)?;
         }
         self.keyless_ahead = false;
-        Ok(ahead.map(each).is_some())
+        let Some(keyless) = keyless else { return Ok(false) };
+        each(keyless);
+        Ok(true)
+    }
+
+    /// Reads the next rows of table `Rows` in one view: the rest of a compressed block, or else a
+    /// limited number of uncompressed rows. Returns `false` if there were none.
+    fn read_stored_rows(
+        &mut self,
+        measures: bool,
+        mut each: impl FnMut(EtcdRow<'_>),
+    ) -> Result<bool, Corruption> {
+        // A newer view is fine, because rows never change and the scan stops at `self.last`.
+        let view = self.hold.view();
+        let after = self.after.clone();
+        let mut packed = view.packed_rows_after(&after)?;
+        packed.retain(|(key, _)| key[..] <= self.last);
+
+        // A block lists the sizes of its rows, so measuring them needs no decompression.
+        if measures && !packed.is_empty() {
+            for (key, bytes) in packed {
+                each(EtcdRow::measure(&key, bytes as usize)?);
+                key[..].clone_into(&mut self.after);
+            }
+            return Ok(self.after != after);
+        }
+
+        let mut last = &self.last[..];
+        let mut rows_max = VIEW_ROWS_MAX;
+        let mut bytes_left = VIEW_BYTES;
+        if let Some((last_in_block, _)) = packed.last() {
+            last = &last_in_block[..];
+            rows_max = usize::MAX;
+            bytes_left = usize::MAX;
+        }
+        let rows = view.try_scan(Table::Rows, Bound::Excluded(&after), Bound::Included(last));
+        for entry in rows.take(buggify!("backup_reads_each_row", 1, rows_max)) {
+            let (key, stored) = entry?;
+            if measures {
+                each(EtcdRow::measure(&key, stored.len())?);
+            } else {
+                self.gap_check.see(mvcc::row_id(&key)?)?;
+                each(EtcdRow::read(&key, &stored)?);
+            }
+            key[..].clone_into(&mut self.after);
+            bytes_left = bytes_left.saturating_sub(stored.len());
+            if bytes_left == 0 {
+                break;
+            }
+        }
+        Ok(self.after != after)
     }
 }
 
@@ -294,37 +338,50 @@ fn scan(view: &View<'_>, table: Table) -> Result<std::vec::IntoIter<(Bytes, Byte
 }
 
 /// Reads all buckets except `key` from one view.
-fn small_buckets(
-    view: &View<'_>,
-    facts: &StoredFacts,
-) -> Result<Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>, BackupError> {
+fn small_buckets(view: &View<'_>, facts: &StoredFacts) -> Result<Vec<Bucket>, BackupError> {
+    let leases = lease_bucket(view)?;
+    let alarms = alarm_bucket(view)?;
+    let cluster = cluster_bucket(view)?;
+    Ok(vec![
+        alarms,
+        Bucket::new(rows::AUTH, scan(view, Table::Auth)?),
+        Bucket::new(rows::AUTH_ROLES, scan(view, Table::AuthRoles)?),
+        Bucket::new(rows::AUTH_USERS, scan(view, Table::AuthUsers)?),
+        cluster,
+        leases,
+        Bucket::new(rows::MEMBERS, scan(view, Table::Members)?),
+        Bucket::new(rows::MEMBERS_REMOVED, scan(view, Table::MembersRemoved)?),
+        Bucket { name: rows::META, records: meta(view, facts)? },
+    ])
+}
+
+fn lease_bucket(view: &View<'_>) -> Result<Bucket, BackupError> {
     let leases = Leases::load(scan(view, Table::Leases)?);
     let leases = leases.map_err(|_| BackupError::Table(Table::Leases))?;
-    let leases = leases.iter().map(|(id, lease)| {
+    let records = leases.iter().map(|(id, lease)| {
         let stored = leasepb::Lease { id: id.0, ttl: lease.granted_seconds, remaining_ttl: 0 };
-        (Bytes::copy_from_slice(&id.0.to_be_bytes()), stored.encode_to_vec().into())
+        (Bytes::copy_from_slice(&id.0.to_be_bytes()), Bytes::from(stored.encode_to_vec()))
     });
+    Ok(Bucket::new(rows::LEASE, records))
+}
+
+fn alarm_bucket(view: &View<'_>) -> Result<Bucket, BackupError> {
     let alarms = Alarms::load(scan(view, Table::Alarms)?);
     let alarms = alarms.map_err(|_| BackupError::Table(Table::Alarms))?;
-    let alarms = alarms.list(0).into_iter().map(|alarm| {
+    let records = alarms.list(0).into_iter().map(|alarm| {
         let stored = etcdserverpb::AlarmMember { member_id: alarm.member, alarm: alarm.kind };
         (Bytes::from(stored.encode_to_vec()), Bytes::new())
     });
-    let cluster = scan(view, Table::Cluster)?.map(|(key, value)| (Table::Cluster, key, value));
-    let cluster = Membership::load(cluster).map_err(|_| BackupError::Table(Table::Cluster))?;
-    let version = cluster.backup_version().map(|version| Bytes::from(version.to_string()));
-    let cluster = version.map(|version| (Bytes::from_static(ROW_VERSION), version));
-    Ok(vec![
-        (rows::ALARM, alarms.collect()),
-        (rows::AUTH, scan(view, Table::Auth)?.collect()),
-        (rows::AUTH_ROLES, scan(view, Table::AuthRoles)?.collect()),
-        (rows::AUTH_USERS, scan(view, Table::AuthUsers)?.collect()),
-        (rows::CLUSTER, cluster.into_iter().collect()),
-        (rows::LEASE, leases.collect()),
-        (rows::MEMBERS, scan(view, Table::Members)?.collect()),
-        (rows::MEMBERS_REMOVED, scan(view, Table::MembersRemoved)?.collect()),
-        (rows::META, meta(view, facts)?),
-    ])
+    Ok(Bucket::new(rows::ALARM, records))
+}
+
+/// Builds etcd's bucket `cluster`, which gets only the cluster's version.
+fn cluster_bucket(view: &View<'_>) -> Result<Bucket, BackupError> {
+    let stored = scan(view, Table::Cluster)?.map(|(key, value)| (Table::Cluster, key, value));
+    let membership = Membership::load(stored).map_err(|_| BackupError::Table(Table::Cluster))?;
+    let version = membership.backup_version().map(|version| Bytes::from(version.to_string()));
+    let record = version.map(|version| (Bytes::from_static(ROW_VERSION), version));
+    Ok(Bucket::new(rows::CLUSTER, record))
 }
 
 /// Builds etcd's bucket `meta`.

@@ -83,41 +83,50 @@ enum Content {
 impl From<Chunk> for Decoded {
     fn from(mut chunk: Chunk) -> Self {
         let mut memory = size_of::<Self>();
-        let mut detach = |key: &mut Bytes, value: &mut Bytes| {
-            // Copy the bytes. Slices in the write batch would pin the connection's receive buffers,
-            // which are up to four times larger.
-            *key = Bytes::copy_from_slice(key);
-            *value = Bytes::copy_from_slice(value);
-            memory += size_of::<TableRow>() + key.len() + value.len();
-        };
-        let mut pairs = &[][..];
+        let mut contents = Ok(Vec::new());
         match &mut chunk {
             Chunk::Tables(rows) => {
-                rows.iter_mut().for_each(|it| detach(&mut it.key, &mut it.value))
+                for row in rows {
+                    memory += detach(&mut row.key, &mut row.value);
+                }
             }
-            Chunk::Rows(rows) => {
-                rows.iter_mut().for_each(|(key, value)| detach(key, value));
-                pairs = rows;
+            Chunk::Rows(pairs) => {
+                for (key, value) in pairs.iter_mut() {
+                    memory += detach(key, value);
+                }
+                contents =
+                    pairs.iter().map(|(key, value)| decode(key, value, &mut memory)).collect();
             }
             Chunk::Header(_) | Chunk::Trailer(_) => {}
         }
-        let mut read = |key: &[u8], stored: &[u8]| {
-            ImportedRow::read(key, stored)
-                .inspect(|row| memory += size_of_val(row) + row.key().len())
-        };
-        let decode = |(key, value): &(Bytes, Bytes)| {
-            let Some(block) = SentBlock::parse(key, value)? else {
-                return Ok(Content::Row(read(key, value)?));
-            };
-            let mut rows = Vec::with_capacity(block.keys().count());
-            for row in block.rows() {
-                let (key, row) = row?;
-                rows.push(read(&key, &row)?);
-            }
-            Ok(Content::Block(block, rows))
-        };
-        Self { contents: pairs.iter().map(decode).collect(), chunk, memory }
+        Self { chunk, contents, memory }
     }
+}
+
+/// Replaces a key and a value by copies, and returns their memory. Slices in the write batch would
+/// pin the connection's receive buffers, which are up to four times larger.
+fn detach(key: &mut Bytes, value: &mut Bytes) -> usize {
+    *key = Bytes::copy_from_slice(key);
+    *value = Bytes::copy_from_slice(value);
+    size_of::<TableRow>() + key.len() + value.len()
+}
+
+/// Decodes one pair of a [`Chunk::Rows`], and adds the size of its decoded rows to `memory`.
+fn decode(key: &Bytes, value: &Bytes, memory: &mut usize) -> Result<Content, ReceiveError> {
+    let mut read = |key: &[u8], stored: &[u8]| -> Result<ImportedRow, Corruption> {
+        let row = ImportedRow::read(key, stored)?;
+        *memory += size_of_val(&row) + row.key().len();
+        Ok(row)
+    };
+    let Some(block) = SentBlock::parse(key, value)? else {
+        return Ok(Content::Row(read(key, value)?));
+    };
+    let mut rows = Vec::with_capacity(block.keys().count());
+    for row in block.rows() {
+        let (key, row) = row?;
+        rows.push(read(&key, &row)?);
+    }
+    Ok(Content::Block(block, rows))
 }
 
 pub struct Receiver {
@@ -133,6 +142,7 @@ struct Checkpoint {
     chunks: u64,
     rows: u64,
     crc: u32,
+    /// The revision and sub-revision of `Begun::last`, stored as a JSON array.
     last: Option<(i64, u32)>,
 }
 
@@ -228,39 +238,44 @@ impl Receiver {
             let Chunk::Header(header) = chunk else {
                 return Err(ReceiveError::OutOfOrder("it does not begin with its header"));
             };
-            if header.format != FORMAT {
-                return Err(ReceiveError::Format(header.format));
-            }
-            if header.cluster_id != self.cluster_id {
-                return Err(ReceiveError::OtherCluster(header.cluster_id));
-            }
+            check_header(&header, self.cluster_id)?;
             loader.compress_by(crate::mvcc::ROW_FORMAT);
-            let tally = Tally::begin(&header);
-            let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
-            let stage = Stage::Tables;
-            let last = None;
-            self.begun = Some(Begun { header, chunks: 1, tally, stage, last, gap_check });
+            self.begun = Some(Begun::new(header));
             return Ok(());
         };
+
         let contents = contents?;
+        let adds_plain_rows = matches!(contents.first(), Some(Content::Row(_)));
         if matches!(chunk, Chunk::Trailer(_)) {
             // This is the last checkpoint. Only the key counts remain to be written, and a retry
             // after a crash writes the same ones.
             loader.end_checkpoints(&begun.checkpoint())?;
-        } else if loader.needs_checkpoint(matches!(contents.first(), Some(Content::Row(_)))) {
+        } else if loader.needs_checkpoint(adds_plain_rows) {
             loader.checkpoint(&begun.checkpoint())?;
         }
+
         begun.chunks += 1;
         match chunk {
             Chunk::Header(_) => Err(ReceiveError::OutOfOrder("a second header")),
             Chunk::Tables(rows) => begun.take_tables(loader, rows),
-            Chunk::Rows(rows) => begun.take_rows(loader, rows.into_iter().zip(contents)),
+            Chunk::Rows(rows) => begun.take_rows(loader, rows, contents),
             Chunk::Trailer(trailer) => begun.take_trailer(trailer),
         }
     }
 }
 
 impl Begun {
+    fn new(header: Header) -> Self {
+        Self {
+            chunks: 1,
+            tally: Tally::begin(&header),
+            stage: Stage::Tables,
+            last: None,
+            gap_check: GapCheck::above(header.compact_revision.unwrap_or_default()),
+            header,
+        }
+    }
+
     /// Encodes the progress that `Receiver::resume` needs.
     fn checkpoint(&self) -> Vec<u8> {
         let Tally { rows, crc } = self.tally;
@@ -287,16 +302,18 @@ impl Begun {
         Ok(())
     }
 
+    /// Stores the `pairs` of a [`Chunk::Rows`], and indexes their decoded `contents`.
     fn take_rows(
         &mut self,
         loader: &mut BulkLoader,
-        rows: impl Iterator<Item = ((Bytes, Bytes), Content)>,
+        pairs: Vec<(Bytes, Bytes)>,
+        contents: Vec<Content>,
     ) -> Result<(), ReceiveError> {
         if self.stage > Stage::Rows {
             return Err(ReceiveError::OutOfOrder("rows after the trailer"));
         }
         self.stage = Stage::Rows;
-        for ((key, value), content) in rows {
+        for ((key, value), content) in pairs.into_iter().zip(contents) {
             self.tally.add(&key, &value);
             match content {
                 Content::Row(row) => {
@@ -319,9 +336,10 @@ impl Begun {
 
     /// Checks the next row, and adds it to the index and to the keys of its lease.
     fn index(&mut self, loader: &mut BulkLoader, row: &ImportedRow) -> Result<(), ReceiveError> {
-        if self.last.replace(row.id()) >= Some(row.id()) {
+        if self.last >= Some(row.id()) {
             return Err(ReceiveError::OutOfOrder("rows that do not ascend"));
         }
+        self.last = Some(row.id());
         self.gap_check.see(row.id())?;
         let key = row.key().clone();
         let before = loader.get(Table::Keys, &key)?;
@@ -360,10 +378,7 @@ pub(in crate::machine) fn count_keys<E: From<Corruption> + From<StorageError>>(
         let mut writes = Vec::new();
         let mut last = None;
         let view = storage.view();
-        let from = match &next {
-            Bound::Excluded(key) => Bound::Excluded(&key[..]),
-            _ => Bound::Unbounded,
-        };
+        let from = next.as_ref().map(|key| &key[..]);
         let most = mainstay_runtime::buggify!("snapshot_counts_each_key", 1, VIEW_KEYS_MAX);
         for entry in view.try_scan(Table::Keys, from, Bound::Unbounded).take(most) {
             let (key, entry) = entry.map_err(StorageError::from)?;
@@ -383,17 +398,31 @@ pub(in crate::machine) fn count_keys<E: From<Corruption> + From<StorageError>>(
     Ok(())
 }
 
+/// Checks that a member of the cluster `own` can use a snapshot with this header.
+fn check_header(header: &Header, own: ClusterId) -> Result<(), ReceiveError> {
+    if header.format != FORMAT {
+        return Err(ReceiveError::Format(header.format));
+    }
+    if header.cluster_id != own {
+        return Err(ReceiveError::OtherCluster(header.cluster_id));
+    }
+    Ok(())
+}
+
 /// Opens the new store like a restart would, and compares it with the header.
 fn check_state(storage: &Storage, header: &Header) -> Result<(), ReceiveError> {
     let state = State::load(storage.clone()).map_err(Box::new)?;
-    let checks = [
-        (state.store.revision() == header.revision, "revision"),
-        (state.store.compact_revision() == header.compact_revision, "compact revision"),
-        (state.conf_state == header.conf_state, "configuration"),
-        (state.membership.cluster_id() == header.cluster_id, "cluster"),
-    ];
-    match checks.into_iter().find(|(holds, _)| !holds) {
-        Some((_, what)) => Err(ReceiveError::Contradiction(what)),
-        None => Ok(()),
+    if state.store.revision() != header.revision {
+        return Err(ReceiveError::Contradiction("revision"));
     }
+    if state.store.compact_revision() != header.compact_revision {
+        return Err(ReceiveError::Contradiction("compact revision"));
+    }
+    if state.conf_state != header.conf_state {
+        return Err(ReceiveError::Contradiction("configuration"));
+    }
+    if state.membership.cluster_id() != header.cluster_id {
+        return Err(ReceiveError::Contradiction("cluster"));
+    }
+    Ok(())
 }

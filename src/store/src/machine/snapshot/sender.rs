@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
-use mainstay_storage::{Damage, SentBlock, Table};
+use mainstay_storage::{Damage, SentBlock, Table, View};
 use mainstay_types::FormatLevel;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
@@ -66,6 +66,13 @@ enum Stage {
     Done,
 }
 
+/// The next compressed blocks that can be sent whole.
+struct Blocks {
+    pairs: Vec<(Bytes, Bytes)>,
+    /// If there are no such blocks, the rows up to this key must be sent one by one.
+    plain_upto: Bytes,
+}
+
 impl Sender {
     /// Starts a snapshot of the current state. It reads the small tables.
     pub fn new(machine: &Machine) -> Self {
@@ -92,22 +99,20 @@ impl Sender {
         };
         let view = store.storage().view();
         assert!(view.applied() == header.position, "entries are applied while a snapshot begins");
-        let mut tables = Vec::new();
-        let read = SMALL_TABLES.into_iter().try_for_each(|table| {
-            for (key, value) in view.read_table(table)? {
-                if !stays(table, &key) {
-                    tables.push(TableRow { table, key, value });
-                }
-            }
-            Ok::<_, Damage>(())
-        });
-        let stage = if read.is_ok() { Stage::Header } else { Stage::Done };
+        let tables = read_small_tables(&view);
         drop(view);
+
+        let cursor = Cursor {
+            chunks: 0,
+            tally: Tally::begin(&header),
+            // A damaged store sends nothing.
+            stage: if tables.is_ok() { Stage::Header } else { Stage::Done },
+            table_rows: 0,
+            next: Bound::Unbounded,
+            gap_check: GapCheck::above(header.compact_revision.unwrap_or_default()),
+        };
+        let tables = tables.unwrap_or_default();
         let last = mvcc::last_row_key(header.revision);
-        let tally = Tally::begin(&header);
-        let next = Bound::Unbounded;
-        let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
-        let cursor = Cursor { chunks: 0, tally, stage, table_rows: 0, next, gap_check };
         Self { store, hold, header, tables, last, cursor, earlier: VecDeque::new() }
     }
 
@@ -142,42 +147,45 @@ impl Sender {
     }
 
     fn read_chunk(&mut self) -> Option<Chunk> {
-        loop {
-            match self.cursor.stage {
-                Stage::Header => {
-                    // Verify the small tables against their digests, which reveal a write that the
-                    // disk has lost. The receiver computes new digests, so it could never detect
-                    // such stale data.
-                    let storage = self.store.storage();
-                    let verify = |table| storage.verify_digest(table, u64::MAX);
-                    if let Err(damage) = SMALL_TABLES.into_iter().try_for_each(verify) {
-                        storage.poison(damage);
-                        self.cursor.stage = Stage::Done;
-                        return None;
-                    }
-                    self.cursor.stage = Stage::Tables;
-                    return Some(Chunk::Header(self.header.clone()));
-                }
-                Stage::Tables if self.cursor.table_rows == self.tables.len() => {
-                    self.cursor.stage = Stage::Rows
-                }
-                Stage::Tables => return Some(Chunk::Tables(self.next_tables())),
-                Stage::Rows => {
-                    let rows = match self.next_rows() {
-                        Ok(rows) => rows,
-                        Err(damage) => {
-                            self.store.damaged(damage);
-                            self.cursor.stage = Stage::Done;
-                            return None;
-                        }
-                    };
-                    if !rows.is_empty() {
-                        return Some(Chunk::Rows(rows));
-                    }
-                    self.cursor.stage = Stage::Done;
-                    return Some(Chunk::Trailer(self.cursor.tally.trailer()));
-                }
-                Stage::Done => return None,
+        if self.cursor.stage == Stage::Tables && self.cursor.table_rows == self.tables.len() {
+            self.cursor.stage = Stage::Rows;
+        }
+        match self.cursor.stage {
+            Stage::Header => self.header_chunk(),
+            Stage::Tables => Some(Chunk::Tables(self.next_tables())),
+            Stage::Rows => self.rows_or_trailer(),
+            Stage::Done => None,
+        }
+    }
+
+    /// Returns the first chunk, or `None` if the small tables are damaged.
+    fn header_chunk(&mut self) -> Option<Chunk> {
+        // Verify the small tables against their digests, which reveal a write that the disk has
+        // lost. The receiver computes new digests, so it could never detect such stale data.
+        let storage = self.store.storage();
+        for table in SMALL_TABLES {
+            if let Err(damage) = storage.verify_digest(table, u64::MAX) {
+                storage.poison(damage);
+                self.cursor.stage = Stage::Done;
+                return None;
+            }
+        }
+        self.cursor.stage = Stage::Tables;
+        Some(Chunk::Header(self.header.clone()))
+    }
+
+    /// Returns the next chunk after the small tables, or `None` if a row is damaged.
+    fn rows_or_trailer(&mut self) -> Option<Chunk> {
+        match self.next_rows() {
+            Ok(rows) if rows.is_empty() => {
+                self.cursor.stage = Stage::Done;
+                Some(Chunk::Trailer(self.cursor.tally.trailer()))
+            }
+            Ok(rows) => Some(Chunk::Rows(rows)),
+            Err(damage) => {
+                self.store.damaged(damage);
+                self.cursor.stage = Stage::Done;
+                None
             }
         }
     }
@@ -205,22 +213,25 @@ impl Sender {
     /// level allows it, compressed blocks are sent whole instead of row by row.
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         loop {
-            let (blocks, last) = self.next_blocks()?;
-            let rows = if blocks.is_empty() { self.next_plain_rows(&last)? } else { blocks };
+            let Blocks { pairs, plain_upto } = self.next_blocks()?;
+            if !pairs.is_empty() {
+                return Ok(pairs);
+            }
+            let rows = self.next_plain_rows(&plain_upto)?;
             if !rows.is_empty() {
                 return Ok(rows);
-            } else if last == self.last {
-                return self.cursor.gap_check.end(self.header.revision).map(|()| rows);
             }
-            self.cursor.next = Bound::Excluded(last);
+            if plain_upto == self.last {
+                self.cursor.gap_check.end(self.header.revision)?;
+                return Ok(Vec::new());
+            }
+            self.cursor.next = Bound::Excluded(plain_upto);
         }
     }
 
-    /// Returns the next compressed blocks that can be sent whole, and a row key. If there are no
-    /// such blocks, the caller must send the rows up to that key one by one.
-    fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
+    fn next_blocks(&mut self) -> Result<Blocks, Corruption> {
         let view = self.hold.view();
-        let mut blocks = Vec::new();
+        let mut pairs = Vec::new();
         let mut bytes = 0;
         while bytes < CHUNK_BYTES * 3 / 4 {
             let after =
@@ -228,20 +239,21 @@ impl Sender {
             let Some((key, value)) = view.block_after(after, &self.last)? else {
                 break;
             };
-            // Without a value, the block cannot be sent whole. Its key is one prefix byte, followed
-            // by the key of its last row.
+            // The key of a block is one prefix byte, followed by the key of its last row.
+            let last_row = key.slice(1..);
+            // Without a value, the block cannot be sent whole.
             let Some(value) = value else {
-                return Ok((blocks, key.slice(1..).min(self.last.clone())));
+                return Ok(Blocks { pairs, plain_upto: last_row.min(self.last.clone()) });
             };
             let block =
                 SentBlock::parse(&key, &value).ok().flatten().ok_or(Corruption::Meta("block"))?;
             block.keys().try_for_each(|key| self.cursor.gap_check.see(mvcc::row_id(&key)?))?;
             self.cursor.tally.add(&key, &value);
-            self.cursor.next = Bound::Excluded(key.slice(1..));
+            self.cursor.next = Bound::Excluded(last_row);
             bytes += value.len().max(block.row_bytes() as usize / GROWTH_MAX);
-            blocks.push((key, value));
+            pairs.push((key, value));
         }
-        Ok((blocks, self.last.clone()))
+        Ok(Blocks { pairs, plain_upto: self.last.clone() })
     }
 
     /// Reads and verifies the next chunk of individual rows, up to the key `last`.
@@ -270,4 +282,17 @@ impl Sender {
         }
         Ok(rows)
     }
+}
+
+/// Reads the rows of the small tables that are part of a snapshot.
+fn read_small_tables(view: &View<'_>) -> Result<Vec<TableRow>, Damage> {
+    let mut rows = Vec::new();
+    for table in SMALL_TABLES {
+        for (key, value) in view.read_table(table)? {
+            if !stays(table, &key) {
+                rows.push(TableRow { table, key, value });
+            }
+        }
+    }
+    Ok(rows)
 }
