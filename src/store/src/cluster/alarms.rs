@@ -40,11 +40,16 @@ pub struct Alarms {
 impl Alarms {
     /// Reads the alarms from their stored rows. An error contains the invalid row.
     pub fn load(rows: impl Iterator<Item = (Bytes, Bytes)>) -> Result<Self, Bytes> {
-        let read = |(key, value): (Bytes, Bytes)| match (decode(&key), &value[..]) {
-            (Some(alarm), AUTOMATIC | []) => Ok((alarm, !value.is_empty())),
-            _ => Err(key),
-        };
-        let on = rows.map(read).collect::<Result<_, _>>()?;
+        let mut on = BTreeMap::new();
+        for (key, value) in rows {
+            let is_automatic = match &value[..] {
+                AUTOMATIC => true,
+                [] => false,
+                _ => return Err(key),
+            };
+            let Some(alarm) = decode(&key) else { return Err(key) };
+            on.insert(alarm, is_automatic);
+        }
         Ok(Self { on })
     }
 
@@ -73,7 +78,8 @@ impl Alarms {
         if alarm.kind == 0 {
             return None;
         }
-        if self.on.insert(alarm, false) != Some(false) {
+        let was_automatic = self.on.insert(alarm, false);
+        if was_automatic != Some(false) {
             writes.push(row(alarm, Some(&[])));
         }
         Some(alarm)
@@ -85,19 +91,18 @@ impl Alarms {
         if alarm.kind == 0 {
             return None;
         }
-        self.on.entry(alarm).or_insert_with(|| {
+        if !self.has(alarm) {
+            self.on.insert(alarm, true);
             writes.push(row(alarm, Some(AUTOMATIC)));
-            true
-        });
+        }
         Some(alarm)
     }
 
     /// Clears an alarm. Returns it if it was active.
     pub fn deactivate(&mut self, alarm: Alarm, writes: &mut Vec<Write>) -> Option<Alarm> {
-        self.on.remove(&alarm).map(|_| {
-            writes.push(row(alarm, None));
-            alarm
-        })
+        self.on.remove(&alarm)?;
+        writes.push(row(alarm, None));
+        Some(alarm)
     }
 }
 

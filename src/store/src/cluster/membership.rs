@@ -332,8 +332,9 @@ impl Membership {
             }
             Change::Remove(_) => {
                 self.remove(id, writes);
-                if self.stores.remove(&id).is_some() {
-                    writes.push(Write { table: Table::Cluster, key: store_row(id), value: None });
+                let store_id = self.stores.remove(&id);
+                if store_id.is_some() {
+                    writes.push(Write::delete(Table::Cluster, store_row(id)));
                 }
                 return Ok(());
             }
@@ -412,7 +413,8 @@ impl Membership {
     /// may run.
     pub fn may_downgrade(&self, target: Version) -> Result<(), DowngradeError> {
         let version = self.version.ok_or(DowngradeError::NoVersion)?;
-        if (target.major, Some(target.minor)) != (version.major, version.minor.checked_sub(1)) {
+        let previous_minor = version.minor.checked_sub(1);
+        if target.major != version.major || Some(target.minor) != previous_minor {
             return Err(DowngradeError::Target);
         }
         if self.downgrade.is_some() { Err(DowngradeError::Running) } else { Ok(()) }
@@ -501,7 +503,8 @@ impl Membership {
 
     /// Removes `id` from the learners that the leader promotes automatically.
     fn end_rejoin(&mut self, id: NodeId, writes: &mut Vec<Write>) {
-        if self.rejoining.remove(&id) {
+        let was_rejoining = self.rejoining.remove(&id);
+        if was_rejoining {
             writes.push(Write::delete(Table::Cluster, rejoining_row(id)));
         }
     }
@@ -528,15 +531,15 @@ pub fn bootstrap(
     members: &[(String, Vec<String>)],
     token: &str,
 ) -> Result<(ClusterId, Vec<Change>), String> {
-    let mut by_id = BTreeMap::new();
+    let mut by_id: BTreeMap<NodeId, Member> = BTreeMap::new();
     for (name, urls) in members {
         let id = identity::bootstrap_member_id(urls, token);
-        let mut peer_urls = urls.clone();
-        peer_urls.sort_unstable();
-        let member = Member { name: name.clone(), ..Member::new(id, peer_urls) };
-        if id.0 == 0 || by_id.insert(id, member).is_some() {
+        if id.0 == 0 || by_id.contains_key(&id) {
             return Err(name.clone());
         }
+        let mut peer_urls = urls.clone();
+        peer_urls.sort_unstable();
+        by_id.insert(id, Member { name: name.clone(), ..Member::new(id, peer_urls) });
     }
     let cluster_id = identity::cluster_id(by_id.keys().copied());
     let changes =

@@ -53,7 +53,7 @@ pub fn may_add(
     learner: bool,
     reachable: &Reachable,
 ) -> Result<(), UnsafeChange> {
-    let (voters, started) = count(membership, None);
+    let Tally { voters, started } = count(membership, None);
     if !learner {
         // A cluster with one started member may always grow. This allows an operator to rebuild a
         // lost cluster.
@@ -77,7 +77,7 @@ pub fn may_remove(
     if membership.member(id).is_some_and(|member| member.learner) {
         return Ok(());
     }
-    let (voters, started) = count(membership, Some(id));
+    let Tally { voters, started } = count(membership, Some(id));
     if started < quorum(voters) {
         return Err(UnsafeChange::NotEnoughStarted);
     }
@@ -86,9 +86,9 @@ pub fn may_remove(
         return Ok(());
     }
     // Without this member, the connected voters must be a quorum of the smaller cluster.
-    let (voters, _) = count(membership, None);
-    let left = reachable.settled_voters(membership).saturating_sub(1);
-    if left < 1 + voters.saturating_sub(1) / 2 {
+    let voters_left = membership.voters().count().saturating_sub(1);
+    let settled_left = reachable.settled_voters(membership).saturating_sub(1);
+    if settled_left < quorum(voters_left) {
         return Err(UnsafeChange::Unhealthy);
     }
     Ok(())
@@ -109,7 +109,7 @@ pub fn may_promote(
     if behind {
         return Err(UnsafeChange::LearnerNotReady);
     }
-    let (voters, started) = count(membership, None);
+    let Tally { voters, started } = count(membership, None);
     // Count the learner as a started voter, because it will be one.
     if strict && started + 1 < quorum(voters + 1) {
         return Err(UnsafeChange::NotEnoughStarted);
@@ -117,10 +117,20 @@ pub fn may_promote(
     Ok(())
 }
 
-/// Returns the numbers of all voters and of started voters, leaving out the member `without`.
-fn count(membership: &Membership, without: Option<NodeId>) -> (usize, usize) {
-    let voters = membership.members().filter(|m| !m.learner && Some(m.id) != without);
-    voters.fold((0, 0), |(all, started), m| (all + 1, started + usize::from(m.is_started())))
+struct Tally {
+    voters: usize,
+    /// The voters that have started at least once.
+    started: usize,
+}
+
+/// Counts the voters, leaving out the member `without`.
+fn count(membership: &Membership, without: Option<NodeId>) -> Tally {
+    let mut tally = Tally { voters: 0, started: 0 };
+    for member in membership.members().filter(|it| !it.learner && Some(it.id) != without) {
+        tally.voters += 1;
+        tally.started += usize::from(member.is_started());
+    }
+    tally
 }
 
 fn quorum(voters: usize) -> usize {

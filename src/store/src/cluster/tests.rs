@@ -82,66 +82,110 @@ fn verdict(result: Result<(), reconfig::UnsafeChange>) -> String {
     result.map_or_else(|error| format!("rejected: {error}"), |()| "may be proposed".into())
 }
 
+/// Returns the member that a command is about.
+fn id(line: &Line) -> NodeId {
+    NodeId(line.arg(0).parse().expect("a member's id"))
+}
+
+fn reachable(line: &Line) -> Reachable {
+    let settled = ids(line, "settled");
+    let mut connected = ids(line, "connected");
+    connected.extend(&settled);
+    Reachable { own: NodeId(line.number("own", 1)), settled, connected }
+}
+
+fn parse_change(line: &Line) -> Change {
+    let id = id(line);
+    match line.name.as_str() {
+        "add" => {
+            let mut member = Member::new(id, urls(line));
+            member.learner = line.has("learner");
+            let learners_max = line.get("max").map(|max| max.parse().expect("a number"));
+            Change::Add { member, learners_max }
+        }
+        "promote" => Change::Promote(id),
+        "remove" => Change::Remove(id),
+        "replace" => {
+            let new = NodeId(line.number("by", 0));
+            Change::Replace { old: id, new, store_id: line.number("store", 0), promote: false }
+        }
+        "update" => Change::Update { id, peer_urls: urls(line) },
+        other => panic!("no change {other}"),
+    }
+}
+
+impl World {
+    fn bootstrap(&mut self, line: &Line, out: &mut String) {
+        let members: Vec<_> =
+            line.options.iter().map(|(name, url)| (name.clone(), vec![url.clone()])).collect();
+        match membership::bootstrap(&members, "token") {
+            Ok((cluster, changes)) => {
+                let _ = writeln!(out, "cluster {:x}", cluster.0);
+                for change in &changes {
+                    self.change(change, out);
+                }
+            }
+            Err(name) => *out = format!("rejected: {name}"),
+        }
+    }
+
+    fn downgrade(&mut self, line: &Line, out: &mut String) {
+        let mut writes = Vec::new();
+        match line.arg(0) {
+            "cancel" => self.membership.cancel_downgrade(&mut writes),
+            target => {
+                let target = downgrade_target(target).expect("a version");
+                match self.membership.may_downgrade(target) {
+                    Ok(()) => self.membership.downgrade(target, &mut writes),
+                    Err(error) => drop(writeln!(out, "rejected: {error}")),
+                }
+            }
+        }
+        self.store(writes, out);
+    }
+
+    fn alarm(&mut self, line: &Line, out: &mut String) {
+        let alarm = Alarm { kind: line.number("kind", 1), member: line.number("member", 1) };
+        let mut writes = Vec::new();
+        let done = match line.arg(0) {
+            "on" => self.alarms.activate(alarm, &mut writes).into_iter().collect(),
+            "off" => self.alarms.deactivate(alarm, &mut writes).into_iter().collect(),
+            _ => self.alarms.list(alarm.kind),
+        };
+        self.store(writes, out);
+        for Alarm { kind, member } in done {
+            let _ = writeln!(out, "kind {kind} of member {member}");
+        }
+    }
+}
+
 impl Interpreter for World {
     fn run(&mut self, line: &Line) -> String {
         let mut out = String::new();
-        let id = || NodeId(line.arg(0).parse().expect("a member's id"));
-        let reachable = || {
-            let settled = ids(line, "settled");
-            let mut connected = ids(line, "connected");
-            connected.extend(&settled);
-            Reachable { own: NodeId(line.number("own", 1)), settled, connected }
-        };
         match line.name.as_str() {
-            "bootstrap" => {
-                let members: Vec<_> = line
-                    .options
-                    .iter()
-                    .map(|(name, url)| (name.clone(), vec![url.clone()]))
-                    .collect();
-                match membership::bootstrap(&members, "token") {
-                    Ok((cluster, changes)) => {
-                        let _ = writeln!(out, "cluster {:x}", cluster.0);
-                        changes.iter().for_each(|change| self.change(change, &mut out));
-                    }
-                    Err(name) => out = format!("rejected: {name}"),
-                }
+            "bootstrap" => self.bootstrap(line, &mut out),
+            "add" | "promote" | "remove" | "replace" | "update" => {
+                self.change(&parse_change(line), &mut out);
             }
-            "add" => {
-                let mut member = Member::new(id(), urls(line));
-                member.learner = line.has("learner");
-                let learners_max = line.get("max").map(|max| max.parse().expect("a number"));
-                self.change(&Change::Add { member, learners_max }, &mut out);
-            }
-            "promote" => self.change(&Change::Promote(id()), &mut out),
-            "remove" => self.change(&Change::Remove(id()), &mut out),
-            "replace" => {
-                let new = NodeId(line.number("by", 0));
-                let store_id = line.number("store", 0);
-                self.change(
-                    &Change::Replace { old: id(), new, store_id, promote: false },
-                    &mut out,
-                );
-            }
-            "update" => self.change(&Change::Update { id: id(), peer_urls: urls(line) }, &mut out),
             "publish" => {
                 let mut writes = Vec::new();
                 let name = line.get("name").unwrap_or_default();
-                if !self.membership.publish(id(), name, &urls(line), &mut writes) {
+                let is_known = self.membership.publish(id(line), name, &urls(line), &mut writes);
+                if !is_known {
                     out.push_str("no such member\n");
                 }
                 self.store(writes, &mut out);
             }
             "tie" => {
                 let mut writes = Vec::new();
-                if let Err(error) =
-                    self.membership.tie_store(id(), line.number("store", 0), &mut writes)
-                {
+                let tied =
+                    self.membership.tie_store(id(line), line.number("store", 0), &mut writes);
+                if let Err(error) = tied {
                     let _ = writeln!(out, "rejected: {error}");
                 }
                 self.store(writes, &mut out);
             }
-            "current" => out = self.membership.current_id(id()).0.to_string(),
+            "current" => out = self.membership.current_id(id(line)).0.to_string(),
             "level" => {
                 let level = line.arg(0).parse().expect("a level");
                 let mut writes = Vec::new();
@@ -153,50 +197,20 @@ impl Interpreter for World {
                 self.membership.set_version(line.arg(0).parse().expect("a version"), &mut writes);
                 self.store(writes, &mut out);
             }
-            "downgrade" => {
-                let mut writes = Vec::new();
-                match line.arg(0) {
-                    "cancel" => self.membership.cancel_downgrade(&mut writes),
-                    target => {
-                        let target = downgrade_target(target).expect("a version");
-                        match self.membership.may_downgrade(target) {
-                            Ok(()) => self.membership.downgrade(target, &mut writes),
-                            Err(error) => drop(writeln!(out, "rejected: {error}")),
-                        }
-                    }
-                }
-                self.store(writes, &mut out);
-            }
-            "alarm" => {
-                let alarm =
-                    Alarm { kind: line.number("kind", 1), member: line.number("member", 1) };
-                let mut writes = Vec::new();
-                let done = match line.arg(0) {
-                    "on" => self.alarms.activate(alarm, &mut writes).into_iter().collect(),
-                    "off" => self.alarms.deactivate(alarm, &mut writes).into_iter().collect(),
-                    _ => self.alarms.list(alarm.kind),
-                };
-                self.store(writes, &mut out);
-                for Alarm { kind, member } in done {
-                    let _ = writeln!(out, "kind {kind} of member {member}");
-                }
-            }
+            "downgrade" => self.downgrade(line, &mut out),
+            "alarm" => self.alarm(line, &mut out),
             "may_add" => {
-                out =
-                    verdict(reconfig::may_add(&self.membership, line.has("learner"), &reachable()))
+                let learner = line.has("learner");
+                out = verdict(reconfig::may_add(&self.membership, learner, &reachable(line)));
             }
             "may_remove" => {
-                out = verdict(reconfig::may_remove(&self.membership, id(), &reachable()))
+                out = verdict(reconfig::may_remove(&self.membership, id(line), &reachable(line)));
             }
             "may_promote" => {
                 let matched = line.get("matched").map(|m| Index(m.parse().expect("an index")));
                 let last = Index(line.number("last", 100));
-                out = verdict(reconfig::may_promote(
-                    &self.membership,
-                    matched,
-                    last,
-                    !line.has("lax"),
-                ));
+                let strict = !line.has("lax");
+                out = verdict(reconfig::may_promote(&self.membership, matched, last, strict));
             }
             "list" => {
                 for member in self.membership.members() {

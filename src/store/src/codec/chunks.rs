@@ -63,40 +63,48 @@ pub fn copy_envelope(header: &Header, from: NodeId, to: NodeId) -> Envelope {
 /// # Errors
 /// If [`encode_chunk`] cannot have made it.
 pub fn decode_chunk(chunk: wire::SnapshotChunk) -> Result<(Chunk, Option<Envelope>), CodecError> {
-    Ok(match chunk.part.ok_or(CodecError::Missing("part"))? {
+    let chunk = match chunk.part.ok_or(CodecError::Missing("part"))? {
         Part::Header(header) => {
-            let envelope = decode(header.envelope.ok_or(CodecError::Missing("envelope"))?)?;
-            let Message::InstallSnapshot { meta } = &envelope.message else {
-                return Err(CodecError::Unknown("snapshot message"));
-            };
-            let compact = header.compact_revision;
-            let decoded = Header {
-                format: header.format_version,
-                position: meta.position,
-                conf_state: meta.conf_state.clone(),
-                revision: Revision(header.revision),
-                compact_revision: (compact >= 0).then_some(Revision(compact)),
-                cluster_id: ClusterId(header.cluster_id),
-                level: FormatLevel::new(header.format_level),
-                store_bytes: header.store_bytes,
-            };
-            (Chunk::Header(decoded), Some(envelope))
+            let (header, envelope) = decode_header(header)?;
+            return Ok((Chunk::Header(header), Some(envelope)));
         }
         Part::Tables(tables) => {
-            let row = |row: wire::TableRow| -> Result<TableRow, CodecError> {
-                let table = u8::try_from(row.table).ok().and_then(Table::from_number);
-                let table = table.ok_or(CodecError::Unknown("table"))?;
-                Ok(TableRow { table, key: row.key, value: row.value })
-            };
-            (Chunk::Tables(tables.tables.into_iter().map(row).collect::<Result<_, _>>()?), None)
+            let rows = tables.tables.into_iter().map(decode_table_row);
+            Chunk::Tables(rows.collect::<Result<_, _>>()?)
         }
         Part::Rows(rows) => {
-            (Chunk::Rows(rows.rows.into_iter().map(|row| (row.key, row.value)).collect()), None)
+            Chunk::Rows(rows.rows.into_iter().map(|row| (row.key, row.value)).collect())
         }
         Part::Trailer(trailer) => {
-            (Chunk::Trailer(Trailer { rows: trailer.row_count, crc32c: trailer.crc32c }), None)
+            Chunk::Trailer(Trailer { rows: trailer.row_count, crc32c: trailer.crc32c })
         }
-    })
+    };
+    Ok((chunk, None))
+}
+
+fn decode_header(header: wire::SnapshotHeader) -> Result<(Header, Envelope), CodecError> {
+    let envelope = decode(header.envelope.ok_or(CodecError::Missing("envelope"))?)?;
+    let Message::InstallSnapshot { meta } = &envelope.message else {
+        return Err(CodecError::Unknown("snapshot message"));
+    };
+    let compact = header.compact_revision;
+    let decoded = Header {
+        format: header.format_version,
+        position: meta.position,
+        conf_state: meta.conf_state.clone(),
+        revision: Revision(header.revision),
+        compact_revision: (compact >= 0).then_some(Revision(compact)),
+        cluster_id: ClusterId(header.cluster_id),
+        level: FormatLevel::new(header.format_level),
+        store_bytes: header.store_bytes,
+    };
+    Ok((decoded, envelope))
+}
+
+fn decode_table_row(row: wire::TableRow) -> Result<TableRow, CodecError> {
+    let table = u8::try_from(row.table).ok().and_then(Table::from_number);
+    let table = table.ok_or(CodecError::Unknown("table"))?;
+    Ok(TableRow { table, key: row.key, value: row.value })
 }
 
 #[cfg(test)]

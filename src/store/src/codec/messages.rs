@@ -46,7 +46,7 @@ pub fn encode_payload(payload: &Payload) -> (i32, Bytes) {
     match payload {
         Payload::Empty => (NORMAL, Bytes::new()),
         Payload::Command(data) => (NORMAL, data.clone()),
-        Payload::ConfChange(change) => encode_change(change),
+        Payload::ConfChange(change) => (CONF_CHANGE, encode_change(change)),
     }
 }
 
@@ -67,20 +67,26 @@ pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
 /// message, `node_id` holds the old member, and `id` the new learner.
 const REPLACE: i32 = 100;
 
-fn encode_change(change: &ConfChange) -> (i32, Bytes) {
+fn encode_change(change: &ConfChange) -> Bytes {
     use raftpb::ConfChangeType as Type;
-    let (kind, node, id) = match change.kind {
-        ConfChangeKind::Update => (Type::ConfChangeUpdateNode as i32, NodeId(0), None),
+    let message = |kind: i32, node: NodeId| raftpb::ConfChange {
+        id: None,
+        r#type: Some(kind),
+        node_id: Some(node.0),
+        context: Some(change.context.clone()),
+    };
+    let message = match change.kind {
+        ConfChangeKind::Update => message(Type::ConfChangeUpdateNode as i32, NodeId(0)),
         ConfChangeKind::Member(item) => match item {
-            ConfChangeItem::AddVoter(id) => (Type::ConfChangeAddNode as i32, id, None),
-            ConfChangeItem::AddLearner(id) => (Type::ConfChangeAddLearnerNode as i32, id, None),
-            ConfChangeItem::Remove(id) => (Type::ConfChangeRemoveNode as i32, id, None),
-            ConfChangeItem::Replace { old, new } => (REPLACE, old, Some(new.0)),
+            ConfChangeItem::AddVoter(id) => message(Type::ConfChangeAddNode as i32, id),
+            ConfChangeItem::AddLearner(id) => message(Type::ConfChangeAddLearnerNode as i32, id),
+            ConfChangeItem::Remove(id) => message(Type::ConfChangeRemoveNode as i32, id),
+            ConfChangeItem::Replace { old, new } => {
+                raftpb::ConfChange { id: Some(new.0), ..message(REPLACE, old) }
+            }
         },
     };
-    let context = Some(change.context.clone());
-    let message = raftpb::ConfChange { id, r#type: Some(kind), node_id: Some(node.0), context };
-    (CONF_CHANGE, Bytes::from(message.encode_to_vec()))
+    Bytes::from(message.encode_to_vec())
 }
 
 /// Decodes the change to Raft's configuration. Returns `None` for a member update, which leaves the
