@@ -193,7 +193,7 @@ impl Recovery<'_> {
         let _ = generations::current(&*disk, stores);
         let id = member.id;
         let cluster_id = member.cluster_id;
-        let identity = rebuild::Identity { id, cluster_id, base: LogPosition::default() };
+        let identity = rebuild::LogOutline { id, cluster_id, base: LogPosition::default() };
         let storage = self.copy_from(&[peer], &identity).await?;
         let dir = storage.dir();
         let machine =

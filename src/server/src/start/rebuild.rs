@@ -22,7 +22,7 @@ use mainstay_storage::{Storage, generations};
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::datadir::BootError;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
-use mainstay_store::datadir::rebuild::{self, Identity};
+use mainstay_store::datadir::rebuild::{self, LogOutline};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::terms;
 use mainstay_types::Index;
@@ -152,7 +152,7 @@ impl Recovery<'_> {
 
     /// Builds a new store from this member's own rows, which repairs a damaged index. Does nothing
     /// if the keys may have diverged, or if this start has already tried it.
-    async fn copy_own_rows(&mut self, identity: &Identity) -> Option<Storage> {
+    async fn copy_own_rows(&mut self, identity: &LogOutline) -> Option<Storage> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
         if std::mem::replace(&mut self.has_tried_own_rows, true)
@@ -181,7 +181,7 @@ impl Recovery<'_> {
     pub(super) async fn copy_from(
         &self,
         sources: &[&Report],
-        identity: &Identity,
+        identity: &LogOutline,
     ) -> Result<Storage, Obstacle> {
         if !self.settings.knows_peers {
             return Err(Obstacle::Permanent("no other member is known".to_owned()));
@@ -205,7 +205,7 @@ impl Recovery<'_> {
     }
 
     /// Reads the member's identity from the WAL. That is slow, so the result is cached.
-    pub(super) fn identity(&mut self) -> Result<Identity, BootError> {
+    pub(super) fn identity(&mut self) -> Result<LogOutline, BootError> {
         if let Some(identity) = self.identity {
             return Ok(identity);
         }
@@ -217,7 +217,7 @@ impl Recovery<'_> {
         Ok(*self.identity.insert(rebuild::identity(disk, paths, self.log_options)?))
     }
 
-    fn destination(&self, identity: &Identity) -> Destination {
+    fn destination(&self, identity: &LogOutline) -> Destination {
         Destination {
             runtime: self.runtime.clone(),
             repairs: self.repairs.clone(),
@@ -232,7 +232,7 @@ impl Recovery<'_> {
     /// Reconnects for as long as each attempt makes progress.
     async fn copy(
         &self,
-        identity: &Identity,
+        identity: &LogOutline,
         url: &str,
         interrupted: Option<(PathBuf, Label)>,
     ) -> Copied {
@@ -252,7 +252,12 @@ impl Recovery<'_> {
     }
 
     /// Receives parts until the copy is complete or the connection breaks.
-    async fn attempt_copy(&self, identity: &Identity, url: &str, partial: &mut Partial) -> Copied {
+    async fn attempt_copy(
+        &self,
+        identity: &LogOutline,
+        url: &str,
+        partial: &mut Partial,
+    ) -> Copied {
         let runtime = self.runtime;
         let text = |status: Status| status.message().to_owned();
         let mut client = client_at(runtime, url, self.repairs.tls.as_ref()).map_err(text)?;

@@ -67,7 +67,7 @@ pub(super) struct Recovery<'a> {
     /// The URLs of the peers that have called, or that the directory or another peer has listed.
     pub(super) heard: BTreeSet<String>,
     /// Caches the result of `Recovery::identity`, which has to read the WAL.
-    pub(super) identity: Option<rebuild::Identity>,
+    pub(super) identity: Option<rebuild::LogOutline>,
     pub(super) has_tried_own_rows: bool,
     /// The earliest time for another `Step::CatchUp`. A source that keeps writing is always ahead.
     next_catch_up: Instant,

@@ -10,7 +10,7 @@ use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::error::BootError;
 use super::format::{OLD_FOLDERS, check_format};
-use super::identity::{self, Identity};
+use super::identity::{self, DirectoryId};
 use super::layout::{self, RECORDS};
 use super::{
     DataDirPaths, LOG_MARK, Mark, NO_MARK, NewMember, RESTORE_MARK, RESTORED_MARK, exists,
@@ -61,7 +61,7 @@ fn begin(
     let store_id = random();
     let salt = random();
     let cluster = new_member.cluster_id.0;
-    layout::begin(disk, paths, Identity { store_id, cluster, salt, mark: *mark })?;
+    layout::begin(disk, paths, DirectoryId { store_id, cluster, salt, mark: *mark })?;
     Ok(salt)
 }
 

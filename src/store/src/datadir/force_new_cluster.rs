@@ -18,7 +18,7 @@ use mainstay_types::{NodeId, Revision, StoreId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
 
-use super::identity::{self, Identity};
+use super::identity::{self, DirectoryId};
 use super::{BootError, Booted, DataDirPaths, LOG_MARK, findings, io, report};
 use crate::cluster::{Change, Member};
 use crate::codec::records;
@@ -186,7 +186,7 @@ pub fn restart_log(
     let owner = wal::Owner { cluster: cluster.0, member: member.0 };
     let salt = random();
     disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
-    let own = Identity { store_id: store_id.0, cluster: cluster.0, salt, mark: *LOG_MARK };
+    let own = DirectoryId { store_id: store_id.0, cluster: cluster.0, salt, mark: *LOG_MARK };
     identity::write(disk, paths, own)?;
     identity::claim_store(disk, paths)?;
     Wal::create(disk, &paths.log, options, owner, salt, begin)?.close()?;

@@ -1,8 +1,8 @@
 //! The identity of a data directory, and the check that its parts belong together.
 //!
 //! Operators delete, copy and exchange `member/snap` and `member/wal` separately, so each part says
-//! whose it is. `member/snap/db` holds the [`Identity`], the folders of the store and the WAL have
-//! a copy in `OWNER`, and each WAL segment has the salt in its header.
+//! whose it is. `member/snap/db` holds the [`DirectoryId`], the folders of the store and the WAL
+//! have a copy in `OWNER`, and each WAL segment has the salt in its header.
 //!
 //! Scripts take a regular file `db` to mean that the member has data, so the file is called
 //! `db.new` until the log exists. etcd and `etcdutl` reject it, because it is shorter than a bbolt
@@ -28,7 +28,7 @@ pub const NO_BACKUP: &str = "This is the file member/snap/db of a Mainstay membe
 const OUTDATED_MARK: &Mark = b"old\n";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Identity {
+pub(super) struct DirectoryId {
     pub(super) store_id: u64,
     pub(super) cluster: u64,
     /// The salt of the WAL, which is random and never changes.
@@ -36,7 +36,7 @@ pub(super) struct Identity {
     pub(super) mark: Mark,
 }
 
-impl Identity {
+impl DirectoryId {
     fn line(&self) -> String {
         let Self { store_id, cluster, salt, mark } = self;
         let mark = String::from_utf8_lossy(&mark[..3]);
@@ -95,7 +95,7 @@ pub(super) fn is_file(disk: &dyn Disk, path: &Path) -> bool {
 
 /// Returns `true` if `path` is a member's `member/snap/db`, or a copy of it.
 pub fn is_db_file(disk: &dyn Disk, path: &Path) -> bool {
-    Identity::read(disk, path).is_ok_and(|found| found.is_some())
+    DirectoryId::read(disk, path).is_ok_and(|found| found.is_some())
 }
 
 /// Returns `db`, or `db.new` as long as there is no such file.
@@ -104,8 +104,11 @@ fn path(disk: &dyn Disk, paths: &DataDirPaths) -> PathBuf {
     if is_file(disk, &db) { db } else { db.with_extension("new") }
 }
 
-pub(super) fn read(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<Identity>, BootError> {
-    Identity::read(disk, &path(disk, paths))
+pub(super) fn read(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+) -> Result<Option<DirectoryId>, BootError> {
+    DirectoryId::read(disk, &path(disk, paths))
 }
 
 /// Gives the directory a new identity. A `db` that holds none may be an operator's backup, so it is
@@ -113,10 +116,10 @@ pub(super) fn read(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<Ident
 pub(super) fn write(
     disk: &dyn Disk,
     paths: &DataDirPaths,
-    identity: Identity,
+    identity: DirectoryId,
 ) -> Result<(), BootError> {
     let db = paths.db();
-    if is_file(disk, &db) && Identity::read(disk, &db)?.is_none() {
+    if is_file(disk, &db) && DirectoryId::read(disk, &db)?.is_none() {
         disk.rename(&db, &db.with_extension("replaced")).map_err(io(&db))?;
     }
     identity.write(disk, &path(disk, paths))
@@ -128,7 +131,7 @@ pub(super) fn publish(disk: &dyn Disk, paths: &DataDirPaths, mark: &Mark) -> Res
     let db = paths.db();
     let found = read(disk, paths)?.ok_or_else(|| BootError::NoIdentity(db.clone()))?;
     if found.mark != *mark {
-        Identity { mark: *mark, ..found }.write(disk, &path)?;
+        DirectoryId { mark: *mark, ..found }.write(disk, &path)?;
     }
     if path != db {
         disk.rename(&path, &db).and_then(|()| disk.sync_dir(&paths.snap())).map_err(io(&db))?;
@@ -140,13 +143,13 @@ pub(super) fn publish(disk: &dyn Disk, paths: &DataDirPaths, mark: &Mark) -> Res
 /// generations, so snapshots and rebuilds need not know about it.
 pub(super) fn claim_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let path = paths.stores.join(OWNER);
-    let owner = Identity::read(disk, &path)?.map(|owner| (owner.store_id, owner.salt));
+    let owner = DirectoryId::read(disk, &path)?.map(|owner| (owner.store_id, owner.salt));
     let own = read(disk, paths)?.filter(|own| Some((own.store_id, own.salt)) != owner);
     own.map_or(Ok(()), |own| own.write(disk, &path))
 }
 
 /// Returns the content of the WAL's `OWNER`: the identity, and where its folder `snap` lies.
-fn log_claim(disk: &dyn Disk, paths: &DataDirPaths, own: Identity) -> String {
+fn log_claim(disk: &dyn Disk, paths: &DataDirPaths, own: DirectoryId) -> String {
     format!("{}{}\n", own.line(), disk.place(&paths.snap()))
 }
 
@@ -166,7 +169,7 @@ pub fn claim_log(disk: &dyn Disk, paths: &DataDirPaths, may_vote: bool) -> Resul
         return Ok(());
     }
     let mark = *if may_vote { LOG_MARK } else { OUTDATED_MARK };
-    let claim = log_claim(disk, paths, Identity { mark, ..check(disk, paths)? });
+    let claim = log_claim(disk, paths, DirectoryId { mark, ..check(disk, paths)? });
     let path = paths.log.join(OWNER);
     if begins_with(disk, &path, &claim) { Ok(()) } else { overwrite(disk, &path, &claim) }
 }
@@ -181,7 +184,7 @@ pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<
         return Ok(());
     }
     let path = paths.log.join(OWNER);
-    let Some(own) = Identity::read(disk, &path)? else { return Ok(()) };
+    let Some(own) = DirectoryId::read(disk, &path)? else { return Ok(()) };
     // `Disk::place` can resolve links only in a path that exists.
     super::layout::create_durably(disk, &paths.snap())?;
     let is_in_place = begins_with(disk, &path, &log_claim(disk, paths, own));
@@ -195,7 +198,7 @@ pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<
         record.note(Finding::LostPromises, "an earlier start has found this log incomplete");
         record.write(disk, paths).map_err(io(&paths.snap()))?;
     }
-    write(disk, paths, Identity { mark: *LOG_MARK, ..own })?;
+    write(disk, paths, DirectoryId { mark: *LOG_MARK, ..own })?;
     publish(disk, paths, LOG_MARK)
 }
 
@@ -203,19 +206,19 @@ pub(super) fn restore_from_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<
 /// log must not be applied to the store then: a restored store has the position of a bootstrap, so
 /// the log from before the restore seems to follow it.
 pub fn is_mixed(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
-    let owner = Identity::read(disk, &paths.stores.join(OWNER)).ok().flatten();
+    let owner = DirectoryId::read(disk, &paths.stores.join(OWNER)).ok().flatten();
     owner.is_some_and(|owner| owner.foreign_segment(disk, paths).is_some())
 }
 
 /// Returns the store id of the directory that the log comes from, if its `OWNER` says so.
 pub fn log_owner(disk: &dyn Disk, paths: &DataDirPaths) -> Option<StoreId> {
-    let owner = Identity::read(disk, &paths.log.join(OWNER)).ok()??;
+    let owner = DirectoryId::read(disk, &paths.log.join(OWNER)).ok()??;
     owner.foreign_segment(disk, paths).is_none().then_some(StoreId(owner.store_id))
 }
 
 /// Returns the identity, after checking that neither the log nor the store has another one. A part
 /// that is missing or damaged passes, because opening it gives a more precise error.
-pub(super) fn check(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Identity, BootError> {
+pub(super) fn check(disk: &dyn Disk, paths: &DataDirPaths) -> Result<DirectoryId, BootError> {
     let own = read(disk, paths)?.ok_or_else(|| BootError::NoIdentity(paths.db()))?;
     let mixed = |part: &Path, cluster: Option<u64>| BootError::Mixed {
         part: part.to_owned(),
@@ -227,7 +230,7 @@ pub(super) fn check(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Identity, B
     if let Some(other) = own.foreign_segment(disk, paths) {
         return Err(mixed(&other.segment, other.cluster));
     }
-    match Identity::read(disk, &paths.stores.join(OWNER))? {
+    match DirectoryId::read(disk, &paths.stores.join(OWNER))? {
         Some(other) if other.store_id != own.store_id => {
             Err(mixed(&paths.stores, Some(other.cluster)))
         }

@@ -22,7 +22,7 @@ use mainstay_types::{FormatLevel, Index, LogPosition, NodeId, Term};
 use mainstay_wal::{HardState, Owner, Wal, WalOptions};
 
 use super::force_new_cluster::flush;
-use super::identity::{self, Identity};
+use super::identity::{self, DirectoryId};
 use super::{BootError, DataDirPaths, LOG_MARK, exchange, io, live_etcd, replay};
 use crate::cluster::alarms;
 use crate::machine::backup::{
@@ -264,7 +264,7 @@ fn stage_member(
         let cluster = wal.cluster.0;
         let salt = random();
         disk.create_dir_all(&new.stores).map_err(io(&new.stores))?;
-        identity::write(disk, new, Identity { store_id, cluster, salt, mark: *LOG_MARK })?;
+        identity::write(disk, new, DirectoryId { store_id, cluster, salt, mark: *LOG_MARK })?;
         let dir = generations::fresh(disk, &new.stores).map_err(io(&new.stores))?;
         let (promise, position) = fill(&dir)?;
         generations::switch(disk, &new.stores, &dir).map_err(io(&new.stores))?;

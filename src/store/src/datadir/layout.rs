@@ -20,7 +20,7 @@ use mainstay_storage::generations;
 use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::creation::VOLUME_NAMES;
-use super::identity::{self, Identity};
+use super::identity::{self, DirectoryId};
 use super::{BootError, LOG_MARK, RESTORED_MARK, findings, io, is_unused, salvage};
 
 /// The small files that describe the member's data, and must never be applied to other data.
@@ -97,7 +97,11 @@ pub(super) fn settle(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
 }
 
 /// Writes the identity of a member that is about to be created, and gives it the repair record.
-pub(super) fn begin(disk: &dyn Disk, paths: &DataDirPaths, own: Identity) -> Result<(), BootError> {
+pub(super) fn begin(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    own: DirectoryId,
+) -> Result<(), BootError> {
     create_durably(disk, &paths.snap())?;
     identity::write(disk, paths, own)?;
     move_blank_record(disk, paths)

@@ -392,7 +392,7 @@ mod tests {
 
     /// Begins the creation of a member.
     fn write_store_id(disk: &dyn Disk, paths: &DataDirPaths, store_id: u64) {
-        let own = identity::Identity { store_id, cluster: 1, salt: 2, mark: *NO_MARK };
+        let own = identity::DirectoryId { store_id, cluster: 1, salt: 2, mark: *NO_MARK };
         layout::begin(disk, paths, own).expect("written");
     }
 

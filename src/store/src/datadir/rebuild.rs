@@ -27,9 +27,9 @@ use mainstay_wal::{Wal, WalOptions};
 use super::{BootError, DataDirPaths, findings};
 use crate::machine::{Machine, MachineOptions, verify};
 
-/// The identity of a member whose state is replaced, according to its log.
+/// What the log says about a member whose state is replaced.
 #[derive(Clone, Copy, Debug)]
-pub struct Identity {
+pub struct LogOutline {
     pub id: NodeId,
     /// The cluster from which the new state must come.
     pub cluster_id: ClusterId,
@@ -76,13 +76,13 @@ pub fn identity(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     options: WalOptions,
-) -> Result<Identity, BootError> {
+) -> Result<LogOutline, BootError> {
     let (log, recovered) = Wal::open(disk, &paths.log, options)?;
     log.close()?;
     let id = recovered.metadata.member;
     let cluster_id = recovered.metadata.cluster;
     let base = recovered.mark.map(|mark| mark.position).unwrap_or_default();
-    Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base })
+    Ok(LogOutline { id: NodeId(id), cluster_id: ClusterId(cluster_id), base })
 }
 
 /// Returns the member's own state as the source for a rebuild, if its key index is unreadable. The

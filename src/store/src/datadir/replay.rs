@@ -16,7 +16,7 @@ use mainstay_wal::{self as wal, WalRecord};
 use tracing::info;
 
 use super::force_new_cluster::flush;
-use super::rebuild::Identity;
+use super::rebuild::LogOutline;
 use super::salvage::{DATA_FILE, has_store};
 use super::{BootError, DataDirPaths, io};
 use crate::codec::records;
@@ -30,7 +30,7 @@ const PAGE_BYTES: usize = 8 << 20;
 ///
 /// # Errors
 /// If the disk returns an error, or if an entry cannot be applied.
-pub fn run(disk: &dyn Disk, paths: &DataDirPaths, log: Identity) -> Result<bool, BootError> {
+pub fn run(disk: &dyn Disk, paths: &DataDirPaths, log: LogOutline) -> Result<bool, BootError> {
     let open = |storage| Machine::open(storage, MachineOptions { cluster_id: log.cluster_id });
     let old = match generations::peek(disk, &paths.stores) {
         Ok(Some(dir)) if Storage::exists(&dir) => {
@@ -91,7 +91,7 @@ fn create_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Storage, BootEr
 fn walk(
     disk: &dyn Disk,
     paths: &DataDirPaths,
-    log: Identity,
+    log: LogOutline,
     mut at: LogPosition,
     mut visit: impl FnMut(Vec<WalRecord>) -> Result<(), BootError>,
 ) -> Result<bool, BootError> {

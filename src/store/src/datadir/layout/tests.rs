@@ -56,7 +56,7 @@ fn the_record_of_a_blank_directory_survives_a_power_cut_while_a_member_is_create
     let paths = DataDirPaths::new(Path::new("/d"), None);
     sound.put(&paths.member.join("lock"), Vec::new());
     blank_record().write(&sound, &paths).expect("written");
-    let own = Identity { store_id: 7, cluster: 1, salt: 2, mark: *NO_MARK };
+    let own = DirectoryId { store_id: 7, cluster: 1, salt: 2, mark: *NO_MARK };
     for fuse in 0.. {
         let disk = sound.copy();
         disk.set_fuse(Some(fuse));
