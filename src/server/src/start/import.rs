@@ -51,7 +51,7 @@ impl Recovery<'_> {
         }
         let urls = texts(&config.initial_advertise_peer_urls);
         let seats = datadir::report::seats(membership);
-        datadir::check_owner(&self.repairs.paths, &seats, *id, (&config.name, &urls))?;
+        datadir::check_owner(&self.repairs.paths, &seats, *id, &config.name, &urls)?;
         let log = LogLimit::new(runtime, PROGRESS_INTERVAL);
         let file_bytes = import.source_bytes();
         while !import.is_converted() {

@@ -70,7 +70,7 @@ impl Recovery<'_> {
             Err(error) => {
                 let Some(loss) = error.loss() else { return Err(error) };
                 let opens_store = finding != Some(Finding::Unusable);
-                let (mut report, is_whole) =
+                let report::Remains { mut report, is_whole } =
                     report::of_remains(disk, paths, self.log_options, opens_store);
                 let [term, name] = self.repairs.record().named;
                 // Only the first span can lack its name because the log was trimmed.
@@ -88,7 +88,7 @@ impl Recovery<'_> {
             }
         };
         let urls = texts(&self.config.initial_advertise_peer_urls);
-        datadir::check_owner(paths, &report.seats, report.member, (&self.config.name, &urls))?;
+        datadir::check_owner(paths, &report.seats, report.member, &self.config.name, &urls)?;
         // `recover` can only choose a member with a seat, which needs a store that fits the log.
         if loss.is_some() && holds == Holds::Fork {
             self.heard.extend(report.seats.drain(..).flat_map(|it| it.peer_urls));

@@ -31,7 +31,7 @@ use mainstay_runtime::{Instant, Lock, Runtime, timeout};
 use mainstay_storage::generations;
 use mainstay_store::cluster::identity::token_hash;
 use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
-use mainstay_store::datadir::force_new_cluster::{lead, restart_log};
+use mainstay_store::datadir::force_new_cluster::{Address, Binding, Led, lead, restart_log};
 use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, rebuild};
 use mainstay_types::{ClusterId, NodeId, StoreId};
@@ -550,10 +550,12 @@ impl<'a> Recovery<'a> {
         let led = async {
             if own.holds == Holds::Fragments {
                 let store = seat.store.or(own.store).unwrap_or(StoreId(random().max(1)));
-                restart_log(disk, paths, options, (seat.id, store), random)?;
+                restart_log(disk, paths, options, Binding { member: seat.id, store }, random)?;
             }
-            if let Some(ids) = lead(self.boot().await?, revision, (urls, has_moved), random)? {
-                restart_log(disk, paths, options, ids, random)?;
+            let address = Address { peer_urls: urls, has_moved };
+            let led = lead(self.boot().await?, revision, address, random)?;
+            if let Led::UnderNewId(binding) = led {
+                restart_log(disk, paths, options, binding, random)?;
             }
             Ok::<_, StartError>(())
         };

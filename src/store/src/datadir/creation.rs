@@ -89,12 +89,13 @@ pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, Boot
     let own = ["lock", "snap", "wal", "store", "db.new", super::exchange::FOLDER];
     let is_own =
         |name: &str| own.contains(&name) || RECORDS.contains(&name) || OLD_FOLDERS.contains(&name);
-    Ok([&paths.member, &paths.snap()].iter().all(|dir| is_unused(disk, dir, is_own))
+    let has_no_log = |dir: &Path| is_unused(disk, dir, wal::is_without_data);
+    let has_no_data = is_unused(disk, &paths.member, is_own)
+        && is_unused(disk, &paths.snap(), is_own)
         && !exists(disk, paths)
-        && [paths.log.as_path(), &paths.member.join("wal")]
-            .iter()
-            .all(|dir| is_unused(disk, dir, wal::is_without_data))
-        && read_mark(disk, paths)? != *LOG_MARK)
+        && has_no_log(&paths.log)
+        && has_no_log(&paths.member.join("wal"));
+    Ok(has_no_data && read_mark(disk, paths)? != *LOG_MARK)
 }
 
 /// Creates a new member from a backup. `fill` builds the store in a directory. The store's position
@@ -132,9 +133,11 @@ pub fn restore<E: From<BootError>>(
 /// Deletes all generations of the store, and leaves an empty directory.
 fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let stores = &paths.stores;
-    let removed = if disk.exists(stores) { disk.remove_dir_all(stores) } else { Ok(()) };
-    let made = removed.and_then(|()| disk.create_dir_all(stores));
-    made.and_then(|()| disk.sync_dir(&paths.snap())).map_err(io(stores))
+    if disk.exists(stores) {
+        disk.remove_dir_all(stores).map_err(io(stores))?;
+    }
+    disk.create_dir_all(stores).map_err(io(stores))?;
+    disk.sync_dir(&paths.snap()).map_err(io(stores))
 }
 
 /// Removes all that a restore has made. The caller must hold the lock.
@@ -212,8 +215,10 @@ fn create_log(
     // NB: A log with entry 1 claims to have the whole history (see `replay`), so the log of a
     // restored member must not get it.
     let is_empty = identity::read(disk, paths)?.is_some_and(|it| it.mark == *NO_MARK);
-    let entries = new_member.entries.iter().filter(|_| is_empty).map(records::record);
-    let entries = Vec::from_iter(entries);
+    let mut entries = Vec::new();
+    if is_empty {
+        entries.extend(new_member.entries.iter().map(records::record));
+    }
     let log = Wal::create_with_trimmed(disk, &paths.log, log_options, owner, salt, begin, &entries);
     Ok(log.and_then(Wal::close)?)
 }

@@ -70,7 +70,8 @@ fn promise(reader: &Reader, attempt: Attempt) -> Option<Promise> {
 pub fn stage_empty(
     disk: &dyn Disk,
     paths: &DataDirPaths,
-    (member, cluster): (NodeId, ClusterId),
+    member: NodeId,
+    cluster: ClusterId,
     minor: u64,
 ) -> Result<(), BootError> {
     exchange::stage(disk, paths, |new| {

@@ -25,6 +25,9 @@ pub const QUARANTINE: &str = "quarantine";
 /// The size of the record. A disk writes one sector completely or not at all.
 const RECORD_BYTES: usize = 512;
 
+/// The part of the record before its CRC-32C.
+const JSON_BYTES: usize = RECORD_BYTES - 4;
+
 /// The offset of the *crash mark*, a byte that the handler of a fatal signal sets to 1. It tells
 /// the next start that the process has crashed.
 pub const CRASH_MARK_OFFSET: u64 = RECORD_BYTES as u64;
@@ -132,30 +135,45 @@ impl Record {
         let mut bytes = [0; RECORD_BYTES + 1];
         let path = current_path(disk, paths);
         let _ = disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
-        let (json, sum) = bytes[..RECORD_BYTES].split_at(RECORD_BYTES - 4);
-        let json = Some(json).filter(|json| crc32c::crc32c(json).to_be_bytes() == sum);
-        let mut record: Self =
-            json.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
-        // The handler of a fatal signal sets the byte after the record to 1. A crash while the
-        // store was already suspect makes the store count as unusable.
-        match record.finding {
-            _ if bytes[RECORD_BYTES] != 1 => {}
-            None | Some(Finding::Blank) => record.note(Finding::Crashed, "the process has crashed"),
-            Some(_) => record.note(Finding::Unusable, "reading the store crashes the process"),
+        let (json, sum) = bytes[..RECORD_BYTES].split_at(JSON_BYTES);
+        let is_intact = crc32c::crc32c(json).to_be_bytes() == sum;
+        let parsed = if is_intact { serde_json::from_slice(json).ok() } else { None };
+        let mut record: Self = parsed.unwrap_or_default();
+
+        let has_crash_mark = bytes[RECORD_BYTES] == 1;
+        if has_crash_mark {
+            record.note_crash();
         }
         record
     }
 
+    /// A crash while the store was already suspect makes the store count as unusable.
+    fn note_crash(&mut self) {
+        match self.finding {
+            None | Some(Finding::Blank) => self.note(Finding::Crashed, "the process has crashed"),
+            Some(_) => self.note(Finding::Unusable, "reading the store crashes the process"),
+        }
+    }
+
+    /// Returns the record as JSON, with as much of `reason` as fits into [`JSON_BYTES`].
+    fn to_json(&self) -> io::Result<Vec<u8>> {
+        let with_reason = |reason| serde_json::to_vec(&Self { reason, ..self.clone() });
+        let room = JSON_BYTES.saturating_sub(with_reason(String::new())?.len());
+        // JSON needs exactly one byte for each of these characters.
+        let is_plain = |c: &char| (' '..='~').contains(c) && !"\"\\".contains(*c);
+        let json = with_reason(self.reason.chars().filter(is_plain).take(room).collect())?;
+        assert!(json.len() <= JSON_BYTES, "a record has {} bytes", json.len());
+        Ok(json)
+    }
+
     /// Makes the record durable, and clears the crash mark.
     pub fn write(&self, disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
-        let is_plain = |c: &char| (' '..='~').contains(c) && !"\"\\".contains(*c);
-        let with = |reason| serde_json::to_vec(&Self { reason, ..self.clone() });
-        let room = (RECORD_BYTES - 4).saturating_sub(with(String::new())?.len());
-        let mut bytes = with(self.reason.chars().filter(is_plain).take(room).collect())?;
-        assert!(bytes.len() <= RECORD_BYTES - 4, "a record has {} bytes", bytes.len());
-        bytes.resize(RECORD_BYTES - 4, b' ');
+        let mut bytes = self.to_json()?;
+        bytes.resize(JSON_BYTES, b' ');
         bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-        bytes.push(0);
+        let crash_mark = 0;
+        bytes.push(crash_mark);
+
         let path = current_path(disk, paths);
         let mode = if disk.exists(&path) { OpenMode::Write } else { OpenMode::Create };
         let file = disk.open(&path, mode)?;
@@ -175,7 +193,9 @@ impl Record {
     /// Notes that a write to the store has failed at `now`. One failure proves no damage. A second
     /// one within a day points to a bad sector, which only a new file avoids.
     pub fn note_failed_write(&mut self, reason: &str, now: u64) {
-        if is_recent(std::mem::replace(&mut self.write_failed, now), now) {
+        let is_repeated = is_recent(self.write_failed, now);
+        self.write_failed = now;
+        if is_repeated {
             self.note(Finding::Damaged, reason);
         }
     }
@@ -262,7 +282,10 @@ pub(super) fn quarantine(
 pub fn release(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<Vec<PathBuf>> {
     let mut kept = Vec::new();
     for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
-        let names = if disk.exists(&dir) { disk.list(&dir)? } else { continue };
+        if !disk.exists(&dir) {
+            continue;
+        }
+        let names = disk.list(&dir)?;
         let (contained, others): (Vec<_>, _) = names.iter().partition(|it| it.ends_with(CONTAINED));
         for name in contained {
             let path = dir.join(name);
@@ -281,7 +304,10 @@ pub fn release(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<Vec<PathBuf>
 /// repair before it has caught up may follow a cluster that has lost those files' history since.
 pub fn revoke_proofs(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
     for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
-        let names = if disk.exists(&dir) { disk.list(&dir)? } else { continue };
+        if !disk.exists(&dir) {
+            continue;
+        }
+        let names = disk.list(&dir)?;
         for name in &names {
             let Some(kept) = name.strip_suffix(CONTAINED) else { continue };
             disk.rename(&dir.join(name), &dir.join(kept))?;

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use mainstay_command::{Command, Op, RequestId};
-use mainstay_raft::{Entry, HardState, Payload};
+use mainstay_raft::{Entry, HardState, Payload, Restored};
 use mainstay_runtime::Disk;
 use mainstay_types::{NodeId, Revision, StoreId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
@@ -20,7 +20,7 @@ use tracing::warn;
 
 use super::identity::{self, DirectoryId};
 use super::{BootError, Booted, DataDirPaths, LOG_MARK, findings, io, report};
-use crate::cluster::{Change, Member};
+use crate::cluster::{Change, Member, Membership};
 use crate::codec::records;
 use crate::machine::{ApplyError, Machine, conf_change, terms};
 
@@ -38,7 +38,8 @@ pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), 
     let applied = booted.machine.applied().index;
     let is_alone = restored.conf_state.members() == BTreeSet::from([booted.id]);
     let mut unapplied = restored.entries.iter().filter(|it| it.index > applied);
-    if is_alone && !unapplied.any(|it| matches!(it.payload, Payload::ConfChange(_))) {
+    let has_pending_change = unapplied.any(|it| matches!(it.payload, Payload::ConfChange(_)));
+    if is_alone && !has_pending_change {
         return Ok(());
     }
     apply_log(booted)?;
@@ -48,21 +49,45 @@ pub fn stand_alone(booted: &mut Booted, random: impl Fn() -> u64) -> Result<(), 
     flush(&booted.machine)
 }
 
+/// Where the member that leads a recovery listens for its peers.
+#[derive(Clone, Debug)]
+pub struct Address {
+    pub peer_urls: Vec<String>,
+    /// Whether `peer_urls` replace the ones that the member list has for the member.
+    pub has_moved: bool,
+}
+
+/// A member id, and the directory that it is bound to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Binding {
+    pub member: NodeId,
+    pub store: StoreId,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Led {
+    UnderOwnId,
+    /// The end of the log has removed the member itself. The caller must [`restart_log`] with the
+    /// id under which it continues.
+    UnderNewId(Binding),
+}
+
 /// Gives each other member a new id as a learner, so that it can rejoin without an operator. Then
-/// raises the revision to at least `revision`. `peer_urls` replace the member's stored ones if it
-/// `has_moved`. The caller must open the directory again before it runs the member.
-///
-/// The end of the log may remove the member itself. It then continues under another id, which this
-/// returns together with a store id, and with which the caller must [`restart_log`].
+/// raises the revision to at least `revision`. The caller must open the directory again before it
+/// runs the member.
 ///
 /// # Errors
 /// As [`stand_alone`].
 pub fn lead(
     mut booted: Booted,
     revision: Revision,
-    (peer_urls, has_moved): (Vec<String>, bool),
+    address: Address,
     random: impl Fn() -> u64,
-) -> Result<Option<(NodeId, StoreId)>, BootError> {
+) -> Result<Led, BootError> {
+    apply_log(&mut booted)?;
+    let members = booted.machine.reader().members();
+    let own = leading_member(&members, booted.id, address, &random);
+
     // No directory has the random store id, so no process can run as the learner before a rejoin.
     let replace = |other: &Member| Change::Replace {
         old: other.id,
@@ -70,34 +95,58 @@ pub fn lead(
         store_id: random().max(1),
         promote: false,
     };
-    apply_log(&mut booted)?;
-    let members = booted.machine.reader().members();
-    let is_here = |it: &&Member| it.peer_urls.iter().any(|url| peer_urls.contains(url));
-    let seat = members.member(booted.id).or_else(|| members.members().find(is_here));
-    let peer_urls = seat.filter(|_| !has_moved).map_or(peer_urls, |it| it.peer_urls.clone());
-    let own = Member::new(seat.map_or_else(|| NodeId(random().max(1)), |it| it.id), peer_urls);
     booted.restored.hard_state.term.0 += SKIPPED_TERMS;
     take_over(&mut booted, &own, random(), replace)?;
-    // With this binding, the store alone tells whose it is while the log is being replaced.
-    let store_id = members.store_of(own.id).unwrap_or(booted.store_id);
-    let bind = (own.id != booted.id).then_some(Op::MemberStoreSet { member: own.id, store_id });
-    for op in bind.into_iter().chain([Op::RevisionJump { revision }]) {
-        let last = booted.machine.applied();
-        let payload = Payload::Command(Command::own(RequestId::anonymous(0), op).encode());
-        let entry = Entry { term: last.term, index: last.index.next(), payload };
-        append(&mut booted, std::slice::from_ref(&entry))?;
-        booted.machine.try_apply(&entry)?;
+
+    let mut led = Led::UnderOwnId;
+    if own.id != booted.id {
+        // With this binding, the store alone tells whose it is while the log is being replaced.
+        let store_id = members.store_of(own.id).unwrap_or(booted.store_id);
+        commit_and_apply(&mut booted, Op::MemberStoreSet { member: own.id, store_id })?;
+        led = Led::UnderNewId(Binding { member: own.id, store: StoreId(store_id) });
     }
+    commit_and_apply(&mut booted, Op::RevisionJump { revision })?;
     flush(&booted.machine)?;
+
     // A running member cannot apply the jump.
     booted.log.trim(booted.machine.applied().index)?;
     booted.log.close()?;
     super::replay::close(booted.machine);
-    Ok((own.id != booted.id).then_some((own.id, StoreId(store_id))))
+    Ok(led)
+}
+
+/// Returns the id and the URLs under which the member `id` leads. If it was removed, it takes the
+/// id that is listed at its address, or else a random one.
+fn leading_member(
+    members: &Membership,
+    id: NodeId,
+    address: Address,
+    random: impl Fn() -> u64,
+) -> Member {
+    let is_here = |other: &&Member| other.peer_urls.iter().any(|it| address.peer_urls.contains(it));
+    let listed = members.member(id).or_else(|| members.members().find(is_here));
+    match listed {
+        None => Member::new(NodeId(random().max(1)), address.peer_urls),
+        Some(listed) if address.has_moved => Member::new(listed.id, address.peer_urls),
+        Some(listed) => Member::new(listed.id, listed.peer_urls.clone()),
+    }
+}
+
+/// Adds one command to a log that is applied completely.
+fn commit_and_apply(booted: &mut Booted, op: Op) -> Result<(), BootError> {
+    let last = booted.machine.applied();
+    let payload = Payload::Command(Command::own(RequestId::anonymous(0), op).encode());
+    let entry = Entry { term: last.term, index: last.index.next(), payload };
+    append(booted, std::slice::from_ref(&entry))?;
+    booted.machine.try_apply(&entry)?;
+    Ok(())
 }
 
 fn apply_log(booted: &mut Booted) -> Result<(), ApplyError> {
-    booted.restored.entries.iter().try_for_each(|entry| booted.machine.try_apply(entry).map(drop))
+    for entry in &booted.restored.entries {
+        booted.machine.try_apply(entry)?;
+    }
+    Ok(())
 }
 
 /// Begins a term called `name`, in which `member` becomes a voter at its peer URLs, and `dismiss`
@@ -110,27 +159,27 @@ fn take_over(
 ) -> Result<(), BootError> {
     let own = member.id;
     let members = booted.machine.reader().members();
-    let first = match members.member(own) {
-        Some(listed) => listed.learner.then_some(Change::Promote(own)),
-        None => Some(Change::Add { member: member.clone(), learners_max: None }),
-    };
-    let has_moved = members.member(own).is_some_and(|it| it.peer_urls != member.peer_urls);
-    let last = has_moved.then(|| Change::Update { id: own, peer_urls: member.peer_urls.clone() });
-    let others = Vec::from_iter(members.members().filter(|other| other.id != own).map(dismiss));
+    let listed = members.member(own);
+
+    let mut changes = Vec::new();
+    match listed {
+        None => changes.push(Change::Add { member: member.clone(), learners_max: None }),
+        Some(listed) if listed.learner => changes.push(Change::Promote(own)),
+        Some(_) => {}
+    }
+    let others: Vec<_> = members.members().filter(|other| other.id != own).map(dismiss).collect();
     let removed = others.len();
-    let changes = first.into_iter().chain(others).chain(last);
-    let opening = match members.level().is_set() {
-        true => Payload::Command(terms::opening(name)),
-        false => Payload::Empty,
-    };
-    let changes = changes.map(|change| Payload::ConfChange(conf_change(&change, None)));
-    let last = booted.restored.entries.last().map_or(booted.restored.base, Entry::position);
-    let term = booted.restored.hard_state.term.max(last.term).next();
-    let payloads = [opening].into_iter().chain(changes);
-    let entry = |(index, payload): (u64, _)| Entry { term, index: index.into(), payload };
-    let added = Vec::from_iter((last.index.0 + 1..).zip(payloads).map(entry));
+    changes.extend(others);
+    if listed.is_some_and(|it| it.peer_urls != member.peer_urls) {
+        changes.push(Change::Update { id: own, peer_urls: member.peer_urls.clone() });
+    }
+
+    let has_level = members.level().is_set();
+    let opening = if has_level { Payload::Command(terms::opening(name)) } else { Payload::Empty };
+    let added = entries_of_new_term(&booted.restored, opening, &changes);
     append(booted, &added)?;
     booted.machine.apply(&added);
+
     let restored = &mut booted.restored;
     restored.entries.extend(added);
     restored.conf_state = booted.machine.conf_state();
@@ -139,6 +188,20 @@ fn take_over(
     let voters = &restored.conf_state.voters;
     assert!(voters.iter().eq([&own]), "{voters:?} are left where only {own} should be");
     Ok(())
+}
+
+/// Returns the entries that follow `log` in a new term: `opening`, and one for each change.
+fn entries_of_new_term(log: &Restored, opening: Payload, changes: &[Change]) -> Vec<Entry> {
+    let last = log.entries.last().map_or(log.base, Entry::position);
+    let term = log.hard_state.term.max(last.term).next();
+    let mut index = last.index.next();
+    let mut entries = vec![Entry { term, index, payload: opening }];
+    for change in changes {
+        index = index.next();
+        let payload = Payload::ConfChange(conf_change(change, None));
+        entries.push(Entry { term, index, payload });
+    }
+    entries
 }
 
 /// Makes entries durable and committed.
@@ -168,7 +231,7 @@ pub fn restart_log(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     options: WalOptions,
-    (member, store_id): (NodeId, StoreId),
+    binding: Binding,
     random: impl Fn() -> u64,
 ) -> Result<(), BootError> {
     let mut machine = report::open_store(disk, paths)?;
@@ -179,14 +242,16 @@ pub fn restart_log(
     flush(&machine)?;
     let last = machine.applied();
     super::replay::close(machine);
+
     let tag = findings::tag(random(), /* is_contained */ false);
     findings::quarantine(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
+
     let hard_state = HardState { term: last.term, vote: None, commit: last.index };
     let begin = Some((last, records::stored(hard_state)));
-    let owner = wal::Owner { cluster: cluster.0, member: member.0 };
+    let owner = wal::Owner { cluster: cluster.0, member: binding.member.0 };
     let salt = random();
     disk.create_dir_all(&paths.log).map_err(io(&paths.log))?;
-    let own = DirectoryId { store_id: store_id.0, cluster: cluster.0, salt, mark: *LOG_MARK };
+    let own = DirectoryId { store_id: binding.store.0, cluster: cluster.0, salt, mark: *LOG_MARK };
     identity::write(disk, paths, own)?;
     identity::claim_store(disk, paths)?;
     Wal::create(disk, &paths.log, options, owner, salt, begin)?.close()?;
@@ -235,10 +300,12 @@ mod tests {
         replay::close({ booted }.machine);
 
         // The second call stands for a start after a crash.
-        let ids = [100, 200].map(|to| lead(open(), Revision(to), (urls.clone(), false), random));
-        let [first, second] = ids.map(|it| it.unwrap().expect("the old id is removed"));
+        let address = Address { peer_urls: urls.clone(), has_moved: false };
+        let first = lead(open(), Revision(100), address.clone(), random).unwrap();
+        let second = lead(open(), Revision(200), address, random).unwrap();
         assert_eq!(first, second);
-        restart_log(&Files, &paths, options, second, random).unwrap();
+        let Led::UnderNewId(binding) = second else { panic!("the old id is removed") };
+        restart_log(&Files, &paths, options, binding, random).unwrap();
         let booted = open();
         assert!(booted.restored.conf_state.voters.iter().eq([&booted.id]));
         let reader = booted.machine.reader();

@@ -143,9 +143,10 @@ pub(super) fn publish(disk: &dyn Disk, paths: &DataDirPaths, mark: &Mark) -> Res
 /// generations, so snapshots and rebuilds need not know about it.
 pub(super) fn claim_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let path = paths.stores.join(OWNER);
-    let owner = DirectoryId::read(disk, &path)?.map(|owner| (owner.store_id, owner.salt));
-    let own = read(disk, paths)?.filter(|own| Some((own.store_id, own.salt)) != owner);
-    own.map_or(Ok(()), |own| own.write(disk, &path))
+    let owner = DirectoryId::read(disk, &path)?;
+    let Some(own) = read(disk, paths)? else { return Ok(()) };
+    let is_claimed = owner.is_some_and(|it| it.store_id == own.store_id && it.salt == own.salt);
+    if is_claimed { Ok(()) } else { own.write(disk, &path) }
 }
 
 /// Returns the content of the WAL's `OWNER`: the identity, and where its folder `snap` lies.

@@ -214,7 +214,7 @@ impl Import {
         let digest = conversion.state_hash(&member).map_err(RestoreError::from)?;
         let mut promise = Promise { attempt, digest, revision: 0 };
         let index = Outline::read(&self.image)?.facts.index;
-        stage_member(&*self.workspace.disk, &self.paths, (&wal, index), random, |dir| {
+        stage_member(&*self.workspace.disk, &self.paths, &wal, index, random, |dir| {
             conversion.finish(member.applied, dir).map_err(BootError::from)?;
             let storage = Storage::open(dir, StorageOptions::default()).map_err(BootError::from)?;
             let machine = Machine::open(storage, MachineOptions::default());
@@ -244,7 +244,7 @@ pub fn stage_follower(
     let how = ReadOptions { since_snapshot: false, is_live: true };
     let wal = EtcdWal::read_with(disk, &paths.log, index, how)?;
     workspace(disk, paths, options).clear().map_err(io(&paths.member))?;
-    stage_member(disk, paths, (&wal, index), random, |dir| {
+    stage_member(disk, paths, &wal, index, random, |dir| {
         Storage::create(dir, StorageOptions::default()).map_err(BootError::from)?.close().wait();
         Ok((promise, None))
     })
@@ -255,7 +255,8 @@ pub fn stage_follower(
 fn stage_member(
     disk: &dyn Disk,
     paths: &DataDirPaths,
-    (wal, index): (&EtcdWal, Index),
+    wal: &EtcdWal,
+    index: Index,
     mut random: impl FnMut() -> u64,
     fill: impl FnOnce(&Path) -> Result<(Promise, Option<LogPosition>), ImportError>,
 ) -> Result<(), ImportError> {

@@ -127,60 +127,83 @@ fn adopt_restored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError
     if disk.exists(&paths.stores) {
         generations::remove_labelled(disk, &paths.stores).map_err(io(&paths.stores))?;
     }
-    // etcd also serves a directory that was restored without `--wal-dir` and is started with one.
-    // The restored log has no entries yet, so we can create it again there.
-    let default = paths.member.join("wal");
-    let mut restored = wal::origins(disk, &default);
-    restored.retain(|it| it.salt == own.salt);
-    if !restored.is_empty() && !super::exists(disk, paths) {
-        let options = WalOptions::default();
-        let (log, found) = Wal::open(disk, &default, options)?;
-        log.close()?;
-        let owner = wal::Owner { cluster: found.metadata.cluster, member: found.metadata.member };
-        let begin = found.mark.map(|mark| (mark.position, found.hard_state));
-        Wal::create(disk, &paths.log, options, owner, own.salt, begin)?.close()?;
-        super::sync_above(disk, paths)?;
-        for origin in restored {
-            disk.remove_file(&origin.segment).map_err(io(&origin.segment))?;
-        }
-    }
+    move_restored_log(disk, paths, own.salt)?;
     // Without a log, the mark stays, so that a start with the right `--wal-dir` is still the first.
     if super::exists(disk, paths) { identity::publish(disk, paths, LOG_MARK) } else { Ok(()) }
+}
+
+/// Moves the log with `salt` from `member/wal` into an empty `--wal-dir`, because etcd also serves
+/// a directory that was restored without that flag and is started with it. The restored log has no
+/// entries yet, so we can create it again there.
+fn move_restored_log(disk: &dyn Disk, paths: &DataDirPaths, salt: u64) -> Result<(), BootError> {
+    let default = paths.member.join("wal");
+    let mut restored = wal::origins(disk, &default);
+    restored.retain(|it| it.salt == salt);
+    if restored.is_empty() || super::exists(disk, paths) {
+        return Ok(());
+    }
+
+    let options = WalOptions::default();
+    let (log, found) = Wal::open(disk, &default, options)?;
+    log.close()?;
+    let owner = wal::Owner { cluster: found.metadata.cluster, member: found.metadata.member };
+    let begin = found.mark.map(|mark| (mark.position, found.hard_state));
+    Wal::create(disk, &paths.log, options, owner, salt, begin)?.close()?;
+    super::sync_above(disk, paths)?;
+
+    for origin in restored {
+        disk.remove_file(&origin.segment).map_err(io(&origin.segment))?;
+    }
+    Ok(())
 }
 
 /// Moves a file, or merges a folder into `to`. A file is durable in its new place before it leaves
 /// the old one, so the call can be repeated after a crash.
 pub(super) fn relocate(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
-    let [source, target] = [from, to].map(|path| path.parent().expect("it is in a folder"));
-    let sync = || [target, source].iter().try_for_each(|dir| disk.sync_dir(dir).map_err(io(dir)));
+    let source = from.parent().expect("it is in a folder");
+    let target = to.parent().expect("it is in a folder");
     create_durably(disk, target)?;
-    let Ok(names) = disk.list(from) else {
-        match disk.rename(from, to) {
-            // `wal` or `snap` is a mount point, or a link to another disk.
-            Err(error) if error.kind() == ErrorKind::CrossesDevices => copy_across(disk, from, to)?,
-            renamed => renamed.map_err(io(from))?,
-        }
-        return sync();
-    };
+    match disk.list(from) {
+        Ok(names) => move_folder(disk, from, to, &names)?,
+        Err(_) => move_file(disk, from, to)?,
+    }
+    disk.sync_dir(target).map_err(io(target))?;
+    disk.sync_dir(source).map_err(io(source))
+}
+
+fn move_file(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
+    match disk.rename(from, to) {
+        // `wal` or `snap` is a mount point, or a link to another disk.
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => copy_across(disk, from, to),
+        renamed => renamed.map_err(io(from)),
+    }
+}
+
+/// Merges the folder `from`, whose entries are `names`, into `to`.
+fn move_folder(disk: &dyn Disk, from: &Path, to: &Path, names: &[String]) -> Result<(), BootError> {
     // If the operator has linked the old folder to another disk, the files should stay there. So
     // rename the link. That fails for a mount point, whose files are then copied.
     let device = |path: &Path| disk.file_id(path).ok().map(|id| id.device);
-    let is_vacant = disk.list(to).is_ok_and(|it| it.is_empty()) && device(to) == device(target);
-    if device(from) != device(source) && (is_vacant || !disk.exists(to)) {
+    let is_on_other_disk =
+        |dir: &Path| device(dir) != device(dir.parent().expect("it is in a folder"));
+    let is_vacant = disk.list(to).is_ok_and(|it| it.is_empty()) && !is_on_other_disk(to);
+    if is_on_other_disk(from) && (is_vacant || !disk.exists(to)) {
         remove_folder(disk, to);
-        if disk.rename(from, to).is_ok() {
-            return sync();
+        let renamed = disk.rename(from, to);
+        if renamed.is_ok() {
+            return Ok(());
         }
     }
+
     create_durably(disk, to)?;
-    for name in names.iter().filter(|name| !VOLUME_NAMES.contains(&name.as_str())) {
+    for name in names {
         // Preallocated segments and the WAL's lock file aren't worth a copy.
-        if !wal::is_without_data(name) {
+        if !VOLUME_NAMES.contains(&name.as_str()) && !wal::is_without_data(name) {
             relocate(disk, &from.join(name), &to.join(name))?;
         }
     }
     remove_folder(disk, from);
-    sync()
+    Ok(())
 }
 
 fn copy_across(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {

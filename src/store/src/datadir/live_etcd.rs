@@ -121,7 +121,8 @@ impl Preparation {
     /// fit together, the conversion is deleted.
     pub fn step(&mut self) -> Result<(Pass, bool), ImportError> {
         let file = self.workspace.disk.file_id(&self.paths.db()).ok();
-        if std::mem::replace(&mut self.file, file) != file {
+        if self.file != file {
+            self.file = file;
             self.conversion = None;
             self.workspace.clear().map_err(super::io(&self.workspace.dir))?;
         }

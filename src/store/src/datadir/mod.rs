@@ -101,6 +101,7 @@ pub use self::error::BootError;
 pub use self::format::check_format;
 pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed, log_owner};
 pub use self::layout::{DataDirPaths, has_member_files};
+use self::open_log::OpenedLog;
 use crate::codec::records;
 use crate::machine::{Machine, MachineOptions};
 
@@ -193,7 +194,7 @@ pub fn boot(
     auto_repair: bool,
 ) -> Result<Booted, BootError> {
     let store_id = read_store_id(disk, paths)?;
-    let (mut log, mut recovered, skipped_damage) =
+    let OpenedLog { mut log, mut recovered, skipped_damage } =
         open_log::open_log(disk, paths, log_options, auto_repair)?;
     identity::publish(disk, paths, LOG_MARK)?;
     // Ignore errors, because a member must be able to start on a full disk.
@@ -202,60 +203,36 @@ pub fn boot(
         warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the \
             log");
     }
-    let dir = generations::current(disk, &paths.stores).map_err(io(&paths.stores))?;
-    // NB: `unsynced` applies only to the store that is opened here. A store that arrives later in a
-    // snapshot always syncs its commits, until the next start.
-    let options = StorageOptions { unsynced: log_options.unsynced, ..StorageOptions::default() };
-    let storage = Storage::open(&dir, options)?;
-    info!(path = %dir.display(), "opened backend db");
-    let options = MachineOptions { cluster_id: ClusterId(recovered.metadata.cluster) };
-    let loaded = storage.loaded();
-    let machine = Machine::open(storage, options)?;
-    crate::machine::verify::at_start(&machine.reader()).map_err(StorageError::from)?;
-    let applied = machine.applied();
-    info!(index = applied.index.0, term = applied.term.0, "restore consistentIndex");
 
-    let mut base = recovered.mark.as_ref().map_or(LogPosition::default(), |mark| mark.position);
-    let mut entries = Vec::with_capacity(recovered.entries.len());
-    for record in std::mem::take(&mut recovered.entries) {
-        let index = record.index;
-        let entry = records::entry(record).map_err(|error| BootError::Entry(index, error))?;
-        entries.push(entry);
-    }
-    let last = entries.last().map_or(base, raft::Entry::position);
-    let mut hard_state = records::restored(recovered.hard_state);
-    let agrees = entries.iter().any(|entry| entry.position() == applied) || base == applied;
-    if applied.index < base.index {
-        return Err(BootError::Gap { path: dir, store: applied.index, log: base.index });
-    }
-    if !agrees && loaded != Some(applied) {
-        // The store has applied entries that the log does not contain. The log contained them when
-        // they were applied, so it has lost its end, and with it acknowledgements or votes.
-        return Err(BootError::LostTail { store: applied, log: last });
-    }
-    if !agrees {
-        // A crash interrupted the installation of a snapshot: the store is already the snapshot,
-        // and the log still has the older entries. The snapshot contains only committed entries. So
-        // each entry of the log up to that position is either in the snapshot or was replaced by
-        // another one.
-        info!(log = %last, store = %applied, "the log begins anew where the store stands");
-        hard_state.commit = applied.index;
-        hard_state.term = hard_state.term.max(applied.term);
-        let stored = Some(records::stored(hard_state));
-        log.append(WalBatch { hard_state: stored, ..WalBatch::default() })?;
-        log.mark(wal::Mark { position: applied, conf: Bytes::new(), installed: true })?;
-        log.sync()?;
-        base = applied;
-        entries.clear();
-    }
-    let restored = Restored {
-        hard_state,
+    let dir = generations::current(disk, &paths.stores).map_err(io(&paths.stores))?;
+    let machine = open_machine(&dir, ClusterId(recovered.metadata.cluster), log_options.unsynced)?;
+    let applied = machine.applied();
+    let mut restored = Restored {
+        hard_state: records::restored(recovered.hard_state),
         conf_state: machine.conf_state(),
-        base,
-        entries,
+        base: recovered.mark.as_ref().map_or(LogPosition::default(), |mark| mark.position),
+        entries: decode_entries(std::mem::take(&mut recovered.entries))?,
         applied: applied.index,
         seed,
     };
+
+    if applied.index < restored.base.index {
+        return Err(BootError::Gap { path: dir, store: applied.index, log: restored.base.index });
+    }
+    let log_has_applied =
+        restored.base == applied || restored.entries.iter().any(|it| it.position() == applied);
+    if !log_has_applied {
+        let store_is_snapshot = machine.storage().loaded() == Some(applied);
+        let last = restored.entries.last().map_or(restored.base, raft::Entry::position);
+        if !store_is_snapshot {
+            // The log contained these entries when they were applied, so it has lost its end, and
+            // with it acknowledgements or votes.
+            return Err(BootError::LostTail { store: applied, log: last });
+        }
+        info!(log = %last, store = %applied, "the log begins anew where the store stands");
+        finish_installation(&mut log, &mut restored, applied)?;
+    }
+
     Ok(Booted {
         id: NodeId(recovered.metadata.member),
         cluster_id: ClusterId(recovered.metadata.cluster),
@@ -267,6 +244,49 @@ pub fn boot(
         lock,
         skipped_damage,
     })
+}
+
+/// Opens and checks the store in `dir`.
+///
+/// NB: `unsynced` applies only to this store. One that arrives later in a snapshot always syncs its
+/// commits, until the next start.
+fn open_machine(dir: &Path, cluster_id: ClusterId, unsynced: bool) -> Result<Machine, BootError> {
+    let storage = Storage::open(dir, StorageOptions { unsynced, ..StorageOptions::default() })?;
+    info!(path = %dir.display(), "opened backend db");
+    let machine = Machine::open(storage, MachineOptions { cluster_id })?;
+    crate::machine::verify::at_start(&machine.reader()).map_err(StorageError::from)?;
+    let applied = machine.applied();
+    info!(index = applied.index.0, term = applied.term.0, "restore consistentIndex");
+    Ok(machine)
+}
+
+fn decode_entries(stored: Vec<wal::WalRecord>) -> Result<Vec<raft::Entry>, BootError> {
+    let mut entries = Vec::with_capacity(stored.len());
+    for record in stored {
+        let index = record.index;
+        let entry = records::entry(record).map_err(|error| BootError::Entry(index, error))?;
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
+/// Lets the log begin at `snapshot`, whose installation a crash has interrupted: the store is
+/// already the snapshot, and the log still has the older entries. We may drop those, because a
+/// snapshot contains only committed entries, so each of them is either in it or was replaced.
+fn finish_installation(
+    log: &mut Wal,
+    restored: &mut Restored,
+    snapshot: LogPosition,
+) -> Result<(), BootError> {
+    restored.hard_state.commit = snapshot.index;
+    restored.hard_state.term = restored.hard_state.term.max(snapshot.term);
+    let hard_state = Some(records::stored(restored.hard_state));
+    log.append(WalBatch { hard_state, ..WalBatch::default() })?;
+    log.mark(wal::Mark { position: snapshot, conf: Bytes::new(), installed: true })?;
+    log.sync()?;
+    restored.base = snapshot;
+    restored.entries.clear();
+    Ok(())
 }
 
 /// A state tag beside the store id. It decides whether a directory without a log counts as fresh.
@@ -314,7 +334,8 @@ pub fn check_owner(
     paths: &DataDirPaths,
     seats: &[Seat],
     own: NodeId,
-    (name, peer_urls): (&str, &[String]),
+    name: &str,
+    peer_urls: &[String],
 ) -> Result<(), BootError> {
     // A member that has just joined does not know any member yet, not even itself.
     let Some(member) = seats.iter().find(|it| it.id == own) else { return Ok(()) };
@@ -374,7 +395,8 @@ mod tests {
             &DataDirPaths::new(Path::new("/d"), None),
             &report::seats(&membership),
             NodeId(own),
-            (name, &urls),
+            name,
+            &urls,
         )
     }
 

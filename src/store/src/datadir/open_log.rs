@@ -10,31 +10,41 @@ use tracing::warn;
 use super::DataDirPaths;
 use crate::machine::{Machine, MachineOptions};
 
+pub(super) struct OpenedLog {
+    pub(super) log: Wal,
+    pub(super) recovered: Recovered,
+    pub(super) skipped_damage: Option<String>,
+}
+
 /// Opens the log. With `skips_damage`, it drops a damaged part whose entries the store has already
-/// applied. Returns the log, its content, and a description of any skipped damage.
+/// applied.
 pub(super) fn open_log(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     options: WalOptions,
     skips_damage: bool,
-) -> Result<(Wal, Recovered, Option<String>), WalError> {
+) -> Result<OpenedLog, WalError> {
     let damage = match Wal::open(disk, &paths.log, options) {
+        Ok((log, recovered)) => return Ok(OpenedLog { log, recovered, skipped_damage: None }),
         Err(
             damage @ (WalError::Corruption { .. }
             | WalError::MissingSegment { .. }
             | WalError::MissingEntries { .. }),
         ) if skips_damage => damage,
-        opened => return opened.map(|(log, recovered)| (log, recovered, None)),
+        Err(error) => return Err(error),
     };
-    if let Some(suffix) = Suffix::read(disk, &paths.log)?
-        && let Some(applied) = applied(disk, paths, ClusterId(suffix.cluster()))
-        && suffix.replace_log(applied, options)?
-    {
-        warn!(%damage, "skipped damage in a part of the log that is not needed; check the disk");
-        let (log, recovered) = Wal::open(disk, &paths.log, options)?;
-        return Ok((log, recovered, Some(damage.to_string())));
+
+    let Some(suffix) = Suffix::read(disk, &paths.log)? else { return Err(damage) };
+    let cluster_id = ClusterId(suffix.cluster());
+    let Some(applied) = applied(disk, paths, cluster_id) else { return Err(damage) };
+    let is_replaced = suffix.replace_log(applied, options)?;
+    if !is_replaced {
+        return Err(damage);
     }
-    Err(damage)
+
+    warn!(%damage, "skipped damage in a part of the log that is not needed; check the disk");
+    let (log, recovered) = Wal::open(disk, &paths.log, options)?;
+    Ok(OpenedLog { log, recovered, skipped_damage: Some(damage.to_string()) })
 }
 
 /// Returns the store's applied position, or `None` if the store does not open or belongs to another

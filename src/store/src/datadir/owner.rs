@@ -9,9 +9,15 @@ use rustix::fs::{CWD, Dir, FileType, Gid, Mode, OFlags, Uid, fchown, fstat, open
 
 use super::{DataDirPaths, exchange};
 
-/// A guard that, when dropped, chowns root's files in a data directory to the directory's owner. It
-/// holds the data and WAL directories and that owner, or `None` if there is nothing to do.
-pub struct KeepOwner(Option<([PathBuf; 2], Uid, Gid)>);
+/// A guard that, when dropped, chowns root's files in a data directory to the directory's owner.
+pub struct KeepOwner(Option<Handover>);
+
+struct Handover {
+    top: PathBuf,
+    wal: PathBuf,
+    uid: Uid,
+    gid: Gid,
+}
 
 impl KeepOwner {
     /// Records the data directory's current owner. Call this before writing anything there.
@@ -28,29 +34,32 @@ impl KeepOwner {
 
     /// Like [`KeepOwner::of`], but a missing data directory gets the owner of its parent.
     pub fn or_parent(paths: &DataDirPaths) -> Self {
-        Self::nearest(
-            paths,
-            paths.member.parent().filter(|dir| !dir.exists()).unwrap_or(&paths.member),
-        )
+        match paths.member.parent() {
+            Some(data_dir) if !data_dir.exists() => Self::nearest(paths, data_dir),
+            _ => Self::nearest(paths, &paths.member),
+        }
     }
 
     /// Records the owner of `top`, or of its parent if `top` does not exist. The guard does nothing
     /// unless this process runs as root and that owner is another user.
     fn nearest(paths: &DataDirPaths, top: &Path) -> Self {
         let owner = top.ancestors().take(2).find_map(|dir| dir.metadata().ok());
-        Self(owner.filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root()).map(|it| {
-            (
-                [top.to_owned(), paths.log.to_owned()],
-                Uid::from_raw(it.uid()),
-                Gid::from_raw(it.gid()),
-            )
+        let Some(owner) = owner else { return Self(None) };
+        if owner.uid() == 0 || !rustix::process::geteuid().is_root() {
+            return Self(None);
+        }
+        Self(Some(Handover {
+            top: top.to_owned(),
+            wal: paths.log.clone(),
+            uid: Uid::from_raw(owner.uid()),
+            gid: Gid::from_raw(owner.gid()),
         }))
     }
 }
 
 impl Drop for KeepOwner {
     fn drop(&mut self) {
-        let Some(([top, wal], uid, gid)) = &self.0 else { return };
+        let Some(Handover { top, wal, uid, gid }) = &self.0 else { return };
         // A `--wal-dir` may be shared with other programs, and must then keep its owner.
         let names = wal.read_dir().into_iter().flatten().flatten().map(|it| it.file_name());
         let (ours, others): (Vec<_>, Vec<_>) = names
@@ -81,7 +90,10 @@ fn chown_tree(parent: &dyn AsFd, name: &Path, uid: Uid, gid: Gid) -> rustix::io:
     if stat.st_uid == 0 && (is_dir || stat.st_nlink == 1) {
         fchown(&file, Some(uid), Some(gid))?;
     }
-    for entry in is_dir.then(|| Dir::read_from(&file)).transpose()?.into_iter().flatten() {
+    if !is_dir {
+        return Ok(());
+    }
+    for entry in Dir::read_from(&file)? {
         if let Ok(name) = entry?.file_name().to_str()
             && !matches!(name, "." | ".." | "lost+found")
         {

@@ -18,10 +18,15 @@ pub struct Presence {
     disk: Arc<dyn Disk>,
     stores: PathBuf,
     store_id_path: PathBuf,
-    seen: Vec<(PathBuf, FileId)>,
+    seen: Vec<SeenFile>,
     /// The file with the store id. It is held open, because some file systems keep a file's id
     /// stable only while it is open. LMDB holds the store's file open.
     store_id: Option<Box<dyn DiskFile>>,
+}
+
+struct SeenFile {
+    path: PathBuf,
+    id: FileId,
 }
 
 impl Presence {
@@ -34,47 +39,29 @@ impl Presence {
 
     /// Checks that the next start would find the files that the member uses.
     pub fn check(&mut self) -> Result<(), BootError> {
-        let disk = &*self.disk;
-        let Ok(current) = generations::peek(disk, &self.stores) else {
-            // The `CURRENT` file, which names the store's directory, is unreadable. That does not
-            // prove a loss, so check the files seen last time. One may be gone because the member
-            // has switched to a new store, so report it only if `CURRENT` is still unreadable.
-            let lost =
-                self.seen.iter().try_for_each(|(path, id)| id.check(disk, path).map_err(io(path)));
-            return lost
-                .or_else(|error| generations::peek(disk, &self.stores).map(drop).or(Err(error)));
-        };
-        let gone = |path: &Path| {
-            let text = "its data was deleted or moved while the member was running; \
-                        put the original back, or restart the member for its repair";
-            io(path)(Error::new(ErrorKind::NotFound, text))
+        let Ok(current) = generations::peek(&*self.disk, &self.stores) else {
+            return self.check_without_current();
         };
         let Some(dir) = &current else { return Err(gone(&self.stores)) };
         let store_id = self.store_id_path.clone();
         if self.store_id.is_none() {
-            match disk.open(&store_id, OpenMode::Read) {
+            match self.disk.open(&store_id, OpenMode::Read) {
                 Ok(file) => self.store_id = Some(file),
-                Err(_) if disk.exists(&store_id) => return Ok(()),
+                Err(_) if self.disk.exists(&store_id) => return Ok(()),
                 Err(_) => return Err(gone(&store_id)),
             }
         }
+
         let mut seen = Vec::new();
         for path in [store_id, dir.join("data.mdb")] {
-            let known = self.seen.iter().find(|(known, _)| *known == path);
-            let found = match known {
-                Some(&(_, id)) => id.check(disk, &path).map(|()| id).map_err(io(&path)),
-                None => match disk.file_id(&path) {
-                    Err(_) if disk.exists(&path) => continue,
-                    found => found.map_err(|_| gone(&path)),
-                },
-            };
-            match found {
-                Ok(id) => seen.push((path, id)),
+            match self.identify(&path) {
+                Ok(Some(id)) => seen.push(SeenFile { path, id }),
+                Ok(None) => {}
                 Err(error) => {
                     // The member may have switched to another generation meanwhile, and deleted
                     // this one. So fail only if `CURRENT` is unchanged.
-                    let is_same =
-                        generations::peek(disk, &self.stores).is_ok_and(|now| now == current);
+                    let now = generations::peek(&*self.disk, &self.stores);
+                    let is_same = now.is_ok_and(|now| now == current);
                     return if is_same { Err(error) } else { Ok(()) };
                 }
             }
@@ -82,6 +69,43 @@ impl Presence {
         self.seen = seen;
         Ok(())
     }
+
+    /// Checks the files of the previous check, while the file `CURRENT`, which names the store's
+    /// directory, is unreadable. That alone does not prove a loss.
+    fn check_without_current(&self) -> Result<(), BootError> {
+        let disk = &*self.disk;
+        for SeenFile { path, id } in &self.seen {
+            if let Err(error) = id.check(disk, path) {
+                // The file may be gone because the member has switched to a new store.
+                let is_readable_now = generations::peek(disk, &self.stores).is_ok();
+                return if is_readable_now { Ok(()) } else { Err(io(path)(error)) };
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the id of the file at `path`, or `None` if the disk cannot tell it now.
+    ///
+    /// # Errors
+    /// If the file is missing, or is not the one that the previous check has seen there.
+    fn identify(&self, path: &Path) -> Result<Option<FileId>, BootError> {
+        let disk = &*self.disk;
+        if let Some(known) = self.seen.iter().find(|it| it.path == path) {
+            known.id.check(disk, path).map_err(io(path))?;
+            return Ok(Some(known.id));
+        }
+        match disk.file_id(path) {
+            Ok(id) => Ok(Some(id)),
+            Err(_) if disk.exists(path) => Ok(None),
+            Err(_) => Err(gone(path)),
+        }
+    }
+}
+
+fn gone(path: &Path) -> BootError {
+    let text = "its data was deleted or moved while the member was running; \
+                put the original back, or restart the member for its repair";
+    io(path)(Error::new(ErrorKind::NotFound, text))
 }
 
 #[cfg(test)]

@@ -41,10 +41,16 @@ pub fn run(disk: &dyn Disk, paths: &DataDirPaths, log: LogOutline) -> Result<boo
         _ => None,
     };
     let from = old.as_ref().map(Machine::applied).unwrap_or_default();
-    if from.index >= log.base.index || !walk(disk, paths, log, from, |_| Ok(()))? {
-        old.into_iter().for_each(close);
+    let is_behind = from.index < log.base.index;
+    // This first walk only reads, so that nothing changes unless the log has all entries.
+    let can_catch_up = is_behind && walk(disk, paths, log, from, |_| Ok(()))?;
+    if !can_catch_up {
+        if let Some(machine) = old {
+            close(machine);
+        }
         return Ok(false);
     }
+
     let mut machine = match old {
         Some(machine) => machine,
         None => open(create_store(disk, paths)?)?,
@@ -55,8 +61,8 @@ pub fn run(disk: &dyn Disk, paths: &DataDirPaths, log: LogOutline) -> Result<boo
         info!(index, last, "rebuilding the store from the log of this member");
         for record in page {
             let index = record.index;
-            machine
-                .try_apply(&records::entry(record).map_err(|it| BootError::Entry(index, it))?)?;
+            let entry = records::entry(record).map_err(|error| BootError::Entry(index, error))?;
+            machine.try_apply(&entry)?;
         }
         flush(&machine)
     });

@@ -7,8 +7,8 @@ use mainstay_identity::{EMPTY_ORIGIN, History, Report, Seat, Span};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageError, StorageOptions, Table, generations};
-use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId, Term};
-use mainstay_wal::{self as wal, Wal, WalOptions};
+use mainstay_types::{ClusterId, HistoryName, Index, LogPosition, NodeId, StoreId, Term};
+use mainstay_wal::{self as wal, Recovered, Wal, WalOptions};
 use twox_hash::XxHash3_64;
 
 use super::{BootError, Booted, DataDirPaths, io};
@@ -78,43 +78,32 @@ fn note_senders(seats: &mut [Seat], entries: &[Entry]) {
     }
 }
 
-/// Describes whatever is readable in a directory that cannot run. Also tells whether both the store
-/// and the log have opened. Without `opens_store`, it leaves alone a store that may crash the
-/// process.
+/// What is readable in a directory that cannot run.
+pub struct Remains {
+    pub report: Report,
+    /// Whether the store, the log and the store id are all readable.
+    pub is_whole: bool,
+}
+
+/// Describes a directory that cannot run. Without `opens_store`, it leaves alone a store that may
+/// crash the process.
 pub fn of_remains(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     options: WalOptions,
     opens_store: bool,
-) -> (Report, bool) {
-    let machine = opens_store.then(|| open_store(disk, paths).ok()).flatten();
+) -> Remains {
+    let machine = if opens_store { open_store(disk, paths).ok() } else { None };
     let mut report = machine.as_ref().map(|it| of_state(&it.reader())).unwrap_or_default();
     report.store = super::read_store_id(disk, paths).ok().map(StoreId);
+
     let log = Wal::open(disk, &paths.log, options).ok().map(|(_, recovered)| recovered);
-    let log = log.filter(|it| [0, it.metadata.cluster].contains(&report.cluster.0));
+    let is_cluster_unknown = report.cluster.0 == 0;
+    let log = log.filter(|it| is_cluster_unknown || it.metadata.cluster == report.cluster.0);
     let is_whole = machine.is_some() && log.is_some() && report.store.is_some();
+
     if let Some(log) = log {
-        report.cluster = ClusterId(log.metadata.cluster);
-        report.member = NodeId(log.metadata.member);
-        let base = log.mark.map(|it| it.position).unwrap_or_default();
-        let commit = log.hard_state.commit;
-        let entries =
-            Vec::from_iter(log.entries.into_iter().map_while(|it| records::entry(it).ok()));
-        note_senders(&mut report.seats, &entries);
-        // A store that ends before the log begins is an old one, so only the log counts.
-        let stored =
-            report.history.take().filter(|it| it.last >= base.index).unwrap_or_else(|| {
-                let spans = Vec::from_iter((base.index.0 > 0).then_some(Span::unnamed(base)));
-                let writes = if base.term > Term(0) { u64::MAX } else { 0 };
-                History {
-                    spans,
-                    last: base.index,
-                    committed: base.index,
-                    writes,
-                    ..History::default()
-                }
-            });
-        report.history = Some(terms::with_log(stored, base, &entries, commit));
+        add_log(&mut report, log);
     } else if let Some(machine) = &machine {
         let entries = salvaged_entries(disk, paths, machine);
         let applied = machine.applied();
@@ -123,10 +112,38 @@ pub fn of_remains(
         let own = report.seats.iter().find(|it| it.store.is_some() && it.store == report.store);
         report.member = own.map(|it| it.id).unwrap_or_default();
     }
+
     if let Some(machine) = machine {
         super::replay::close(machine);
     }
-    (report, is_whole)
+    Remains { report, is_whole }
+}
+
+/// Adds the ids and the entries of `log` to the report about a store, which may be empty.
+fn add_log(report: &mut Report, log: Recovered) {
+    report.cluster = ClusterId(log.metadata.cluster);
+    report.member = NodeId(log.metadata.member);
+    let base = log.mark.map(|it| it.position).unwrap_or_default();
+    let entries = Vec::from_iter(log.entries.into_iter().map_while(|it| records::entry(it).ok()));
+    note_senders(&mut report.seats, &entries);
+
+    // A store that ends before the log begins is an old one, so only the log counts.
+    let stored = match report.history.take() {
+        Some(stored) if stored.last >= base.index => stored,
+        _ => unknown_history_up_to(base),
+    };
+    report.history = Some(terms::with_log(stored, base, &entries, log.hard_state.commit));
+}
+
+/// Returns a history of which only the last position is known.
+fn unknown_history_up_to(last: LogPosition) -> History {
+    History {
+        spans: if last.index.0 > 0 { vec![Span::unnamed(last)] } else { Vec::new() },
+        last: last.index,
+        committed: last.index,
+        writes: if last.term > Term(0) { u64::MAX } else { 0 },
+        ..History::default()
+    }
 }
 
 /// Derives the origin of a member from its data, if no leader has changed that data yet. Members
@@ -142,20 +159,27 @@ pub async fn origin(reader: Reader) -> Option<HistoryName> {
     if reader.writes() == 0 && !is_imported {
         return Some(EMPTY_ORIGIN);
     }
+
     let mut hasher = XxHash3_64::new();
     let leases = reader.leases().into_iter().map(|it| it.id.0.cast_unsigned());
     let numbers = [reader.writes(), reader.auth().revision(), reader.store().live_keys()];
-    numbers.into_iter().chain(leases).for_each(|it| hasher.write(&it.to_be_bytes()));
+    for number in numbers.into_iter().chain(leases) {
+        hasher.write(&number.to_be_bytes());
+    }
     // `etcdutl` and `mainstayutl` make different states from one backup: the leases get other
     // marks, so they would expire on only some of the members.
     hasher.write_u8(is_imported.into());
+
     // A restore resets the client URLs, and a switch from etcd keeps them. The members of a switch
     // have compared their states already, and its pause must not grow with the data.
-    if reader.members().members().all(|it| it.client_urls.is_empty())
-        && hash_contents(&reader, &mut hasher).await.is_none()
-    {
-        // A damaged store gets another origin than its peers, because nothing proves them equal.
-        tracing::warn!("cannot read all of the restored data; restore this member again");
+    let is_restored = reader.members().members().all(|it| it.client_urls.is_empty());
+    if is_restored {
+        let hashed = hash_contents(&reader, &mut hasher).await;
+        if hashed.is_none() {
+            // A damaged store gets another origin than its peers, because nothing proves them
+            // equal.
+            tracing::warn!("cannot read all of the restored data; restore this member again");
+        }
     }
     HistoryName::new(hasher.finish())
 }
@@ -165,7 +189,8 @@ async fn hash_contents(reader: &Reader, hasher: &mut XxHash3_64) -> Option<()> {
     let store = reader.store();
     for table in Table::AUTH {
         for (key, value) in store.storage().view().read_table(table).ok()? {
-            [key, value].iter().for_each(|it| hasher.write(it));
+            hasher.write(&key);
+            hasher.write(&value);
         }
     }
     let mut job = store.keyspace_hash_job(0).ok()?;

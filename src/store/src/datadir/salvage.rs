@@ -136,14 +136,9 @@ impl Source {
             disk.list(dir).map_err(io(dir))?;
         }
         let paths = enclosing_directory(disk, path, wal_dir)?;
-        // Lock only an existing file, because locking would create it and the source must not
-        // change. Ignore errors other than a held lock: they are expected on a read-only volume.
-        let lock = paths.as_ref().map(|paths| paths.member.join("lock"));
-        let lock = match lock.filter(|lock| disk.exists(lock)).map(|lock| disk.lock(&lock)) {
-            Some(Err(error)) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                return Err(BootError::Locked(path.to_owned()));
-            }
-            lock => lock.and_then(Result::ok),
+        let lock = match &paths {
+            Some(paths) => lock_without_change(disk, paths, path)?,
+            None => None,
         };
         let store = if is_dir {
             let store = paths.as_ref().and_then(|paths| find_store(disk, &paths.stores));
@@ -151,9 +146,11 @@ impl Source {
         } else {
             path.to_owned()
         };
-        let is_mixed = paths.as_ref().is_some_and(|paths| super::is_mixed(disk, paths));
-        let log = paths.map(|paths| paths.log);
-        let log = log.or_else(|| wal_dir.map(Path::to_owned)).filter(|_| !is_mixed);
+        let log = match paths {
+            Some(paths) if super::is_mixed(disk, &paths) => None,
+            Some(paths) => Some(paths.log),
+            None => wal_dir.map(Path::to_owned),
+        };
         Ok(Some(Self { store, log, _lock: lock }))
     }
 
@@ -193,9 +190,32 @@ impl Source {
             }
         }
         let mut steps = Backup::new(&machine.reader())?;
-        version.into_iter().for_each(|it| steps.set_version(it));
+        if let Some(version) = version {
+            steps.set_version(version);
+        }
         write_backup(disk, steps, backup, || {})?;
         Ok(Salvaged { store: store.index, last: machine.applied().index })
+    }
+}
+
+/// Locks the data directory around `source` if it has a lock file. Locking would otherwise create
+/// that file, and the source must not change.
+fn lock_without_change(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    source: &Path,
+) -> Result<Option<Lock>, BootError> {
+    let file = paths.member.join("lock");
+    if !disk.exists(&file) {
+        return Ok(None);
+    }
+    match disk.lock(&file) {
+        Ok(lock) => Ok(Some(lock)),
+        Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
+            Err(BootError::Locked(source.to_owned()))
+        }
+        // Other errors are expected on a read-only volume.
+        Err(_) => Ok(None),
     }
 }
 

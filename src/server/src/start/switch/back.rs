@@ -93,12 +93,13 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         && (local.status().leader.is_none() || (local.reader().writes() == 0 && *has_etcd))
     {
         let seats = seats(&local.reader().members());
-        let ids = (local.id(), local.cluster_id());
+        let own = local.id();
+        let cluster = local.cluster_id();
         drop(local);
-        let peers = seats.iter().filter(|it| !it.is_learner && it.id != ids.0);
+        let peers = seats.iter().filter(|it| !it.is_learner && it.id != own);
         let probes = peers.filter_map(|it| it.peer_urls.first()).map(async |url| {
             let (head, body) = board.page(url, "/members").await.ok()?;
-            read_etcd(url, &head, &body).filter(|it| it.cluster == ids.1)?;
+            read_etcd(url, &head, &body).filter(|it| it.cluster == cluster)?;
             board.etcd_minor(url).await
         });
         let minors = Vec::from_iter(join_all(Vec::from_iter(probes)).await.into_iter().flatten());
@@ -121,7 +122,7 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
         let facts = round.facts(applied, /* is_late */ true);
         let digest = export::digest(local.reader());
         let follow = move || {
-            let staged = export::stage_empty(&*disk, &paths, ids, minor);
+            let staged = export::stage_empty(&*disk, &paths, own, cluster, minor);
             match staged.and_then(|()| exchange::commit(&*disk, &paths)) {
                 Err(error) if !exchange::is_pending(&*disk, &paths) => Err(error.to_string()),
                 // Even if only the rename has succeeded, the next start sets the files aside.
@@ -136,7 +137,7 @@ async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dy
             (false, _) => Err("it may have writes that they lack".to_owned()),
         };
         let Err(reason) = outcome else { return };
-        let remedy = replace_advice(ids.0.0);
+        let remedy = replace_advice(own.0);
         // For a moment, every switch looks like this.
         if local.runtime().now() > began + 2 * PATIENCE
             && round.present.iter().all(|it| it.attempt.is_none())
