@@ -33,14 +33,22 @@ const REPORTS_MAX: usize = 1024;
 pub(super) struct Awaited {
     /// The range watchers with `progress_notify`, by the start key of their range.
     watchers: BTreeSet<(Bytes, WatcherKey)>,
-    /// The pending reports, as (revision to wait for, watcher to notify).
-    reports: BTreeSet<(Revision, WatcherKey)>,
+    reports: BTreeSet<PendingReport>,
+}
+
+/// A progress report that is sent once the hub has published `awaited`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PendingReport {
+    awaited: Revision,
+    key: WatcherKey,
 }
 
 impl Awaited {
     /// Registers a watcher for unrequested progress reports, if it is eligible (see `prefix`).
     pub(crate) fn add(&mut self, spec: &WatchSpec, key: WatcherKey) {
-        self.watchers.extend(prefix(spec).map(|prefix| (prefix, key)));
+        if let Some(prefix) = prefix(spec) {
+            self.watchers.insert((prefix, key));
+        }
     }
 
     pub(crate) fn remove(&mut self, spec: &WatchSpec, key: WatcherKey) {
@@ -52,7 +60,7 @@ impl Awaited {
     /// Tells whether a pending progress report can be sent, now that the hub has reached
     /// `published`.
     pub(crate) fn is_due(&self, published: Revision) -> bool {
-        self.reports.first().is_some_and(|(revision, _)| *revision <= published)
+        self.reports.first().is_some_and(|report| report.awaited <= published)
     }
 
     /// Asserts that exactly the eligible ones among `watchers` are registered.
@@ -82,7 +90,9 @@ impl Hub {
         for prefix in [key.to_vec(), [key, b"/"].concat()].map(Bytes::from) {
             let found = watchers.range((prefix.clone(), 0)..=(prefix, WatcherKey::MAX));
             let most = WATCHERS_PER_PREFIX_MAX.min(REPORTS_MAX - reports.len());
-            reports.extend(found.take(most).map(|(_, key)| (revision, *key)));
+            for &(_, key) in found.take(most) {
+                reports.insert(PendingReport { awaited: revision, key });
+            }
         }
         if self.awaited.is_due(self.revision) {
             self.settle();
@@ -95,7 +105,8 @@ impl Hub {
     /// The report's revision must be published. `self.sweep` must be `None`, because otherwise a
     /// watcher that is marked as synced may still lack events.
     pub(super) fn report_awaited(&mut self) {
-        let (awaited, key) = self.awaited.reports.pop_first().expect("a report is due");
+        let PendingReport { awaited, key } =
+            self.awaited.reports.pop_first().expect("a report is due");
         let revision = self.revision;
         if let Some(watcher) = self.watchers.find(key)
             && watcher.state == State::Synced

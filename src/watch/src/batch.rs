@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use mainstay_command::Event;
+use bytes::Bytes;
+use mainstay_command::{Event, KeyRange};
 use mainstay_runtime::buggify;
 use mainstay_runtime::swap::{Spool, Swap};
 use mainstay_types::Revision;
@@ -30,8 +31,8 @@ pub(super) fn many_events() -> usize {
 pub struct CatchUpBatch {
     /// The changes in their order. The revisions are complete.
     changes: Vec<(Revision, Change)>,
-    /// The single events with their indexes in `changes`, ordered by key.
-    by_key: Vec<(Arc<Encoded>, usize)>,
+    /// The single events, ordered by key.
+    by_key: Vec<Indexed>,
     /// The indexes of the `Change::Many` items in `changes`.
     bulks: Vec<usize>,
     /// The memory of the events in bytes.
@@ -49,6 +50,19 @@ pub struct CatchUpBatch {
 enum Change {
     One(Arc<Encoded>),
     Many(Arc<Bulk>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Indexed {
+    event: Arc<Encoded>,
+    /// The event's index in `CatchUpBatch::changes`.
+    at: usize,
+}
+
+impl Indexed {
+    fn key(&self) -> &Bytes {
+        self.event.event().key()
+    }
 }
 
 /// The limits for [`CatchUpBatch::select`], which decrements `room` and `steps`.
@@ -120,7 +134,7 @@ impl BatchBuilder {
         for event in self.few.drain(..) {
             let event = Arc::new(Encoded::new(&event));
             batch.cost += event.cost();
-            batch.by_key.push((event.clone(), batch.changes.len()));
+            batch.by_key.push(Indexed { event: event.clone(), at: batch.changes.len() });
             batch.changes.push((self.revision, Change::One(event)));
         }
     }
@@ -128,7 +142,7 @@ impl BatchBuilder {
     /// Returns the batch, which ends before the revision `next`.
     pub fn finish(mut self, next: Revision) -> CatchUpBatch {
         self.end_revision();
-        self.batch.by_key.sort_by(|a, b| a.0.event().key().cmp(b.0.event().key()));
+        self.batch.by_key.sort_by(|a, b| a.key().cmp(b.key()));
         CatchUpBatch { next, ..self.batch }
     }
 }
@@ -157,32 +171,33 @@ impl CatchUpBatch {
         allowance: &mut Allowance,
     ) -> (Vec<Portion>, Revision) {
         // Find the events in the watched range by binary search, then restore revision order.
-        let later = self.by_key.partition_point(|(it, _)| it.event().key() < spec.range.start());
-        let later = &self.by_key[later..];
-        let within =
-            &later[..later.partition_point(|(it, _)| spec.range.contains(it.event().key()))];
+        let within = self.events_within(&spec.range);
         let mut steps = within.len() + self.bulks.len();
-        let wanted = within.iter().filter(|(it, _)| spec.wants(it.event())).map(|(_, at)| *at);
+        let wanted = within.iter().filter(|it| spec.wants(it.event.event())).map(|it| it.at);
         let mut places: Vec<_> = wanted.chain(self.bulks.iter().copied()).collect();
         places.sort_unstable();
 
         let mut portions = Vec::<Portion>::new();
-        let mut last = None;
+        let mut previous = None;
         let mut next = self.next;
         let known = Revision(self.next.0 - 1);
-        for (revision, change) in
-            places.iter().map(|at| &self.changes[*at]).filter(|it| it.0 >= from)
-        {
-            let first = *revision;
-            let begins = last.replace(*revision) != Some(*revision);
-            if begins && allowance.room == 0 {
-                next = first;
+        for at in places {
+            let (revision, change) = &self.changes[at];
+            let revision = *revision;
+            if revision < from {
+                continue;
+            }
+            let begins_revision = previous != Some(revision);
+            previous = Some(revision);
+            if begins_revision && allowance.room == 0 {
+                next = revision;
                 break;
             }
+
             let cost = match (change, portions.last_mut()) {
                 // Extend the last portion, unless it is full and a new revision begins.
                 (Change::One(event), Some(Portion { events: Events::Few(events), cost, .. }))
-                    if !begins || *cost < allowance.portion_bytes =>
+                    if !begins_revision || *cost < allowance.portion_bytes =>
                 {
                     events.push(event.clone());
                     *cost += event.charged(spec.prev_kv);
@@ -190,20 +205,16 @@ impl CatchUpBatch {
                 }
                 (Change::One(event), _) => {
                     let events = Events::Few(vec![event.clone()]);
-                    portions.push(Portion {
-                        events,
-                        first,
-                        known,
-                        cost: event.charged(spec.prev_kv),
-                    });
-                    event.charged(spec.prev_kv)
+                    let cost = event.charged(spec.prev_kv);
+                    portions.push(Portion { events, first: revision, known, cost });
+                    cost
                 }
                 (Change::Many(bulk), _) => {
                     let part = bulk.part(spec, &mut steps);
                     let cost = part.cost();
-
                     if !part.is_empty() {
-                        portions.push(Portion { events: Events::Many(part), first, known, cost });
+                        let events = Events::Many(part);
+                        portions.push(Portion { events, first: revision, known, cost });
                     }
                     cost
                 }
@@ -213,5 +224,13 @@ impl CatchUpBatch {
         mainstay_runtime::work::count(steps);
         allowance.steps = allowance.steps.saturating_sub(steps);
         (portions, next)
+    }
+
+    /// Returns the single events whose keys are in `range`, ordered by key.
+    fn events_within(&self, range: &KeyRange) -> &[Indexed] {
+        let start = self.by_key.partition_point(|it| it.key() < range.start());
+        let later = &self.by_key[start..];
+        let count = later.partition_point(|it| range.contains(it.key()));
+        &later[..count]
     }
 }

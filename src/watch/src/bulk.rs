@@ -35,8 +35,7 @@ pub(super) struct Bulk<W = Bytes> {
 struct Summary {
     revision: Revision,
     swap: Swap,
-    /// The lowest and the highest key.
-    hull: Option<[Bytes; 2]>,
+    hull: Option<Hull>,
     /// Whether there is a put, or a key out of ascending order. If not, each watcher's events are
     /// contiguous and can be found by binary search.
     is_mixed: bool,
@@ -47,6 +46,31 @@ struct Summary {
     is_swapped: bool,
     /// Whether the events were dropped, because they fit neither the disk nor the memory.
     is_cut_off: bool,
+}
+
+/// The bounds of the keys of all events. Both are inclusive.
+#[derive(Debug, PartialEq, Eq)]
+struct Hull {
+    lowest: Bytes,
+    highest: Bytes,
+}
+
+impl Summary {
+    /// Widens the hull to include `key`, and notes if `key` is out of ascending order.
+    fn note_key(&mut self, key: &Bytes) {
+        let Some(hull) = &mut self.hull else {
+            self.hull = Some(Hull { lowest: key.clone(), highest: key.clone() });
+            return;
+        };
+        if *key > hull.highest {
+            hull.highest = key.clone();
+            return;
+        }
+        self.is_mixed = true;
+        if *key < hull.lowest {
+            hull.lowest = key.clone();
+        }
+    }
 }
 
 struct Entry {
@@ -66,13 +90,15 @@ const ENTRY_BYTES: usize = 48;
 impl Entry {
     fn encode(&self) -> [[u8; 8]; ENTRY_BYTES / 8] {
         let [at, from, to] = [self.at, self.key.start, self.key.end].map(|it| it as i64);
-        let (main, sub) = self.prev.map_or((-1, 0), |it| (it.main.0, it.sub));
-        [at, from, to, self.sub.into(), main, sub.into()].map(i64::to_le_bytes)
+        let prev_main = self.prev.map_or(-1, |prev| prev.main.0);
+        let prev_sub = self.prev.map_or(0, |prev| prev.sub);
+        [at, from, to, self.sub.into(), prev_main, prev_sub.into()].map(i64::to_le_bytes)
     }
 
     fn decode(bytes: &[u8; ENTRY_BYTES]) -> Self {
+        let (words, _) = bytes.as_chunks();
         let [at, from, to, sub, prev_main, prev_sub] =
-            std::array::from_fn(|at| i64::from_le_bytes(bytes.as_chunks().0[at]));
+            std::array::from_fn(|index| i64::from_le_bytes(words[index]));
         let prev = (prev_main >= 0).then(|| RowId::new(Revision(prev_main), prev_sub as u32));
         Self { at: at as usize, key: from as usize..to as usize, sub: sub as u32, prev }
     }
@@ -80,54 +106,56 @@ impl Entry {
 
 impl Bulk<Spool> {
     pub(crate) fn new(swap: &Swap) -> Self {
-        let [wire, entries] = [swap.clone(), swap.clone()].map(Spool::new);
-        Self { wire, entries, summary: Summary { swap: swap.clone(), ..Summary::default() } }
+        Self {
+            wire: Spool::new(swap.clone()),
+            entries: Spool::new(swap.clone()),
+            summary: Summary { swap: swap.clone(), ..Summary::default() },
+        }
     }
 
     /// Appends the next event of the revision.
     pub(crate) fn push(&mut self, event: &Event) {
-        let summary = &mut self.summary;
-        let key = event.key();
-        summary.is_mixed |= summary.hull.as_ref().is_some_and(|[_, highest]| highest >= key);
-        match summary.hull.get_or_insert_with(|| [key.clone(), key.clone()]) {
-            [lowest, _] if key < lowest => *lowest = key.clone(),
-            [_, highest] if key > highest => *highest = key.clone(),
-            _ => {}
-        }
-        if self.cut_off_if_too_large() {
+        self.summary.note_key(event.key());
+        self.cut_off_if_too_large();
+        if self.summary.is_cut_off {
             return;
         }
+
         let Self { wire, entries, summary } = self;
         if matches!(event, Event::Put { .. }) {
             summary.puts.insert(entries.end() / ENTRY_BYTES, Arc::new(Encoded::new(event)));
         }
         summary.is_mixed |= !summary.puts.is_empty();
         summary.revision = event.revision();
+
         let mut encoded = BytesMut::with_capacity(event.key().len() + 32);
         let at = wire.end();
         let key = append(event, &mut encoded);
         let key = at + key.start..at + key.end;
         wire.push(&encoded);
-        entries
-            .push(Entry { at, key, sub: event.sub(), prev: event.prev() }.encode().as_flattened());
+        let entry = Entry { at, key, sub: event.sub(), prev: event.prev() };
+        entries.push(entry.encode().as_flattened());
     }
 
-    /// Returns `true` if the events are dropped.
-    fn cut_off_if_too_large(&mut self) -> bool {
+    /// Drops the events if they fit neither the disk nor the memory.
+    fn cut_off_if_too_large(&mut self) {
         if self.wire.overflows() || self.entries.overflows() {
-            [self.wire, self.entries] = [Swap::default(), Swap::default()].map(Spool::new);
+            self.wire = Spool::new(Swap::default());
+            self.entries = Spool::new(Swap::default());
             self.summary.is_cut_off = true;
         }
-        self.summary.is_cut_off
     }
 
     pub(crate) fn finish(mut self) -> Arc<Bulk> {
         self.wire.swap_out();
         self.entries.swap_out();
+        self.cut_off_if_too_large();
+
+        let mut summary = self.summary;
         // The hull's keys may keep larger buffers alive, so it stays only if it is needed.
-        let is_cut_off = self.cut_off_if_too_large();
-        let mut summary =
-            Summary { hull: self.summary.hull.filter(|_| is_cut_off), ..self.summary };
+        if !summary.is_cut_off {
+            summary.hull = None;
+        }
         summary.cost = summary.puts.values().map(|put| put.cost()).sum();
         let [wire, entries] = [self.wire, self.entries].map(|spool| {
             let (bytes, heap_bytes) = spool.finish();
@@ -166,7 +194,7 @@ impl Bulk {
             !is_filtered && spec.range.contains(key(&entries[*at]))
         };
         let mut part = 0..entries.len();
-        let may_share = if let Some([lowest, highest]) = &self.summary.hull {
+        let may_share = if let Some(Hull { lowest, highest }) = &self.summary.hull {
             // The events are dropped, which matters only if the watcher could want one.
             let first = lowest.max(spec.range.start());
             first <= highest && spec.range.contains(first)
@@ -242,9 +270,9 @@ impl Part {
 
     /// Returns the first event and all later puts, for callers that do not need every delete.
     pub fn first_and_puts(&self) -> impl Iterator<Item = Arc<Encoded>> {
-        let later =
-            self.bulk.summary.puts.range(self.part.clone()).filter(|it| *it.0 > self.part.start);
-        self.events().take(1).chain(later.map(|it| it.1.clone()))
+        let puts = self.bulk.summary.puts.range(self.part.clone());
+        let later = puts.filter(|(at, _)| **at > self.part.start).map(|(_, put)| put.clone());
+        self.events().take(1).chain(later)
     }
 }
 

@@ -42,10 +42,14 @@ const READ_REVISIONS: i64 = 1000;
 /// With more watchers, reading all events is cheaper than comparing each key with each watcher.
 const COMPARED_WATCHERS_MAX: usize = 32;
 
-/// A stream's sort key in the round-robin queue: `(was_already_behind, sequence_number)`. `false`
-/// sorts first, so streams that have only just fallen behind come before all others. Each of the
-/// two classes is in FIFO order.
-pub(super) type QueuePosition = (bool, u64);
+/// A stream's sort key in the round-robin queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct QueuePosition {
+    /// `false` sorts first, so streams that have only just fallen behind come before all others.
+    was_behind: bool,
+    /// Keeps each of these two classes in FIFO order.
+    ticket: u64,
+}
 
 /// The round-robin queue of the streams that are ready to receive history.
 #[derive(Default)]
@@ -53,7 +57,7 @@ pub(super) struct CatchUpQueue {
     streams: BTreeMap<QueuePosition, StreamId>,
     /// The same streams by the lowest revision that they need.
     by_revision: BTreeSet<(Revision, StreamId)>,
-    /// The last sequence number used in a `QueuePosition`.
+    /// The last `QueuePosition::ticket`.
     tickets: u64,
     /// Counts the plans, so that `Hub::plan` can alternate between the two orders above.
     plans: u64,
@@ -63,19 +67,26 @@ impl CatchUpQueue {
     /// Enqueues or dequeues a stream, depending on whether it is ready for history. `is_fresh`
     /// means that it has only just fallen behind. Returns whether it was newly enqueued.
     pub(crate) fn requeue(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
-        let lowest = stream.unsynced.first().filter(|_| stream.waits()).map(|(next, _)| *next);
-        if let Some(old) = std::mem::replace(&mut stream.lowest, lowest) {
+        if let Some(old) = stream.lowest.take() {
             self.by_revision.remove(&(old, id));
         }
-        self.by_revision.extend(lowest.map(|lowest| (lowest, id)));
         if !stream.waits() {
             self.remove(stream);
-        } else if stream.turn.is_none() {
-            self.tickets += 1;
-            self.streams.insert(*stream.turn.insert((!is_fresh, self.tickets)), id);
-            return true;
+            return false;
         }
-        false
+
+        let &(lowest, _) = stream.unsynced.first().expect("the stream waits");
+        stream.lowest = Some(lowest);
+        self.by_revision.insert((lowest, id));
+        if stream.turn.is_some() {
+            return false;
+        }
+
+        self.tickets += 1;
+        let position = QueuePosition { was_behind: !is_fresh, ticket: self.tickets };
+        stream.turn = Some(position);
+        self.streams.insert(position, id);
+        true
     }
 
     fn remove(&mut self, stream: &mut Stream) {
@@ -107,8 +118,8 @@ impl Kept {
 pub struct Plan {
     /// The revision from which history is needed.
     pub from: Revision,
-    /// The streams in serving order, as (stream, bytes that it may receive, its watchers).
-    streams: Vec<(StreamId, usize, Vec<Planned>)>,
+    /// The streams in serving order.
+    streams: Vec<PlannedStream>,
     portion_bytes: usize,
     steps: usize,
     /// Whether the streams were chosen by the lowest needed revision instead of round-robin. They
@@ -117,6 +128,14 @@ pub struct Plan {
     /// The key that the next registered watcher will get. If the batch is cached, only watchers
     /// with lower keys may use it.
     younger: WatcherKey,
+}
+
+#[derive(Debug)]
+struct PlannedStream {
+    id: StreamId,
+    /// The bytes of history that the stream may receive.
+    room: usize,
+    watchers: Vec<Planned>,
 }
 
 #[derive(Debug)]
@@ -148,20 +167,20 @@ struct Share {
 impl Plan {
     /// Returns `false` if no planned watcher needs the events of `key`.
     pub fn may_want(&self, key: &[u8]) -> bool {
-        let mut watchers = self.streams.iter().flat_map(|it| &it.2).enumerate();
+        let mut watchers = self.streams.iter().flat_map(|it| &it.watchers).enumerate();
         watchers.any(|(count, it)| count == COMPARED_WATCHERS_MAX || it.spec.range.contains(key))
     }
 
     /// Finds the events of each planned watcher in `history`. Pass `Err(compact_revision)` if the
     /// read failed because `self.from` is compacted.
     pub fn select(self, history: Result<&CatchUpBatch, Revision>) -> Supply {
-        let (compact, end) =
-            history.map_or_else(|compact| (compact, compact), |it| (it.compact, it.next));
+        let compact = history.map_or_else(|compact| compact, |batch| batch.compact);
+        let end = history.map_or(compact, |batch| batch.next);
         assert!(end > self.from, "history from {} covers nothing", self.from);
         let mut allowance =
             Allowance { room: 0, portion_bytes: self.portion_bytes, steps: self.steps };
         let mut streams = Vec::new();
-        for (id, room, watchers) in self.streams {
+        for PlannedStream { id, room, watchers } in self.streams {
             allowance.room = room;
             let mut shares = Vec::new();
             for Planned { key, next: from, spec } in watchers {
@@ -200,56 +219,60 @@ impl Hub {
     /// them. Returns `None` if no stream is ready for history.
     pub fn plan(&mut self) -> Option<Plan> {
         let CatchUpQueue { streams: turns, by_revision, plans, .. } = &mut self.turns;
-        *plans += u64::from(!turns.is_empty()) + u64::from(buggify!("hub_serves_another_first"));
+        if !turns.is_empty() {
+            *plans += 1;
+        }
+        if buggify!("hub_serves_another_first") {
+            *plans += 1;
+        }
+
         // Even-numbered plans serve the streams that are furthest behind. Odd-numbered plans go
         // round-robin, from the queue position `first`. That position alternates between the
-        // streams that have just fallen behind (`false`) and the others (`true`).
+        // streams that have just fallen behind and the others.
         let is_shared = *plans % 2 == 0;
-        let first = (*plans % 4 == 3, 0);
+        let first = QueuePosition { was_behind: *plans % 4 == 3, ticket: 0 };
         let order: &mut dyn Iterator<Item = &StreamId> = if is_shared {
             &mut by_revision.iter().map(|(_, id)| id)
         } else {
             &mut turns.range(first..).chain(turns.range(..first)).map(|(_, id)| id)
         };
+
         let mut from = None;
         let mut streams = Vec::new();
         let mut left = self.options.slice;
         for id in order.take(self.options.slice) {
             let stream = &self.streams[id];
-            // Start at the stream's watcher that is furthest behind ("deepest"), or at the one that
-            // is least behind. A shared plan normally takes the deepest. But if memory was reserved
-            // for a watcher (`credit`), follow `deepest_next`, which selects that watcher.
-            let is_deepest = stream.deepest_next || (is_shared && stream.credit.bytes() == 0);
-            let due = if is_deepest { stream.unsynced.first() } else { stream.unsynced.last() };
-            let (due, _) = *due.expect("the stream waits");
+            let due = due_revision(stream, is_shared);
             // The first stream decides where the read starts. Others join if it covers them.
             let from = *from.get_or_insert(due);
             let end = Revision(from.0 + READ_REVISIONS);
             if !(from..end).contains(&due) {
                 continue;
             }
-            let watchers = stream.unsynced.range((due, 0)..(end, 0));
-            let planned = |&(next, key): &(_, _)| Planned {
-                key,
-                next,
-                spec: self.watchers.get(key).spec.clone(),
-            };
-            let watchers: Vec<_> =
-                watchers.take(left.min(self.options.slice.div_ceil(4))).map(planned).collect();
+
+            let most = left.min(self.options.slice.div_ceil(4));
+            let covered = stream.unsynced.range((due, 0)..(end, 0)).take(most);
+            let watchers: Vec<_> = covered
+                .map(|&(next, key)| Planned {
+                    key,
+                    next,
+                    spec: self.watchers.get(key).spec.clone(),
+                })
+                .collect();
             left -= watchers.len();
             let room = self.options.stream_bytes.saturating_sub(stream.queue.sums().history_bytes);
-            streams.push((*id, buggify!("hub_holds_little_history", 1, room.max(1)), watchers));
+            let room = buggify!("hub_holds_little_history", 1, room.max(1));
+            streams.push(PlannedStream { id: *id, room, watchers });
             if left == 0 {
                 break;
             }
         }
-        let portion_bytes = self.options.stream_bytes / 32;
-        let steps = 2 * self.steps_max();
+
         Some(Plan {
             from: from?,
             streams,
-            portion_bytes,
-            steps,
+            portion_bytes: self.options.stream_bytes / 32,
+            steps: 2 * self.steps_max(),
             is_shared,
             younger: self.next_watcher,
         })
@@ -270,11 +293,14 @@ impl Hub {
             // was queued for lack of memory, make `deepest_next` pick the same one again.
             let is_served = need.is_none() || stream.queue.items().len() > before;
             if is_turn {
-                stream.deepest_next ^= is_served;
+                if is_served {
+                    stream.deepest_next = !stream.deepest_next;
+                }
                 self.turns.remove(stream);
-            } else {
-                stream.deepest_next |= !is_served;
+            } else if !is_served {
+                stream.deepest_next = true;
             }
+
             stream.full = stream.queue.sums().history_bytes >= self.options.stream_bytes;
             stream.need = need;
             if need.is_some() {
@@ -316,13 +342,13 @@ impl Hub {
         self.continue_at(key, next);
         // If `next` is beyond the hub's revision, the watcher is now synced and gets the remaining
         // events when they are published. It then need not wait for memory.
-        need.filter(|_| next <= self.revision)
+        if next > self.revision { None } else { need }
     }
 
     /// Marks the history of the plan's first watcher as unreadable, and wakes its stream to cancel
     /// it.
     fn give_up(&mut self, plan: &Plan) {
-        let Some((id, _, watchers)) = plan.streams.first() else { return };
+        let Some(PlannedStream { id, watchers, .. }) = plan.streams.first() else { return };
         let Some(stream) = self.streams.get_mut(id) else { return };
         stream.unreadable = watchers.first().map(|watcher| watcher.key);
         stream.wake();
@@ -342,14 +368,31 @@ impl Hub {
     /// clears the cache. On a hit, watchers that were registered after the batch was planned are
     /// removed from `plan`.
     fn kept_for(&mut self, plan: &mut Plan) -> Option<Arc<CatchUpBatch>> {
-        let kept = self.kept.take().filter(|it| (it.from..it.batch.next).contains(&plan.from))?;
-        let (_, _, first) = plan.streams.first()?;
-        first.first().filter(|watcher| watcher.key < kept.younger)?;
-        for (_, _, watchers) in &mut plan.streams {
-            watchers.retain(|watcher| watcher.key < kept.younger);
+        let kept = self.kept.take()?;
+        let first_watcher = plan.streams.first()?.watchers.first()?;
+        let is_covered = (kept.from..kept.batch.next).contains(&plan.from);
+        if !is_covered || first_watcher.key >= kept.younger {
+            return None;
         }
-        Some(self.kept.insert(kept).batch.clone())
+
+        for stream in &mut plan.streams {
+            stream.watchers.retain(|watcher| watcher.key < kept.younger);
+        }
+        let batch = kept.batch.clone();
+        self.kept = Some(kept);
+        Some(batch)
     }
+}
+
+/// Returns the revision at which a plan starts for `stream`: that of the watcher that is furthest
+/// behind ("deepest"), or of the one that is least behind.
+fn due_revision(stream: &Stream, is_shared: bool) -> Revision {
+    // A shared plan normally takes the deepest. But if memory was reserved for a watcher
+    // (`credit`), follow `deepest_next`, which selects that watcher.
+    let is_deepest = stream.deepest_next || (is_shared && stream.credit.bytes() == 0);
+    let due = if is_deepest { stream.unsynced.first() } else { stream.unsynced.last() };
+    let &(revision, _) = due.expect("the stream waits");
+    revision
 }
 
 /// Does one round: a bounded part of the hub's deferred work, and one cycle of plan, read and
@@ -371,15 +414,20 @@ pub fn catch_up(
     let Some(mut plan) = locked.plan() else { return has_tidied };
     let kept = locked.kept_for(&mut plan);
     drop(locked);
+
     let from = plan.from;
     let younger = plan.younger;
     let is_new = kept.is_none();
-    let history = kept.map_or_else(|| read(&plan).map(Arc::new), Ok);
+    let history = match kept {
+        Some(batch) => Ok(batch),
+        None => read(&plan).map(Arc::new),
+    };
     if history.as_ref().is_ok_and(|batch| batch.next == from) {
         lock().give_up(&plan);
         return true;
     }
     let supply = plan.select(history.as_deref().map_err(|compact| *compact));
+
     let mut locked = lock();
     locked.supply(supply);
     // Cache a very large batch, so that it is not read again for each stream.

@@ -40,7 +40,7 @@ impl Encoded {
     pub fn new(event: &Event) -> Self {
         let message = Message::new(event);
         let mut wire = BytesMut::with_capacity(message.len());
-        let (key_at, value_at) = message.write(&mut wire);
+        let Offsets { key_at, value_at } = message.write(&mut wire);
         let wire = wire.freeze();
         let mut event = event.clone();
         match &mut event {
@@ -93,7 +93,7 @@ impl Encoded {
     /// Returns the bytes that the event counts against a stream's memory budget. With `prev_kv`,
     /// the cost doubles, on the assumption that the previous value is as large as the new one.
     pub fn charged(&self, prev_kv: bool) -> usize {
-        self.cost() * (1 + usize::from(prev_kv))
+        if prev_kv { 2 * self.cost() } else { self.cost() }
     }
 }
 
@@ -102,8 +102,14 @@ pub(super) fn append(event: &Event, to: &mut BytesMut) -> Range<usize> {
     let message = Message::new(event);
     to.put_u8(EVENTS_TAG);
     encode_varint(as_u64(message.len()), to);
-    let (key, _) = message.write(to);
-    key..key + event.key().len()
+    let key_at = message.write(to).key_at;
+    key_at..key_at + event.key().len()
+}
+
+/// Where the key and the value of an encoded event begin in its buffer.
+struct Offsets {
+    key_at: usize,
+    value_at: usize,
 }
 
 /// An event before it is encoded.
@@ -133,8 +139,8 @@ impl Message {
         kind + 1 + encoded_len_varint(as_u64(self.body)) + self.body
     }
 
-    /// Appends the encoded event to `to`. Returns the offsets of its key and its value.
-    fn write(&self, to: &mut BytesMut) -> (usize, usize) {
+    /// Appends the encoded event to `to`.
+    fn write(&self, to: &mut BytesMut) -> Offsets {
         if self.kind != 0 {
             to.put_slice(&[TYPE_TAG, self.kind]);
         }
@@ -148,15 +154,11 @@ const EVENTS_TAG: u8 = 11 << 3 | 2;
 const TYPE_TAG: u8 = 1 << 3;
 const KV_TAG: u8 = 2 << 3 | 2;
 const KEY_TAG: u8 = 1 << 3 | 2;
+const CREATE_REVISION_TAG: u8 = 2 << 3;
+const MOD_REVISION_TAG: u8 = 3 << 3;
+const VERSION_TAG: u8 = 4 << 3;
 const VALUE_TAG: u8 = 5 << 3 | 2;
-
-/// Returns the integer fields of a `KeyValue` with their protobuf tags: the three that are encoded
-/// before the value, and the lease, which follows it.
-fn numbers(kv: &KeyValue) -> ([(u8, i64); 3], (u8, i64)) {
-    let before =
-        [(2 << 3, kv.create_revision.0), (3 << 3, kv.mod_revision.0), (4 << 3, kv.version)];
-    (before, (6 << 3, kv.lease.0))
-}
+const LEASE_TAG: u8 = 6 << 3;
 
 /// Returns the protobuf-encoded length of `kv`. Empty and zero fields are omitted.
 fn body_len(kv: &KeyValue) -> usize {
@@ -164,20 +166,23 @@ fn body_len(kv: &KeyValue) -> usize {
     let number = |n: i64| {
         if n == 0 { 0 } else { 1 + encoded_len_varint(u64::from_ne_bytes(n.to_ne_bytes())) }
     };
-    let (before, lease) = numbers(kv);
-    let numbers: usize = before.iter().chain([&lease]).map(|(_, n)| number(*n)).sum();
-    field(kv.key.len()) + field(kv.value.len()) + numbers
+    field(kv.key.len())
+        + number(kv.create_revision.0)
+        + number(kv.mod_revision.0)
+        + number(kv.version)
+        + field(kv.value.len())
+        + number(kv.lease.0)
 }
 
-/// Writes the fields of the message in ascending order and leaves out zeros. Returns the offsets of
-/// key and value.
-fn put_body(kv: &KeyValue, to: &mut BytesMut) -> (usize, usize) {
-    let (before, lease) = numbers(kv);
+/// Writes the fields of the message in ascending order and leaves out zeros.
+fn put_body(kv: &KeyValue, to: &mut BytesMut) -> Offsets {
     let key_at = put_field(KEY_TAG, &kv.key, to);
-    before.into_iter().for_each(|number| put_number(number, to));
+    put_number(CREATE_REVISION_TAG, kv.create_revision.0, to);
+    put_number(MOD_REVISION_TAG, kv.mod_revision.0, to);
+    put_number(VERSION_TAG, kv.version, to);
     let value_at = put_field(VALUE_TAG, &kv.value, to);
-    put_number(lease, to);
-    (key_at, value_at)
+    put_number(LEASE_TAG, kv.lease.0, to);
+    Offsets { key_at, value_at }
 }
 
 /// Appends a length-delimited field unless it is empty. Returns the offset of its payload.
@@ -191,7 +196,7 @@ fn put_field(tag: u8, bytes: &Bytes, to: &mut BytesMut) -> usize {
     at
 }
 
-fn put_number((tag, n): (u8, i64), to: &mut BytesMut) {
+fn put_number(tag: u8, n: i64, to: &mut BytesMut) {
     if n != 0 {
         to.put_u8(tag);
         encode_varint(u64::from_ne_bytes(n.to_ne_bytes()), to);

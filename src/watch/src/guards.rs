@@ -15,15 +15,25 @@ use mainstay_types::Revision;
 /// compaction may already have deleted some of it.
 pub type GuardHistory = Box<dyn Fn(Revision) -> Option<Box<dyn Send>> + Send>;
 
-/// Identifies a guard: (`Guards::interval` at its creation, first revision that it protects).
-pub(super) type GuardKey = (u64, Revision);
+/// Identifies a guard. Older guards sort first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct GuardKey {
+    /// `Guards::interval` at the guard's creation.
+    interval: u64,
+    /// The first revision that it protects.
+    from: Revision,
+}
+
+struct Held {
+    _guard: Box<dyn Send>,
+    watchers: usize,
+}
 
 /// The reference-counted guards that protect the history of unsynced watchers from compaction.
 #[derive(Default)]
 pub(super) struct Guards {
     pub source: Option<GuardHistory>,
-    /// Each guard with the number of its watchers.
-    held: BTreeMap<GuardKey, (Box<dyn Send>, usize)>,
+    held: BTreeMap<GuardKey, Held>,
     /// A generation number, which each call of `expire` or `clear` increments.
     interval: u64,
 }
@@ -32,19 +42,23 @@ impl Guards {
     /// Protects the history from the revision `from` on for one watcher. Calls with the same `from`
     /// share one guard until the next `expire`. Returns `None` if the history cannot be protected.
     pub(crate) fn acquire(&mut self, from: Revision) -> Option<GuardKey> {
-        let key = (self.interval, from);
+        let key = GuardKey { interval: self.interval, from };
         match self.held.entry(key) {
-            Entry::Occupied(held) => held.into_mut().1 += 1,
-            Entry::Vacant(place) => _ = place.insert((self.source.as_ref()?(from)?, 1)),
+            Entry::Occupied(held) => held.into_mut().watchers += 1,
+            Entry::Vacant(place) => {
+                let guard_history = self.source.as_ref()?;
+                place.insert(Held { _guard: guard_history(from)?, watchers: 1 });
+            }
         }
         Some(key)
     }
 
     /// Releases one reference to a guard, and drops the guard with the last one.
     pub(crate) fn release(&mut self, key: Option<GuardKey>) {
-        if let Some(Entry::Occupied(mut held)) = key.map(|key| self.held.entry(key)) {
-            held.get_mut().1 -= 1;
-            if held.get().1 == 0 {
+        let Some(key) = key else { return };
+        if let Entry::Occupied(mut held) = self.held.entry(key) {
+            held.get_mut().watchers -= 1;
+            if held.get().watchers == 0 {
                 held.remove();
             }
         }
@@ -57,7 +71,8 @@ impl Guards {
 
     /// Drops the guards that already existed at the previous call.
     pub(crate) fn expire(&mut self) {
-        self.held = self.held.split_off(&(self.interval, Revision(0)));
+        let first_kept = GuardKey { interval: self.interval, from: Revision(0) };
+        self.held = self.held.split_off(&first_kept);
         self.interval += 1;
     }
 

@@ -76,7 +76,11 @@ impl Watching {
     fn remove(&mut self, watcher: WatcherKey) -> bool {
         match self {
             Self::Many(all) => all.swap_remove(&watcher),
-            _ => matches!(std::mem::take(self), Self::One(only) if only == watcher),
+            Self::One(only) if *only == watcher => {
+                *self = Self::Empty;
+                true
+            }
+            Self::One(_) | Self::Empty => false,
         }
     }
 
@@ -182,9 +186,9 @@ impl Index {
     fn find(&mut self, start: &Bytes, end: &RangeEnd) -> Option<&mut Node> {
         let mut node = self.root.as_deref_mut()?;
         loop {
-            node = match by_range((start, end), (&node.start, &node.end)) {
-                Ordering::Less => node.left.as_deref_mut()?,
-                Ordering::Greater => node.right.as_deref_mut()?,
+            node = match node.compare(start, end) {
+                Ordering::Greater => node.left.as_deref_mut()?,
+                Ordering::Less => node.right.as_deref_mut()?,
                 Ordering::Equal => return Some(node),
             };
         }
@@ -201,6 +205,11 @@ impl Index {
 }
 
 impl Node {
+    /// Compares this node's range with another one, by start and then by end.
+    fn compare(&self, start: &Bytes, end: &RangeEnd) -> Ordering {
+        self.start.cmp(start).then_with(|| by_end(&self.end, end))
+    }
+
     fn greatest_end(&self) -> &RangeEnd {
         let children = self.left.iter().chain(&self.right).map(|child| &child.reach);
         children.fold(&self.end, |a, b| std::cmp::max_by(a, b, |a, b| by_end(a, b)))
@@ -219,8 +228,7 @@ impl Node {
         for (child, side) in [(&self.left, Ordering::Less), (&self.right, Ordering::Greater)] {
             let Some(child) = child else { continue };
             assert!(child.priority <= self.priority, "a child above its parent");
-            let order = by_range((&child.start, &child.end), (&self.start, &self.end));
-            assert_eq!(order, side, "ranges out of order");
+            assert_eq!(child.compare(&self.start, &self.end), side, "ranges out of order");
             child.check(each);
         }
         assert_eq!(*self.greatest_end(), self.reach, "a wrong reach");
@@ -248,7 +256,7 @@ fn stab(
 /// Splits a tree into the nodes before the range and the nodes after it.
 fn split(tree: Tree, start: &Bytes, end: &RangeEnd) -> (Tree, Tree) {
     let Some(mut node) = tree else { return (None, None) };
-    if by_range((&node.start, &node.end), (start, end)) == Ordering::Less {
+    if node.compare(start, end) == Ordering::Less {
         let (between, after) = split(node.right.take(), start, end);
         node.right = between;
         (Some(node.updated()), after)
@@ -277,16 +285,12 @@ fn merge(left: Tree, right: Tree) -> Tree {
 /// Removes the node of a range.
 fn without(tree: Tree, start: &Bytes, end: &RangeEnd) -> Tree {
     let mut node = tree?;
-    match by_range((start, end), (&node.start, &node.end)) {
-        Ordering::Less => node.left = without(node.left.take(), start, end),
-        Ordering::Greater => node.right = without(node.right.take(), start, end),
+    match node.compare(start, end) {
+        Ordering::Greater => node.left = without(node.left.take(), start, end),
+        Ordering::Less => node.right = without(node.right.take(), start, end),
         Ordering::Equal => return merge(node.left.take(), node.right.take()),
     }
     Some(node.updated())
-}
-
-fn by_range(a: (&Bytes, &RangeEnd), b: (&Bytes, &RangeEnd)) -> Ordering {
-    a.0.cmp(b.0).then_with(|| by_end(a.1, b.1))
 }
 
 fn by_end(a: &RangeEnd, b: &RangeEnd) -> Ordering {

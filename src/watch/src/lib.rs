@@ -100,4 +100,4 @@ pub use catch_up::{Plan, Supply, catch_up};
 pub use event::Encoded;
 pub use guards::GuardHistory;
 pub use hub::{Hub, HubOptions, StreamId};
-pub use spec::{Delivery, Need, RegisterError, Registered, Taken, Wake, WatchSpec};
+pub use spec::{Delivery, Need, RangePage, RegisterError, Registered, Taken, Wake, WatchSpec};

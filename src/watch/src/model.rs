@@ -225,21 +225,7 @@ impl World {
                 let revision = Revision(self.store.revision().0 - distance);
                 self.store.compact = self.store.compact.max(revision);
             }
-            Step::Watch { stream, spec } => {
-                let Client { id, watchers, .. } = &mut self.streams[stream];
-                self.hub.note_stored(self.store.revision());
-                let Ok(registered) = self.hub.register(*id, spec.clone()) else {
-                    return assert!(!self.hogged.is_empty(), "nothing speaks against it");
-                };
-                assert_eq!(registered.revision, self.store.revision(), "a stale start");
-                let now = registered.revision.next();
-                let next = if spec.start == 0 { now } else { Revision(spec.start) };
-                let expected = Expected { spec, next, over: false };
-                assert!(
-                    watchers.insert(registered.watch_id, expected).is_none(),
-                    "an id came back"
-                );
-            }
+            Step::Watch { stream, spec } => self.watch(stream, spec),
             Step::Cancel { stream, which } => {
                 let Client { id, watchers, .. } = &mut self.streams[stream];
                 if !watchers.is_empty() {
@@ -264,14 +250,7 @@ impl World {
                 }
             }
             Step::Tidy => _ = self.hub.tidy(),
-            Step::Hog if self.hogged.is_empty() => {
-                let claims = self.streams.iter().map(|client| client.claim.clone());
-                for claim in [self.account.claim()].into_iter().chain(claims) {
-                    for bytes in [1 << 18, 1 << 13, 1 << 7] {
-                        self.hogged.extend(std::iter::from_fn(|| try_reserve(&claim, bytes)));
-                    }
-                }
-            }
+            Step::Hog if self.hogged.is_empty() => self.hog_memory(),
             Step::Hog => self.hogged.clear(),
             Step::Tick(stream) => {
                 let mut next = Some(i64::MIN);
@@ -298,6 +277,29 @@ impl World {
             }
         }
         self.hub.check();
+    }
+
+    fn watch(&mut self, stream: usize, spec: WatchSpec) {
+        let Client { id, watchers, .. } = &mut self.streams[stream];
+        self.hub.note_stored(self.store.revision());
+        let Ok(registered) = self.hub.register(*id, spec.clone()) else {
+            return assert!(!self.hogged.is_empty(), "nothing speaks against it");
+        };
+        assert_eq!(registered.revision, self.store.revision(), "a stale start");
+        let now = registered.revision.next();
+        let next = if spec.start == 0 { now } else { Revision(spec.start) };
+        let expected = Expected { spec, next, over: false };
+        assert!(watchers.insert(registered.watch_id, expected).is_none(), "an id came back");
+    }
+
+    /// Reserves all memory that is left, for a new claim and for that of each stream.
+    fn hog_memory(&mut self) {
+        let claims = self.streams.iter().map(|client| client.claim.clone());
+        for claim in [self.account.claim()].into_iter().chain(claims) {
+            for bytes in [1 << 18, 1 << 13, 1 << 7] {
+                self.hogged.extend(std::iter::from_fn(|| try_reserve(&claim, bytes)));
+            }
+        }
     }
 
     fn plan(&mut self) {

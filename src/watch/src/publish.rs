@@ -37,6 +37,15 @@ pub(super) struct Sweep {
     at: WatcherKey,
 }
 
+/// An event that a synced watcher wants. Matches sort by watcher, and then in the events' order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Match {
+    key: WatcherKey,
+    stream: StreamId,
+    /// The event's sequence number in the ring. It is 0 until the event has been pushed.
+    place: u64,
+}
+
 impl Hub {
     /// Returns the number of work steps (watchers or queue items examined) after which the caller
     /// of [`Hub::publish`] should unlock the hub.
@@ -51,11 +60,16 @@ impl Hub {
         let mut steps = 0;
         // If there are too many events or matches to queue, start a sweep instead. It marks the
         // affected watchers as unsynced, and they read this revision from history.
-        if !self.synced.is_empty()
-            && (events.len() >= many_events() || self.queue_live(events, &mut steps).is_break())
-        {
-            self.sweep =
-                span(events).map(|range| Sweep { first: revision, range, guards: true, at: 0 });
+        if !self.synced.is_empty() {
+            let flow = if events.len() >= many_events() {
+                ControlFlow::Break(())
+            } else {
+                self.queue_live(events, &mut steps)
+            };
+            if flow.is_break() {
+                self.sweep =
+                    span(events).map(|range| Sweep { first: revision, range, guards: true, at: 0 });
+            }
         }
         mainstay_runtime::work::count(steps);
         steps + self.settle()
@@ -139,23 +153,21 @@ impl Hub {
     fn queue_live(&mut self, events: &[Event], steps: &mut usize) -> ControlFlow<()> {
         let revision = self.revision;
         let steps_max = self.steps_max();
-        // Each match is (watcher, stream, the event's sequence number in the ring). The number is
-        // filled in once the event has been pushed.
-        let mut matched: Vec<(WatcherKey, StreamId, u64)> = Vec::new();
+        let mut matched: Vec<Match> = Vec::new();
         let flow = events.iter().try_for_each(|event| {
             let found = matched.len();
             self.synced.matching(event.key(), &mut |key| {
                 let watcher = self.watchers.get(key);
                 if revision >= watcher.next && watcher.spec.wants(event) {
                     watcher.quiet = false;
-                    matched.push((key, watcher.stream, 0));
+                    matched.push(Match { key, stream: watcher.stream, place: 0 });
                 }
                 *steps += 1;
                 if *steps > steps_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             if matched.len() > found {
                 let place = self.ring.push(Encoded::new(event), revision);
-                matched[found..].iter_mut().for_each(|entry| entry.2 = place);
+                matched[found..].iter_mut().for_each(|entry| entry.place = place);
             }
             ControlFlow::Continue(())
         });
@@ -164,7 +176,7 @@ impl Hub {
                 // Group the matches by watcher. Each watcher's events stay in their original order.
                 matched.sort_unstable();
             }
-            for group in matched.chunk_by(|a, b| a.0 == b.0) {
+            for group in matched.chunk_by(|a, b| a.key == b.key) {
                 self.queue_group(group);
             }
         }
@@ -173,11 +185,10 @@ impl Hub {
         flow
     }
 
-    /// Queues one watcher's events of the newest revision. Each item of `group` is (watcher,
-    /// stream, sequence number in the ring). If the stream has no room, the watcher becomes
-    /// unsynced instead.
-    fn queue_group(&mut self, group: &[(WatcherKey, StreamId, u64)]) {
-        let (key, id, _) = group[0];
+    /// Queues one watcher's events of the newest revision. If the stream has no room, the watcher
+    /// becomes unsynced instead.
+    fn queue_group(&mut self, group: &[Match]) {
+        let Match { key, stream: id, .. } = group[0];
         let stream = self.streams.get_mut(&id).expect("the stream exists");
         let bytes = group.len() * ITEM_BYTES;
         let fits = stream.queue.sums().live * ITEM_BYTES + bytes <= self.options.stream_bytes;
@@ -188,7 +199,7 @@ impl Hub {
         {
             return self.fall_behind(key, self.revision);
         }
-        for (_, _, place) in group {
+        for Match { place, .. } in group {
             stream.push(Item::Live { watcher: key, place: *place }, &mut self.ring);
         }
         if stream.head.is_none() {
@@ -201,7 +212,9 @@ impl Hub {
     /// compaction.
     fn fall_behind(&mut self, key: WatcherKey, next: Revision) {
         self.set_state(key, State::Unsynced, next);
-        let old = std::mem::replace(&mut self.watchers.get(key).guard, self.guards.acquire(next));
+        let watcher = self.watchers.get(key);
+        let old = watcher.guard;
+        watcher.guard = self.guards.acquire(next);
         self.guards.release(old);
     }
 

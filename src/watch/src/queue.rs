@@ -116,12 +116,22 @@ impl Sums {
                 change(&mut self.bytes, portion.cost);
             }
             Item::StreamProgress { epoch: own, .. } => {
-                change(&mut self.reports, usize::from(*own == epoch))
+                if *own == epoch {
+                    change(&mut self.reports, 1);
+                }
             }
             Item::Progress { .. } | Item::Compacted { .. } => return,
         }
         change(&mut self.bytes, ITEM_BYTES);
     }
+}
+
+/// The result of [`Queue::weigh_first_live`].
+#[derive(Default)]
+pub(super) struct Weight {
+    pub items: usize,
+    /// The bytes to charge for their events.
+    pub bytes: usize,
 }
 
 /// The outgoing messages of one stream, with their memory reservation.
@@ -217,10 +227,10 @@ impl Queue {
     }
 
     /// Measures the leading `Live` items that have the same watcher and revision, because they must
-    /// be delivered together. Returns (count, bytes to charge). `prev_kv` is the watcher's option.
-    pub(crate) fn weigh_first_live(&self, ring: &Ring, prev_kv: bool) -> (usize, usize) {
+    /// be delivered together. `prev_kv` is the watcher's option.
+    pub(crate) fn weigh_first_live(&self, ring: &Ring, prev_kv: bool) -> Weight {
         let Some(&Item::Live { watcher: own, place: first }) = self.items.front() else {
-            return (0, 0);
+            return Weight::default();
         };
         let mut count = 1;
         let mut bytes = ring.event(first).charged(prev_kv);
@@ -231,7 +241,7 @@ impl Queue {
             count += 1;
             bytes += ring.event(place).charged(prev_kv);
         }
-        (count, bytes)
+        Weight { items: count, bytes }
     }
 
     pub(crate) fn items(&self) -> &VecDeque<Item> {

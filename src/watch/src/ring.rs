@@ -102,9 +102,12 @@ impl Ring {
         cut
     }
 
-    /// Returns the size in bytes and the number of events.
-    pub(crate) fn size(&self) -> (usize, usize) {
-        (self.bytes, self.events.len())
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn event_count(&self) -> usize {
+        self.events.len()
     }
 
     /// Asserts the invariants. `references` has the number of queue items for each sequence number.

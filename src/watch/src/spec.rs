@@ -37,7 +37,8 @@ impl WatchSpec {
     /// Returns the memory of the watcher in bytes. The index may keep a second copy of its keys.
     pub fn cost(&self) -> usize {
         let (start, end) = self.range.to_wire();
-        WATCHER_BYTES + RANGE_BYTES * usize::from(!end.is_empty()) + 2 * (start.len() + end.len())
+        let range_bytes = if end.is_empty() { 0 } else { RANGE_BYTES };
+        WATCHER_BYTES + range_bytes + 2 * (start.len() + end.len())
     }
 
     /// Copies the keys, so that they do not keep the buffer of their request in memory.
@@ -170,6 +171,15 @@ pub struct Taken {
     /// Set if the stream's next events did not fit in the memory budget. Reserve that much, and
     /// pass it to [`Hub::grant`](super::Hub::grant).
     pub need: Option<Need>,
+}
+
+/// The result of [`Hub::ranges`](super::Hub::ranges).
+#[derive(Debug)]
+pub struct RangePage {
+    /// The key range for each watch id.
+    pub ranges: Vec<(i64, KeyRange)>,
+    /// The watch id at which the next page starts, if there is one.
+    pub next: Option<i64>,
 }
 
 /// The memory that the next events of a watcher need.

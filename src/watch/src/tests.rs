@@ -156,6 +156,17 @@ impl World {
         self.hub = Self::hub(self.store.revision(), options, &self.rung);
     }
 
+    fn catch_up(&mut self, line: &Line) {
+        for _ in 0..line.number("rounds", 1000) {
+            let read = |from| self.store.read(from, line.number("budget", 1000));
+            let has_worked = round(&mut self.hub, read);
+            if !has_worked {
+                break;
+            }
+            self.hub.check();
+        }
+    }
+
     fn register(&mut self, line: &Line) -> String {
         let stream = self.stream(line.arg(0));
         let text = |key: &str| Bytes::from(line.get(key).unwrap_or_default().replace("\\0", "\0"));
@@ -267,16 +278,7 @@ impl Interpreter for World {
                 let history = self.read.take().expect("read before");
                 self.hub.supply(plan.select(history.as_ref().map_err(|compact| *compact)));
             }
-            "catch_up" => {
-                for _ in 0..line.number("rounds", 1000) {
-                    if !round(&mut self.hub, |from| {
-                        self.store.read(from, line.number("budget", 1000))
-                    }) {
-                        break;
-                    }
-                    self.hub.check();
-                }
-            }
+            "catch_up" => self.catch_up(line),
             "tick" => {
                 let stream = self.stream(line.arg(0));
                 self.hub.progress_tick(stream, i64::MIN);

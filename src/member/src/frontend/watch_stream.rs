@@ -294,9 +294,9 @@ impl WatchStream {
         let mut ended = Vec::new();
         let mut next = Some(i64::MIN);
         while let Some(from) = next {
-            let ranges;
-            (ranges, next) = self.hub().ranges(self.id, from);
-            for (id, range) in ranges {
+            let page = self.hub().ranges(self.id, from);
+            next = page.next;
+            for (id, range) in page.ranges {
                 match auth.recognise(&who, &range) {
                     Ok(known) => user = user.or(known),
                     Err(rejection) => {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Hub, State, Watcher};
+use super::{Hub, State, Stream, StreamId, Watcher};
 use crate::index::WatcherKey;
 
 impl Hub {
@@ -11,31 +11,17 @@ impl Hub {
         let mut synced = BTreeSet::new();
         self.synced.check(&mut |range, key| {
             assert!(synced.insert(key), "watcher {key} is filed twice");
-            assert_eq!(range, self.watchers.0[&key].spec.range, "watcher {key}: wrong range");
+            assert_eq!(range, self.watchers.by_key[&key].spec.range, "watcher {key}: wrong range");
         });
         for (id, stream) in &self.streams {
             stream.queue.check(&mut references);
             let head = stream.queue.oldest_live(&self.ring);
             assert_eq!(stream.head, head, "{id:?}: wrong head");
-            assert_eq!(head.is_some_and(|head| self.heads.contains(&(head, *id))), head.is_some());
+            assert!(head.is_none_or(|head| self.heads.contains(&(head, *id))));
             assert_eq!(stream.turn.is_some(), stream.waits(), "{id:?}: wrong turn");
-            let mut last = BTreeMap::new();
-            for item in stream.queue.items() {
-                let Some((key, revision)) = item.watcher().zip(item.revision(&self.ring)) else {
-                    continue;
-                };
-                let Some(watcher) = self.watchers.0.get(&key) else { continue };
-                let before = last.insert(key, revision);
-                assert!(before.is_none_or(|before| before <= revision), "watcher {key}: {item:?}");
-                assert!(watcher.stream == *id, "watcher {key} is queued on another stream");
-                assert!(
-                    watcher.state != State::Unsynced || revision < watcher.next,
-                    "watcher {key} lacks {} and has {revision} queued",
-                    watcher.next
-                );
-            }
+            self.check_queued_events(*id, stream);
             for (watch_id, key) in &stream.watchers {
-                let watcher = &self.watchers.0[key];
+                let watcher = &self.watchers.by_key[key];
                 assert_eq!(
                     (watcher.stream, watcher.spec.id),
                     (*id, *watch_id),
@@ -46,9 +32,26 @@ impl Hub {
         }
         assert_eq!(self.heads.len(), self.streams.values().filter(|s| s.head.is_some()).count());
         self.ring.check(&references);
-        self.awaited.check(self.watchers.0.iter().map(|(key, watcher)| (*key, &watcher.spec)));
+        self.awaited.check(self.watchers.by_key.iter().map(|(key, watcher)| (*key, &watcher.spec)));
         let watchers: usize = self.streams.values().map(|stream| stream.watchers.len()).sum();
-        assert_eq!(watchers, self.watchers.0.len(), "a watcher has no stream");
+        assert_eq!(watchers, self.watchers.by_key.len(), "a watcher has no stream");
+    }
+
+    fn check_queued_events(&self, id: StreamId, stream: &Stream) {
+        let mut last = BTreeMap::new();
+        for item in stream.queue.items() {
+            let Some(key) = item.watcher() else { continue };
+            let Some(revision) = item.revision(&self.ring) else { continue };
+            let Some(watcher) = self.watchers.by_key.get(&key) else { continue };
+            let before = last.insert(key, revision);
+            assert!(before.is_none_or(|before| before <= revision), "watcher {key}: {item:?}");
+            assert!(watcher.stream == id, "watcher {key} is queued on another stream");
+            assert!(
+                watcher.state != State::Unsynced || revision < watcher.next,
+                "watcher {key} lacks {} and has {revision} queued",
+                watcher.next
+            );
+        }
     }
 
     fn check_watcher(&self, key: WatcherKey, watcher: &Watcher, is_indexed: bool) {

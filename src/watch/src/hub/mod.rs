@@ -8,7 +8,6 @@ use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 
 use mainstay_budget::{Budget, Charge, Claim, Hold, Pool};
-use mainstay_command::KeyRange;
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
@@ -19,7 +18,7 @@ use super::index::{Index, KeyHasher, WatcherKey};
 use super::publish::Sweep;
 use super::queue::{Events, ITEM_BYTES, Item, Portion, Queue, SLACK_BYTES};
 use super::ring::Ring;
-use super::spec::{Delivery, Need, RegisterError, Registered, Taken, Wake, WatchSpec};
+use super::spec::{Delivery, Need, RangePage, RegisterError, Registered, Taken, Wake, WatchSpec};
 
 #[derive(Clone, Copy, Debug)]
 pub struct HubOptions {
@@ -96,25 +95,36 @@ impl Watcher {
     }
 }
 
-/// The watchers of all streams: a hash map, and a sorted set of its keys for iteration. Each event
-/// looks its watchers up twice, which would be too slow in a tree.
+/// The watchers of all streams.
 #[derive(Default)]
-pub(super) struct Watchers(
-    HashMap<WatcherKey, Box<Watcher>, BuildHasherDefault<KeyHasher>>,
-    BTreeSet<WatcherKey>,
-);
+pub(super) struct Watchers {
+    /// Each event looks its watchers up twice, which would be too slow in a tree.
+    by_key: HashMap<WatcherKey, Box<Watcher>, BuildHasherDefault<KeyHasher>>,
+    /// The keys of `by_key`, for iterating in order.
+    keys: BTreeSet<WatcherKey>,
+}
 
 impl Watchers {
     /// Iterates over the watchers in registration order, starting at `first`.
     pub(crate) fn from(&self, first: WatcherKey) -> impl Iterator<Item = (&WatcherKey, &Watcher)> {
-        self.1.range(first..).map(|key| (key, &*self.0[key]))
+        self.keys.range(first..).map(|key| (key, &*self.by_key[key]))
+    }
+
+    fn insert(&mut self, key: WatcherKey, watcher: Watcher) {
+        self.by_key.insert(key, Box::new(watcher));
+        self.keys.insert(key);
+    }
+
+    fn remove(&mut self, key: WatcherKey) -> Box<Watcher> {
+        self.keys.remove(&key);
+        self.by_key.remove(&key).expect("the watcher exists")
     }
 
     /// Returns a watcher, unless it was cancelled.
     pub(crate) fn find(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
         #[cfg(test)]
         LOOKUPS.set(LOOKUPS.get() + 1);
-        self.0.get_mut(&key).map(Box::as_mut)
+        self.by_key.get_mut(&key).map(Box::as_mut)
     }
 
     pub(crate) fn get(&mut self, key: WatcherKey) -> &mut Watcher {
@@ -393,8 +403,7 @@ impl Hub {
         let key = self.next_watcher;
         self.next_watcher += 1;
         self.awaited.add(&watcher.spec, key);
-        self.watchers.0.insert(key, Box::new(watcher));
-        self.watchers.1.insert(key);
+        self.watchers.insert(key, watcher);
         self.stream(stream).watchers.insert(watch_id, key);
         self.continue_at(key, next);
         // NB: A queued progress report only covers the watchers that existed when it was made, but
@@ -422,12 +431,12 @@ impl Hub {
         (keys, watchers.next().map(|(id, _)| *id))
     }
 
-    /// Lists one page of a stream's watchers as (watch id, key range), starting at the watch id
-    /// `from`. Also returns the `from` for the next page, if there is one.
-    pub fn ranges(&self, stream: StreamId, from: i64) -> (Vec<(i64, KeyRange)>, Option<i64>) {
+    /// Lists one page of a stream's watchers, starting at the watch id `from`.
+    pub fn ranges(&self, stream: StreamId, from: i64) -> RangePage {
         let (keys, next) = self.slice_of(stream, from);
-        let specs = keys.iter().map(|key| &self.watchers.0[key].spec);
-        (specs.map(|spec| (spec.id, spec.range.clone())).collect(), next)
+        let specs = keys.iter().map(|key| &self.watchers.by_key[key].spec);
+        let ranges = specs.map(|spec| (spec.id, spec.range.clone())).collect();
+        RangePage { ranges, next }
     }
 
     /// Removes a watcher. Returns `false` if there was no such watcher. Its queued messages will be
@@ -441,9 +450,8 @@ impl Hub {
             stream.wake();
         }
         self.set_state(key, State::Absent, self.revision);
-        let watcher = self.watchers.0.remove(&key).expect("the watcher exists");
+        let watcher = self.watchers.remove(key);
         self.awaited.remove(&watcher.spec, key);
-        self.watchers.1.remove(&key);
         true
     }
 
@@ -499,22 +507,24 @@ impl Hub {
         let queue = &mut stream.queue;
         let mut out = Deliveries::new(self.next_delivery);
         let mut need = None;
-        // `bytes` counts delivered events, and `others` counts reports and skipped items.
-        let mut bytes = 0;
-        let mut others = 0;
+        let mut event_bytes = 0;
+        // Reports and skipped items.
+        let mut other_bytes = 0;
         while let Some(front) = queue.items().front()
-            && (bytes + others < bytes_max || bytes + others == 0)
+            && (event_bytes + other_bytes < bytes_max || event_bytes + other_bytes == 0)
         {
             let mut watcher = front.watcher().and_then(|key| self.watchers.find(key));
             if let (Item::Live { .. }, Some(watcher)) = (front, &mut watcher) {
-                let (count, cost) = queue.weigh_first_live(&self.ring, watcher.spec.prev_kv);
-                if !queue.make_room(bytes + cost) {
+                let live = queue.weigh_first_live(&self.ring, watcher.spec.prev_kv);
+                if !queue.make_room(event_bytes + live.bytes) {
                     // Ask the caller to wait for memory only if there are no events to return.
-                    need = (bytes == 0).then_some(Need { watch_id: watcher.spec.id, bytes: cost });
+                    if event_bytes == 0 {
+                        need = Some(Need { watch_id: watcher.spec.id, bytes: live.bytes });
+                    }
                     break;
                 }
-                bytes += cost;
-                for _ in 0..count {
+                event_bytes += live.bytes;
+                for _ in 0..live.items {
                     let Some(Item::Live { place, .. }) = queue.pop(&mut self.ring) else {
                         unreachable!("the items were counted")
                     };
@@ -525,7 +535,7 @@ impl Hub {
             }
             match (queue.pop(&mut self.ring).expect("the queue has a front"), watcher) {
                 (Item::History { portion, .. }, Some(watcher)) => {
-                    bytes += portion.cost;
+                    event_bytes += portion.cost;
                     out.history(watcher, *portion);
                     continue;
                 }
@@ -543,31 +553,49 @@ impl Hub {
                 // Skip outdated reports and the items of cancelled watchers.
                 _void => {}
             }
-            others += ITEM_BYTES;
+            other_bytes += ITEM_BYTES;
         }
         self.next_delivery = out.next();
-        let charge = queue.charge.split(bytes);
+        let charge = queue.charge.split(event_bytes);
+        self.finish_take(id, out.list, charge, need)
+    }
+
+    /// Completes [`Hub::take`], and decides whether the stream must wait for memory. `live_need` is
+    /// set if `take` found no memory for the live events at the front of the queue.
+    fn finish_take(
+        &mut self,
+        id: StreamId,
+        deliveries: Vec<Delivery>,
+        charge: Charge,
+        mut live_need: Option<Need>,
+    ) -> Taken {
+        let stream = self.stream(id);
         // Once the queued history is drained, retry the reservation for the next part.
-        if queue.sums().history_bytes == 0 {
-            stream.need.take_if(|need| stream.credit.try_cover(need.bytes));
+        if stream.queue.sums().history_bytes == 0
+            && let Some(need) = stream.need
+            && stream.credit.try_cover(need.bytes)
+        {
+            stream.need = None;
         }
-        if need.is_some() && queue.sums().live * ITEM_BYTES > 4 * SLACK_BYTES {
+        if live_need.is_some() && stream.queue.sums().live * ITEM_BYTES > 4 * SLACK_BYTES {
             // This stream must wait for memory while its long queue holds some. Several such
             // streams could block each other. So drop the queued live events, and let their
             // watchers catch up from history.
-            need = None;
+            live_need = None;
             self.give_up_live(id, self.revision);
         }
+
         let stream = self.after_taking(id);
-        let more = need.is_none() && !stream.queue.items().is_empty();
-        let need = need.or(stream.need.filter(|_| stream.queue.sums().history_bytes == 0));
-        Taken { deliveries: out.list, more, charge, need }
+        let more = live_need.is_none() && !stream.queue.items().is_empty();
+        let history_need = if stream.queue.sums().history_bytes == 0 { stream.need } else { None };
+        Taken { deliveries, more, charge, need: live_need.or(history_need) }
     }
 
     /// Gives a stream the memory that [`Hub::take`] has asked for. Take again after that.
     pub fn grant(&mut self, id: StreamId, charge: Charge) {
         let stream = self.streams.get_mut(&id).expect("the stream is open");
-        if stream.need.take_if(|need| need.bytes <= charge.bytes()).is_some() {
+        if stream.need.is_some_and(|need| need.bytes <= charge.bytes()) {
+            stream.need = None;
             stream.credit.merge(charge);
         } else {
             stream.queue.charge.merge(charge);
@@ -592,11 +620,12 @@ impl Hub {
         for key in keys {
             let watcher = self.watchers.get(key);
             let may_report = watcher.state == State::Synced && watcher.first_report() <= revision;
-            if watcher.spec.progress_notify
-                && may_report
-                && std::mem::replace(&mut watcher.quiet, true)
-                && !watcher.reporting
-            {
+            if !watcher.spec.progress_notify || !may_report {
+                continue;
+            }
+            let was_quiet = watcher.quiet;
+            watcher.quiet = true;
+            if was_quiet && !watcher.reporting {
                 watcher.reporting = true;
                 stream.push(Item::Progress { watcher: key, revision }, &mut self.ring);
             }
@@ -627,14 +656,13 @@ impl Hub {
     }
 
     pub fn counts(&self) -> HubCounts {
-        let (ring_bytes, ring_events) = self.ring.size();
         HubCounts {
             streams: self.streams.len() - self.closing.len(),
-            watchers: self.watchers.0.len(),
+            watchers: self.watchers.by_key.len(),
             unsynced: self.streams.values().map(|stream| stream.unsynced.len()).sum(),
             queued_events: self.streams.values().map(|stream| stream.queue.sums().events).sum(),
-            ring_events,
-            ring_bytes,
+            ring_events: self.ring.event_count(),
+            ring_bytes: self.ring.bytes(),
         }
     }
 
@@ -643,16 +671,20 @@ impl Hub {
         self.forget_taken();
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         let head = stream.queue.oldest_live(&self.ring);
-        let old = std::mem::replace(&mut stream.head, head);
-        if old != head {
-            if let Some(old) = old {
+        if stream.head != head {
+            if let Some(old) = stream.head {
                 self.heads.remove(&(old, id));
             }
-            self.heads.extend(head.map(|head| (head, id)));
+            if let Some(new) = head {
+                self.heads.insert((new, id));
+            }
+            stream.head = head;
         }
         stream.queue.shrink();
         // A full stream accepts history again once its queue has drained to half the limit.
-        stream.full &= stream.queue.sums().history_bytes > self.options.stream_bytes / 2;
+        if stream.queue.sums().history_bytes <= self.options.stream_bytes / 2 {
+            stream.full = false;
+        }
         if self.turns.requeue(id, stream, /* is_fresh */ false) {
             self.catch_up.wake();
         }
@@ -665,9 +697,8 @@ impl Hub {
         self.ring.forget_taken();
         if let Some(budget) = &self.budget {
             self.ring.bytes_max = HubOptions::default().ring_bytes.min(budget.limit(Pool::Events));
-            let (ring_bytes, _) = self.ring.size();
             let cached_history_bytes = self.kept.as_ref().map_or(0, Kept::cost);
-            budget.report(Pool::Events, ring_bytes + cached_history_bytes);
+            budget.report(Pool::Events, self.ring.bytes() + cached_history_bytes);
         }
     }
 
@@ -679,8 +710,10 @@ impl Hub {
             return if free { Ok(wanted) } else { Err(RegisterError::DuplicateId) };
         }
         let mut id = stream.next_id;
-        let mut used = stream.watchers.range(id..);
-        while used.next().is_some_and(|(used, _)| *used == id) {
+        for (&used, _) in stream.watchers.range(id..) {
+            if used != id {
+                break;
+            }
             id += 1;
         }
         stream.next_id = id + 1;
