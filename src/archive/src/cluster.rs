@@ -10,7 +10,7 @@ use mainstay_proto::etcdserverpb::{
 use tonic::Code;
 
 use crate::Error;
-use crate::format::{Checkpoint, Identity};
+use crate::format::{ArchiveIdentity, Checkpoint};
 
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 
@@ -34,7 +34,11 @@ async fn present_within(client: &Client, limit: Duration) -> Result<ResponseHead
 
 /// Checks that a response comes from the archived cluster, and has at least revision `known`. The
 /// caller must have learned `known` before it sent the request.
-pub(crate) fn check(found: &ResponseHeader, identity: Identity, known: i64) -> Result<(), Error> {
+pub(crate) fn check(
+    found: &ResponseHeader,
+    identity: ArchiveIdentity,
+    known: i64,
+) -> Result<(), Error> {
     if found.cluster_id != identity.cluster_id {
         return Err(other_history(&format!(
             "the archive is of cluster {:x}, and this is cluster {:x}",

@@ -49,7 +49,7 @@ pub(crate) const WAIVERS: &str = "waivers";
 /// the `SEQUENCE-TIME` in object names. Waivers and losses are ordered on the same scale.
 pub(crate) type Label = (u64, u64);
 
-/// The first object written to an archive. Its first two fields match those of an [`Identity`].
+/// The first object written to an archive. Its first two fields match those of an [`ArchiveIdentity`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Header {
     #[prost(fixed64, tag = "1")]
@@ -64,7 +64,10 @@ pub(crate) struct Header {
 
 impl Header {
     /// Returns the stored form of a header. `keys` is empty for an unencrypted archive.
-    pub(crate) fn encoded(Identity { archive_id, cluster_id }: Identity, keys: Vec<u64>) -> Bytes {
+    pub(crate) fn encoded(
+        ArchiveIdentity { archive_id, cluster_id }: ArchiveIdentity,
+        keys: Vec<u64>,
+    ) -> Bytes {
         let version = if keys.is_empty() { VERSION } else { ENCRYPTED };
         encode_version(version, &Self { archive_id, cluster_id, keys })
     }
@@ -75,7 +78,7 @@ impl Header {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Waiver {
     #[prost(message, required, tag = "1")]
-    pub identity: Identity,
+    pub identity: ArchiveIdentity,
     /// The objects whose loss a person has acknowledged.
     #[prost(message, repeated, tag = "2")]
     pub lost: Vec<Names>,
@@ -102,7 +105,7 @@ impl Names {
 
 /// Distinguishes an archive from all others. Every segment and base repeats it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct Identity {
+pub(crate) struct ArchiveIdentity {
     /// A random number.
     #[prost(fixed64, tag = "1")]
     pub archive_id: u64,
@@ -114,7 +117,7 @@ pub(crate) struct Identity {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Segment {
     #[prost(message, required, tag = "1")]
-    pub identity: Identity,
+    pub identity: ArchiveIdentity,
     #[prost(message, required, tag = "2")]
     pub end: Position,
     /// The hash of the previous segment. It is empty at the start of the log and after a gap.
@@ -307,7 +310,7 @@ pub(crate) struct LeaseNote {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Base {
     #[prost(message, required, tag = "1")]
-    pub identity: Identity,
+    pub identity: ArchiveIdentity,
     /// The end of the log just before the backup began. A restore replays the segments after it.
     #[prost(message, required, tag = "2")]
     pub after: Position,

@@ -21,7 +21,7 @@ use prost::Message;
 use super::{Archiver, End, WriterEpoch, set};
 use crate::Error;
 use crate::cluster::{self, CALL_LIMIT, ZERO, compact_revision, other_history};
-use crate::format::{Base, Checkpoint, Identity, LeaseNote, Revision, Upkeep, extend};
+use crate::format::{ArchiveIdentity, Base, Checkpoint, LeaseNote, Revision, Upkeep, extend};
 use crate::reader::Head;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -180,7 +180,11 @@ impl Collected {
 impl Archiver {
     /// Reads the cluster's current revision. Fails if it is below `known`, if the cluster id is
     /// wrong, or if the local clock has jumped.
-    pub(super) async fn probe(&self, identity: Identity, known: i64) -> Result<Probe, Error> {
+    pub(super) async fn probe(
+        &self,
+        identity: ArchiveIdentity,
+        known: i64,
+    ) -> Result<Probe, Error> {
         let asked_ms = self.wall_ms();
         let found = cluster::present(&self.client).await?;
         set(&self.metrics.cluster_revision, found.revision);

@@ -36,7 +36,8 @@ use tracing::{info, warn};
 use self::follow::{Collected, Probe};
 use self::proof::Proof;
 use crate::format::{
-    Base, Header, IDENTITY, Identity, LOG, Position, Segment, Upkeep, encode_object, segment_name,
+    ArchiveIdentity, Base, Header, IDENTITY, LOG, Position, Segment, Upkeep, encode_object,
+    segment_name,
 };
 use crate::reader::Head;
 use crate::{Archive, Bucket, Defect, Error, Keys, Scratch, TOLERANCE_MS, cluster, millis};
@@ -112,7 +113,7 @@ pub struct Archiver {
     clock_offset: AtomicU64,
     /// The last log position that this archiver has written or read. It is used to detect that the
     /// bucket has lost the newest segments.
-    seen: Mutex<Option<(Identity, Position)>>,
+    seen: Mutex<Option<(ArchiveIdentity, Position)>>,
     metrics: Arc<Metrics>,
     problems: LogLimit,
     segment_worker: Worker,
@@ -123,7 +124,7 @@ pub struct Archiver {
 /// The state shared by the loops of one epoch: an uninterrupted period as the archive's writer.
 struct WriterEpoch<'a> {
     archiver: &'a Archiver,
-    identity: Identity,
+    identity: ArchiveIdentity,
     collected: Mutex<Collected>,
 }
 
@@ -312,7 +313,7 @@ impl Archiver {
         }
         let identity = match archive.identity.or(seen) {
             Some(identity) => identity,
-            None => Identity {
+            None => ArchiveIdentity {
                 cluster_id: cluster::present(&self.client).await?.cluster_id,
                 archive_id: self.runtime.random_u64(),
             },
@@ -343,7 +344,7 @@ impl Archiver {
     /// Records a loss in `head` if the archive was replaced, its last segment is unusable, or
     /// segments that this archiver has seen have disappeared. In the last case, it also advances
     /// `head` to the last position seen.
-    fn note_lost_end(&self, identity: Identity, head: &mut Head) {
+    fn note_lost_end(&self, identity: ArchiveIdentity, head: &mut Head) {
         let last = head.position.sequence;
         let text = match self.seen().clone() {
             Some((other, _)) if other != identity => {
@@ -450,7 +451,7 @@ impl Archiver {
         self.runtime.sleep(RETRY_PAUSE).await;
     }
 
-    fn seen(&self) -> MutexGuard<'_, Option<(Identity, Position)>> {
+    fn seen(&self) -> MutexGuard<'_, Option<(ArchiveIdentity, Position)>> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -9,7 +9,7 @@ use tracing::info;
 
 use super::follow::Collected;
 use super::{Archiver, IDLE_INTERVAL, WriterEpoch, set};
-use crate::format::{Identity, Position, Segment, encode_object, hash_in, segment_name};
+use crate::format::{ArchiveIdentity, Position, Segment, encode_object, hash_in, segment_name};
 use crate::health::{is_base_overdue, upkeep_problems};
 use crate::reader::Head;
 use crate::{Problem, millis, offload};
@@ -121,7 +121,7 @@ impl Collected {
     }
 
     /// Builds the next segment, and removes its revisions and lease changes from the buffer.
-    fn cut(&mut self, identity: Identity) -> Segment {
+    fn cut(&mut self, identity: ArchiveIdentity) -> Segment {
         assert!(self.is_verified(), "the cluster has not shown that it continues the log");
         let mut revisions = Vec::new();
         let mut bytes = 0;

@@ -25,8 +25,8 @@ pub(crate) use self::inventory::LostHistory;
 pub use self::inventory::{Inventory, Window};
 pub use self::state::{RestorePoint, State};
 use crate::format::{
-    self, BASES, Base, Header, IDENTITY, Identity, LOG, Position, Segment, Waiver, decode_object,
-    segment_name, sequence_of,
+    self, ArchiveIdentity, BASES, Base, Header, IDENTITY, LOG, Position, Segment, Waiver,
+    decode_object, segment_name, sequence_of,
 };
 use crate::{Bucket, Defect, Error, Keys, Object, Scratch};
 
@@ -46,7 +46,7 @@ pub struct Archive {
     pub(crate) bucket: Arc<dyn Bucket>,
     pub(crate) keys: Keys,
     /// `None` if nothing was ever written here.
-    pub(crate) identity: Option<Identity>,
+    pub(crate) identity: Option<ArchiveIdentity>,
     /// The readable bases, oldest first.
     pub(crate) bases: Vec<Base>,
     /// The objects that this reader has found unusable, by name.
@@ -110,12 +110,13 @@ impl Archive {
                 _ => {}
             }
         }
-        let stated =
-            header.map(|it| Identity { archive_id: it.archive_id, cluster_id: it.cluster_id });
+        let stated = header
+            .map(|it| ArchiveIdentity { archive_id: it.archive_id, cluster_id: it.cluster_id });
         // If the header is lost, or no authenticated base agrees with it, use the identity that
         // most bases have. Losing the header must not make the whole archive unreadable.
-        let votes =
-            |identity: &Identity| found.iter().filter(|(_, it)| it.identity == *identity).count();
+        let votes = |identity: &ArchiveIdentity| {
+            found.iter().filter(|(_, it)| it.identity == *identity).count()
+        };
         let stated = stated.filter(|it| ids.is_empty() || found.is_empty() || votes(it) > 0);
         archive.identity =
             stated.or_else(|| found.iter().map(|(_, it)| it.identity).max_by_key(votes));
