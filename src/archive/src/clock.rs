@@ -39,14 +39,24 @@ impl Position {
             first_ms: now_ms,
             last_ms: now_ms,
         });
-        // To stay within the limit, merge the two adjacent spans with the shortest pause between
-        // them. If the clock went back between every pair, drop the oldest span instead.
         if self.spans.len() > SPANS_MAX {
-            let pause = |at: usize| self.spans[at].first_ms.checked_sub(self.spans[at - 1].last_ms);
-            match (1..self.spans.len()).filter_map(|at| Some((pause(at)?, at))).min() {
-                Some((_, at)) => self.spans[at - 1].last_ms = self.spans.remove(at).last_ms,
-                None => drop(self.spans.remove(0)),
-            }
+            self.remove_one_span();
+        }
+    }
+
+    /// Merges the two adjacent spans with the shortest pause between them. If the clock went back
+    /// between every pair, drops the oldest span instead.
+    fn remove_one_span(&mut self) {
+        let pause_before =
+            |at: usize| self.spans[at].first_ms.checked_sub(self.spans[at - 1].last_ms);
+        let after_shortest_pause = (1..self.spans.len())
+            .filter(|at| pause_before(*at).is_some())
+            .min_by_key(|at| pause_before(*at));
+        if let Some(at) = after_shortest_pause {
+            let merged = self.spans.remove(at);
+            self.spans[at - 1].last_ms = merged.last_ms;
+        } else {
+            self.spans.remove(0);
         }
     }
 
@@ -59,7 +69,7 @@ impl Position {
     /// own timestamp is ignored if the clock has jumped or archiving has paused since.
     pub(crate) fn reached_ms(&self, base: &Base) -> u64 {
         let is_comparable = base.after.sequence >= self.span_start();
-        self.complete_ms.max(if is_comparable { base.time_ms } else { 0 })
+        if is_comparable { self.complete_ms.max(base.time_ms) } else { self.complete_ms }
     }
 
     /// Returns the segment numbers of the clock span that contains `time_ms`. A time after the end
@@ -71,7 +81,8 @@ impl Position {
         let has_time = |at: &usize| {
             (spans[*at].first_ms..=spans[*at].last_ms + TOLERANCE_MS).contains(&time_ms)
         };
-        let at = match Vec::from_iter((0..spans.len()).filter(has_time))[..] {
+        let matching: Vec<usize> = (0..spans.len()).filter(has_time).collect();
+        let at = match matching[..] {
             [at] => at,
             [] if spans.last().is_none_or(|last| last.last_ms < time_ms) => {
                 return Ok(self.span_start()..u64::MAX);
@@ -105,7 +116,7 @@ mod tests {
         for (first_ms, last_ms) in periods {
             end.set_clock(first_ms);
             end.spans.last_mut().expect("a span").last_ms = last_ms;
-            end.sequence = end.sequence + 10;
+            end.sequence += 10;
             end.complete_ms = last_ms;
         }
         end

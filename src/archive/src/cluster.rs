@@ -105,7 +105,7 @@ pub(crate) async fn checkpoint(
     }
     // The first write has revision 2, so a compaction at 1 removes nothing. Report it as 0 (never
     // compacted).
-    let compacted = Some(found.compact_revision).filter(|it| *it > 1).unwrap_or(0);
+    let compacted = if found.compact_revision > 1 { found.compact_revision } else { 0 };
     Ok(Some(Checkpoint { revision, compacted, hash: found.hash, digest: Bytes::new() }))
 }
 

@@ -45,11 +45,28 @@ pub(crate) const BASES: &str = "bases";
 pub(crate) const PARTS: &str = "parts";
 pub(crate) const WAIVERS: &str = "waivers";
 
-/// A base's place in the history: the number of the segment that it follows, and its time. This is
-/// the `SEQUENCE-TIME` in object names. Waivers and losses are ordered on the same scale.
-pub(crate) type Label = (u64, u64);
+/// A base's place in the history, which is the `SEQUENCE-TIME` in object names. Waivers and losses
+/// are ordered on the same scale.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Label {
+    /// The number of the segment that the base follows.
+    pub sequence: u64,
+    pub time_ms: u64,
+}
 
-/// The first object written to an archive. Its first two fields match those of an [`ArchiveIdentity`].
+impl Label {
+    /// Returns the lowest label that a base can have if it follows the segment `sequence`.
+    pub(crate) fn of_segment(sequence: u64) -> Self {
+        Self { sequence, time_ms: 0 }
+    }
+
+    /// Returns the lowest label that is greater than this one.
+    pub(crate) fn next(self) -> Self {
+        Self { time_ms: self.time_ms.saturating_add(1), ..self }
+    }
+}
+
+/// The first object written to an archive. Its first two fields are an [`ArchiveIdentity`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Header {
     #[prost(fixed64, tag = "1")]
@@ -64,12 +81,14 @@ pub(crate) struct Header {
 
 impl Header {
     /// Returns the stored form of a header. `keys` is empty for an unencrypted archive.
-    pub(crate) fn encoded(
-        ArchiveIdentity { archive_id, cluster_id }: ArchiveIdentity,
-        keys: Vec<u64>,
-    ) -> Bytes {
+    pub(crate) fn encoded(identity: ArchiveIdentity, keys: Vec<u64>) -> Bytes {
+        let ArchiveIdentity { archive_id, cluster_id } = identity;
         let version = if keys.is_empty() { VERSION } else { ENCRYPTED };
         encode_version(version, &Self { archive_id, cluster_id, keys })
+    }
+
+    pub(crate) fn identity(&self) -> ArchiveIdentity {
+        ArchiveIdentity { archive_id: self.archive_id, cluster_id: self.cluster_id }
     }
 }
 
@@ -254,17 +273,16 @@ pub(crate) struct Loss {
 }
 
 impl Upkeep {
-    /// Records that history is lost before `label` (a segment number and a time). Does nothing if
-    /// a recorded loss already reaches that far.
-    pub(crate) fn note_loss(&mut self, label: Label, text: String) {
-        if self.loss_label() < label {
-            self.add_loss(label, text);
+    /// Records a loss, unless a recorded one already reaches that far.
+    pub(crate) fn note_loss(&mut self, loss: Loss) {
+        if self.loss_label() < loss.label() {
+            self.add_loss(loss);
         }
     }
 
     /// Records a loss unconditionally, and keeps only the last `LOSSES_MAX`.
-    pub(crate) fn add_loss(&mut self, (sequence, time_ms): Label, text: String) {
-        self.losses.push(Loss { sequence, time_ms, text });
+    pub(crate) fn add_loss(&mut self, loss: Loss) {
+        self.losses.push(loss);
         self.losses.drain(..self.losses.len().saturating_sub(LOSSES_MAX));
     }
 
@@ -276,8 +294,13 @@ impl Upkeep {
 }
 
 impl Loss {
+    /// Makes a record that history is lost before `label`.
+    pub(crate) fn before(label: Label, text: String) -> Self {
+        Self { sequence: label.sequence, time_ms: label.time_ms, text }
+    }
+
     pub(crate) fn label(&self) -> Label {
-        (self.sequence, self.time_ms)
+        Label { sequence: self.sequence, time_ms: self.time_ms }
     }
 }
 
@@ -356,7 +379,7 @@ pub(crate) struct Base {
 impl Base {
     /// Returns this base's position in the history, for ordering it against losses and other bases.
     pub(crate) fn label(&self) -> Label {
-        (self.after.sequence, self.time_ms)
+        Label { sequence: self.after.sequence, time_ms: self.time_ms }
     }
 
     /// Returns the names of the earlier bases that this base records.
@@ -378,24 +401,36 @@ impl Base {
     }
 }
 
-/// Parses the `SEQUENCE-TIME` in a waiver's name. The flag is `true` for an acknowledged loss,
-/// whose name ends in `.NUMBER`, and `false` for an expiry.
-pub(crate) fn waiver_label(name: &str) -> Option<(Label, bool)> {
+#[derive(Clone, Copy)]
+pub(crate) enum WaiverKind {
+    Expiry,
+    /// An operator has accepted a loss. The waiver's name ends in `.NUMBER`.
+    Acknowledgement,
+}
+
+/// Parses the `SEQUENCE-TIME` in a waiver's name.
+pub(crate) fn waiver_label(name: &str) -> Option<(Label, WaiverKind)> {
     let (start, number) = name.split_once('.').unwrap_or((name, ""));
-    Some((label_of(start)?, !number.is_empty()))
+    let kind = if number.is_empty() { WaiverKind::Expiry } else { WaiverKind::Acknowledgement };
+    Some((label_of(start)?, kind))
 }
 
 /// Parses the `SEQUENCE-TIME` in the name of a base or a part.
 pub(crate) fn label_of(name: &str) -> Option<Label> {
     let (sequence, time) = name.split('/').nth(1)?.split_once('-')?;
-    Some((sequence.parse().ok().filter(|_| sequence.len() == 12)?, time.parse().ok()?))
+    if sequence.len() != 12 {
+        return None;
+    }
+    Some(Label { sequence: sequence.parse().ok()?, time_ms: time.parse().ok()? })
 }
 
 /// Returns the earliest history position at which a base is unaffected by the loss of the object
 /// `name`. Returns `None` for names without a position, such as the header's.
 pub(crate) fn label_after(name: &str) -> Option<Label> {
-    let after_base = || label_of(name).map(|(sequence, time)| (sequence, time.saturating_add(1)));
-    sequence_of(name).map(|sequence| (sequence, 0)).or_else(after_base)
+    match sequence_of(name) {
+        Some(sequence) => Some(Label::of_segment(sequence)),
+        None => label_of(name).map(Label::next),
+    }
 }
 
 /// Returns the folder of a segment.

@@ -54,7 +54,7 @@ impl Problem {
 
     /// Returns 0 without problems, 1 with only warnings, and otherwise 2.
     pub fn code(problems: &[Self]) -> u8 {
-        problems.iter().map(|it| 1 + u8::from(it.is_error)).max().unwrap_or(0)
+        problems.iter().map(|it| if it.is_error { 2 } else { 1 }).max().unwrap_or(0)
     }
 }
 
@@ -95,20 +95,9 @@ impl Archive {
         let (inventory, restore) = self.examine(depth, scratch).await?;
         let end = &inventory.end;
         let mut problems = Vec::new();
-        let mut restorable_ms = inventory.windows.last().map_or(0, |window| window.times_ms.1);
-        let remedy = "If no archiver is making a base now, start `archive run` with --new-base";
-        match restore {
-            Err(error @ Error::Bucket(_)) => return Err(error),
-            Err(error @ Error::Local(_)) => {
-                problems.push(Problem::error(format!("the latest state was not checked: {error}")))
-            }
-            Err(Error::Mismatch(text)) => {
-                problems.push(Problem::error(format!("{text}. {remedy}")))
-            }
-            Ok(()) if inventory.has_latest => {}
-            _ => problems
-                .push(Problem::error(format!("the latest state cannot be restored. {remedy}"))),
-        }
+        problems.extend(restore_problem(restore, inventory.has_latest)?);
+
+        let mut restorable_ms = inventory.windows.last().map_or(0, |window| window.last_ms);
         if restorable_ms > millis(now) + FUTURE_MAX_MS {
             let text = "the archive ends in the future: the archiver's clock or this one is wrong";
             problems.push(Problem::error(text));
@@ -126,21 +115,22 @@ impl Archive {
                 period(millis(now) - restorable_ms)
             )));
         }
+
         let base = inventory.newest.as_ref();
-        problems.extend(base.into_iter().flat_map(|base| upkeep_problems(end, base)));
-        problems.extend(inventory.losses.values().flatten().map(|loss| {
+        if let Some(base) = base {
+            problems.extend(upkeep_problems(end, base));
+        }
+        for loss in inventory.losses.values().flatten() {
             let remedy = match loss {
                 LostHistory::Recorded(_) => "When you have dealt with that, run",
                 _ => "Repair that, or accept the loss with",
             };
-            Problem::error(format!("{loss}. {remedy} `archive acknowledge`"))
-        }));
-        problems.extend(
-            inventory
-                .strays
-                .iter()
-                .map(|text| Problem::warning(format!("{text}. No restore needs it"))),
-        );
+            problems.push(Problem::error(format!("{loss}. {remedy} `archive acknowledge`")));
+        }
+        for text in &inventory.strays {
+            problems.push(Problem::warning(format!("{text}. No restore needs it")));
+        }
+
         Ok(Report {
             problems,
             cluster_id: self.cluster_id().unwrap_or(0),
@@ -207,6 +197,20 @@ impl Archive {
 const USERS_CHANGED: &str = "users or roles have changed since the newest base";
 const NEXT_BASE: &str = "A restore has the old ones until the archiver has stored the next base";
 
+/// Describes what went wrong in the attempt to rebuild the latest state. A failure of the bucket
+/// says nothing about the archive, so it is returned as an error.
+fn restore_problem(restore: Result<(), Error>, has_latest: bool) -> Result<Option<Problem>, Error> {
+    let remedy = "If no archiver is making a base now, start `archive run` with --new-base";
+    let text = match restore {
+        Ok(()) if has_latest => return Ok(None),
+        Err(error @ Error::Bucket(_)) => return Err(error),
+        Err(error @ Error::Local(_)) => format!("the latest state was not checked: {error}"),
+        Err(Error::Mismatch(text)) => format!("{text}. {remedy}"),
+        _ => format!("the latest state cannot be restored. {remedy}"),
+    };
+    Ok(Some(Problem::error(text)))
+}
+
 fn period(ms: u64) -> String {
     units::time(ms as f64 / 1000.0)
 }
@@ -269,7 +273,7 @@ pub(crate) fn upkeep_problems(end: &Position, base: &Base) -> Vec<Problem> {
     } else if has_changed {
         problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}")));
     }
-    let verified_ms = Some(upkeep.verified_ms).filter(|ms| *ms > 0).unwrap_or(upkeep.began_ms);
+    let verified_ms = if upkeep.verified_ms > 0 { upkeep.verified_ms } else { upkeep.began_ms };
     if end.complete_ms > verified_ms && is_late(end, verified_ms, upkeep.verify_interval_ms * 2) {
         problems.push(Problem::warning(format!(
             "the archiver has not verified the archive for {}. {}",

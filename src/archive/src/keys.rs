@@ -134,12 +134,14 @@ impl Keys {
     /// Decrypts an object, or returns it unchanged if there are no keys. With keys, a plaintext
     /// object is rejected as forged.
     pub(crate) fn decrypt(&self, name: &str, stored: Bytes) -> Result<Bytes, Error> {
-        match (stored.starts_with(AGE_MAGIC), self.is_empty()) {
-            (false, true) => return Ok(stored),
-            (true, true) => return Err(Error::object(name, Defect::NoKey)),
-            (false, false) => return Err(Error::object(name, Defect::Forged)),
-            (true, false) => {}
+        let is_encrypted = stored.starts_with(AGE_MAGIC);
+        if self.is_empty() {
+            return if is_encrypted { Err(Error::object(name, Defect::NoKey)) } else { Ok(stored) };
         }
+        if !is_encrypted {
+            return Err(Error::object(name, Defect::Forged));
+        }
+
         let identities = self.0.iter().flat_map(|key| &key.identities);
         let read = || {
             let mut plain = Vec::new();
@@ -183,9 +185,10 @@ impl Keys {
             let own = key.tag(name, record);
             tags.chunks(TAG_BYTES).any(|tag| own.clone().verify_slice(tag).is_ok())
         });
-        is_authentic
-            .then(|| plain.slice_ref(record))
-            .ok_or_else(|| Error::object(name, Defect::Forged))
+        if !is_authentic {
+            return Err(Error::object(name, Defect::Forged));
+        }
+        Ok(plain.slice_ref(record))
     }
 }
 

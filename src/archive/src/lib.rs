@@ -63,7 +63,9 @@ pub use keys::Keys;
 use mainstay_client as client;
 use mainstay_etcdfile::FileError;
 use mainstay_runtime::Worker;
-pub use reader::{Archive, Change, Inventory, RestorePoint, Staleness, State, Window, Written};
+pub use reader::{
+    Archive, Change, Inventory, LogEnd, RestorePoint, Staleness, State, Window, Written,
+};
 pub use retention::Expired;
 pub use spool::{Scratch, Spool};
 pub use verify::Verified;

@@ -9,13 +9,23 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::format::{
-    BASES, Base, LOG, PARTS, WAIVERS, Waiver, encode_object, label_of, segment_name, waiver_label,
+    BASES, Base, LOG, Label, PARTS, WAIVERS, Waiver, encode_object, label_of, segment_name,
+    waiver_label,
 };
 use crate::{Archive, Defect, Depth, Error, Scratch, millis};
 
 /// Parts that belong to no base are deleted at this age. Until then, an archiver that is no longer
 /// the writer might still finish its upload.
 const ORPHAN_AGE: Duration = Duration::from_secs(3600);
+
+/// An expiry deletes this many segments between two progress messages.
+const SEGMENTS_PER_DELETE: usize = 10_000;
+
+/// A base, a part or a waiver in a listing.
+struct Labelled {
+    label: Label,
+    name: String,
+}
 
 /// What an expiry deletes.
 #[derive(Debug, Default)]
@@ -40,8 +50,9 @@ impl Archive {
         let Some((last, _)) = inventory.losses.last_key_value() else {
             return Ok(Vec::new());
         };
-        let base = self.bases.last().filter(|base| base.label() >= *last);
-        let Some(base) = base.filter(|_| inventory.has_latest && restore.is_ok()) else {
+        let is_restorable = inventory.has_latest && restore.is_ok();
+        let Some(base) = self.bases.last().filter(|base| is_restorable && base.label() >= *last)
+        else {
             return Err(Error::RestorePoint(
                 "no usable base follows the loss. Wait for the archiver's next one, or start \
                  `archive run` with --new-base"
@@ -60,9 +71,8 @@ impl Archive {
     /// Stores a waiver. It also succeeds if an identical one already exists under `name`.
     async fn waive(&self, name: &str, waiver: Waiver) -> Result<(), Error> {
         let stored = self.keys.seal(name, encode_object(&waiver));
-        if self.bucket.create(name, stored).await.map_err(Error::Bucket)?
-            || self.waiver(name).await? == waiver
-        {
+        let is_created = self.bucket.create(name, stored).await.map_err(Error::Bucket)?;
+        if is_created || self.waiver(name).await? == waiver {
             return Ok(());
         }
         Err(Error::object(name, Defect::Taken))
@@ -79,16 +89,16 @@ impl Archive {
         let mut last = None;
         for base in &self.bases {
             let stored = listed.iter().find(|object| object.name == base.name());
-            let ages = [
-                now_ms.checked_sub(base.time_ms),
-                stored.and_then(|it| bucket_ms.checked_sub(it.stored_ms)),
-            ];
-            match ages.map(|age| age.map(|age| age >= millis(keep))) {
-                [Some(true), Some(true)] => last = Some(base),
-                // The age is unknown, for example because a timestamp is in the future. Keep
-                // scanning: this base expires once a later one is old enough.
-                [None | Some(true), None | Some(true)] => {}
-                _ => break,
+            let own_age = now_ms.checked_sub(base.time_ms);
+            let bucket_age = stored.and_then(|it| bucket_ms.checked_sub(it.stored_ms));
+            let is_young = |age: Option<u64>| age.is_some_and(|age| age < millis(keep));
+            if is_young(own_age) || is_young(bucket_age) {
+                break;
+            }
+            // An age can be unknown, for example because a timestamp is in the future. Keep
+            // scanning: such a base expires once a later one is old enough.
+            if own_age.is_some() && bucket_age.is_some() {
+                last = Some(base);
             }
         }
         Ok(last)
@@ -107,26 +117,21 @@ impl Archive {
         is_dry_run: bool,
     ) -> Result<Expired, Error> {
         let Some(first) = self.bases.first() else { return Ok(Expired::default()) };
-        let newest = self.bases.last().unwrap_or(first);
         let oldest = self.last_expired(millis(now), keep).await?;
-        let is_old = |label| oldest.is_some_and(|oldest| label < oldest.label());
-        let names = async |folder| {
-            let listed = self.list(folder, "").await?.into_iter();
-            Ok::<Vec<_>, Error>(
-                listed.filter_map(|it| Some((waiver_label(&it.name)?.0, it.name))).collect(),
-            )
-        };
-        let mut parts = names(PARTS).await?;
-        let mut bases = names(BASES).await?;
-        let mut waivers = names(WAIVERS).await?;
-        let mut sequences = Vec::new();
-        let labels: BTreeSet<_> = bases.iter().map(|(label, _)| *label).collect();
-        bases.retain(|(label, _)| is_old(*label));
-        let mut has_waiver = false;
+        let is_old = |it: &Labelled| oldest.is_some_and(|oldest| it.label < oldest.label());
+        let mut parts = self.list_labelled(PARTS).await?;
+        let mut bases = self.list_labelled(BASES).await?;
+        let mut waivers = self.list_labelled(WAIVERS).await?;
+        let listed_bases: BTreeSet<Label> = bases.iter().map(|base| base.label).collect();
+        bases.retain(is_old);
+
         // Parts are deleted last. So old parts without a base mean that an expiry was interrupted,
         // and may have left segments too.
-        if let Some(oldest) =
-            oldest.filter(|_| !bases.is_empty() || parts.iter().any(|it| is_old(it.0)))
+        let has_old_history = !bases.is_empty() || parts.iter().any(is_old);
+        let mut sequences = Vec::new();
+        let mut has_waiver = false;
+        if let Some(oldest) = oldest
+            && has_old_history
         {
             // Verify the oldest base that stays, before deleting the older ones that a restore
             // could fall back on.
@@ -134,47 +139,58 @@ impl Archive {
             sequences = self.sequences(0).await?;
             sequences.retain(|sequence| *sequence < oldest.after.sequence);
             if !is_dry_run {
-                self.waive(
-                    &oldest.name_in(WAIVERS),
-                    Waiver { identity: oldest.identity, lost: Vec::new() },
-                )
-                .await?;
+                let waiver = Waiver { identity: oldest.identity, lost: Vec::new() };
+                self.waive(&oldest.name_in(WAIVERS), waiver).await?;
                 has_waiver = true;
             }
         } else {
             waivers.clear();
         }
-        waivers.retain(|(label, _)| is_old(*label));
-        parts.retain(|(label, _)| {
-            // If a base's manifest is lost but a later base refers to it, keep its parts. An
-            // operator may still put the manifest back.
-            let is_named = self
-                .bases
-                .iter()
-                .flat_map(Base::predecessors)
-                .any(|it| label_of(it) == Some(*label));
-            // An upload can take arbitrarily long, so it counts as abandoned only once a later base
-            // exists.
-            let is_orphan = !labels.contains(label)
-                && !is_named
-                && *label < newest.label()
-                && label.1 + millis(ORPHAN_AGE) < millis(now);
-            is_old(*label) || is_orphan
-        });
+        waivers.retain(is_old);
+        parts.retain(|part| is_old(part) || self.is_orphan(part.label, &listed_bases, now));
+
         let oldest_ms = oldest.unwrap_or(first).time_ms;
         let expired = Expired { bases: bases.len(), segments: sequences.len(), oldest_ms };
         if is_dry_run {
             return Ok(expired);
         }
+
         let deletes_history = !(bases.is_empty() && sequences.is_empty() && waivers.is_empty());
         assert!(has_waiver || !deletes_history, "history would go without a waiver: {expired:?}");
         let delete = async |names| self.bucket.delete(names).await.map_err(Error::Bucket);
-        delete(bases.into_iter().map(|(_, name)| name).collect()).await?;
-        for (at, some) in sequences.chunks(10_000).enumerate() {
-            (self.progress)(&format!("deleted {} of {} segments", at * 10_000, sequences.len()));
+        delete(bases.into_iter().map(|base| base.name).collect()).await?;
+        for (at, some) in sequences.chunks(SEGMENTS_PER_DELETE).enumerate() {
+            let deleted = at * SEGMENTS_PER_DELETE;
+            (self.progress)(&format!("deleted {deleted} of {} segments", sequences.len()));
             delete(some.iter().copied().map(segment_name).collect()).await?;
         }
-        delete(waivers.into_iter().chain(parts).map(|(_, name)| name).collect()).await?;
+        delete(waivers.into_iter().chain(parts).map(|it| it.name).collect()).await?;
         Ok(expired)
+    }
+
+    /// Lists the objects in `folder` whose names have a label.
+    async fn list_labelled(&self, folder: &str) -> Result<Vec<Labelled>, Error> {
+        let mut labelled = Vec::new();
+        for object in self.list(folder, "").await? {
+            if let Some((label, _)) = waiver_label(&object.name) {
+                labelled.push(Labelled { label, name: object.name });
+            }
+        }
+        Ok(labelled)
+    }
+
+    /// Returns `true` if the parts with this label are what is left of an abandoned upload.
+    fn is_orphan(&self, label: Label, listed_bases: &BTreeSet<Label>, now: Duration) -> bool {
+        // If a base's manifest is lost but a later base refers to it, keep its parts. An operator
+        // may still put the manifest back.
+        let mut named = self.bases.iter().flat_map(Base::predecessors);
+        let is_named = named.any(|name| label_of(name) == Some(label));
+        // An upload can take arbitrarily long, so it counts as abandoned only once a later base
+        // exists.
+        let has_later_base = self.bases.last().is_some_and(|newest| label < newest.label());
+        !listed_bases.contains(&label)
+            && !is_named
+            && has_later_base
+            && label.time_ms + millis(ORPHAN_AGE) < millis(now)
     }
 }

@@ -10,7 +10,7 @@ use mainstay_etcdfile::{self as etcdfile, Image, rows};
 use mainstay_proto::authpb::{Permission, Role, User};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::leasepb::Lease;
-use mainstay_runtime::Worker;
+use mainstay_runtime::{Runtime, Worker};
 use prost::Message;
 
 use crate::cluster::{self, CALL_LIMIT};
@@ -82,6 +82,7 @@ impl Archive {
             live = cluster::checkpoint(client, end.revision).await?;
             leases = client.lease_leases(pb::LeaseLeasesRequest {}, Some(CALL_LIMIT)).await?.leases;
         }
+
         let state = self.rebuild(&end, RestorePoint::Latest, scratch).await?;
         (self.progress)("restoring the latest state");
         let scratch = scratch.clone();
@@ -91,6 +92,7 @@ impl Archive {
         let Some(client) = client else {
             return Ok(verified);
         };
+
         let mut skip = |text: &str| verified.skipped.push(text.to_owned());
         if is_behind {
             skip("the cluster's latest changes were not compared, because the archive is behind");
@@ -158,9 +160,34 @@ impl Archive {
         let mut wrong = granted_ttls(client, sample).await?;
         wrong.retain(|id, ttl| ttls[id] != *ttl);
         let mut suspects: BTreeSet<i64> = wrong.into_keys().chain(missing).collect();
-        let runtime = client.runtime();
+
+        let is_conclusive = self.wait_for_leases(client.runtime(), end, &mut suspects).await?;
+        if !is_conclusive {
+            return Ok(false);
+        }
+
+        // Ask the cluster again, because a lease that has ended in the meantime is not a mismatch.
+        let suspects = suspects.into_iter().take(TTLS_MAX).collect();
+        match granted_ttls(client, suspects).await?.first_key_value() {
+            Some((id, _)) => Err(Error::Mismatch(format!(
+                "the cluster's lease {id:x} is not restored, or has another TTL"
+            ))),
+            None => Ok(true),
+        }
+    }
+
+    /// Follows the log after `end`, and removes each lease that it mentions from `suspects`, until
+    /// none is left or none has arrived for `LEASE_DELAY_MS`. Returns `false` if the log stops
+    /// growing or begins a new span before that.
+    async fn wait_for_leases(
+        &self,
+        runtime: &Runtime,
+        end: &Position,
+        suspects: &mut BTreeSet<i64>,
+    ) -> Result<bool, Error> {
+        let patience_ms = end.upkeep.as_ref().map_or(0, |it| 2 * it.interval_ms).max(15_000);
+        let patience = Duration::from_millis(patience_ms);
         let mut reached = end.clone();
-        let patience = end.upkeep.as_ref().map_or(0, |it| 2 * it.interval_ms).max(15_000);
         let mut grown = runtime.now();
         let mut noted_ms = end.complete_ms;
         while !suspects.is_empty() && reached.complete_ms < noted_ms + LEASE_DELAY_MS {
@@ -168,16 +195,15 @@ impl Archive {
             match self.segment(reached.sequence + 1).await {
                 Ok((segment, _)) => {
                     for note in &segment.leases {
-                        if suspects.remove(&note.id) {
+                        let was_suspect = suspects.remove(&note.id);
+                        if was_suspect {
                             noted_ms = segment.end.complete_ms;
                         }
                     }
                     reached = segment.end;
                     grown = runtime.now();
                 }
-                Err(Error::Object { .. })
-                    if runtime.now() - grown < Duration::from_millis(patience) =>
-                {
+                Err(Error::Object { .. }) if runtime.now() - grown < patience => {
                     runtime.sleep(Duration::from_millis(500)).await
                 }
                 Err(Error::Object { .. }) => return Ok(false),
@@ -187,14 +213,7 @@ impl Archive {
                 return Ok(false);
             }
         }
-        // Ask the cluster again, because a lease that has ended in the meantime is not a mismatch.
-        let suspects = suspects.into_iter().take(TTLS_MAX).collect();
-        match granted_ttls(client, suspects).await?.first_key_value() {
-            Some((id, _)) => Err(Error::Mismatch(format!(
-                "the cluster's lease {id:x} is not restored, or has another TTL"
-            ))),
-            None => Ok(true),
-        }
+        Ok(true)
     }
 }
 
@@ -259,6 +278,7 @@ fn restore(state: &State, live: Option<&Checkpoint>, scratch: &Scratch) -> Resul
         ..Checkpoint::default()
     };
     state.compare(&written, "of the restored backup")?;
+
     let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
     let leases = table::<Lease>(&image, rows::LEASE)?.into_iter();
     let ttls: BTreeMap<i64, i64> = leases.map(|lease| (lease.id, lease.ttl)).collect();

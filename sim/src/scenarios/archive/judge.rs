@@ -69,7 +69,7 @@ impl Run {
             let is_promised = inventory
                 .windows
                 .iter()
-                .any(|it| (it.revisions.0..=it.revisions.1).contains(&revision));
+                .any(|it| (it.first_revision..=it.last_revision).contains(&revision));
             match archive.state(RestorePoint::Revision(revision), &scratch()).await {
                 Ok(state) => {
                     must(

@@ -304,7 +304,7 @@ impl Run {
         let archive = self.open(&self.bucket.frozen()).await.map_err(violation)?;
         let inventory = archive.inventory(false).await.map_err(violation)?;
         let last = inventory.windows.last().filter(|_| inventory.has_latest);
-        let archived = last.map_or(0, |it| it.revisions.1);
+        let archived = last.map_or(0, |it| it.last_revision);
         let index = self.source.raft_index().await?;
         self.harm.is_restored = true;
         self.harm.allows_rejection = true;

@@ -79,19 +79,9 @@ impl WriterEpoch<'_> {
             return self.try_base("the latest revisions have none").await;
         };
         if let Some(keep) = options.keep {
-            match archive
-                .expire(
-                    Duration::from_millis(self.archiver.wall_ms()),
-                    keep,
-                    /* is_dry_run */ false,
-                )
-                .await
-            {
-                Ok(it) if it.bases == 0 => {}
-                Ok(it) => info!(bases = it.bases, segments = it.segments, "deleted old objects"),
-                Err(error) => self.archiver.failed("delete old objects", &error).await,
-            }
+            self.expire(&archive, keep).await;
         }
+
         let until = runtime.now() + LIST_INTERVAL;
         let name = newest.name();
         // `list` returns only names greater than its argument. Drop the last character of the
@@ -124,6 +114,16 @@ impl WriterEpoch<'_> {
         Ok(())
     }
 
+    /// Deletes the history that is older than `keep`. A failure is only logged.
+    async fn expire(&self, archive: &Archive, keep: Duration) {
+        let now = Duration::from_millis(self.archiver.wall_ms());
+        match archive.expire(now, keep, /* is_dry_run */ false).await {
+            Ok(it) if it.bases == 0 => {}
+            Ok(it) => info!(bases = it.bases, segments = it.segments, "deleted old objects"),
+            Err(error) => self.archiver.failed("delete old objects", &error).await,
+        }
+    }
+
     /// Opens the archive. Fails with `End::Deposed` if it was replaced, or has a base beyond this
     /// archiver's last segment.
     ///
@@ -153,9 +153,9 @@ impl WriterEpoch<'_> {
         let mut collected = self.collected();
         collected.is_surveyed = true;
         collected.has_losses = !found.losses.is_empty();
-        if let Some((label, text)) = found.last_loss() {
-            error!(loss = text, "history is lost; see `archive status`");
-            collected.upkeep.note_loss(label, text);
+        if let Some(loss) = found.last_loss() {
+            error!(loss = loss.text, "history is lost; see `archive status`");
+            collected.upkeep.note_loss(loss);
         }
         // A base is usable only if it is later in the history than every recorded loss.
         let is_sound = |base: &Base| {
@@ -171,9 +171,10 @@ impl WriterEpoch<'_> {
     /// their hash too. Returns `false` without checking if this writer already has a usable base.
     async fn has_other_users(&self, newest: Option<&Base>) -> Result<bool, Error> {
         let is_unchecked = self.collected().base.is_none();
-        let Some(base) = newest.filter(|base| is_unchecked && !base.accounts.is_empty()) else {
+        let Some(base) = newest else { return Ok(false) };
+        if !is_unchecked || base.accounts.is_empty() {
             return Ok(false);
-        };
+        }
         let accounts = accounts_hash(&self.archiver.client).await;
         let version = cluster::auth_version(&self.archiver.client).await?;
         Ok(version < base.auth_version
@@ -186,20 +187,19 @@ impl WriterEpoch<'_> {
         let collected = self.collected();
         let age = Duration::from_millis(self.archiver.wall_ms().abs_diff(newest.time_ms));
         let grown = collected.head.position.event_bytes.saturating_sub(newest.after.event_bytes);
-        let reasons = [
-            (
-                owes_base.load(Ordering::Relaxed),
-                "the operator has asked for it, or the cluster was restored",
-            ),
-            (
-                newest.label() < collected.upkeep.loss_label(),
-                "the newest one has failed a verification",
-            ),
-            (newest.keys != keys.ids(), "the keys have changed"),
-            (age >= options.base_interval, "it is time"),
-            (grown >= options.base_bytes.max(newest.file_bytes), "much has changed"),
-        ];
-        reasons.into_iter().find_map(|(is_due, reason)| is_due.then_some(reason))
+        if owes_base.load(Ordering::Relaxed) {
+            Some("the operator has asked for it, or the cluster was restored")
+        } else if newest.label() < collected.upkeep.loss_label() {
+            Some("the newest one has failed a verification")
+        } else if newest.keys != keys.ids() {
+            Some("the keys have changed")
+        } else if age >= options.base_interval {
+            Some("it is time")
+        } else if grown >= options.base_bytes.max(newest.file_bytes) {
+            Some("much has changed")
+        } else {
+            None
+        }
     }
 
     /// Makes a base. A failure is recorded in the next segment, so that `archive status` can show
@@ -222,6 +222,7 @@ impl WriterEpoch<'_> {
         let users_ms = archiver.wall_ms();
         let auth_version = cluster::auth_version(&archiver.client).await?;
         let accounts = accounts_hash(&archiver.client).await;
+
         // `probe` is a linearizable read. It makes the member apply all archived revisions before
         // it takes the backup.
         archiver.probe(self.identity, head.position.revision).await?;
@@ -232,6 +233,7 @@ impl WriterEpoch<'_> {
             return Err(Error::Cluster("the backup comes from a member that lags".into()).into());
         }
         let checkpoint = cluster::checkpoint(&archiver.client, revision).await?;
+
         let mut base = Base {
             identity: self.identity,
             after: head.position,
@@ -246,6 +248,26 @@ impl WriterEpoch<'_> {
             keys: archiver.keys.ids(),
             ..Base::default()
         };
+        self.store_parts(&mut base, &file).await?;
+        self.wait_until_logged(revision).await;
+        self.store_description(&mut base).await?;
+
+        archiver.owes_base.store(false, Ordering::Relaxed);
+        let collected = &mut *self.collected();
+        collected.upkeep.base = base.name();
+        collected.upkeep.base_failure = String::new();
+        // Do not overwrite a newer auth version that `note_users` has seen during the backup.
+        if collected.upkeep.auth_version <= auth_version || collected.base.is_none() {
+            collected.upkeep.auth_version = auth_version;
+        }
+        collected.users_ms = users_ms;
+        collected.base = Some(base);
+        Ok(())
+    }
+
+    /// Uploads the backup in `file`, and records the hash and the size of each part in `base`.
+    async fn store_parts(&self, base: &mut Base, file: &Spool) -> Result<(), End> {
+        let archiver = self.archiver;
         for offset in (0..base.file_bytes).step_by(PART_BYTES) {
             let file = file.clone();
             let name = base.part_name(base.parts.len());
@@ -261,9 +283,13 @@ impl WriterEpoch<'_> {
             base.parts.push(hash);
             base.part_bytes.push(part.len() as u64);
         }
-        // Wait until the stored log has reached the base's revision, so that checking the log's
-        // history also covers the base. Also wait until the log records all known losses, so that
-        // the new base cannot hide one.
+        Ok(())
+    }
+
+    /// Waits until the stored log has reached a new base's `revision`, so that checking the log's
+    /// history also covers the base. Also waits until the log records all known losses, so that the
+    /// new base cannot hide one.
+    async fn wait_until_logged(&self, revision: i64) {
         let is_logged = || {
             let collected = self.collected();
             let end = &collected.head.position;
@@ -271,8 +297,13 @@ impl WriterEpoch<'_> {
                 && end.upkeep.as_ref().is_some_and(|it| it.losses == collected.upkeep.losses)
         };
         while !is_logged() {
-            archiver.runtime.sleep(RETRY_PAUSE / 5).await;
+            self.archiver.runtime.sleep(RETRY_PAUSE / 5).await;
         }
+    }
+
+    /// Fills in `base.earlier`, and stores `base` itself, which makes it visible to readers.
+    async fn store_description(&self, base: &mut Base) -> Result<(), End> {
+        let archiver = self.archiver;
         let earlier = self.open_as_writer().await?.bases;
         base.earlier = earlier
             .iter()
@@ -281,25 +312,19 @@ impl WriterEpoch<'_> {
             .take(EARLIER_MAX)
             .map(Base::name)
             .collect();
+
         let name = base.name();
+        let revision = base.revision;
         let logged = self.collected().head.position.revision;
         let parts = base.parts.len() as u64;
         assert!(revision <= logged, "{name} has revision {revision}, and the log only {logged}");
         assert_eq!(parts, base.file_bytes.div_ceil(PART_BYTES as u64), "{name} lacks parts");
-        if !archiver.store(&name, &archiver.keys.seal(&name, encode_object(&base))).await {
+
+        let sealed = archiver.keys.seal(&name, encode_object(&*base));
+        if !archiver.store(&name, &sealed).await {
             return Err(Error::object(&name, Defect::Foreign).into());
         }
         info!(name, revision, file_bytes = base.file_bytes, "stored a base");
-        archiver.owes_base.store(false, Ordering::Relaxed);
-        let collected = &mut *self.collected();
-        collected.upkeep.base = name;
-        collected.upkeep.base_failure = String::new();
-        // Do not overwrite a newer auth version that `note_users` has seen during the backup.
-        if collected.upkeep.auth_version <= auth_version || collected.base.is_none() {
-            collected.upkeep.auth_version = auth_version;
-        }
-        collected.users_ms = users_ms;
-        collected.base = Some(base);
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use tracing::{error, info};
 
 use super::bases::CHECK_INTERVAL;
 use super::{Archiver, RETRY_PAUSE, WriterEpoch};
-use crate::format::{Base, Checkpoint, WAIVERS};
+use crate::format::{Base, Checkpoint, Loss, WAIVERS};
 use crate::{Error, Verified, cluster};
 
 /// The time between two checkpoints (recorded HashKV results) while the cluster changes. It limits
@@ -32,10 +32,10 @@ impl WriterEpoch<'_> {
             runtime.sleep(RETRY_PAUSE).await;
             let (revision, digest) = {
                 let collected = self.collected();
-                let is_due = collected.checkpoint.as_ref().is_some_and(|it| {
-                    it.compacted < collected.compacted
-                        || (it.revision < collected.revision
-                            && runtime.now() - last >= CHECKPOINT_INTERVAL)
+                let is_due = collected.checkpoint.as_ref().is_some_and(|checkpoint| {
+                    let is_old = runtime.now() - last >= CHECKPOINT_INTERVAL;
+                    checkpoint.compacted < collected.compacted
+                        || (checkpoint.revision < collected.revision && is_old)
                 });
                 if !is_due || !collected.is_verified() {
                     continue;
@@ -98,15 +98,20 @@ impl WriterEpoch<'_> {
             // An operator acknowledges a loss by writing a waiver. So while there is a loss, list
             // again as soon as the waivers change, to update the metrics quickly.
             let is_open = has_old_losses.load(Ordering::Relaxed);
-            if runtime.now() < next
-                && !(is_open && bucket.list(WAIVERS, "").await.map_err(Error::Bucket)? != waivers)
-            {
-                return Ok(());
+            if runtime.now() < next {
+                if !is_open {
+                    return Ok(());
+                }
+                let current = bucket.list(WAIVERS, "").await.map_err(Error::Bucket)?;
+                if current == waivers {
+                    return Ok(());
+                }
             }
+
             let archive = self.archiver.open().await?;
             waivers = archive.list(WAIVERS, "").await?;
             let loss = archive.inventory(/* verify */ false).await?.last_loss();
-            if let Some((_, text)) = &loss {
+            if let Some(Loss { text, .. }) = &loss {
                 error!(loss = text, "history is lost; see `archive status`");
             }
             has_old_losses.store(loss.is_some(), Ordering::Relaxed);
@@ -163,17 +168,17 @@ impl WriterEpoch<'_> {
         let mut losses = archive.losses(self.collected().head.position.sequence);
         if let Err(Error::Mismatch(text)) = &result {
             // Place the loss just after the newest base, so that a new base is needed.
-            let (sequence, time_ms) = archive.bases.last().map(Base::label).unwrap_or_default();
-            losses.push(((sequence, time_ms + 1), text.clone()));
+            let newest = archive.bases.last().map(Base::label).unwrap_or_default();
+            losses.push(Loss::before(newest.next(), text.clone()));
         }
         // Record only the losses that affect the newest base. Older ones may have been acknowledged
         // already, so leave them to `keep_bases`, which checks that.
         let mut collected = self.collected();
         let newest = collected.base.as_ref().map(Base::label);
-        losses.retain(|(label, _)| Some(*label) > newest);
-        for (label, text) in losses {
-            error!(loss = text, "the archive has failed its verification");
-            collected.upkeep.note_loss(label, text);
+        losses.retain(|loss| Some(loss.label()) > newest);
+        for loss in losses {
+            error!(loss = loss.text, "the archive has failed its verification");
+            collected.upkeep.note_loss(loss);
             collected.has_losses = true;
         }
         let Verified { revision, keys, leases, users, skipped, .. } = result?;

@@ -45,6 +45,21 @@ pub(super) struct Probe {
     responded_ms: u64,
 }
 
+/// A revision that waits for its segment.
+#[derive(Clone)]
+pub(super) struct Buffered {
+    pub revision: Revision,
+    /// The running hash of all events up to and including this revision.
+    pub digest: Bytes,
+}
+
+/// How far the watch has replayed the archived events.
+struct Replayed {
+    revision: i64,
+    /// The running hash of the events up to `revision`.
+    digest: Bytes,
+}
+
 /// The writer's in-memory state: what it has read from the cluster and not stored yet.
 ///
 /// Invariants: `revisions` are consecutive and end with `revision`. The first of `probes` has a
@@ -74,9 +89,7 @@ pub(super) struct Collected {
     /// Whether the writer is shutting down, so that only the buffered revisions remain to be
     /// stored.
     pub is_closed: bool,
-    /// The buffered revisions. Each is paired with the digest (running hash) of all events up to
-    /// and including that revision.
-    pub revisions: VecDeque<(Revision, Bytes)>,
+    pub revisions: VecDeque<Buffered>,
     /// The encoded size of `revisions`.
     pub bytes: usize,
     pub revision: i64,
@@ -138,20 +151,28 @@ impl Collected {
         }
     }
 
-    /// Compares the events that the watch has replayed with the archived ones. The replay has
-    /// reached `revision`, and `digest` is its running hash. Does nothing until the replay reaches
-    /// the end of the log.
-    fn verify(&mut self, (revision, digest): &(i64, Bytes)) -> Result<(), Error> {
-        if *revision == self.revision {
-            if *digest != self.digest {
-                return Err(other_history(&format!(
-                    "the changes up to revision {revision} differ between the archive and the \
-                     cluster"
-                )));
-            }
-            self.has_repeated = true;
+    /// Compares the events that the watch has replayed with the archived ones. Does nothing until
+    /// the replay reaches the end of the log.
+    fn verify(&mut self, replayed: &Replayed) -> Result<(), Error> {
+        let revision = replayed.revision;
+        if revision != self.revision {
+            return Ok(());
         }
+        if replayed.digest != self.digest {
+            return Err(other_history(&format!(
+                "the changes up to revision {revision} differ between the archive and the cluster"
+            )));
+        }
+        self.has_repeated = true;
         Ok(())
+    }
+
+    /// Returns the point after which the watch starts: the checkpoint, or else the log's end.
+    fn replay_start(&self) -> Replayed {
+        match &self.checkpoint {
+            Some(it) => Replayed { revision: it.revision, digest: it.digest.clone() },
+            None => Replayed { revision: self.revision, digest: self.digest.clone() },
+        }
     }
 
     /// Buffers a new revision. Its `seen_ms` comes from the first probe that reported it, or is
@@ -171,7 +192,7 @@ impl Collected {
         self.named_leases.extend(leases.filter(|lease| *lease != 0));
         self.bytes += revision.encoded_len();
         self.digest = extend(&self.digest, events);
-        self.revisions.push_back((revision, self.digest.clone()));
+        self.revisions.push_back(Buffered { revision, digest: self.digest.clone() });
         self.revision = number;
         self.drop_reached_probes();
     }
@@ -205,17 +226,11 @@ impl WriterEpoch<'_> {
     /// checkpoint, so it first replays archived revisions for comparison.
     pub(super) async fn read_events(&self) -> Result<Infallible, End> {
         let Archiver { client, runtime, .. } = self.archiver;
-        // The replay's progress: its last revision, and the running hash of the events up to it.
-        let mut repeated = {
-            let Collected { checkpoint, revision, digest, .. } = &*self.collected();
-            checkpoint
-                .as_ref()
-                .map_or((*revision, digest.clone()), |it| (it.revision, it.digest.clone()))
-        };
+        let mut replayed = self.collected().replay_start();
         let spec = WatchSpec {
             key: ZERO,
             range_end: ZERO,
-            revision: repeated.0 + 1,
+            revision: replayed.revision + 1,
             ..WatchSpec::default()
         };
         let mut watch = client.watch(spec).without_resuming();
@@ -243,35 +258,36 @@ impl WriterEpoch<'_> {
             if response.created {
                 let mut collected = self.collected();
                 collected.has_watch = true;
-                collected.verify(&repeated)?;
+                collected.verify(&replayed)?;
             }
             self.archiver.check_clock()?;
-            if !self.take(&response.events, &mut repeated)? {
-                return Err(interrupted("the watch has left out a revision"));
-            }
+            self.take(&response.events, &mut replayed)?;
         }
     }
 
     /// Processes the events of one watch response, which has only whole revisions. New revisions
-    /// are buffered. Already archived ones only advance `repeated`, the last replayed revision and
-    /// its running hash. Returns `false` if the revisions are not consecutive.
-    fn take(&self, events: &[Event], repeated: &mut (i64, Bytes)) -> Result<bool, Error> {
-        let number = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+    /// are buffered. Already archived ones only advance `replayed`. Fails if the revisions are not
+    /// consecutive.
+    fn take(&self, events: &[Event], replayed: &mut Replayed) -> Result<(), End> {
+        let number_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let now_ms = self.archiver.wall_ms();
         let mut collected = self.collected();
-        for events in events.chunk_by(|a, b| number(a) == number(b)) {
-            match (number(&events[0]), collected.has_repeated) {
-                (number, true) if number == collected.revision + 1 => {
-                    collected.add(number, events, now_ms)
-                }
-                (number, false) if number == repeated.0 + 1 => {
-                    *repeated = (number, extend(&repeated.1, events));
-                    collected.verify(repeated)?;
-                }
-                _ => return Ok(false),
+        for events in events.chunk_by(|a, b| number_of(a) == number_of(b)) {
+            let number = number_of(&events[0]);
+            let last = if collected.has_repeated { collected.revision } else { replayed.revision };
+            if number != last + 1 {
+                return Err(interrupted("the watch has left out a revision"));
+            }
+
+            if collected.has_repeated {
+                collected.add(number, events, now_ms);
+            } else {
+                replayed.revision = number;
+                replayed.digest = extend(&replayed.digest, events);
+                collected.verify(replayed)?;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Polls the cluster's revision. The results give the events their timestamps.

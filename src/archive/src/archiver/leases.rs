@@ -100,9 +100,11 @@ impl WriterEpoch<'_> {
         };
         let questions: Vec<_> = leases.wanted[rest..].iter().map(ask).collect();
         for lease in try_join_all(questions).await? {
-            if lease.granted_ttl > 0
-                && leases.noted.insert(lease.id, lease.granted_ttl) != Some(lease.granted_ttl)
-            {
+            if lease.granted_ttl <= 0 {
+                continue;
+            }
+            let noted_ttl = leases.noted.insert(lease.id, lease.granted_ttl);
+            if noted_ttl != Some(lease.granted_ttl) {
                 let note = LeaseNote {
                     id: lease.id,
                     ttl: lease.granted_ttl,

@@ -36,8 +36,8 @@ use tracing::{info, warn};
 use self::follow::{Collected, Probe};
 use self::proof::Proof;
 use crate::format::{
-    ArchiveIdentity, Base, Header, IDENTITY, LOG, Position, Segment, Upkeep, encode_object,
-    segment_name,
+    ArchiveIdentity, Base, Header, IDENTITY, LOG, Label, Loss, Position, Segment, Upkeep,
+    encode_object, segment_name,
 };
 use crate::reader::Head;
 use crate::{Archive, Bucket, Defect, Error, Keys, Scratch, TOLERANCE_MS, cluster, millis};
@@ -113,12 +113,25 @@ pub struct Archiver {
     clock_offset: AtomicU64,
     /// The last log position that this archiver has written or read. It is used to detect that the
     /// bucket has lost the newest segments.
-    seen: Mutex<Option<(ArchiveIdentity, Position)>>,
+    seen: Mutex<Option<Seen>>,
     metrics: Arc<Metrics>,
     problems: LogLimit,
     segment_worker: Worker,
     base_worker: Worker,
     verify_worker: Worker,
+}
+
+#[derive(Clone)]
+struct Seen {
+    identity: ArchiveIdentity,
+    position: Position,
+}
+
+/// An epoch's finding that the log can only continue after a gap.
+struct FoundGap {
+    /// The number of the log's last segment at that time.
+    sequence: u64,
+    reason: String,
 }
 
 /// The state shared by the loops of one epoch: an uninterrupted period as the archive's writer.
@@ -195,14 +208,17 @@ impl Archiver {
                 () = &mut stop => return Ok(()),
                 begun = self.begin_epoch(is_deposed, gap.as_ref()) => begun,
             };
-            // `reached` is the number of the log's last segment, or `None` if no epoch began.
-            let (end, reached) = match begun {
-                Ok((epoch, proof)) => (
-                    epoch.run(proof, stop.as_mut()).await,
-                    Some(epoch.collected().head.position.sequence),
-                ),
-                Err(error) => (End::Failed(error), None),
+            // The number of the log's last segment, or `None` if no epoch began.
+            let mut reached = None;
+            let end = match begun {
+                Ok((epoch, proof)) => {
+                    let end = epoch.run(proof, stop.as_mut()).await;
+                    reached = Some(epoch.collected().head.position.sequence);
+                    end
+                }
+                Err(error) => End::Failed(error),
             };
+
             self.metrics.is_writer.set(0);
             // After losing to another writer, keep standing by until `begin_epoch` succeeds.
             is_deposed = matches!(end, End::Deposed) || (is_deposed && reached.is_none());
@@ -210,7 +226,7 @@ impl Archiver {
                 End::Stopped => return Ok(()),
                 End::Failed(error @ Error::Rejected(_)) => return Err(error),
                 End::Failed(error) => self.failed("follow the cluster", &error).await,
-                End::Gap(reason) => gap = reached.map(|sequence| (sequence, reason)),
+                End::Gap(reason) => gap = reached.map(|sequence| FoundGap { sequence, reason }),
                 End::Deposed => {
                     let Metrics {
                         restorable, last_base, is_base_overdue, verified, status, ..
@@ -227,12 +243,12 @@ impl Archiver {
     /// Prepares to become the writer: finds the end of the log, and chooses how to prove that the
     /// cluster continues it. If `is_deposed`, it first waits for the current writer to go silent.
     ///
-    /// `gap` is set if an earlier attempt could not continue the log. It holds the number of the
-    /// last segment at that time, and the reason. It is ignored if the log has grown since.
+    /// `gap` is set if an earlier attempt could not continue the log. It is ignored if the log has
+    /// grown since.
     async fn begin_epoch(
         &self,
         is_deposed: bool,
-        gap: Option<&(u64, String)>,
+        gap: Option<&FoundGap>,
     ) -> Result<(WriterEpoch<'_>, Proof), Error> {
         if is_deposed {
             self.stand_by().await?;
@@ -243,16 +259,18 @@ impl Archiver {
         archive.check_keys(&head)?;
         self.note_lost_end(identity, &mut head);
         self.clock_offset.store(self.current_offset(), Ordering::Relaxed);
+
         // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive
         // seem ahead of the cluster.
         let mut probe = self.probe(identity, head.position.revision).await?;
         let mut upkeep = self.upkeep(&archive, &head.position, probe.asked_ms);
         let has_history = !archive.bases.is_empty();
-        let proof = match gap.filter(|gap| gap.0 == head.position.sequence) {
-            Some((_, reason)) => Proof::Gap(reason.clone()),
+        let proof = match gap.filter(|gap| gap.sequence == head.position.sequence) {
+            Some(gap) => Proof::Gap(gap.reason.clone()),
             None if head.hash.is_empty() => Proof::Gap("the last segment is not usable".to_owned()),
             None => self.choose_proof(archive, &head.position, probe.revision).await?,
         };
+
         let went_back = cluster::check_raft_index(&self.client, head.position.raft_index).await;
         if let Proof::Gap(reason) = &proof {
             went_back?;
@@ -266,7 +284,7 @@ impl Archiver {
                     "the archive has a gap after revision {after}, because {reason}. If the \
                      cluster was restored, it needs an archive of its own"
                 );
-                upkeep.add_loss((head.position.sequence + 1, 0), text);
+                upkeep.add_loss(Loss::before(Label::of_segment(head.position.sequence + 1), text));
             }
             head.begin_run(&probe);
         } else if let Err(Error::Rejected(_)) = went_back {
@@ -274,6 +292,7 @@ impl Archiver {
             // users and leases may differ, so force a new base.
             self.owes_base.store(true, Ordering::Relaxed);
         }
+
         head.position.set_clock(probe.asked_ms);
         let expected = if let Proof::Checkpoint(it) = &proof { Some(it.clone()) } else { None };
         let collected = Mutex::new(Collected::new(head, probe, expected, upkeep));
@@ -286,7 +305,9 @@ impl Archiver {
     /// If the bucket or the cluster fails. [`Error::Rejected`] if another attempt would not help.
     pub async fn init(&self) -> Result<Archive, Error> {
         let archive = self.open_or_begin().await?;
-        if let Some(identity) = archive.identity.filter(|_| archive.bases.is_empty()) {
+        if let Some(identity) = archive.identity
+            && archive.bases.is_empty()
+        {
             // Write an empty segment 0, to distinguish a new archive from one that has lost
             // everything but its header.
             let name = segment_name(0);
@@ -301,7 +322,7 @@ impl Archiver {
     /// that the bucket supports conditional writes.
     async fn open_or_begin(&self) -> Result<Archive, Error> {
         let archive = self.open().await?;
-        let seen = self.seen().as_ref().map(|seen| seen.0);
+        let seen = self.seen().as_ref().map(|seen| seen.identity);
         if !self.options.may_init
             && seen.is_none()
             && archive.bases.is_empty()
@@ -311,6 +332,7 @@ impl Archiver {
                         `archive init` begins a new one";
             return Err(Error::Rejected(text.to_owned()));
         }
+
         let identity = match archive.identity.or(seen) {
             Some(identity) => identity,
             None => ArchiveIdentity {
@@ -318,23 +340,32 @@ impl Archiver {
                 archive_id: self.runtime.random_u64(),
             },
         };
-        let create = || self.bucket.create(IDENTITY, Header::encoded(identity, self.keys.ids()));
-        let is_due = seen.is_none() || archive.lacks_header();
-        // Test conditional writes by creating the header twice. The second attempt must find the
-        // name taken.
-        if is_due
-            && create().await.map_err(Error::Bucket)?
-            && create().await.map_err(Error::Bucket)?
-        {
-            let text = "the bucket ignores conditional writes (If-None-Match), so two archivers \
-                        could overwrite each other";
-            return Err(Error::Rejected(text.to_owned()));
+        if seen.is_none() || archive.lacks_header() {
+            self.create_header(identity).await?;
         }
+
         let archive = if archive.identity.is_some() { archive } else { self.open().await? };
         match archive.identity {
             Some(_) => Ok(archive),
             None => Err(Error::object(IDENTITY, Defect::Unreadable)),
         }
+    }
+
+    /// Stores the header unless it exists. If it was missing, this also tests conditional writes: a
+    /// second attempt must find the name taken.
+    async fn create_header(&self, identity: ArchiveIdentity) -> Result<(), Error> {
+        let create = || self.bucket.create(IDENTITY, Header::encoded(identity, self.keys.ids()));
+        let is_created = create().await.map_err(Error::Bucket)?;
+        if !is_created {
+            return Ok(());
+        }
+        let is_created_again = create().await.map_err(Error::Bucket)?;
+        if is_created_again {
+            let text = "the bucket ignores conditional writes (If-None-Match), so two archivers \
+                        could overwrite each other";
+            return Err(Error::Rejected(text.to_owned()));
+        }
+        Ok(())
     }
 
     async fn open(&self) -> Result<Archive, Error> {
@@ -347,10 +378,10 @@ impl Archiver {
     fn note_lost_end(&self, identity: ArchiveIdentity, head: &mut Head) {
         let last = head.position.sequence;
         let text = match self.seen().clone() {
-            Some((other, _)) if other != identity => {
+            Some(seen) if seen.identity != identity => {
                 "the archive was replaced by a new one".to_owned()
             }
-            Some((_, position)) if position.sequence > last => {
+            Some(Seen { position, .. }) if position.sequence > last => {
                 *head = Head { position, hash: Bytes::new() };
                 format!("the objects after {} have disappeared", segment_name(last))
             }
@@ -359,8 +390,8 @@ impl Archiver {
             }
             _ => return,
         };
-        let position = &mut head.position;
-        position.upkeep.get_or_insert_default().note_loss((position.sequence + 1, 0), text);
+        let loss = Loss::before(Label::of_segment(head.position.sequence + 1), text);
+        head.position.upkeep.get_or_insert_default().note_loss(loss);
     }
 
     /// Returns the `Upkeep` record for a new epoch: the one stored at `end`, updated with this
@@ -398,7 +429,8 @@ impl Archiver {
                     position = segment.end;
                     grown_at = self.runtime.now();
                     synced_at = self.runtime.now();
-                    *self.seen() = Some((segment.identity, position.clone()));
+                    *self.seen() =
+                        Some(Seen { identity: segment.identity, position: position.clone() });
                     set(&self.metrics.revision, position.revision);
                     continue;
                 }
@@ -427,14 +459,16 @@ impl Archiver {
                 Ok(false) => self.bucket.get(name).await,
                 Err(error) => Err(error),
             };
-            match found.and_then(|found| {
-                found.ok_or_else(|| std::io::Error::other("two writes have collided"))
-            }) {
-                Ok(found) => break found == content,
-                Err(error) => self.failed("store an object", &Error::Bucket(error)).await,
-            }
+            let error = match found {
+                Ok(Some(found)) => break found == content,
+                Ok(None) => std::io::Error::other("two writes have collided"),
+                Err(error) => error,
+            };
+            self.failed("store an object", &Error::Bucket(error)).await;
         };
-        self.metrics.stored_bytes.add_len(if is_stored { content.len() } else { 0 });
+        if is_stored {
+            self.metrics.stored_bytes.add_len(content.len());
+        }
         is_stored
     }
 
@@ -451,7 +485,7 @@ impl Archiver {
         self.runtime.sleep(RETRY_PAUSE).await;
     }
 
-    fn seen(&self) -> MutexGuard<'_, Option<(ArchiveIdentity, Position)>> {
+    fn seen(&self) -> MutexGuard<'_, Option<Seen>> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -469,10 +503,8 @@ impl Archiver {
     /// Fails if the system clock has jumped since this writer epoch began.
     fn check_clock(&self) -> Result<(), Error> {
         let step = self.current_offset().wrapping_sub(self.clock_offset.load(Ordering::Relaxed));
-        match step.cast_signed().unsigned_abs() > TOLERANCE_MS / 4 {
-            true => Err(Error::Clock),
-            false => Ok(()),
-        }
+        let has_jumped = step.cast_signed().unsigned_abs() > TOLERANCE_MS / 4;
+        if has_jumped { Err(Error::Clock) } else { Ok(()) }
     }
 }
 

@@ -12,7 +12,7 @@ use std::convert::Infallible;
 
 use tracing::info;
 
-use super::follow::interrupted;
+use super::follow::{Buffered, interrupted};
 use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
 use crate::cluster::{self, ZERO, compact_revision, other_history};
 use crate::format::{Checkpoint, Position};
@@ -50,9 +50,10 @@ impl Archiver {
     pub(super) async fn check_last_hash(&self, end: &Position) -> Result<(), Error> {
         let Some(own) = &end.checkpoint else { return Ok(()) };
         let found = cluster::checkpoint(&self.client, own.revision).await?;
-        found
-            .filter(|it| it.compacted == own.compacted)
-            .map_or(Ok(()), |found| compare(&found, own.hash))
+        match found {
+            Some(found) if found.compacted == own.compacted => compare(&found, own.hash),
+            _ => Ok(()),
+        }
     }
 
     /// Chooses the cheapest way to prove that the cluster has the log's history up to `end`.
@@ -72,8 +73,9 @@ impl Archiver {
         }
         // NB: A checkpoint is only comparable under the same compact revision. And HashKV fails for
         // the compact revision itself, unless that is still the newest revision.
-        let is_current = |it: &Checkpoint| {
-            it.compacted == compacted && (it.revision > compacted || it.revision == present)
+        let is_current = |checkpoint: &Checkpoint| {
+            checkpoint.compacted == compacted
+                && (checkpoint.revision > compacted || checkpoint.revision == present)
         };
         Ok(match end.checkpoint.clone().filter(is_current) {
             Some(checkpoint) => Proof::Checkpoint(checkpoint),
@@ -125,36 +127,46 @@ impl WriterEpoch<'_> {
         found.ok_or_else(|| interrupted(COMPACTED))
     }
 
+    /// Waits until the watch has delivered the revision after the log's end.
+    async fn first_buffered(&self) -> Buffered {
+        loop {
+            let first = self.collected().revisions.front().cloned();
+            if let Some(first) = first {
+                return first;
+            }
+            self.archiver.runtime.sleep(RETRY_PAUSE / 10).await;
+        }
+    }
+
     /// Rebuilds the archive's last revision. Returns the cluster's HashKV result, and the hash that
     /// the rebuilt state has at the same revision.
     async fn rebuild(&self, archive: &Archive, end: &Position) -> Result<(Checkpoint, u32), End> {
-        let Archiver { client, runtime, scratch, verify_worker, .. } = self.archiver;
+        let Archiver { client, scratch, verify_worker, .. } = self.archiver;
         let (found, later) = match cluster::checkpoint(client, end.revision).await? {
             Some(found) => (Checkpoint { digest: end.digest.clone(), ..found }, Vec::new()),
             // HashKV fails for the archive's last revision if the cluster has compacted exactly
             // there and moved on. Wait for the next revision from the watch, and compare at that
             // one.
-            None => loop {
-                let next = self.collected().revisions.front().cloned();
-                if let Some((next, digest)) = next {
-                    break (Checkpoint { digest, ..self.hash_of(next.number).await? }, vec![next]);
-                }
-                runtime.sleep(RETRY_PAUSE / 10).await;
-            },
+            None => {
+                let Buffered { revision: next, digest } = self.first_buffered().await;
+                let found = self.hash_of(next.number).await?;
+                (Checkpoint { digest, ..found }, vec![next])
+            }
         };
         let Checkpoint { revision, compacted, .. } = found;
         if compacted > end.revision {
             return Err(interrupted(COMPACTED));
         }
+
         info!(revision, "rebuilding the archive's last revision, to compare it with the cluster");
-        let mut state =
-            match archive.rebuild(end, RestorePoint::Revision(end.revision), scratch).await {
-                Err(Error::RestorePoint(reason)) => {
-                    let mut losses = archive.losses(end.sequence).into_iter().map(|(_, text)| text);
-                    return Err(End::Gap(losses.next_back().unwrap_or(reason)));
-                }
-                state => state?,
-            };
+        let rebuilt = archive.rebuild(end, RestorePoint::Revision(end.revision), scratch).await;
+        let mut state = match rebuilt {
+            Err(Error::RestorePoint(reason)) => {
+                let last_loss = archive.losses(end.sequence).pop();
+                return Err(End::Gap(last_loss.map_or(reason, |loss| loss.text)));
+            }
+            state => state?,
+        };
         let hash = move || state.extend(later).and_then(|()| state.hash(revision, compacted));
         match offload(verify_worker, hash).await? {
             Some(hash) => Ok((found, hash)),

@@ -8,7 +8,7 @@ use prost::Message;
 use tracing::info;
 
 use super::follow::Collected;
-use super::{Archiver, IDLE_INTERVAL, WriterEpoch, set};
+use super::{Archiver, IDLE_INTERVAL, Seen, WriterEpoch, set};
 use crate::format::{ArchiveIdentity, Position, Segment, encode_object, hash_in, segment_name};
 use crate::health::{is_base_overdue, upkeep_problems};
 use crate::reader::Head;
@@ -25,7 +25,7 @@ impl WriterEpoch<'_> {
     /// Stores the buffered revisions as segments. Returns when another archiver has written the
     /// next segment, or when the epoch is closed and nothing is left to store.
     pub(super) async fn write_segments(&self) {
-        let Archiver { runtime, options, metrics, keys, .. } = self.archiver;
+        let Archiver { runtime, options, keys, .. } = self.archiver;
         let mut last_cut = runtime.now();
         loop {
             let segment = {
@@ -35,14 +35,14 @@ impl WriterEpoch<'_> {
                 {
                     return;
                 }
-                collected
-                    .is_due(runtime.now() - last_cut, options.interval)
-                    .then(|| collected.cut(self.identity))
+                let is_due = collected.is_due(runtime.now() - last_cut, options.interval);
+                if is_due { Some(collected.cut(self.identity)) } else { None }
             };
             let Some(segment) = segment else {
                 runtime.sleep(CHECK_INTERVAL).await;
                 continue;
             };
+
             last_cut = runtime.now();
             let position = segment.end.clone();
             let name = segment_name(segment.end.sequence);
@@ -55,24 +55,33 @@ impl WriterEpoch<'_> {
             if !self.archiver.store(&segment_name(position.sequence), &stored).await {
                 return;
             }
-            let mut collected = self.collected();
-            let before = &collected.head.position;
-            assert_eq!(position.sequence, before.sequence + 1, "the log has a hole");
-            assert_eq!(position.run, before.run, "a run begins within an epoch");
-            if !std::mem::replace(&mut collected.has_written, true) {
-                info!(
-                    revision = position.revision,
-                    segment = position.sequence,
-                    "this archiver writes"
-                );
-                metrics.is_writer.set(1);
-            }
-            set(&metrics.revision, position.revision);
-            *self.archiver.seen() = Some((self.identity, position.clone()));
-            collected.head = Head { position, hash };
-            if collected.is_surveyed {
-                self.publish(&collected);
-            }
+            self.note_stored(Head { position, hash });
+        }
+    }
+
+    /// Records that the log now ends at `head`.
+    fn note_stored(&self, head: Head) {
+        let metrics = &self.archiver.metrics;
+        let position = &head.position;
+        let mut collected = self.collected();
+        let before = &collected.head.position;
+        assert_eq!(position.sequence, before.sequence + 1, "the log has a hole");
+        assert_eq!(position.run, before.run, "a run begins within an epoch");
+
+        if !collected.has_written {
+            collected.has_written = true;
+            info!(
+                revision = position.revision,
+                segment = position.sequence,
+                "this archiver writes"
+            );
+            metrics.is_writer.set(1);
+        }
+        set(&metrics.revision, position.revision);
+        *self.archiver.seen() = Some(Seen { identity: self.identity, position: position.clone() });
+        collected.head = head;
+        if collected.is_surveyed {
+            self.publish(&collected);
         }
     }
 
@@ -87,7 +96,7 @@ impl WriterEpoch<'_> {
             metrics.restorable.set(0);
             let has_failed = has_losses || !collected.upkeep.base_failure.is_empty();
             // Having no usable base is a warning (1), or an error (2) after a loss or a failure.
-            return metrics.status.set(1 + usize::from(has_failed));
+            return metrics.status.set(if has_failed { 2 } else { 1 });
         };
         let seconds =
             |gauge: &mainstay_metrics::Gauge, ms| gauge.set_seconds(Duration::from_millis(ms));
@@ -127,20 +136,19 @@ impl Collected {
         let mut bytes = 0;
         let mut digest = self.head.position.digest.clone();
         while bytes < SEGMENT_BYTES
-            && let Some((revision, after)) = self.revisions.pop_front()
+            && let Some(buffered) = self.revisions.pop_front()
         {
-            bytes += revision.encoded_len();
-            digest = after;
-            revisions.push(revision);
+            bytes += buffered.revision.encoded_len();
+            digest = buffered.digest;
+            revisions.push(buffered.revision);
         }
         self.bytes -= bytes;
+
         let stored = &self.head.position;
+        let next = self.revisions.front().map(|buffered| &buffered.revision);
         let mut end = Position {
             sequence: stored.sequence + 1,
-            complete_ms: self
-                .revisions
-                .front()
-                .map_or(self.complete_ms, |(next, _)| next.not_before_ms),
+            complete_ms: next.map_or(self.complete_ms, |next| next.not_before_ms),
             event_bytes: stored.event_bytes + bytes as u64,
             raft_index: self.raft_index,
             revision: revisions.last().map_or(stored.revision, |last| last.number),
@@ -155,17 +163,18 @@ impl Collected {
             "revisions are missing after {}",
             stored.revision
         );
-        match self.revisions.front() {
-            Some((next, _)) => assert_eq!(next.number, end.revision + 1, "a revision is skipped"),
+        match next {
+            Some(next) => assert_eq!(next.number, end.revision + 1, "a revision is skipped"),
             None => {
                 assert_eq!(end.revision, self.revision, "collected revisions are lost");
                 assert_eq!(end.digest, self.digest, "the digest is that of another revision");
                 debug_assert_eq!(self.bytes, 0, "bytes are counted without a revision");
             }
         }
+
         let span = end.spans.last_mut().expect("each epoch sets the clock");
-        span.last_ms =
-            revisions.iter().map(|it| it.seen_ms).fold(span.last_ms.max(end.complete_ms), u64::max);
+        let seen_ms = revisions.iter().map(|it| it.seen_ms).max().unwrap_or(0);
+        span.last_ms = span.last_ms.max(end.complete_ms).max(seen_ms);
         if self.checkpoint.as_ref().is_some_and(|it| it.revision <= end.revision) {
             end.checkpoint = self.checkpoint.clone();
         }

@@ -63,8 +63,8 @@ impl State {
     /// Works out which rows survive the compaction, and updates the base's leases, alarms and
     /// compaction markers for the restore point.
     fn content(&self) -> Result<Content, Error> {
-        let is_later =
-            MetaBucket::read(&self.base)?.compact().unwrap_or_default().0 < self.compacted;
+        let base_compacted = MetaBucket::read(&self.base)?.compact().unwrap_or_default();
+        let is_later = base_compacted.0 < self.compacted;
         let compacted = Revision(if is_later { self.compacted } else { 0 });
         let mut kept = BTreeMap::new();
         let mut leased = BTreeMap::new();
@@ -80,6 +80,7 @@ impl State {
             };
             Ok(())
         })?;
+
         let mut small = BTreeMap::<Bytes, Rows>::new();
         let mut walk = self.base.walk()?;
         for name in walk.names().into_iter().filter(|name| name != rows::KEY) {
@@ -148,10 +149,11 @@ impl State {
             {
                 writer.row(&row.encode(), &kv.encode_to_vec());
             }
-            match writer.take() {
-                pages if pages.is_empty() => Ok(()),
-                pages => Ok(out(&pages)?),
+            let pages = writer.take();
+            if !pages.is_empty() {
+                out(&pages)?;
             }
+            Ok(())
         })?;
         for (name, rows) in &content.small {
             writer.bucket(name);

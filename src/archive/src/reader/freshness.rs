@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_runtime::Runtime;
 
-use super::{Archive, RestorePoint};
+use super::{Archive, LogEnd, RestorePoint};
 use crate::{Error, millis};
 
 /// A running archiver writes a segment within this time plus its configured interval.
@@ -67,7 +67,7 @@ impl Archive {
         let limit = ARRIVAL_LIMIT + self.interval();
         let until = runtime.now() + limit;
         loop {
-            let (revision, complete_ms) = self.end().await?;
+            let LogEnd { revision, complete_ms } = self.end().await?;
             let now_ms = millis(runtime.wall());
             match point {
                 RestorePoint::Time(time) if time > now_ms => return Ok(false),

@@ -101,7 +101,7 @@ impl Archive {
                     }
                 }
                 reached = reached.max(segment.end.revision);
-                broken_at = broken_at + 1;
+                broken_at += 1;
             }
         }
         Ok(left_out)

@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use super::{Archive, RestorePoint};
 use crate::format::{
     BASES, Base, FRAME_BYTES, GROUP_SEGMENTS, LOG, Label, Loss, Names, PARTS, Position, WAIVERS,
-    group_name, label_after, label_of, segment_name, sequence_of, waiver_label,
+    WaiverKind, group_name, label_after, label_of, segment_name, sequence_of, waiver_label,
 };
 use crate::{Defect, Error, Object, date};
 
@@ -41,11 +41,80 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Returns the position of the latest losses in the history, and their messages joined into
-    /// one.
-    pub(crate) fn last_loss(&self) -> Option<(Label, String)> {
+    /// Returns the latest losses in the history, with their messages joined into one.
+    pub(crate) fn last_loss(&self) -> Option<Loss> {
         let (label, losses) = self.losses.last_key_value()?;
-        Some((*label, Vec::from_iter(losses.iter().map(ToString::to_string)).join("; ")))
+        let texts: Vec<String> = losses.iter().map(ToString::to_string).collect();
+        Some(Loss::before(*label, texts.join("; ")))
+    }
+
+    /// Adds a loss for each run of segments after `after` that is neither listed nor acknowledged.
+    fn add_missing_segments(&mut self, after: u64, listed: &BTreeSet<u64>, waivers: &Waivers) {
+        let last = self.end.sequence;
+        let mut next = after + 1;
+        let within_log = listed.range(next..).copied().take_while(|it| *it <= last);
+        for present in within_log.chain([last + 1]) {
+            if present > next {
+                let hole = Names { first: segment_name(next), last: segment_name(present - 1) };
+                if !waivers.acknowledges(&hole) {
+                    let loss = if hole.first == hole.last {
+                        LostHistory::Object(hole.first.clone(), Defect::Missing)
+                    } else {
+                        LostHistory::Segments(hole.clone())
+                    };
+                    self.losses.entry(Label::of_segment(present - 1)).or_default().push(loss);
+                    self.lost.push(hole);
+                }
+            }
+            next = present + 1;
+        }
+    }
+
+    /// Adds a loss or a stray for each unusable object that is not in `self.lost` already.
+    fn add_unusable(&mut self, unusable: &BTreeMap<String, Defect>) {
+        let known = self.lost.len();
+        for (name, problem) in unusable {
+            let names = Names::of(name);
+            if self.lost[..known].iter().any(|hole| hole.contains(&names)) {
+                continue;
+            }
+            // An object beyond the end of the log is not part of the history, so it is not a loss.
+            match label_after(name).filter(|label| label.sequence <= self.end.sequence) {
+                Some(label) => {
+                    let loss = LostHistory::Object(name.clone(), *problem);
+                    self.losses.entry(label).or_default().push(loss);
+                    self.lost.push(names);
+                }
+                None => self.strays.push(Error::object(name, *problem).to_string()),
+            }
+        }
+    }
+
+    /// Adds the losses after `waived` that the log records, unless they were found again.
+    fn add_recorded_losses(&mut self, waived: Label) {
+        let Some(upkeep) = &self.end.upkeep else { return };
+        for loss in upkeep.losses.iter().filter(|it| it.label() > waived) {
+            let found = self.losses.entry(loss.label()).or_default();
+            if !found.iter().any(|it| it.is_recorded_as(loss)) {
+                found.push(LostHistory::Recorded(loss.text.clone()));
+            }
+        }
+    }
+}
+
+/// What an archive's waivers allow to be missing.
+struct Waivers {
+    /// The position in the history before which objects need not exist.
+    start: Label,
+    /// The position of the latest acknowledgement since the last expiry, or zero.
+    last_acknowledged: Label,
+    /// The lost objects that these acknowledgements list.
+    acknowledged: Vec<Names>,
+}
+
+impl Waivers {
+    fn acknowledges(&self, names: &Names) -> bool {
+        self.acknowledged.iter().any(|it| it.contains(names))
     }
 }
 
@@ -73,16 +142,18 @@ impl LostHistory {
 /// A period in which every revision can be restored. Times are milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// The first revision and the last one.
-    pub revisions: (i64, i64),
-    /// The first time and the last one.
-    pub times_ms: (u64, u64),
+    pub first_revision: i64,
+    pub last_revision: i64,
+    pub first_ms: u64,
+    pub last_ms: u64,
 }
 
 impl fmt::Display for Window {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { revisions: (first, last), times_ms: (from, to) } = *self;
-        write!(f, "revisions {first} to {last}, from {} to {}", date(from), date(to))
+        let Self { first_revision, last_revision, first_ms, last_ms } = *self;
+        let from = date(first_ms);
+        let to = date(last_ms);
+        write!(f, "revisions {first_revision} to {last_revision}, from {from} to {to}")
     }
 }
 
@@ -128,8 +199,9 @@ impl Archive {
         // expiry or at the oldest base, whichever is earlier.
         let waivers = self.list(WAIVERS, "").await?;
         let expired = waivers.iter().rev().find_map(|it| label_of(&it.name)).unwrap_or_default();
-        let oldest = self.bases.first().map_or(0, |base| base.after.sequence).min(expired.0);
+        let oldest = self.bases.first().map_or(0, |base| base.after.sequence).min(expired.sequence);
         let sequences = self.list_log(first.max(oldest), &mut inventory).await?;
+
         // NB: List segments, parts, bases and (in `find_losses`) waivers in this order, so that a
         // concurrent expiry does not look like a loss. An expiry writes its waiver first, then
         // deletes the base, and only then the base's segments and parts.
@@ -140,6 +212,7 @@ impl Archive {
         let foreign = sizes.keys().filter(|name| label_of(name).is_none());
         inventory.strays.extend(foreign.map(|name| stray(name)));
         inventory.base_bytes = sizes.values().sum();
+
         // The last segment of the latest window (restorable period). Only a base after that segment
         // opens a new window.
         let mut covered = None;
@@ -147,7 +220,7 @@ impl Archive {
             if !self.has_parts(base, &sizes, verify).await? {
                 continue;
             }
-            inventory.bases = inventory.bases + 1;
+            inventory.bases += 1;
             inventory.newest = Some(base.clone());
             if covered < Some(base.after.sequence) && base.after.sequence >= first {
                 let reached = if verify {
@@ -157,12 +230,15 @@ impl Archive {
                 };
                 covered = Some(reached.sequence);
                 inventory.windows.push(Window {
-                    revisions: (base.revision, reached.revision.max(base.revision)),
-                    times_ms: (base.time_ms, reached.reached_ms(base)),
+                    first_revision: base.revision,
+                    last_revision: reached.revision.max(base.revision),
+                    first_ms: base.time_ms,
+                    last_ms: reached.reached_ms(base),
                 });
             }
         }
         inventory.has_latest = covered == Some(end.sequence);
+
         // Detect missing bases: each base records the names of its predecessors, and the log
         // records the name of the newest base.
         let named = self
@@ -186,7 +262,6 @@ impl Archive {
     ) -> Result<BTreeSet<u64>, Error> {
         let mut sequences = BTreeSet::new();
         let last = inventory.end.sequence;
-
         let last_group = last / GROUP_SEGMENTS;
         for group in (first / GROUP_SEGMENTS).min(last_group)..=last_group {
             let start = first.max(group * GROUP_SEGMENTS);
@@ -196,13 +271,15 @@ impl Archive {
             let folder = if group < last_group { group_name(start) } else { LOG.to_owned() };
             for Object { name, bytes, stored_ms } in self.list(&folder, &before).await? {
                 inventory.segment_bytes += bytes;
-                match sequence_of(&name).inspect(|sequence| _ = sequences.insert(*sequence)) {
-                    None => inventory.strays.push(stray(&name)),
-                    Some(_) if bytes <= FRAME_BYTES => {
-                        _ = self.unusable().insert(name, Defect::WrongSize)
-                    }
-                    Some(sequence) if sequence == last => inventory.stored_ms = Some(stored_ms),
-                    Some(_) => {}
+                let Some(sequence) = sequence_of(&name) else {
+                    inventory.strays.push(stray(&name));
+                    continue;
+                };
+                sequences.insert(sequence);
+                if bytes <= FRAME_BYTES {
+                    self.unusable().insert(name, Defect::WrongSize);
+                } else if sequence == last {
+                    inventory.stored_ms = Some(stored_ms);
                 }
             }
         }
@@ -210,22 +287,24 @@ impl Archive {
         Ok(sequences)
     }
 
-    /// Reads the waivers, which record that objects may be missing. Returns the position in the
-    /// history before which objects need not exist, and the acknowledgements since the last expiry.
-    /// Each acknowledgement has its own position, and the names of the lost objects.
-    async fn waivers(
-        &self,
-        inventory: &mut Inventory,
-    ) -> Result<(Label, Vec<(Label, Vec<Names>)>), Error> {
+    /// Reads the waivers from the newest one back to the last expiry. Unusable ones go to
+    /// `inventory.strays`.
+    async fn waivers(&self, inventory: &mut Inventory) -> Result<Waivers, Error> {
         let oldest = self.bases.first().map_or(0, |base| base.after.sequence);
-        let start = (inventory.end.upkeep.as_ref().map_or(oldest, |it| it.promised_after), 0);
-        let mut expired = None;
-        let mut acknowledged = Vec::new();
+        let promised_after = inventory.end.upkeep.as_ref().map_or(oldest, |it| it.promised_after);
+        let mut waivers = Waivers {
+            start: Label::of_segment(promised_after),
+            last_acknowledged: Label::default(),
+            acknowledged: Vec::new(),
+        };
         for Object { name, .. } in self.list(WAIVERS, "").await?.iter().rev() {
             match (waiver_label(name), self.waiver(name).await) {
-                (Some((label, true)), Ok(waiver)) => acknowledged.push((label, waiver.lost)),
-                (Some((label, false)), Ok(_)) => {
-                    expired = Some(label);
+                (Some((label, WaiverKind::Acknowledgement)), Ok(waiver)) => {
+                    waivers.last_acknowledged = waivers.last_acknowledged.max(label);
+                    waivers.acknowledged.extend(waiver.lost);
+                }
+                (Some((label, WaiverKind::Expiry)), Ok(_)) => {
+                    waivers.start = waivers.start.max(label);
                     break;
                 }
                 (_, Err(Error::Object { problem: Defect::Missing, .. }) | Ok(_)) => {}
@@ -233,7 +312,7 @@ impl Archive {
                 (_, Err(error)) => return Err(error),
             }
         }
-        Ok((start.max(expired.unwrap_or_default()), acknowledged))
+        Ok(waivers)
     }
 
     /// Fills in `inventory.losses` from holes in the `listed` segments, unusable objects, and the
@@ -245,57 +324,16 @@ impl Archive {
         listed: &BTreeSet<u64>,
         first: u64,
     ) -> Result<(), Error> {
-        let (start, acknowledged) = self.waivers(inventory).await?;
-        // A loss is open if no acknowledgement lists its objects.
-        let is_open =
-            |names: &Names| !acknowledged.iter().flat_map(|it| &it.1).any(|it| it.contains(names));
-        let Inventory { end, losses, lost, strays, .. } = inventory;
+        let waivers = self.waivers(inventory).await?;
         let mut unusable = self.unusable();
         unusable.retain(|name, _| {
-            label_after(name).is_none_or(|label| label > start) && is_open(&Names::of(name))
+            let has_expired = label_after(name).is_some_and(|label| label <= waivers.start);
+            !has_expired && !waivers.acknowledges(&Names::of(name))
         });
-        let mut next = start.0.max(first) + 1;
-        for present in listed
-            .range(next..)
-            .copied()
-            .take_while(|it| *it <= end.sequence)
-            .chain([end.sequence + 1])
-        {
-            let hole = (present > next)
-                .then(|| Names { first: segment_name(next), last: segment_name(present - 1) });
-            if let Some(hole) = hole.filter(is_open) {
-                let loss = match hole.first == hole.last {
-                    true => LostHistory::Object(hole.first.clone(), Defect::Missing),
-                    false => LostHistory::Segments(hole.clone()),
-                };
-                losses.entry((present - 1, 0)).or_default().push(loss);
-                lost.push(hole);
-            }
-            next = present + 1;
-        }
-        let holes = lost.len();
-        for (name, problem) in unusable.iter() {
-            let names = Names::of(name);
-            // An object beyond the end of the log is not part of the history, so it is not a loss.
-            match label_after(name).filter(|label| label.0 <= end.sequence) {
-                _ if lost[..holes].iter().any(|hole| hole.contains(&names)) => {}
-                Some(label) => {
-                    losses
-                        .entry(label)
-                        .or_default()
-                        .push(LostHistory::Object(name.clone(), *problem));
-                    lost.push(names);
-                }
-                None => strays.push(Error::object(name, *problem).to_string()),
-            }
-        }
-        let waived = acknowledged.iter().map(|it| it.0).fold(start, Label::max);
-        for loss in end.upkeep.iter().flat_map(|it| &it.losses).filter(|it| it.label() > waived) {
-            let found = losses.entry(loss.label()).or_default();
-            if !found.iter().any(|it| it.is_recorded_as(loss)) {
-                found.push(LostHistory::Recorded(loss.text.clone()));
-            }
-        }
+
+        inventory.add_missing_segments(waivers.start.sequence.max(first), listed, &waivers);
+        inventory.add_unusable(&unusable);
+        inventory.add_recorded_losses(waivers.start.max(waivers.last_acknowledged));
         Ok(())
     }
 

@@ -25,7 +25,7 @@ pub(crate) use self::inventory::LostHistory;
 pub use self::inventory::{Inventory, Window};
 pub use self::state::{RestorePoint, State};
 use crate::format::{
-    self, ArchiveIdentity, BASES, Base, Header, IDENTITY, LOG, Position, Segment, Waiver,
+    self, ArchiveIdentity, BASES, Base, Header, IDENTITY, LOG, Loss, Position, Segment, Waiver,
     decode_object, segment_name, sequence_of,
 };
 use crate::{Bucket, Defect, Error, Keys, Object, Scratch};
@@ -36,6 +36,9 @@ const ATTEMPTS: usize = 3;
 
 /// The number of objects that are fetched at the same time.
 const FETCHES: usize = 16;
+
+/// The same for the parts of a base, which are much larger.
+const PART_FETCHES: usize = 4;
 
 const NOT_ENCRYPTED: &str = "the archive is not encrypted, but a key was given. If it should be \
                              encrypted, somebody has replaced it. Otherwise, read it without the \
@@ -63,6 +66,23 @@ pub(crate) struct Head {
     pub hash: Bytes,
 }
 
+/// How far an archive reaches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogEnd {
+    pub revision: i64,
+    /// The time up to which the archive has all revisions, in milliseconds since the Unix epoch.
+    pub complete_ms: u64,
+}
+
+/// The descriptions of the bases in a bucket, whichever archive they belong to.
+#[derive(Default)]
+struct FoundBases {
+    /// Each with the name of its object.
+    readable: Vec<(String, Base)>,
+    /// Whether there is a base that none of our keys decrypts.
+    has_locked: bool,
+}
+
 impl Archive {
     /// Reads the identity and the descriptions of the bases.
     ///
@@ -78,49 +98,13 @@ impl Archive {
             unusable: Mutex::default(),
             progress: Box::new(|_| ()),
         };
-        let this = &archive;
-        let header: Option<Header> =
-            this.tolerate(this.fetch(IDENTITY).await.and_then(|it| decode_object(IDENTITY, &it)))?;
-        let listed = this.list(BASES, "").await?.into_iter().map(|object| object.name);
-        let names: Vec<String> = listed.filter(|name| format::label_of(name).is_some()).collect();
-        let fetched =
-            stream::iter(names).map(|name| async move { (this.record(&name).await, name) });
-        let mut found = Vec::<(String, Base)>::new();
-        let mut is_locked = false;
-        for (read, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
-            is_locked |= matches!(read, Err(Error::Object { problem: Defect::NoKey, .. }));
-            // Skip a missing base silently: an expiry may have deleted it since the listing.
-            if !matches!(read, Err(Error::Object { problem: Defect::Missing, .. })) {
-                found.extend(this.tolerate(read)?.map(|(base, _)| (name, base)));
-            }
-        }
-        // Detect wrong keys from the key ids in the header. The header could be forged, so skip
-        // this check if our keys have already authenticated a base.
-        let ids = this.keys.ids();
-        if found.is_empty() || ids.is_empty() {
-            let first_keys = header.as_ref().map(|header| &header.keys[..]);
-            let has_first_key =
-                first_keys.is_some_and(|keys| keys.iter().any(|id| ids.contains(id)));
-            match first_keys {
-                Some([]) if !ids.is_empty() => {
-                    return Err(Error::Rejected(NOT_ENCRYPTED.to_owned()));
-                }
-                Some([_, ..]) if !has_first_key => return Err(this.wrong_key()),
-                None if is_locked && found.is_empty() => return Err(this.wrong_key()),
-                _ => {}
-            }
-        }
-        let stated = header
-            .map(|it| ArchiveIdentity { archive_id: it.archive_id, cluster_id: it.cluster_id });
-        // If the header is lost, or no authenticated base agrees with it, use the identity that
-        // most bases have. Losing the header must not make the whole archive unreadable.
-        let votes = |identity: &ArchiveIdentity| {
-            found.iter().filter(|(_, it)| it.identity == *identity).count()
-        };
-        let stated = stated.filter(|it| ids.is_empty() || found.is_empty() || votes(it) > 0);
-        archive.identity =
-            stated.or_else(|| found.iter().map(|(_, it)| it.identity).max_by_key(votes));
-        for (name, base) in found {
+        let header = archive.fetch(IDENTITY).await.and_then(|it| decode_object(IDENTITY, &it));
+        let header: Option<Header> = archive.tolerate(header)?;
+        let found = archive.find_bases().await?;
+        archive.check_first_keys(header.as_ref(), &found)?;
+
+        archive.identity = archive.choose_identity(header.as_ref(), &found);
+        for (name, base) in found.readable {
             if Some(base.identity) == archive.identity && base.name() == name {
                 archive.bases.push(base);
             } else {
@@ -130,15 +114,75 @@ impl Archive {
         Ok(archive)
     }
 
+    async fn find_bases(&self) -> Result<FoundBases, Error> {
+        let listed = self.list(BASES, "").await?.into_iter().map(|object| object.name);
+        let names: Vec<String> = listed.filter(|name| format::label_of(name).is_some()).collect();
+        let fetched =
+            stream::iter(names).map(|name| async move { (self.record(&name).await, name) });
+        let mut found = FoundBases::default();
+        for (read, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
+            match &read {
+                // Skip a missing base silently: an expiry may have deleted it since the listing.
+                Err(Error::Object { problem: Defect::Missing, .. }) => continue,
+                Err(Error::Object { problem: Defect::NoKey, .. }) => found.has_locked = true,
+                _ => {}
+            }
+            if let Some((base, _)) = self.tolerate(read)? {
+                found.readable.push((name, base));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Detects wrong keys from the key ids in the header. The header could be forged, so this check
+    /// is skipped if our keys have already authenticated a base.
+    fn check_first_keys(&self, header: Option<&Header>, found: &FoundBases) -> Result<(), Error> {
+        let ids = self.keys.ids();
+        if !ids.is_empty() && !found.readable.is_empty() {
+            return Ok(());
+        }
+        match header {
+            Some(header) if header.keys.is_empty() => {
+                if ids.is_empty() {
+                    Ok(())
+                } else {
+                    Err(Error::Rejected(NOT_ENCRYPTED.to_owned()))
+                }
+            }
+            Some(header) if !header.keys.iter().any(|id| ids.contains(id)) => Err(self.wrong_key()),
+            None if found.has_locked && found.readable.is_empty() => Err(self.wrong_key()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the header's identity. If the header is lost, or no authenticated base agrees with
+    /// it, returns the identity that most bases have: losing the header must not make the whole
+    /// archive unreadable.
+    fn choose_identity(
+        &self,
+        header: Option<&Header>,
+        found: &FoundBases,
+    ) -> Option<ArchiveIdentity> {
+        let identities = || found.readable.iter().map(|(_, base)| base.identity);
+        let votes = |identity: &ArchiveIdentity| identities().filter(|it| it == identity).count();
+        let has_authenticated_base = !self.keys.is_empty() && !found.readable.is_empty();
+        match header.map(Header::identity) {
+            Some(stated) if !has_authenticated_base || votes(&stated) > 0 => Some(stated),
+            _ => identities().max_by_key(votes),
+        }
+    }
+
     pub(crate) fn lacks_header(&self) -> bool {
         self.unusable().contains_key(IDENTITY)
     }
 
     fn wrong_key(&self) -> Error {
-        Error::Rejected(match self.keys.is_empty() {
-            true => "the archive is encrypted: give its key with --archive-key-file".to_owned(),
-            false => "none of the keys in --archive-key-file opens the archive".to_owned(),
-        })
+        let text = if self.keys.is_empty() {
+            "the archive is encrypted: give its key with --archive-key-file"
+        } else {
+            "none of the keys in --archive-key-file opens the archive"
+        };
+        Error::Rejected(text.to_owned())
     }
 
     /// Fails if our keys decrypt neither the newest base nor the last segment, which means that the
@@ -165,12 +209,13 @@ impl Archive {
         self.identity.map(|identity| identity.cluster_id)
     }
 
-    /// Returns the last revision, and the time up to which the archive has all revisions.
+    /// Finds the end of the log.
     ///
     /// # Errors
     /// If the bucket fails.
-    pub async fn end(&self) -> Result<(i64, u64), Error> {
-        self.head().await.map(|head| (head.position.revision, head.position.complete_ms))
+    pub async fn end(&self) -> Result<LogEnd, Error> {
+        let Position { revision, complete_ms, .. } = self.head().await?.position;
+        Ok(LogEnd { revision, complete_ms })
     }
 
     /// Returns the archiver's time between two segments.
@@ -187,12 +232,11 @@ impl Archive {
             .collect()
     }
 
-    /// Returns the unusable objects found so far, up to segment `last`. Each item is the loss's
-    /// position in the history (bases from there on are unaffected), and a message.
-    pub(crate) fn losses(&self, last: u64) -> Vec<(format::Label, String)> {
+    /// Returns a loss for each unusable object found so far, up to segment `last`.
+    pub(crate) fn losses(&self, last: u64) -> Vec<Loss> {
         let loss = |(name, problem): (&String, &Defect)| {
-            let label = format::label_after(name).filter(|label| label.0 <= last)?;
-            Some((label, Error::object(name, *problem).to_string()))
+            let label = format::label_after(name).filter(|label| label.sequence <= last)?;
+            Some(Loss::before(label, Error::object(name, *problem).to_string()))
         };
         self.unusable().iter().filter_map(loss).collect()
     }
@@ -235,8 +279,10 @@ impl Archive {
 
     pub(crate) async fn waiver(&self, name: &str) -> Result<Waiver, Error> {
         let (waiver, _): (Waiver, _) = self.record(name).await?;
-        let is_own = Some(waiver.identity) == self.identity;
-        is_own.then_some(waiver).ok_or_else(|| Error::object(name, Defect::Foreign))
+        if Some(waiver.identity) != self.identity {
+            return Err(Error::object(name, Defect::Foreign));
+        }
+        Ok(waiver)
     }
 
     /// Lists the numbers of the segments after segment `after`.
@@ -269,7 +315,7 @@ impl Archive {
             }
         }
         while sequences.binary_search(&(head.position.sequence + 1)).is_ok() {
-            head.position.sequence = head.position.sequence + 1;
+            head.position.sequence += 1;
             head.hash = Bytes::new();
         }
         Ok(head)
@@ -316,7 +362,7 @@ impl Archive {
     ) -> Result<(), Error> {
         let fetch = |number| async move { self.fetch(&base.part_name(number)).await };
         let mut fetched =
-            stream::iter(0..base.parts.len()).map(fetch).buffered(4).enumerate().boxed();
+            stream::iter(0..base.parts.len()).map(fetch).buffered(PART_FETCHES).enumerate().boxed();
         while let Some((number, part)) = fetched.next().await {
             let part = part?;
             if format::hash(&part) != base.parts[number] {
@@ -337,7 +383,9 @@ impl Archive {
     async fn download(&self, base: &Base, scratch: &Scratch) -> Result<Image, Error> {
         let file = scratch()?;
         let append = |name: &str, part| {
-            Ok(file.append(&zstd::decode_all(&self.keys.decrypt(name, part)?[..])?)?)
+            let compressed = self.keys.decrypt(name, part)?;
+            let plain = zstd::decode_all(&compressed[..])?;
+            Ok(file.append(&plain)?)
         };
         self.parts(base, append).await?;
         Ok(Image::open(Box::new(file), base.name())?)

@@ -72,8 +72,19 @@ pub struct State {
     pub(super) leases: Vec<LeaseNote>,
     /// The lease ids that occur in the events after the base.
     named_leases: BTreeSet<i64>,
-    /// The revisions after the base: a temporary file of encoded segments, and the length of each.
-    changes: (Spool, Vec<usize>),
+    /// The revisions after the base, as encoded segments in a temporary file.
+    changes: Spool,
+    /// The length of each segment in `changes`.
+    change_lengths: Vec<usize>,
+}
+
+/// The result of [`State::add`].
+struct Added {
+    /// The last time at which the cluster is known to have had the resulting state.
+    complete_ms: u64,
+    /// Set if the segment goes beyond the restore point. It is reported only if `complete_ms` is
+    /// too far before the requested time.
+    obstacle: Option<Error>,
 }
 
 impl Archive {
@@ -151,7 +162,8 @@ impl Archive {
                 compacted: 0,
                 leases: Vec::new(),
                 named_leases: BTreeSet::new(),
-                changes: (scratch()?, Vec::new()),
+                changes: scratch()?,
+                change_lengths: Vec::new(),
             };
             let replayed =
                 self.tolerate(self.replay(base, end.sequence, &span, point, state).await)?;
@@ -202,7 +214,9 @@ impl Archive {
                         least_ms = 0;
                         state.leases.iter_mut().for_each(|note| note.seen_ms = 0);
                     }
-                    (complete_ms, obstacle) = state.add(segment, point)?;
+                    let added = state.add(segment, point)?;
+                    complete_ms = added.complete_ms;
+                    obstacle = added.obstacle;
                 }
                 Some(Err(error @ Error::RestorePoint(_))) => obstacle = Some(error),
                 Some(Err(error)) => return Err(error),
@@ -210,12 +224,12 @@ impl Archive {
             }
         }
         state.find_ttls(segments).await?;
+
         state.time_ms = match point {
-            RestorePoint::Latest if obstacle.is_none() => state
-                .leases
-                .iter()
-                .map(|note| note.seen_ms)
-                .fold(state.time_ms.max(complete_ms), u64::max),
+            RestorePoint::Latest if obstacle.is_none() => {
+                let leases_ms = state.leases.iter().map(|note| note.seen_ms).max().unwrap_or(0);
+                state.time_ms.max(complete_ms).max(leases_ms)
+            }
             RestorePoint::Revision(wanted) if state.revision == wanted => state.time_ms,
             RestorePoint::Time(wanted)
                 if wanted <= complete_ms.max(least_ms).saturating_add(TOLERANCE_MS) =>
@@ -236,15 +250,8 @@ impl Archive {
 }
 
 impl State {
-    /// Applies the revisions of `segment` up to `point`. Returns the last time at which the cluster
-    /// is known to have had the resulting state. The second value is `Some` if the segment goes
-    /// beyond `point`. The caller reports that error only if the returned time is too far before
-    /// the requested time.
-    fn add(
-        &mut self,
-        mut segment: Segment,
-        point: RestorePoint,
-    ) -> Result<(u64, Option<Error>), Error> {
+    /// Applies the revisions of `segment` up to `point`.
+    fn add(&mut self, mut segment: Segment, point: RestorePoint) -> Result<Added, Error> {
         self.leases.append(&mut segment.leases);
         segment.revisions.retain(|revision| revision.number > self.revision);
         let wanted =
@@ -256,8 +263,8 @@ impl State {
             let events = segment.revisions.iter().flat_map(|revision| &revision.events);
             self.named_leases.extend(events.filter_map(|event| Some(event.kv.as_ref()?.lease)));
             let encoded = segment.encode_to_vec();
-            self.changes.0.append(&encoded)?;
-            self.changes.1.push(encoded.len());
+            self.changes.append(&encoded)?;
+            self.change_lengths.push(encoded.len());
         }
         // Keep the newest HashKV checkpoint that can be recomputed from this state.
         if let Some(found) = segment.end.checkpoint.take()
@@ -269,7 +276,7 @@ impl State {
         }
         let Some(next) = later.first() else {
             self.compacted = segment.end.compacted.min(self.revision);
-            return Ok((segment.end.complete_ms, None));
+            return Ok(Added { complete_ms: segment.end.complete_ms, obstacle: None });
         };
         let unknown = format!(
             "no archiver saw the cluster between {} and {}, so the revisions of that period have \
@@ -278,7 +285,7 @@ impl State {
             date(next.seen_ms),
             self.revision
         );
-        Ok((next.not_before_ms, Some(Error::RestorePoint(unknown))))
+        Ok(Added { complete_ms: next.not_before_ms, obstacle: Some(Error::RestorePoint(unknown)) })
     }
 
     /// Adds revisions that the archive does not have yet.
@@ -296,7 +303,8 @@ impl State {
 
     /// Compares the keys with the archived HashKV result, if there is one.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        self.checkpoint.iter().try_for_each(|it| self.compare(it, "that the cluster has reported"))
+        let Some(checkpoint) = &self.checkpoint else { return Ok(()) };
+        self.compare(checkpoint, "that the cluster has reported")
     }
 
     /// Fails if this state's HashKV differs from `expected`. `source` says where `expected` came
@@ -347,7 +355,12 @@ impl State {
         while !unknown.is_empty() {
             match later.next().await {
                 Some(Ok(next)) => {
-                    self.leases.extend(next.leases.iter().filter(|it| unknown.remove(&it.id)))
+                    for note in next.leases {
+                        let was_unknown = unknown.remove(&note.id);
+                        if was_unknown {
+                            self.leases.push(note);
+                        }
+                    }
                 }
                 Some(Err(error @ Error::Bucket(_))) => return Err(error),
                 _ => break,
@@ -362,17 +375,14 @@ impl State {
         mut each: impl FnMut(RowKey, KeyValue) -> Result<(), Error>,
     ) -> Result<(), Error> {
         base_rows(&self.base, &mut each)?;
-        let file = &self.changes.0;
         let mut offset = 0;
-        for length in &self.changes.1 {
-            let segment = Segment::decode(Bytes::from(file.read(offset, *length)?))
-                .map_err(std::io::Error::other)?;
-            offset += *length as u64;
-            segment
-                .revisions
-                .into_iter()
-                .flat_map(rows_of)
-                .try_for_each(|(row, kv)| each(row, kv))?;
+        for &length in &self.change_lengths {
+            let encoded = Bytes::from(self.changes.read(offset, length)?);
+            let segment = Segment::decode(encoded).map_err(std::io::Error::other)?;
+            offset += length as u64;
+            for (row, kv) in segment.revisions.into_iter().flat_map(rows_of) {
+                each(row, kv)?;
+            }
         }
         Ok(())
     }
@@ -388,7 +398,8 @@ impl State {
                 keys.remove(&kv.key);
             } else if !kv.key.is_empty() && is_wanted(&kv.key) {
                 // Copy the bytes, because a `Bytes` slice would keep its whole segment in memory.
-                let [key, value] = [&kv.key, &kv.value].map(|it| Bytes::copy_from_slice(it));
+                let key = Bytes::copy_from_slice(&kv.key);
+                let value = Bytes::copy_from_slice(&kv.value);
                 keys.insert(key.clone(), KeyValue { key, value, ..kv });
             }
             Ok(())
@@ -450,7 +461,8 @@ mod tests {
             compacted: 0,
             leases: Vec::new(),
             named_leases: BTreeSet::new(),
-            changes: (spool(), Vec::new()),
+            changes: spool(),
+            change_lengths: Vec::new(),
         }
     }
 

@@ -79,7 +79,7 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
             .map_err(|error| failed(format!("{}: {error}", path.display())))?,
         None => {
             // An unreadable end must not prevent the restore of an earlier point.
-            let end = archive.end().await.map_or(state.revision, |(revision, _)| revision);
+            let end = archive.end().await.map_or(state.revision, |end| end.revision);
             make_directories(shell, matches, &state, end, members, &unfinished)?
         }
     };

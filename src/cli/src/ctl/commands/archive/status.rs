@@ -99,8 +99,8 @@ fn json(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
     let it = &report.inventory;
     let windows = it.windows.iter().map(|it| {
         json!({
-            "first_revision": it.revisions.0, "last_revision": it.revisions.1,
-            "first_time": date(it.times_ms.0), "last_time": date(it.times_ms.1),
+            "first_revision": it.first_revision, "last_revision": it.last_revision,
+            "first_time": date(it.first_ms), "last_time": date(it.last_ms),
         })
     });
     let name = ["ok", "warning", "error"][usize::from(Problem::code(&report.problems))];
@@ -121,7 +121,7 @@ fn json(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
 
 fn metrics(report: &Report, url: &str) -> String {
     let it = &report.inventory;
-    let oldest_ms = it.windows.first().map_or(0, |it| it.times_ms.0);
+    let oldest_ms = it.windows.first().map_or(0, |it| it.first_ms);
     let mut metrics = vec![
         (
             "status",

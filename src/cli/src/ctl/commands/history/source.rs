@@ -8,7 +8,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, date, millis};
+use mainstay_archive::{Archive, Change, LogEnd, RestorePoint, compact_revision, date, millis};
 use mainstay_client::{self as client, Client, Rejection, WatchSpec};
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
@@ -127,7 +127,9 @@ impl Source {
         client: Option<&Client>,
     ) -> Outcome {
         let Self::Archive(archive) = self else { return Ok(()) };
-        let ending = |(revision, ms)| format!("ends with revision {revision} at {}", date(ms));
+        let ending = |end: LogEnd| {
+            format!("ends with revision {} at {}", end.revision, date(end.complete_ms))
+        };
         // NB: Read the archive's end before asking the cluster. Then a lower revision in the
         // cluster means that it was rolled back, not that the archive advanced in between.
         let end = archive.end().await.map_err(failed)?;
@@ -146,13 +148,15 @@ impl Source {
             }
         };
         let doubt = match cluster {
-            Ok(it) => match archive.staleness(&shell.runtime, end.0, &it).await.map_err(failed)? {
-                Some(staleness) => staleness.to_string(),
-                None => return Ok(()),
-            },
+            Ok(it) => {
+                match archive.staleness(&shell.runtime, end.revision, &it).await.map_err(failed)? {
+                    Some(staleness) => staleness.to_string(),
+                    None => return Ok(()),
+                }
+            }
             Err(failure) => {
                 let doubt = format!("the cluster cannot be asked ({})", failure.text);
-                if archive.is_recent(end.1, shell.runtime.wall()) {
+                if archive.is_recent(end.complete_ms, shell.runtime.wall()) {
                     eprintln!("Note: the archive {}, and {doubt}", ending(end));
                     return Ok(());
                 }
