@@ -65,8 +65,11 @@ impl Config {
             self.check_advertised(listed, resolved)?;
         }
         let mut seen = BTreeSet::new();
-        if !self.initial_cluster.iter().flat_map(|(_, urls)| urls).all(|url| seen.insert(url)) {
-            return Err(format!("initial cluster {} has duplicate url", self.cluster_text()));
+        for url in self.initial_cluster.iter().flat_map(|(_, urls)| urls) {
+            let is_new = seen.insert(url);
+            if !is_new {
+                return Err(format!("initial cluster {} has duplicate url", self.cluster_text()));
+            }
         }
         if self.discovery.is_some() && self.initial_cluster_state == ClusterState::Existing {
             let text = "discovery URL should not be set when joining existing initial cluster";

@@ -77,8 +77,10 @@ fn first_word(root: &Command, at: &Command, args: &[OsString]) -> Option<usize> 
 /// Returns the subcommand named `word`, or else the only one whose name starts with `word`.
 fn named<'c>(parent: &'c Command, word: &str) -> Option<&'c Command> {
     let mut candidates = parent.get_subcommands().filter(|it| it.get_name().starts_with(word));
-    let first = candidates.next().filter(|_| candidates.next().is_none());
-    parent.find_subcommand(word).or(first)
+    let first = candidates.next();
+    let is_ambiguous = candidates.next().is_some();
+    let only = if is_ambiguous { None } else { first };
+    parent.find_subcommand(word).or(only)
 }
 
 /// Prints clap's `error`, which is either a help text or a usage error. Returns the exit code.

@@ -54,8 +54,11 @@ pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
 pub fn with_overrides(text: &str, overrides: &[(&str, &str)]) -> Option<String> {
     let count = |text: &str| Some(Yaml::load_from_str(text).ok()?.first()?.as_mapping()?.len());
     // etcd ignores unknown keys.
-    let hide = |text: String, (key, _): &(&str, _)| text.replace(key, &format!("old-{key}"));
-    let text = overrides.iter().fold(text.to_owned(), hide);
+    let mut text = text.to_owned();
+    for (key, _) in overrides {
+        text = text.replace(key, &format!("old-{key}"));
+    }
+
     let pairs = Vec::from_iter(overrides.iter().map(|(key, value)| format!("{key}: {value}")));
     let as_block = format!("{text}\n{}", pairs.join("\n"));
     let as_json = text.replacen('{', &format!("{{{}, ", pairs.join(", ")), 1);
@@ -77,17 +80,8 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
         let why = "json: cannot unmarshal string into Go value of type embed.configYAML";
         return Err(format!("error unmarshaling JSON: while decoding JSON: {why}").into());
     }
-    for name in legacy::names() {
-        let Some(value) = root.as_mapping_get(name).filter(|it| !is_null(it)) else { continue };
-        if let Some(flag) = legacy::successor(name) {
-            apply(&mut raw, flag, name, value)?;
-            raw.given.insert(name);
-        } else if let Some(value) =
-            boolean(value).map(|on| on.to_string()).or_else(|| self::text(value))
-        {
-            legacy::set(&mut raw, name, &value)?;
-        }
-    }
+
+    apply_legacy(&mut raw, root)?;
     for flag in FLAGS {
         let Some(keys) = place(flag.name) else { continue };
         let value = keys.iter().try_fold(root, |value, key| value.as_mapping_get(key));
@@ -95,12 +89,8 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
             apply(&mut raw, flag, &keys.join("."), value)?;
         }
     }
-    let keys = root.as_mapping().into_iter().flatten().filter_map(|(key, _)| key.as_str());
-    let is_known = |key: &str| {
-        legacy::names().any(|name| name == key)
-            || FLAGS.iter().any(|flag| place(flag.name).is_some_and(|keys| keys[0] == key))
-    };
-    raw.unknown_keys = keys.filter(|key| !is_known(key)).map(str::to_owned).collect();
+    raw.unknown_keys = unknown_keys(root);
+
     // This key has no corresponding flag, so the loop over `FLAGS` has not read it.
     let key = "client-transport-security.allowed-cn";
     let names = key.split('.').try_fold(root, |value, key| value.as_mapping_get(key));
@@ -112,6 +102,31 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
         raw.self_signed_cert_validity = 1;
     }
     Ok(raw)
+}
+
+/// Applies the settings that only an older etcd has.
+fn apply_legacy(raw: &mut Raw, root: &Yaml<'_>) -> Result<(), Rejection> {
+    for name in legacy::names() {
+        let Some(value) = root.as_mapping_get(name).filter(|it| !is_null(it)) else { continue };
+        if let Some(flag) = legacy::successor(name) {
+            apply(raw, flag, name, value)?;
+            raw.given.insert(name);
+        } else if let Some(value) = boolean(value).map(|on| on.to_string()).or_else(|| text(value))
+        {
+            legacy::set(raw, name, &value)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the top-level keys that belong to no setting.
+fn unknown_keys(root: &Yaml<'_>) -> Vec<String> {
+    let keys = root.as_mapping().into_iter().flatten().filter_map(|(key, _)| key.as_str());
+    let is_known = |key: &str| {
+        legacy::names().any(|name| name == key)
+            || FLAGS.iter().any(|flag| place(flag.name).is_some_and(|keys| keys[0] == key))
+    };
+    keys.filter(|key| !is_known(key)).map(str::to_owned).collect()
 }
 
 /// Returns the path of YAML keys for a flag, or `None` if the file cannot set that flag.

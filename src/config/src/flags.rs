@@ -165,12 +165,17 @@ pub fn for_etcd(args: &[String]) -> Vec<String> {
         fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
             let is_ours = OURS.split_whitespace().any(|it| it == name)
                 || VALUES_NOT_FOR_ETCD.contains(&(name, value));
-            self.0.extend((!is_ours).then(|| format!("--{name}={value}")));
+            if !is_ours {
+                self.0.push(format!("--{name}={value}"));
+            }
             Ok(())
         }
     }
     let mut kept = Kept(Vec::new());
-    goflag::cut(args, &mut kept).map_or_else(|_| args.to_vec(), |_| kept.0)
+    match goflag::cut(args, &mut kept) {
+        Ok(_) => kept.0,
+        Err(_) => args.to_vec(),
+    }
 }
 
 pub(super) fn find(name: &str) -> Option<&'static Flag> {

@@ -70,7 +70,8 @@ fn find(name: &str) -> Option<(&'static str, Fate)> {
 }
 
 pub(super) fn successor(name: &str) -> Option<&'static Flag> {
-    match find(name)?.1 {
+    let (_, fate) = find(name)?;
+    match fate {
         Stable => flags::find(name.strip_prefix("experimental-")?),
         Renamed(new) => flags::find(new),
         _ => None,
@@ -79,8 +80,9 @@ pub(super) fn successor(name: &str) -> Option<&'static Flag> {
 
 /// Tells whether an old flag needs no value. Returns `None` if there was no such flag.
 pub(super) fn is_boolean(name: &str) -> Option<bool> {
+    let (_, fate) = find(name)?;
     let is_switch = successor(name).is_some_and(|flag| matches!(flag.slot, Slot::Bool(_)));
-    Some(is_switch || name == "enable-v2" || matches!(find(name)?.1, Gate(_)))
+    Some(is_switch || name == "enable-v2" || matches!(fate, Gate(_)))
 }
 
 /// Stores the value of an old setting. A value under the new name takes precedence.

@@ -163,6 +163,7 @@ pub fn parse_for(
     if raw.version {
         return Err(Exit { version: true, ..Exit::default() });
     }
+
     if let Some(file) = env.get("ETCD_CONFIG_FILE").filter(|file| !file.is_empty())
         && raw.config_file.is_empty()
     {
@@ -179,9 +180,8 @@ pub fn parse_for(
             }
         }
     } else {
-        let path = std::mem::take(&mut raw.config_file);
-        raw = match env.get(LOADED_FILE).map_or_else(|| file::load(&path), |it| file::parse(it)) {
-            Ok(raw) => Raw { config_file: path.clone(), ..raw },
+        raw = match read_file(raw.config_file, env, &mut log) {
+            Ok(raw) => raw,
             Err(file::Rejection::Verify(text)) => {
                 return Err(reject(args, log, &early, text.into()));
             }
@@ -189,14 +189,8 @@ pub fn parse_for(
                 return Err(Exit { code: 1, stderr, ..Exit::default() });
             }
         };
-        let text = "loaded server configuration, other configuration command line flags and \
-                    environment variables will be ignored if provided";
-        log.push(LogLine::new(LogLevel::Info, text, vec![("path", path.into())]));
-        if !raw.unknown_keys.is_empty() {
-            let keys = vec![("keys", raw.unknown_keys.clone().into())];
-            log.push(LogLine::warn("ignoring unknown keys in the configuration file", keys));
-        }
     }
+
     environment::apply_default_retention(&mut raw, env);
     resolve::raise_peer_timeouts(&mut raw, &mut log);
     if is_terminal && !raw.given.contains("log-format") && !raw.given.contains("log-outputs") {
@@ -218,6 +212,28 @@ pub fn parse_for(
     }
 }
 
+/// Returns the settings of the configuration file at `path`, or of its text in [`LOADED_FILE`].
+fn read_file(
+    path: String,
+    env: &BTreeMap<String, String>,
+    log: &mut Vec<LogLine>,
+) -> Result<Raw, file::Rejection> {
+    let mut raw = match env.get(LOADED_FILE) {
+        Some(text) => file::parse(text)?,
+        None => file::load(&path)?,
+    };
+    raw.config_file.clone_from(&path);
+
+    let text = "loaded server configuration, other configuration command line flags and \
+                environment variables will be ignored if provided";
+    log.push(LogLine::new(LogLevel::Info, text, vec![("path", path.into())]));
+    if !raw.unknown_keys.is_empty() {
+        let keys = vec![("keys", raw.unknown_keys.clone().into())];
+        log.push(LogLine::warn("ignoring unknown keys in the configuration file", keys));
+    }
+    Ok(raw)
+}
+
 /// Returns the line that etcd logs at every start and before every error. Secrets are hidden in it.
 fn running(args: &[String]) -> LogLine {
     LogLine::new(LogLevel::Info, "Running: ", vec![("args", without_secrets(args).into())])
@@ -230,13 +246,11 @@ fn shown(log: Vec<LogLine>, level: LogLevel) -> Vec<LogLine> {
 
 /// Builds the output and the exit code for a configuration error, as etcd would report it.
 fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: ValidationError) -> Exit {
-    let code = match &why {
-        ValidationError::Panic(text) => {
-            let stderr = format!("panic: {text}\n");
-            return Exit { code: 2, stderr, log, ..Exit::default() };
-        }
-        _ => 1,
-    };
+    if let ValidationError::Panic(text) = &why {
+        let stderr = format!("panic: {text}\n");
+        return Exit { code: 2, stderr, log, ..Exit::default() };
+    }
+
     let line = running(args);
     if log.iter().all(|other| other.message != line.message) {
         log.push(line);
@@ -258,7 +272,7 @@ fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: Valida
         }
     }
     Exit {
-        code,
+        code: 1,
         log: shown(log, logging.level),
         log_format: logging.format,
         log_to_stdout: logging.outputs.first() == Some(&LogOutput::Stdout),

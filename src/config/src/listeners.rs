@@ -58,11 +58,13 @@ fn cipher_suite(name: &str) -> Result<String, ValidationError> {
     Ok(full)
 }
 
-/// Builds the TLS settings as `[client, peer]`, and checks them against the listeners.
-pub(super) fn check(
-    raw: &Raw,
-    log: &mut Vec<LogLine>,
-) -> Result<[TlsSettings; 2], ValidationError> {
+pub(super) struct Tls {
+    pub client: TlsSettings,
+    pub peer: TlsSettings,
+}
+
+/// Builds the TLS settings, and checks them against the listeners.
+pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<Tls, ValidationError> {
     let suites =
         raw.cipher_suites.iter().map(|name| cipher_suite(name)).collect::<Result<Vec<_>, _>>()?;
     let common = TlsSettings {
@@ -99,7 +101,7 @@ pub(super) fn check(
         ..common
     };
     check_client_listeners(raw, &client, log)?;
-    Ok([client, peer])
+    Ok(Tls { client, peer })
 }
 
 /// Checks that each TLS peer URL has a certificate. Warns about TLS settings that are ignored.

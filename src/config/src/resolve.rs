@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use super::features::Feature;
 use super::goflag::{Nanoseconds, format_duration};
+use super::listeners::Tls;
 use super::logline::{LogLevel, LogLine, Logging};
 use super::raw::{DEFAULT_INITIAL_CLUSTER, DROP_V2_KEYS, Raw};
 use super::settings::{
-    AuthToken, AutoCompaction, ClusterState, Config, Discovery, TlsSettings, Tracing, duration,
+    AuthToken, AutoCompaction, Backups, ClusterState, Config, Discovery, Tracing, duration,
     duration_or_none, path,
 };
-use super::url::texts;
+use super::url::{Url, texts};
 use super::validate::{self, ValidationError};
 use super::{bootstrap, flags, legacy, listeners};
 
@@ -155,7 +156,10 @@ fn peer_source_address(raw: &Raw, log: &mut Vec<LogLine>) -> Option<IpAddr> {
 }
 
 fn discovery(raw: &Raw) -> Option<Discovery> {
-    (!raw.discovery_endpoints.is_empty()).then(|| Discovery {
+    if raw.discovery_endpoints.is_empty() {
+        return None;
+    }
+    Some(Discovery {
         token: raw.discovery_token.clone(),
         endpoints: raw.discovery_endpoints.iter().cloned().collect(),
         dial_timeout: duration(raw.discovery_dial_timeout),
@@ -172,11 +176,84 @@ fn discovery(raw: &Raw) -> Option<Discovery> {
     })
 }
 
+fn data_dir(raw: &Raw, log: &mut Vec<LogLine>) -> String {
+    if !raw.data_dir.is_empty() {
+        return raw.data_dir.clone();
+    }
+    let default = format!("{}.etcd", raw.name);
+    let fields = vec![("data-dir", default.as_str().into())];
+    log.push(LogLine::warn("'data-dir' was empty; using default", fields));
+    default
+}
+
+fn is_founder(raw: &Raw) -> bool {
+    !raw.founder.is_empty() && raw.founder == raw.name
+}
+
+/// Returns `true` if the initial cluster is just this member, with its advertised peer URLs.
+fn initial_cluster_follows(raw: &Raw) -> bool {
+    is_founder(raw)
+        || !raw.discovery_endpoints.is_empty()
+        || (raw.name != "default" && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER)
+}
+
+/// Returns the peer URLs of each initial member, or why a bootstrap must fail.
+fn initial_cluster(raw: &Raw) -> Result<Vec<(String, Vec<Url>)>, String> {
+    if raw.discovery_endpoints.is_empty() {
+        if raw.given.contains("discovery") && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER {
+            // The v2 flag `--discovery` is not supported, so fail the bootstrap. If the flag were
+            // ignored, each new member would create a cluster of its own.
+            return Err("there is no v2 discovery: use --discovery-endpoints".to_owned());
+        }
+        if !validate::uses_initial_cluster(raw) {
+            return Ok(Vec::new());
+        }
+    }
+    if initial_cluster_follows(raw) {
+        let name = if raw.name.is_empty() { "default" } else { raw.name.as_str() };
+        return Ok(vec![(name.to_owned(), raw.initial_advertise_peer_urls.urls.clone())]);
+    }
+    bootstrap::parse_initial_cluster(&raw.initial_cluster)
+        .map_err(|why| format!("error setting up initial cluster: {why}"))
+}
+
+/// Returns `--watch-progress-notify-interval`, raised to its minimum unless it means the default.
+fn progress_interval(raw: &Raw, log: &mut Vec<LogLine>) -> Nanoseconds {
+    let given = raw.watch_progress_notify_interval;
+    if given <= 0 || given >= PROGRESS_INTERVAL_MIN {
+        return given;
+    }
+    let least = format_duration(PROGRESS_INTERVAL_MIN);
+    log.push(LogLine::warn(
+        "adjusting watch progress notify interval to minimum period",
+        vec![("min-watch-progress-notify-interval", least.into())],
+    ));
+    PROGRESS_INTERVAL_MIN
+}
+
+struct Keepalive {
+    interval: Duration,
+    timeout: Duration,
+}
+
+fn keepalive(raw: &Raw) -> Keepalive {
+    // NB: If the keepalive interval or timeout is zero, etcd ignores both, and the defaults of its
+    // gRPC library apply.
+    if raw.grpc_keepalive_interval <= 0 || raw.grpc_keepalive_timeout <= 0 {
+        return Keepalive { interval: Duration::from_secs(7200), timeout: Duration::from_secs(20) };
+    }
+    Keepalive {
+        interval: duration(raw.grpc_keepalive_interval),
+        timeout: duration(raw.grpc_keepalive_timeout),
+    }
+}
+
 /// Builds the `Config` from validated flags, and replaces zeros and empty values with defaults.
+#[expect(clippy::too_many_lines, reason = "a flat table with one row for each setting")]
 fn assemble(
     raw: &Raw,
     logging: Logging,
-    [client_tls, peer_tls]: [TlsSettings; 2],
+    tls: Tls,
     auto_compaction: AutoCompaction,
     auth_token: AuthToken,
     log: &mut Vec<LogLine>,
@@ -189,54 +266,14 @@ fn assemble(
     let or_millis = |nanoseconds: Nanoseconds, default: u64| {
         duration_or_none(nanoseconds).unwrap_or(Duration::from_millis(default))
     };
-    let data_dir =
-        if raw.data_dir.is_empty() { format!("{}.etcd", raw.name) } else { raw.data_dir.clone() };
-    if raw.data_dir.is_empty() {
-        let fields = vec![("data-dir", data_dir.as_str().into())];
-        log.push(LogLine::warn("'data-dir' was empty; using default", fields));
-    }
-    let peer_urls = raw.initial_advertise_peer_urls.urls.clone();
+
+    let data_dir = data_dir(raw, log);
     let discovery = discovery(raw);
-    let is_founder = !raw.founder.is_empty() && raw.founder == raw.name;
-    // Whether the initial cluster is just this member, with its advertised peer URLs.
-    let follows = is_founder
-        || discovery.is_some()
-        || raw.name != "default" && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER;
-    let (initial_cluster, initial_cluster_error) = if raw.given.contains("discovery")
-        && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER
-        && discovery.is_none()
-    {
-        // The v2 flag `--discovery` is not supported, so fail the bootstrap. If the flag were
-        // ignored, each new member would create a cluster of its own.
-        (Vec::new(), Some("there is no v2 discovery: use --discovery-endpoints".to_owned()))
-    } else if !validate::uses_initial_cluster(raw) && discovery.is_none() {
-        (Vec::new(), None)
-    } else if follows {
-        let name = if raw.name.is_empty() { "default" } else { raw.name.as_str() };
-        (vec![(name.to_owned(), peer_urls.clone())], None)
-    } else {
-        match bootstrap::parse_initial_cluster(&raw.initial_cluster) {
-            Ok(members) => (members, None),
-            Err(why) => (Vec::new(), Some(format!("error setting up initial cluster: {why}"))),
-        }
-    };
+    let is_founder = is_founder(raw);
+    let initial_cluster = initial_cluster(raw);
     let bcrypt_cost = bcrypt_cost(raw, log);
-    let mut progress = raw.watch_progress_notify_interval;
-    if progress > 0 && progress < PROGRESS_INTERVAL_MIN {
-        progress = PROGRESS_INTERVAL_MIN;
-        log.push(LogLine::warn(
-            "adjusting watch progress notify interval to minimum period",
-            vec![("min-watch-progress-notify-interval", format_duration(progress).into())],
-        ));
-    }
-    // NB: If the keepalive interval or timeout is zero, etcd ignores both, and the defaults of its
-    // gRPC library apply.
-    let keepalive = [raw.grpc_keepalive_interval, raw.grpc_keepalive_timeout];
-    let keepalive = if keepalive.iter().all(|part| *part > 0) {
-        keepalive.map(duration)
-    } else {
-        [Duration::from_secs(7200), Duration::from_secs(20)]
-    };
+    let progress = progress_interval(raw, log);
+    let keepalive = keepalive(raw);
     Config {
         name: raw.name.clone(),
         data_dir: data_dir.into(),
@@ -246,11 +283,11 @@ fn assemble(
         listen_client_urls: raw.listen_client_urls.urls.clone(),
         listen_client_http_urls: raw.listen_client_http_urls.urls.clone(),
         listen_metrics_urls: raw.listen_metrics_urls.urls.clone(),
-        initial_advertise_peer_urls: peer_urls,
+        initial_advertise_peer_urls: raw.initial_advertise_peer_urls.urls.clone(),
         advertise_client_urls: raw.advertise_client_urls.urls.clone(),
-        initial_cluster,
-        initial_cluster_error,
-        initial_cluster_follows: follows,
+        initial_cluster_error: initial_cluster.as_ref().err().cloned(),
+        initial_cluster: initial_cluster.unwrap_or_default(),
+        initial_cluster_follows: initial_cluster_follows(raw),
         initial_cluster_state: match raw.initial_cluster_state.as_str() {
             "existing" => ClusterState::Existing,
             "unanimous" => ClusterState::Unanimous,
@@ -266,8 +303,8 @@ fn assemble(
         enable_grpc_gateway: raw.enable_grpc_gateway,
         cors: raw.cors.texts.clone(),
         host_whitelist: raw.host_whitelist.clone(),
-        client_tls,
-        peer_tls,
+        client_tls: tls.client,
+        peer_tls: tls.peer,
         heartbeat_interval: Duration::from_millis(raw.heartbeat_interval),
         election_timeout: Duration::from_millis(raw.election_timeout),
         raft_read_timeout: duration(raw.raft_read_timeout),
@@ -294,7 +331,7 @@ fn assemble(
         from_archive: raw.from_archive.clone(),
         at: raw.at.clone(),
         from_snapshot: raw.from_snapshot.clone(),
-        backups: (!raw.backup_dir.is_empty()).then(|| crate::Backups {
+        backups: (!raw.backup_dir.is_empty()).then(|| Backups {
             dir: raw.backup_dir.as_str().into(),
             interval: duration_or_none(raw.backup_interval).expect("it was validated"),
             count: raw.backup_count as usize,
@@ -315,8 +352,8 @@ fn assemble(
         max_request_bytes: size(raw.max_request_bytes),
         max_concurrent_streams: raw.max_concurrent_streams,
         grpc_keepalive_min_time: or_millis(raw.grpc_keepalive_min_time, 300_000),
-        grpc_keepalive_interval: keepalive[0],
-        grpc_keepalive_timeout: keepalive[1],
+        grpc_keepalive_interval: keepalive.interval,
+        grpc_keepalive_timeout: keepalive.timeout,
         memory_mlock: raw.memory_mlock,
         serving_threads: raw.serving_threads,
         format_level_max: raw.format_level_max,

@@ -30,7 +30,8 @@ pub fn without_secrets(arguments: &[String]) -> Vec<String> {
     let mut hide_next = false;
     let show = |argument: &String| {
         // Check `hide_next` first, because a secret value may itself start with a dash.
-        if std::mem::take(&mut hide_next) {
+        if hide_next {
+            hide_next = false;
             return HIDDEN.to_owned();
         }
         if !argument.starts_with('-') {

@@ -107,7 +107,8 @@ impl Url {
     /// higher. Returns `None` if there is no such port.
     pub fn beside(&self, offset: u32) -> Option<Url> {
         let port = u16::try_from(u32::from(self.port()?).checked_add(offset)?).ok()?;
-        Url::parse(&format!("{}:{port}", self.as_str().rsplit_once(':')?.0)).ok()
+        let (before_port, _) = self.as_str().rsplit_once(':')?;
+        Url::parse(&format!("{before_port}:{port}")).ok()
     }
 
     pub fn scheme(&self) -> Scheme {
@@ -331,7 +332,8 @@ fn check_host<'a>(scheme: &str, host: &'a str) -> Result<&'a str, String> {
             // NB: A second colon is an error in `http` URLs. With other schemes, the port begins
             // after the last colon.
             let strict = scheme == "http" || scheme == "https";
-            if let Some(colon) = if strict { host.find(':') } else { host.rfind(':') } {
+            let colon = if strict { host.find(':') } else { host.rfind(':') };
+            if let Some(colon) = colon {
                 check_port(&host[colon..])?;
             }
             check_host_characters(host)?;

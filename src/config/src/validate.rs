@@ -17,6 +17,9 @@ use super::url::{self, Url};
 /// The smallest memory budget with which a member works.
 const MEMORY_BUDGET_MIN: u64 = 32 << 20;
 
+/// The number of old audit logs that stay if the operator has set no limit.
+const AUDIT_FILES_DEFAULT: usize = 10;
+
 /// An error in the settings, by the way in which etcd reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ValidationError {
@@ -97,19 +100,28 @@ fn parse_rotation(raw: &Raw) -> Result<LogRotation, String> {
 }
 
 fn audit(raw: &Raw) -> Result<Option<crate::AuditSettings>, String> {
-    let [reads, ignored] = [&raw.audit_reads, &raw.audit_ignore]
-        .map(|list| Vec::from_iter(list.iter().filter(|it| !it.is_empty()).cloned()));
+    let non_empty =
+        |list: &[String]| Vec::from_iter(list.iter().filter(|it| !it.is_empty()).cloned());
+    let reads = non_empty(&raw.audit_reads);
+    let ignored = non_empty(&raw.audit_ignore);
     let output = raw.audit_log.clone();
     let is_strict = raw.audit_strict;
     if output.is_empty() {
         let is_unused = reads.is_empty() && ignored.is_empty() && !is_strict;
-        return is_unused.then_some(None).ok_or("the other --audit flags need --audit-log".into());
-    } else if raw.log_outputs.contains(&output) && !matches!(&*output, "stdout" | "stderr") {
+        if !is_unused {
+            return Err("the other --audit flags need --audit-log".into());
+        }
+        return Ok(None);
+    }
+    if raw.log_outputs.contains(&output) && !matches!(&*output, "stdout" | "stderr") {
         return Err("--audit-log and --log-outputs need different files".into());
     }
+
     let mut rotation = parse_rotation(raw)?;
     // etcd's default keeps all files, which would fill the disk.
-    rotation.files_max = rotation.files_max.or(rotation.days_max.is_none().then_some(10));
+    if rotation.files_max.is_none() && rotation.days_max.is_none() {
+        rotation.files_max = Some(AUDIT_FILES_DEFAULT);
+    }
     Ok(Some(crate::AuditSettings { output, rotation, reads, ignored, is_strict }))
 }
 
@@ -135,19 +147,21 @@ fn positive<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<u64>, D:
 
 /// Warns about the log rotation settings that the server ignores.
 pub(super) fn warn_of_rotation(raw: &Raw, log: &mut Vec<LogLine>) {
-    let parsed = serde_json::from_str::<Rotation>(&raw.log_rotation_config_json);
-    let Some(Rotation { localtime, compress, .. }) =
-        parsed.ok().filter(|_| raw.enable_log_rotation)
-    else {
+    if !raw.enable_log_rotation {
+        return;
+    }
+    let Ok(rotation) = serde_json::from_str::<Rotation>(&raw.log_rotation_config_json) else {
         return;
     };
-    let unused = [
-        (localtime, "localtime", "the names of old log files have their time in UTC"),
-        (compress, "compress", "old log files are not compressed"),
-    ];
-    for (_, setting, reason) in unused.into_iter().filter(|(on, _, _)| *on) {
+    let mut warn = |setting: &str, reason: &str| {
         let fields = vec![("setting", setting.into()), ("reason", reason.into())];
         log.push(LogLine::warn("the setting for log rotation has no effect", fields));
+    };
+    if rotation.localtime {
+        warn("localtime", "the names of old log files have their time in UTC");
+    }
+    if rotation.compress {
+        warn("compress", "old log files are not compressed");
     }
 }
 
@@ -169,21 +183,7 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
         other => return Err(format!("unknown auto-compaction-mode {}", quote(other)).into()),
     }
     check_tracing(raw)?;
-    let checkpoint = Feature::LeaseCheckpoint;
-    let persist = Feature::LeaseCheckpointPersist;
-    match (raw.feature_gates.enabled(checkpoint), raw.feature_gates.enabled(persist)) {
-        (true, false) => {
-            let text = "Detected that checkpointing is enabled without persistence. Consider \
-                        enabling feature gate LeaseCheckpointPersist";
-            log.push(LogLine::warn(text, Vec::new()));
-        }
-        (false, true) => {
-            let text = "enabling feature gate LeaseCheckpointPersist requires enabling feature \
-                        gate LeaseCheckpoint";
-            return Err(text.to_owned().into());
-        }
-        _ => {}
-    }
+    check_lease_checkpoints(raw, log)?;
     if raw.compact_hash_check_time <= 0 {
         let given = format_duration(raw.compact_hash_check_time);
         return Err(format!("--compact-hash-check-time must be >0 (set to {given})").into());
@@ -195,46 +195,73 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
         log.push(LogLine::warn(text, vec![("name", raw.name.as_str().into())]));
     }
     check_tls_versions(raw)?;
+    check_own_features(raw)?;
+    check_own_limits(raw)?;
+    Ok(())
+}
+
+fn check_lease_checkpoints(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), String> {
+    let checkpoints = raw.feature_gates.enabled(Feature::LeaseCheckpoint);
+    let persists = raw.feature_gates.enabled(Feature::LeaseCheckpointPersist);
+    if persists && !checkpoints {
+        let text = "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
+                    LeaseCheckpoint";
+        return Err(text.to_owned());
+    }
+    if checkpoints && !persists {
+        let text = "Detected that checkpointing is enabled without persistence. Consider enabling \
+                    feature gate LeaseCheckpointPersist";
+        log.push(LogLine::warn(text, Vec::new()));
+    }
+    Ok(())
+}
+
+/// Checks the flags of the features that etcd does not have.
+fn check_own_features(raw: &Raw) -> Result<(), String> {
     if raw.enable_status_page && raw.listen_metrics_urls.texts.iter().all(String::is_empty) {
         let text =
             "--enable-status-page needs --listen-metrics-urls, because the page is served there";
-        return Err(text.to_owned().into());
+        return Err(text.to_owned());
     }
     if !raw.founder.is_empty() && !raw.join {
-        return Err("--founder needs --join".to_owned().into());
+        return Err("--founder needs --join".to_owned());
     }
     if !raw.from_snapshot.is_empty() && !raw.from_archive.is_empty() {
-        return Err("--from-snapshot and --from-archive exclude each other".to_owned().into());
+        return Err("--from-snapshot and --from-archive exclude each other".to_owned());
     }
     if raw.backup_count == 0 || raw.backup_interval < 1_000_000_000 {
         let text = "--backup-count must be at least 1, and --backup-interval at least 1s";
-        return Err(text.to_owned().into());
+        return Err(text.to_owned());
     }
     let has_backups = |dir: &str| !dir.is_empty() && Path::new(&raw.backup_dir).starts_with(dir);
     if has_backups(&raw.data_dir) || has_backups(&raw.wal_dir) {
         let text =
             "--backup-dir must be outside --data-dir and --wal-dir, which a restore needs empty";
-        return Err(text.to_owned().into());
+        return Err(text.to_owned());
     }
     if !raw.at.is_empty() && raw.from_archive.is_empty() {
-        return Err("--at needs --from-archive".to_owned().into());
+        return Err("--at needs --from-archive".to_owned());
     }
+    Ok(())
+}
+
+/// Checks the ranges of the limits that etcd does not have.
+fn check_own_limits(raw: &Raw) -> Result<(), String> {
     let oldest = mainstay_types::FormatLevel::OLDEST;
     if (1..oldest.get()).contains(&raw.format_level_max) {
-        return Err(format!("--format-level-max must be 0, or at least {oldest}").into());
+        return Err(format!("--format-level-max must be 0, or at least {oldest}"));
     }
     if (1..MEMORY_BUDGET_MIN).contains(&raw.memory_budget_bytes) {
         let given = raw.memory_budget_bytes;
         return Err(format!(
             "--memory-budget-bytes must be 0 or at least {MEMORY_BUDGET_MIN}, which is 32 MiB \
              (set to {given})"
-        )
-        .into());
+        ));
     }
     if raw.serving_threads as usize > SERVING_THREADS_MAX {
         let given = raw.serving_threads;
         let most = SERVING_THREADS_MAX;
-        return Err(format!("--serving-threads must be at most {most} (set to {given})").into());
+        return Err(format!("--serving-threads must be at most {most} (set to {given})"));
     }
     Ok(())
 }
@@ -253,15 +280,12 @@ fn check_bound_hosts(urls: &[Url]) -> Result<(), String> {
 
 /// Rejects advertised TCP URLs with an empty host.
 fn check_advertised(raw: &Raw) -> Result<(), String> {
-    let check = |flag: &str, urls: &[Url], form: &str| match urls
-        .iter()
-        .find(|url| !url.is_unix() && url.host().is_empty())
-    {
-        Some(url) => Err(format!(
-            "--{flag} {} must be {form} (unexpected empty host ({url}))",
-            quote(&url::texts(urls).join(","))
-        )),
-        None => Ok(()),
+    let check = |flag: &str, urls: &[Url], form: &str| {
+        let Some(url) = urls.iter().find(|url| !url.is_unix() && url.host().is_empty()) else {
+            return Ok(());
+        };
+        let given = quote(&url::texts(urls).join(","));
+        Err(format!("--{flag} {given} must be {form} (unexpected empty host ({url}))"))
     };
     let peer = &raw.initial_advertise_peer_urls.urls;
     check("initial-advertise-peer-urls", peer, "\"host:port\"")?;
@@ -290,8 +314,8 @@ fn check_bootstrap_flags(raw: &Raw) -> Result<(), String> {
         let text = "multiple discovery or bootstrap flags are set.";
         return Err(format!("{text} Choose one of {choice}"));
     }
-    // The endpoints and the token must be set together, or not at all.
-    if endpoints == raw.discovery_token.is_empty() {
+    let has_token = !raw.discovery_token.is_empty();
+    if endpoints != has_token {
         return Err("both --discovery-token and --discovery-endpoints must be set".to_owned());
     }
     if raw.discovery_endpoints.iter().any(|endpoint| endpoint.trim().is_empty()) {
@@ -333,8 +357,10 @@ fn lacks_advertised_client_urls(raw: &Raw) -> bool {
 }
 
 fn check_tracing(raw: &Raw) -> Result<(), String> {
+    if !raw.enable_distributed_tracing {
+        return Ok(());
+    }
     let why = match raw.distributed_tracing_sampling_rate {
-        _ if !raw.enable_distributed_tracing => return Ok(()),
         ..0 => "tracing sampling rate must be positive",
         0..=1_000_000 => return Ok(()),
         _ => "tracing sampling rate must be less than 1000000",

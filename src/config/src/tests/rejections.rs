@@ -71,6 +71,7 @@ fn rejected_flags_end_with_usage_and_exit_2() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a flat table of command lines and messages")]
 fn validation_errors_are_etcds_with_exit_1() {
     for (line, message) in [
         ("word", "\"word\" is not a valid flag"),
