@@ -6,17 +6,42 @@
 //!
 //! The child gets SIGTERM when the server ends, for any reason. It then removes its files.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use mainstay_config::{Config, texts};
+use mainstay_config::{Config, Url, texts};
 use mainstay_member::maintenance::auto_backup::saved;
 use mainstay_runtime::files::Files;
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::datadir::{self, DataDirPaths};
 
 const BUMP: i64 = 1_000_000_000;
+
+/// The archive or the backup file that fills the data directory.
+struct Source<'a> {
+    /// The program that restores it.
+    tool: &'static str,
+    /// The arguments that come before `url`, separated by spaces.
+    command: &'static str,
+    /// A URL or a path. It is empty if neither flag is set.
+    url: &'a str,
+    /// The text of the file that marks a directory as a fork of this source.
+    note: String,
+}
+
+impl<'a> Source<'a> {
+    fn of(config: &'a Config) -> Self {
+        let note = |url: &str| format!("{url}\n{}\n", config.at);
+        if config.from_snapshot.is_empty() {
+            let url = &config.from_archive;
+            Self { tool: "mainstayctl", command: "archive restore --from", url, note: note(url) }
+        } else {
+            let url = &config.from_snapshot;
+            Self { tool: "mainstayutl", command: "snapshot restore", url, note: note(url) }
+        }
+    }
+}
 
 /// Restores the data directory, unless an earlier start has done that.
 /// Returns `None` if the member should start. If `signal` completes during the restore, returns the
@@ -29,116 +54,158 @@ pub(crate) async fn prepare(
     config: &Config,
     signal: impl Future<Output = &'static str>,
 ) -> Result<Option<&'static str>, String> {
-    let (tool, command, url) = match &config.from_snapshot {
-        file if file.is_empty() => ("mainstayctl", "archive restore --from", &config.from_archive),
-        file => ("mainstayutl", "snapshot restore", file),
-    };
-    let at = &config.at;
-    let data_dir = &config.data_dir;
     let mut signal = std::pin::pin!(signal);
-    let note = data_dir.join(datadir::FORK_NOTE);
-    let source = format!("{url}\n{at}\n");
-    let paths = DataDirPaths::new(data_dir, config.wal_dir.as_deref());
-    if note.exists() && datadir::is_restorable(&Files, &paths).unwrap_or(false) {
-        // A restore that was killed has left it.
-        std::fs::remove_file(&note).map_err(|error| format!("{}: {error}", note.display()))?;
-    }
-    if url.is_empty() || config.join {
+    let source = Source::of(config);
+    remove_stale_note(config)?;
+    if !needs_restore(config, &source)? {
         return Ok(None);
-    }
-    datadir::check_format(&Files, &paths).map_err(|error| error.to_string())?;
-    if datadir::exists(&Files, &paths) {
-        if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
-            tracing::info!(url, at, "continuing the fork that an earlier start has made");
-            return Ok(None);
-        }
-        return Err(format!(
-            "{} already has a member with other data: choose a new --data-dir",
-            data_dir.display()
-        ));
     }
     let [(name, urls)] = config.initial_cluster.as_slice() else {
         return Err("a fork is a cluster of one member: leave out --initial-cluster".to_owned());
     };
+
     // A file can be copied into a pod only while its container runs.
-    let awaits_file = config.is_founder && !config.from_snapshot.is_empty();
-    let is_missing = || awaits_file && !runtime.disk().exists(url.as_ref());
-    if is_missing() {
-        tracing::warn!(
-            path = url,
-            "waiting for the backup; `mainstayutl snapshot copy` can bring it"
-        );
-    }
-    while is_missing() {
-        if let Ok(name) = timeout(runtime, Duration::from_secs(1), &mut signal).await {
-            return Ok(Some(name));
+    if config.is_founder && !config.from_snapshot.is_empty() {
+        let interruption = wait_for_file(runtime, source.url, &mut signal).await;
+        if interruption.is_some() {
+            return Ok(interruption);
         }
     }
-    let urls = texts(urls);
-    let cluster: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
-    let beside = std::env::current_exe().ok().map(|server| server.with_file_name(tool));
-    let mut restore =
-        Command::new(beside.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from(tool)));
-    // Drop the `ETCDCTL_*` variables. They are meant for the live cluster, not for this restore.
-    restore.env_clear().envs(
-        std::env::vars_os().filter(|(name, _)| !name.to_string_lossy().starts_with("ETCDCTL_")),
-    );
-    restore.args(command.split(' ')).args([
-        url,
-        "--name",
-        &config.name,
-        &format!("--fork-note={source}"),
-    ]);
-    restore.args([
-        "--initial-cluster",
-        &cluster.join(","),
-        "--initial-advertise-peer-urls",
-        &urls.join(","),
-    ]);
-    restore.arg(format!("--initial-cluster-token=fork-{}", crate::logging::timestamp()));
-    restore
-        .arg("--data-dir")
-        .arg(data_dir)
-        .arg("--wal-dir")
-        .arg(config.wal_dir.clone().unwrap_or_default());
-    restore.arg(format!("--format-level-max={}", config.format_level_max));
-    restore.args((!at.is_empty()).then(|| format!("--at={at}")));
+
+    let mut restore = restore_command(config, &source, name, urls);
     if config.is_founder {
-        let backups = config.backups.as_ref().map(|it| saved(&Files, &it.dir, &config.name));
-        let backups = backups.transpose().map_err(|it| format!("--backup-dir: {it}"))?;
-        let newest = backups.iter().flatten().max_by_key(|it| it.revision);
-        if let Some(it) = newest.filter(|it| it.path.as_os_str() != url.as_str()) {
-            let path = it.path.display();
-            tracing::warn!(
-                url,
-                %path,
-                "restoring as requested, but this backup may have later writes"
-            );
-        }
         // This cluster replaces the archived one. Bump the revision and mark it compacted, so that
         // old watches fail and clients rebuild their caches. Backups may reveal earlier bumps.
-        let seen = newest.map_or(0, |it| it.revision);
+        let seen = newest_backup_revision(config, source.url)?;
         let bump = (seen / BUMP + 1).saturating_mul(BUMP);
         restore.args([&format!("--bump-revision={bump}"), "--mark-compacted"]);
     }
-    let mut child = spawn(restore)
+    let tool = source.tool;
+    let child = spawn(restore)
         .map_err(|error| format!("{tool} must be beside the server or on the PATH: {error}"))?;
+    wait_for_restore(runtime, child, signal).await
+}
+
+fn paths(config: &Config) -> DataDirPaths {
+    DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref())
+}
+
+/// Removes the note that a killed restore has left in a directory without a member.
+fn remove_stale_note(config: &Config) -> Result<(), String> {
+    let note = config.data_dir.join(datadir::FORK_NOTE);
+    if note.exists() && datadir::is_restorable(&Files, &paths(config)).unwrap_or(false) {
+        std::fs::remove_file(&note).map_err(|error| format!("{}: {error}", note.display()))?;
+    }
+    Ok(())
+}
+
+/// Returns `true` if the directory must be filled from `source`. Fails if it has a member that did
+/// not come from there.
+fn needs_restore(config: &Config, source: &Source<'_>) -> Result<bool, String> {
+    if source.url.is_empty() || config.join {
+        return Ok(false);
+    }
+    datadir::check_format(&Files, &paths(config)).map_err(|error| error.to_string())?;
+    if !datadir::exists(&Files, &paths(config)) {
+        return Ok(true);
+    }
+    let note = std::fs::read_to_string(config.data_dir.join(datadir::FORK_NOTE));
+    if note.is_ok_and(|text| text == source.note) {
+        let url = source.url;
+        let at = &config.at;
+        tracing::info!(url, at, "continuing the fork that an earlier start has made");
+        return Ok(false);
+    }
+    Err(format!(
+        "{} already has a member with other data: choose a new --data-dir",
+        config.data_dir.display()
+    ))
+}
+
+/// Waits until `path` exists. If `signal` completes first, returns the signal's name.
+async fn wait_for_file(
+    runtime: &Runtime,
+    path: &str,
+    mut signal: impl Future<Output = &'static str> + Unpin,
+) -> Option<&'static str> {
+    let is_missing = || !runtime.disk().exists(Path::new(path));
+    if is_missing() {
+        tracing::warn!(path, "waiting for the backup; `mainstayutl snapshot copy` can bring it");
+    }
+    while is_missing() {
+        if let Ok(name) = timeout(runtime, Duration::from_secs(1), &mut signal).await {
+            return Some(name);
+        }
+    }
+    None
+}
+
+/// Returns the command that restores `source` as a cluster whose only member is `name`.
+fn restore_command(config: &Config, source: &Source<'_>, name: &str, peer_urls: &[Url]) -> Command {
+    let beside = std::env::current_exe().ok().map(|server| server.with_file_name(source.tool));
+    let program = beside.filter(|path| path.exists()).unwrap_or_else(|| PathBuf::from(source.tool));
+    let mut restore = Command::new(program);
+
+    // Drop the `ETCDCTL_*` variables. They are meant for the live cluster, not for this restore.
+    let kept =
+        std::env::vars_os().filter(|(key, _)| !key.to_string_lossy().starts_with("ETCDCTL_"));
+    restore.env_clear().envs(kept);
+
+    let urls = texts(peer_urls);
+    let cluster: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
+    restore.args(source.command.split(' ')).arg(source.url);
+    restore.arg("--name").arg(&config.name);
+    restore.arg(format!("--fork-note={}", source.note));
+    restore.arg("--initial-cluster").arg(cluster.join(","));
+    restore.arg("--initial-advertise-peer-urls").arg(urls.join(","));
+    restore.arg(format!("--initial-cluster-token=fork-{}", crate::logging::timestamp()));
+    restore.arg("--data-dir").arg(&config.data_dir);
+    restore.arg("--wal-dir").arg(config.wal_dir.clone().unwrap_or_default());
+    restore.arg(format!("--format-level-max={}", config.format_level_max));
+    if !config.at.is_empty() {
+        restore.arg(format!("--at={}", config.at));
+    }
+    restore
+}
+
+/// Returns the revision of this member's newest backup in `--backup-dir`, or 0 if there is none.
+/// Warns if that backup is not the one at `url`, which is being restored.
+fn newest_backup_revision(config: &Config, url: &str) -> Result<i64, String> {
+    let Some(settings) = &config.backups else { return Ok(0) };
+    let backups = saved(&Files, &settings.dir, &config.name)
+        .map_err(|error| format!("--backup-dir: {error}"))?;
+    let Some(newest) = backups.iter().max_by_key(|it| it.revision) else { return Ok(0) };
+    if newest.path.as_os_str() != url {
+        let path = newest.path.display();
+        tracing::warn!(url, %path, "restoring as requested, but this backup may have later writes");
+    }
+    Ok(newest.revision)
+}
+
+/// Waits until `child` has exited. If `signal` completes first, terminates the child and returns
+/// the signal's name.
+async fn wait_for_restore(
+    runtime: &Runtime,
+    mut child: Child,
+    signal: impl Future<Output = &'static str>,
+) -> Result<Option<&'static str>, String> {
     let pid = child.id().cast_signed();
     let worker = runtime.worker("restore");
     let mut ended = std::pin::pin!(worker.ask(move || child.wait()));
-    let (status, signal) = tokio::select! {
+    let status = tokio::select! {
         biased;
-        status = &mut ended => (status, None),
+        status = &mut ended => status,
         name = signal => {
             // SAFETY: The call takes no pointers.
             unsafe { libc::kill(pid, libc::SIGTERM) };
-            (ended.await, Some(name))
+            ended.await;
+            return Ok(Some(name));
         }
     };
-    if signal.is_none() && !status.and_then(Result::ok).is_some_and(|status| status.success()) {
-        return Err("the restore has failed; its output has the reason".to_owned());
+    match status {
+        Some(Ok(status)) if status.success() => Ok(None),
+        _ => Err("the restore has failed; its output has the reason".to_owned()),
     }
-    Ok(signal)
 }
 
 /// Spawns a child process. On Linux, the child gets SIGTERM when the calling thread ends, even if

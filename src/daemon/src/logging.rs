@@ -74,7 +74,8 @@ impl Sink {
                     let open = Journal::open();
                     let journal = open.map_err(|error| format!("can't find journal ({error})"))?;
                     // A line that the journal rejects goes to standard error.
-                    let mut spare = (!logs_to_stderr).then(stderr).transpose().map_err(failed)?;
+                    let mut spare =
+                        if logs_to_stderr { None } else { Some(stderr().map_err(failed)?) };
                     let write = move |line: &Line| {
                         let written = journal.write(line.level, &line.caller, line.text.trim_end());
                         written.or_else(|error| match &mut spare {
@@ -273,8 +274,13 @@ impl Visit for Fields {
         let text = format!("{value:?}");
         // Log a list of strings as a JSON array, as etcd does. Its `Debug` form is usually valid
         // JSON.
-        let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());
-        self.put(field, list.flatten().map_or(Value::String(text), Value::from));
+        if text.starts_with('[')
+            && let Ok(list) = serde_json::from_str::<Vec<String>>(&text)
+        {
+            self.put(field, list.into());
+        } else {
+            self.put(field, text.into());
+        }
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {

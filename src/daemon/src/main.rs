@@ -72,10 +72,11 @@ fn given() -> Result<(Vec<String>, BTreeMap<String, String>), String> {
 
 /// Returns the output of `--version`. It has etcd's four lines, because tools parse them.
 fn version() -> String {
-    let (os, arch) = match (std::env::consts::OS, std::env::consts::ARCH) {
-        (os, "x86_64") => (os, "amd64"),
-        (os, "aarch64") => (os, "arm64"),
-        (os, "powerpc64") => (os, "ppc64le"),
+    let os = std::env::consts::OS;
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "powerpc64" => "ppc64le",
         other => other,
     };
     let release = concat!("mainstay-", env!("CARGO_PKG_VERSION"));
@@ -104,48 +105,64 @@ fn main() -> ExitCode {
     if only_checks {
         args.remove(1);
     }
+
     // Programs that start `etcd` parse its log, even through a terminal as with `docker run -t`.
     let has_own_name = args.first().is_some_and(|it| it.rsplit('/').next() == Some("mainstay"));
-    let parsed =
-        match config::parse_for(&args, &env, has_own_name && std::io::stderr().is_terminal()) {
-            Ok(parsed) => parsed,
-            Err(exit) if exit.version => {
-                print!("{}", version());
-                return ExitCode::SUCCESS;
-            }
-            Err(exit) => {
-                let (stdout, stderr) = exit.render(&logging::timestamp());
-                print!("{stdout}");
-                eprint!("{stderr}");
-                return ExitCode::from(exit.code);
-            }
-        };
-    if only_checks {
-        return check_config(parsed);
-    }
-    let config = parsed.config;
-    let loaded = env.get(config::LOADED_FILE).cloned();
-    // A pipe cannot be read again.
-    let file = config.file.as_ref().filter(|it| std::path::Path::new(it).is_file());
-    let loaded = loaded.or_else(|| std::fs::read_to_string(file?).ok());
-    // Configure the allocator now: this must happen before the logger starts its threads.
-    let gives_back = memory::leave_to_worker();
-    let format = config.log_format;
-    let level = config.log_level;
-    let rotation = &config.log_rotation;
-    let sink = match logging::Sink::new(format, level, &config.log_outputs, rotation.as_ref()) {
-        Ok(sink) => Arc::new(sink),
-        Err(error) => {
-            let fields = vec![("error", error.into())];
-            let line = LogLine::new(LogLevel::Warn, "failed to verify flags", fields);
-            eprintln!("{}", line.render(config.log_format, &logging::timestamp()));
-            return ExitCode::FAILURE;
+    let is_terminal = has_own_name && std::io::stderr().is_terminal();
+    match config::parse_for(&args, &env, is_terminal) {
+        Ok(parsed) if only_checks => check_config(parsed),
+        Ok(parsed) => serve(parsed, &args, &env),
+        Err(exit) if exit.version => {
+            print!("{}", version());
+            ExitCode::SUCCESS
         }
-    };
+        Err(exit) => {
+            let (stdout, stderr) = exit.render(&logging::timestamp());
+            print!("{stdout}");
+            eprint!("{stderr}");
+            ExitCode::from(exit.code)
+        }
+    }
+}
+
+/// Returns the text of the configuration file as it was when an operator last started the server.
+fn config_text(config: &config::Config, env: &BTreeMap<String, String>) -> Option<String> {
+    if let Some(text) = env.get(config::LOADED_FILE) {
+        return Some(text.clone());
+    }
+    // A pipe cannot be read again.
+    let file = config.file.as_ref().filter(|it| std::path::Path::new(it).is_file())?;
+    std::fs::read_to_string(file).ok()
+}
+
+/// Opens the outputs of the log, and prints the lines from parsing the configuration.
+fn start_log(parsed: &config::Parsed) -> Result<logging::Installed, String> {
+    let config = &parsed.config;
+    let rotation = config.log_rotation.as_ref();
+    let sink =
+        logging::Sink::new(config.log_format, config.log_level, &config.log_outputs, rotation)?;
     for line in &parsed.log {
         sink.print(line);
     }
-    let log = logging::install(sink);
+    Ok(logging::install(Arc::new(sink)))
+}
+
+/// Sets up the log and the runtime, and runs a member on them.
+fn serve(parsed: config::Parsed, args: &[String], env: &BTreeMap<String, String>) -> ExitCode {
+    let loaded = config_text(&parsed.config, env);
+    // Configure the allocator now: this must happen before the logger starts its threads.
+    let gives_back = memory::leave_to_worker();
+    let log = match start_log(&parsed) {
+        Ok(log) => log,
+        Err(error) => {
+            let fields = vec![("error", error.into())];
+            let line = LogLine::new(LogLevel::Warn, "failed to verify flags", fields);
+            eprintln!("{}", line.render(parsed.config.log_format, &logging::timestamp()));
+            return ExitCode::FAILURE;
+        }
+    };
+
+    let config = parsed.config;
     mainstay_runtime::parallel::use_all_cpus();
     let settings = Settings {
         reuse_port: config.socket_reuse_port,
@@ -181,15 +198,15 @@ fn main() -> ExitCode {
         logging::fatal("the runtime could not be started", &error.to_string());
         End::Exit(1)
     });
-    drop((owner, log));
+    drop(owner);
+    drop(log);
+
     match end {
         End::Exit(code) => ExitCode::from(code),
         End::Signal(name) => die_of(name),
         End::Restart => {
-            eprintln!(
-                "start the server again for its repair: {}",
-                crash_and_restart::start_again(loaded)
-            );
+            let error = crash_and_restart::start_again(loaded);
+            eprintln!("start the server again for its repair: {error}");
             ExitCode::FAILURE
         }
     }

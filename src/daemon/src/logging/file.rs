@@ -39,7 +39,7 @@ impl LogFile {
         let path = PathBuf::from(path);
         let file = append_to(&path, mode)?;
         // A pipe or a device must keep its name.
-        let rotation = rotation.filter(|_| path.is_file());
+        let rotation = if path.is_file() { rotation } else { None };
         let bytes = file.metadata()?.len();
         Ok(Self { path, file, bytes, rotation, mode })
     }
@@ -55,15 +55,27 @@ impl LogFile {
         let open = self.file.metadata()?;
         if !open.is_file() {
             return self.write(lines, now);
-        } else if !self.path.metadata().is_ok_and(|it| it.ino() == open.ino()) {
+        }
+        let is_in_place = self.path.metadata().is_ok_and(|it| it.ino() == open.ino());
+        if !is_in_place {
             self.file = append_to(&self.path, self.mode)?;
         }
+
         self.bytes = self.file.metadata()?.len();
-        self.write(lines, now).inspect_err(|_| drop(self.file.set_len(self.bytes)))?;
-        if syncs && self.bytes == lines.len() as u64 {
-            File::open(std::path::absolute(&self.path)?.with_file_name("."))?.sync_all()?;
+        if let Err(error) = self.write(lines, now) {
+            let _ = self.file.set_len(self.bytes);
+            return Err(error);
         }
-        if syncs { self.file.sync_data() } else { Ok(()) }
+        if !syncs {
+            return Ok(());
+        }
+
+        let is_new_file = self.bytes == lines.len() as u64;
+        if is_new_file {
+            let dir = std::path::absolute(&self.path)?.with_file_name(".");
+            File::open(dir)?.sync_all()?;
+        }
+        self.file.sync_data()
     }
 
     /// Writes a line, and first rotates the file if it would become too large. If the rotation

@@ -95,10 +95,12 @@ impl Output {
         // Panic and fatal lines explain why the process ends, so they get extra room in a full
         // queue.
         let is_last = line.level >= LogLevel::Panic;
-        let most = match queue.is_full {
-            _ if is_last => 2 * BYTES_MAX,
-            true => BYTES_MAX / 2,
-            false => BYTES_MAX,
+        let most = if is_last {
+            2 * BYTES_MAX
+        } else if queue.is_full {
+            BYTES_MAX / 2
+        } else {
+            BYTES_MAX
         };
         let fits = queue.bytes + bytes <= most;
         if !is_last {
