@@ -129,15 +129,29 @@ impl Disk for Files {
 /// point. To notice that, the text also says whether a whole file system is mounted, or only a
 /// folder of one.
 fn place_in(dir: &Path, mounts: &str) -> String {
-    let mounts = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(3);
-        Some((fields.next()? == "/", fields.next()?.replace("\\040", " ")))
-    });
+    let holding = mounts.lines().filter_map(Mount::parse).filter(|it| dir.starts_with(&it.at));
+    let dir = dir.display();
     // Of several mounts at one point, the last one hides the others, and `max_by_key` returns it.
-    match mounts.filter(|(_, at)| dir.starts_with(at)).max_by_key(|(_, at)| at.len()) {
-        Some((true, at)) => format!("{} on the volume at {at}", dir.display()),
-        Some((false, at)) => format!("{} in the folder mounted at {at}", dir.display()),
-        None => dir.display().to_string(),
+    match holding.max_by_key(|it| it.at.len()) {
+        Some(Mount { at, is_whole: true }) => format!("{dir} on the volume at {at}"),
+        Some(Mount { at, is_whole: false }) => format!("{dir} in the folder mounted at {at}"),
+        None => dir.to_string(),
+    }
+}
+
+struct Mount {
+    at: String,
+    /// Whether a whole file system is mounted, rather than a folder of one.
+    is_whole: bool,
+}
+
+impl Mount {
+    /// Parses a line of `mountinfo`.
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.split(' ').skip(3);
+        let root = fields.next()?;
+        let at = fields.next()?;
+        Some(Self { at: at.replace("\\040", " "), is_whole: root == "/" })
     }
 }
 

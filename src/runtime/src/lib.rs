@@ -295,8 +295,19 @@ pub struct Process {
 pub struct Program {
     /// The command line.
     pub arguments: Vec<String>,
-    /// The threads: their ids, their names, and the CPU time that they have used.
-    pub threads: Vec<(u64, String, Duration)>,
+    /// The threads, ordered by id.
+    pub threads: Vec<Thread>,
+}
+
+/// A thread of this process.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Thread {
+    /// The kernel's thread id.
+    pub id: u64,
+    /// The name, which the kernel cuts off after 15 bytes.
+    pub name: String,
+    /// The CPU time that the thread has used.
+    pub cpu: Duration,
 }
 
 /// The thread of a task. Client I/O runs on [`Executor::Serve`], and Raft and the machine run on
@@ -695,9 +706,10 @@ pub async fn timeout<F: Future>(
 pub fn yield_now() -> impl Future<Output = ()> {
     let mut has_yielded = false;
     std::future::poll_fn(move |cx| {
-        if std::mem::replace(&mut has_yielded, true) {
+        if has_yielded {
             return std::task::Poll::Ready(());
         }
+        has_yielded = true;
         cx.waker().wake_by_ref();
         std::task::Poll::Pending
     })

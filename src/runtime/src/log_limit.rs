@@ -70,10 +70,13 @@ impl LogLimit {
             is_recent(problem.reported) && is_recent(problem.logged + self.interval)
         });
         let lines = recent.problems.values().filter(|problem| is_recent(problem.logged)).count();
-        let (since, is_logged) = recent.problems.get_mut(&key).map_or((wall, false), |known| {
+        let mut since = wall;
+        let mut is_logged = false;
+        if let Some(known) = recent.problems.get_mut(&key) {
             known.reported = now;
-            (known.since, is_recent(known.logged))
-        });
+            since = known.since;
+            is_logged = is_recent(known.logged);
+        }
         if is_logged || lines >= LINES_MAX {
             recent.left_out += 1;
             return;

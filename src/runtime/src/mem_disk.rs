@@ -29,9 +29,24 @@ struct World {
     fuse: Option<u32>,
     /// The number of operations so far.
     operations: u32,
-    /// The number of bytes by which files may still grow, and the number of free bytes that the
-    /// disk reports.
-    room: Option<(usize, u64)>,
+    room: Option<Room>,
+}
+
+#[derive(Clone, Copy)]
+struct Room {
+    /// The number of bytes by which files may still grow.
+    bytes: usize,
+    /// The number of free bytes that the disk reports.
+    told: u64,
+}
+
+/// What a power loss could destroy.
+#[derive(Clone, Copy, Debug)]
+pub struct Unsynced {
+    /// The number of written sectors.
+    pub sectors: usize,
+    /// The number of changes of names.
+    pub names: usize,
 }
 
 /// Files by path. Directories have the value [`DIR`].
@@ -98,7 +113,7 @@ impl MemDisk {
     /// Limits the growth of files, and sets the free space that the disk reports. The latter may be
     /// more, as with quotas of a file system.
     pub fn set_room(&self, bytes: usize, told: u64) {
-        self.world().room = Some((bytes, told));
+        self.world().room = Some(Room { bytes, told });
     }
 
     /// Returns the number of operations so far.
@@ -114,10 +129,11 @@ impl MemDisk {
         Self { world: Arc::new(Mutex::new(world)) }
     }
 
-    /// Returns the number of unsynced sectors and the number of unsynced changes of names.
-    pub fn unsynced(&self) -> (usize, usize) {
+    /// Counts the changes that are not durable yet.
+    pub fn unsynced(&self) -> Unsynced {
         let world = self.world();
-        (world.inodes.iter().map(|inode| inode.dirty.len()).sum(), world.changes.len())
+        let sectors = world.inodes.iter().map(|inode| inode.dirty.len()).sum();
+        Unsynced { sectors, names: world.changes.len() }
     }
 
     /// Returns the disk in the state after a power loss.
@@ -356,20 +372,25 @@ impl Disk for MemDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Lock> {
-        struct Held(MemDisk, PathBuf);
+        struct Held {
+            disk: MemDisk,
+            path: PathBuf,
+        }
         impl Drop for Held {
             fn drop(&mut self) {
-                self.0.world().locked.remove(&self.1);
+                self.disk.world().locked.remove(&self.path);
             }
         }
-        if !self.world().locked.insert(path.into()) {
+
+        let was_free = self.world().locked.insert(path.into());
+        if !was_free {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(Lock::new(Held(self.clone(), path.into())))
+        Ok(Lock::new(Held { disk: self.clone(), path: path.into() }))
     }
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
-        Ok(self.world().room.map_or(u64::MAX, |(_, told)| told))
+        Ok(self.world().room.map_or(u64::MAX, |room| room.told))
     }
 
     fn size_bytes(&self, _dir: &Path) -> io::Result<u64> {
@@ -401,8 +422,8 @@ impl DiskFile for MemFile {
         world.operate()?;
         let offset = usize::try_from(offset).expect("small");
         let growth = (offset + buf.len()).saturating_sub(world.inodes[self.inode].current.len());
-        if let Some((room, _)) = &mut world.room {
-            *room = room.checked_sub(growth).ok_or(io::ErrorKind::StorageFull)?;
+        if let Some(room) = &mut world.room {
+            room.bytes = room.bytes.checked_sub(growth).ok_or(io::ErrorKind::StorageFull)?;
         }
         world.inodes[self.inode].write(buf, offset);
         Ok(())

@@ -64,7 +64,8 @@ fn limit_under(mount: &str, groups: &str, file: &dyn Fn(&Path) -> Option<String>
         _ => return None,
     };
     let group = groups.lines().find_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        let (_, after_id) = line.split_once(':')?;
+        let (controllers, group) = after_id.split_once(':')?;
         has(controllers, controller).then_some(group)
     })?;
     let mut paths = paths.split(' ').skip(3).map(Path::new);

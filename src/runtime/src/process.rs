@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Duration;
 
-use super::{Process, Program};
+use super::{Process, Program, Thread};
 
 /// Reads the current statistics of this process. `lost_lines` is the logger's count of dropped
 /// lines.
@@ -19,7 +19,8 @@ pub(super) fn read(lost_lines: u64) -> Option<Process> {
     let boot: u64 =
         boot.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     let limits = text("/proc/self/limits")?;
-    let (received_bytes, sent_bytes) = octets(&text("/proc/self/net/netstat")?).unwrap_or_default();
+    let Octets { received_bytes, sent_bytes } =
+        octets(&text("/proc/self/net/netstat")?).unwrap_or_default();
     Some(Process {
         cpu: duration(stat.cpu_ticks, ticks),
         started: Duration::from_secs(boot) + duration(stat.started_ticks, ticks),
@@ -45,11 +46,13 @@ pub(super) fn program() -> Option<Program> {
         let path = entry.ok()?.path();
         // Skip a thread that has exited since the directory was listed.
         let Ok(text) = fs::read_to_string(path.join("stat")) else { continue };
-        let name = text.split_once('(')?.1.rsplit_once(')')?.0.to_owned();
+        let (_, after_id) = text.split_once('(')?;
+        let (name, _) = after_id.rsplit_once(')')?;
         let id = path.file_name()?.to_str()?.parse().ok()?;
-        threads.push((id, name, duration(stat(&text)?.cpu_ticks, ticks)));
+        let cpu = duration(stat(&text)?.cpu_ticks, ticks);
+        threads.push(Thread { id, name: name.to_owned(), cpu });
     }
-    threads.sort();
+    threads.sort_by_key(|thread| thread.id);
     Some(Program { arguments: std::env::args().collect(), threads })
 }
 
@@ -88,17 +91,24 @@ fn limit(text: &str, name: &str) -> Option<u64> {
     }
 }
 
+#[derive(Debug, Default, PartialEq)]
+struct Octets {
+    received_bytes: u64,
+    sent_bytes: u64,
+}
+
 /// Parses the bytes received and sent over IP from `/proc/self/net/netstat`. There, a line of
 /// counter names is followed by a line of their values.
-fn octets(text: &str) -> Option<(u64, u64)> {
+fn octets(text: &str) -> Option<Octets> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let names = lines.next()?;
     let numbers = lines.next()?;
     let find = |wanted: &str| {
         let mut pairs = names.split_whitespace().zip(numbers.split_whitespace());
-        pairs.find_map(|(name, number)| (name == wanted).then(|| number.parse().ok())?)
+        let (_, number) = pairs.find(|(name, _)| *name == wanted)?;
+        number.parse().ok()
     };
-    Some((find("InOctets")?, find("OutOctets")?))
+    Some(Octets { received_bytes: find("InOctets")?, sent_bytes: find("OutOctets")? })
 }
 
 /// The number of the capability CAP_IPC_LOCK.
@@ -174,7 +184,7 @@ mod tests {
         let program = program().expect("this is Linux");
         assert!(!program.arguments.is_empty());
         assert!(
-            program.threads.iter().any(|(_, name, _)| name.starts_with("this_thread"))
+            program.threads.iter().any(|thread| thread.name.starts_with("this_thread"))
                 || program.threads.len() > 1,
             "{program:?}"
         );
@@ -196,6 +206,6 @@ mod tests {
         assert_eq!(limit(text, "Max address space"), Some(u64::MAX));
         assert_eq!(limit(text, "Max open files"), Some(1024));
         let text = "TcpExt: A B\nTcpExt: 1 2\nIpExt: X InOctets OutOctets\nIpExt: 1 20 30\n";
-        assert_eq!(octets(text), Some((20, 30)));
+        assert_eq!(octets(text), Some(Octets { received_bytes: 20, sent_bytes: 30 }));
     }
 }

@@ -76,8 +76,13 @@ impl Spool {
 
     /// Writes the collected bytes, after which [`Spool::overflows`] also holds for `finish`.
     pub fn swap_out(&mut self) {
-        if !self.tail.is_empty() && self.end() > self.swap.heap_bytes && self.write().is_err() {
-            self.is_refused |= self.swap.dir.take().is_some();
+        if self.tail.is_empty() || self.end() <= self.swap.heap_bytes {
+            return;
+        }
+        let written = self.write();
+        if written.is_err() && self.swap.dir.is_some() {
+            self.swap.dir = None;
+            self.is_refused = true;
         }
     }
 
@@ -106,7 +111,8 @@ impl Spool {
                 return Err(io::ErrorKind::InvalidData.into());
             }
         }
-        self.written += std::mem::take(&mut self.tail).len();
+        self.written += self.tail.len();
+        self.tail = Vec::new();
         Ok(())
     }
 
@@ -121,7 +127,9 @@ impl Spool {
         if let Some(file) = &self.file {
             // SAFETY: the file has no name, and we drop its only handle, so it cannot change.
             let map = unsafe { memmap2::MmapOptions::new().len(self.written).map(file) };
-            if let (Ok(map), true) = (map, self.tail.is_empty()) {
+            if let Ok(map) = map
+                && self.tail.is_empty()
+            {
                 return (Bytes::from_owner(map), 0);
             }
             self.tail.splice(..0, std::iter::repeat_n(0, self.written));

@@ -253,7 +253,8 @@ mod tests {
             while done < switches && advance(&disk).is_ok() {
                 done += 1;
             }
-            let (sectors, names) = disk.unsynced();
+            let sectors = disk.unsynced().sectors;
+            let names = disk.unsynced().names;
             for (mask, names) in (0..1 << sectors).flat_map(|m| (0..=names).map(move |n| (m, n))) {
                 let mut left: u32 = mask;
                 let mut sector = || {

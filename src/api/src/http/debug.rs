@@ -120,10 +120,10 @@ async fn threads(State(local): State<LocalMember>, RawQuery(query): RawQuery) ->
     let before = read();
     local.runtime().sleep(Duration::from_secs(seconds)).await;
     let mut page = format!("CPU time of each thread in {seconds} s\n\n");
-    for (id, name, now) in read() {
-        let earlier = before.iter().find(|(other, _, _)| *other == id);
-        let used = now.saturating_sub(earlier.map_or(Duration::ZERO, |(_, _, cpu)| *cpu));
-        writeln!(page, "{:>8} ms  {name}", used.as_millis()).expect("memory");
+    for thread in read() {
+        let earlier = before.iter().find(|it| it.id == thread.id);
+        let used = thread.cpu.saturating_sub(earlier.map_or(Duration::ZERO, |it| it.cpu));
+        writeln!(page, "{:>8} ms  {}", used.as_millis(), thread.name).expect("memory");
     }
     text(StatusCode::OK, page)
 }

@@ -120,7 +120,6 @@ struct Shared {
     origin: std::time::Instant,
     /// The threads that serve clients. The first one called [`Tokio::start`].
     clients: Vec<Handle>,
-
     engine: Handle,
     random: Mutex<StdRng>,
     addresses: Mutex<Lookups<SocketAddr>>,
@@ -181,7 +180,6 @@ impl Tokio {
                 settings,
                 origin: now(),
                 clients,
-
                 engine: engine.handle.clone(),
                 random: Mutex::new(seeded_by_the_kernel()?),
                 addresses: Mutex::default(),
@@ -196,7 +194,6 @@ impl Tokio {
         // only when all of its handles are dropped.
         drop(others);
         drop(engine);
-
         drop(serve);
         drop(lock(&runtime.shared.worker_alive).take());
         drop(runtime);
@@ -251,11 +248,10 @@ pub fn hangup_signal() -> io::Result<BoxFuture<'static, ()>> {
     use ::tokio::signal::unix::{SignalKind, signal};
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     // SIGHUP is bit 0 of the mask. If the mask is unavailable, treat the signal as ignored.
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    if ignored
-        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
-        .is_none_or(|mask| mask & 1 == 1)
-    {
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    let is_ignored = mask.is_none_or(|mask| mask & 1 == 1);
+    if is_ignored {
         return Ok(Box::pin(std::future::pending()));
     }
     let mut hangup = signal(SignalKind::hangup())?;

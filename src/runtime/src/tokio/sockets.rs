@@ -47,7 +47,8 @@ impl Tokio {
         lookup: impl Future<Output = io::Result<Vec<T>>> + Send + 'static,
     ) -> io::Result<Vec<T>> {
         let (reply, answer) = oneshot::channel();
-        if lock(kind(&self.shared)).join(&name, reply, self.now()) {
+        let is_first = lock(kind(&self.shared)).join(&name, reply, self.now());
+        if is_first {
             let runtime = self.clone();
             self.shared.engine.spawn(async move {
                 let result = lookup.await;

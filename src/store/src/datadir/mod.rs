@@ -491,7 +491,7 @@ mod tests {
                 let disk = volumes.copy();
                 disk.set_fuse(Some(fuse));
                 let done = restore_into(&disk, &paths).is_ok();
-                let (_, names) = disk.unsynced();
+                let names = disk.unsynced().names;
                 for (survives, names) in [(false, 0), (true, names), (true, names / 2)] {
                     let mut sector = || survives;
                     let lost = disk.power_loss(Survives::Sectors { sector: &mut sector, names });

@@ -23,7 +23,8 @@ fn play(disk: &MemDisk, seed: u64, steps: u32) -> Option<(Model, Model)> {
 /// Calls `check` with the disk after a power loss. It tries every combination of surviving changes
 /// if there are few, and otherwise some of them.
 fn losses(disk: &MemDisk, dice: &mut Dice, samples: u64, mut check: impl FnMut(MemDisk)) {
-    let (sectors, renames) = disk.unsynced();
+    let sectors = disk.unsynced().sectors;
+    let renames = disk.unsynced().names;
     if sectors <= 4 {
         for mask in 0..1u32 << sectors {
             for names in 0..=renames {

@@ -274,7 +274,7 @@ fn an_unsynced_log_leaves_its_batches_to_the_kernel() {
         let mut s = Session::create(&disk, options).expect("created");
         s.append(&[entry(1, 1, 5)]).expect("pending");
         s.sync().expect("written");
-        assert_eq!(disk.unsynced().0 > 0, unsynced);
+        assert_eq!(disk.unsynced().sectors > 0, unsynced);
         s.log = None;
         assert_eq!(reopen(&disk).expect("opens").entries, [entry(1, 1, 5)]);
     }

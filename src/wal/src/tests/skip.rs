@@ -114,7 +114,7 @@ fn a_repair_survives_every_power_loss() {
         let disk = s.disk.copy();
         disk.set_fuse(Some(fuse));
         let is_done = skip(&disk, applied).is_ok();
-        for names in (0..=disk.unsynced().1).cycle().take(12) {
+        for names in (0..=disk.unsynced().names).cycle().take(12) {
             let sector = &mut || dice.roll(2) == 0;
             let lost = disk.power_loss(mem_disk::Survives::Sectors { sector, names });
             if reopen(&lost).is_err() {

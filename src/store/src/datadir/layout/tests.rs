@@ -61,7 +61,7 @@ fn the_record_of_a_blank_directory_survives_a_power_cut_while_a_member_is_create
         let disk = sound.copy();
         disk.set_fuse(Some(fuse));
         let is_done = begin(&disk, &paths, own).is_ok();
-        let (_, names) = disk.unsynced();
+        let names = disk.unsynced().names;
         for (survives, names) in [(false, 0), (true, names), (false, names), (true, names / 2)] {
             let mut sector = || survives;
             let lost = disk.power_loss(Survives::Sectors { sector: &mut sector, names });
