@@ -92,19 +92,27 @@ pub struct FeatureGates {
     chosen: BTreeMap<Feature, bool>,
 }
 
+/// A gate as the metrics show it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GateState {
+    pub name: &'static str,
+    /// `ALPHA` or `BETA`.
+    pub stage: &'static str,
+    pub is_on: bool,
+}
+
 impl FeatureGates {
     pub fn enabled(&self, feature: Feature) -> bool {
         self.chosen.get(&feature).copied().unwrap_or(feature.default_on())
     }
 
-    /// Returns all gates: their names, their stages, and whether they are on.
-    pub fn all(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> + '_ {
+    pub fn all(&self) -> impl Iterator<Item = GateState> + '_ {
         Feature::ALL.into_iter().map(|feature| {
             let stage = match feature.stage() {
                 Stage::Alpha => "ALPHA",
                 Stage::Beta => "BETA",
             };
-            (feature.name(), stage, self.enabled(feature))
+            GateState { name: feature.name(), stage, is_on: self.enabled(feature) }
         })
     }
 

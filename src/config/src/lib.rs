@@ -58,7 +58,7 @@ mod validate;
 use std::collections::BTreeMap;
 
 pub use bootstrap::parse_initial_cluster;
-pub use features::Feature;
+pub use features::{Feature, GateState};
 pub use file::{LOADED_FILE, with_overrides};
 pub use flags::{VALUES_NOT_FOR_ETCD, described, for_etcd};
 use goflag::{Flags, Stop, quote};

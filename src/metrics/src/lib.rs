@@ -32,8 +32,8 @@ pub use family::Family;
 pub use histogram::{Buckets, Histogram, HistogramSnapshot, seconds};
 use mainstay_types::NodeId;
 pub use peers::{PeerMetrics, Transfer, Transfers};
-pub use requests::Requests;
-pub use versions::Versions;
+pub use requests::{RequestTimes, Requests};
+pub use versions::{VersionCount, Versions};
 pub use waits::Waits;
 
 #[derive(Debug, Default)]
@@ -112,10 +112,37 @@ const COMPACTION: Buckets = Buckets::doubling(Duration::from_millis(100), 14).sh
 /// The buckets that etcd uses for the TTLs of leases, from 1 s to 97 days.
 const TTL: Buckets = Buckets::numbers(24);
 
+/// One metric for the operations that have succeeded, and one for those that have failed.
+#[derive(Debug, Default)]
+pub struct Outcomes<M> {
+    pub succeeded: M,
+    pub failed: M,
+}
+
+impl<M> Outcomes<M> {
+    #[inline]
+    pub fn of(&self, is_ok: bool) -> &M {
+        if is_ok { &self.succeeded } else { &self.failed }
+    }
+}
+
+impl Outcomes<Histogram> {
+    fn new(buckets: Buckets) -> Self {
+        Self { succeeded: Histogram::new(buckets), failed: Histogram::new(buckets) }
+    }
+}
+
+/// When a certificate is valid, in seconds since the Unix epoch. Both are 0 while its file is not
+/// usable.
+#[derive(Debug, Default)]
+pub struct CertificateTimes {
+    pub not_before: Gauge,
+    pub not_after: Gauge,
+}
+
 #[derive(Debug, Default)]
 pub struct HealthCheck {
-    /// The numbers of successful and failed checks.
-    pub done: [Counter; 2],
+    pub done: Outcomes<Counter>,
     /// 1 if the last check was successful.
     pub last: Gauge,
 }
@@ -191,9 +218,8 @@ pub struct Metrics {
     /// of recent elections began. It is subtracted from the current count to get the recent leader
     /// changes.
     pub old_leaders: Gauge,
-    /// Each certificate's validity as `[not_before, not_after]`, in seconds since the Unix epoch.
-    /// The key is the flag that names the file. Both are 0 while the file is not usable.
-    pub certificates: Family<&'static str, [Gauge; 2]>,
+    /// The key is the flag that names the certificate's file.
+    pub certificates: Family<&'static str, CertificateTimes>,
     pub defragmentation: Histogram,
     /// The number of defragmentations that are running.
     pub defragmentations: Gauge,
@@ -204,8 +230,8 @@ pub struct Metrics {
     pub compactions: Compactions,
     /// Requests of clients, by kind.
     pub requests: Requests,
-    /// The duration of range reads, as `[successful, failed]`.
-    pub range: [Histogram; 2],
+    /// The duration of range reads.
+    pub range: Outcomes<Histogram>,
     /// Applied commands, by kind.
     pub applied: Requests,
     /// Learners that this member has promoted as the leader.
@@ -253,8 +279,8 @@ pub struct Metrics {
     pub leases_expired: Counter,
     /// Leases that this member has renewed.
     pub leases_renewed: Counter,
-    /// The numbers of successful and failed health checks.
-    pub health: [Counter; 2],
+    /// The probes of `/health`.
+    pub health: Outcomes<Counter>,
     /// The checks of `/livez` and `/readyz`, by endpoint and check name.
     pub health_checks: Family<(&'static str, &'static str), HealthCheck>,
     /// 1 for each active alarm, by member and alarm type. A cleared alarm stays, with the value 0.
@@ -293,7 +319,7 @@ impl Metrics {
                 last: Gauge::default(),
             },
             requests: Requests::new(SHORT),
-            range: [Histogram::new(APPLY), Histogram::new(APPLY)],
+            range: Outcomes::new(APPLY),
             applied: Requests::new(APPLY),
             promotions: Counter::default(),
             promotions_rejected: Family::default(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Buckets, Histogram};
+use super::{Buckets, Histogram, Outcomes};
 
 /// The kinds of requests that are measured. Frequent ones come first.
 const KINDS: [&str; 27] = [
@@ -37,14 +37,20 @@ const KINDS: [&str; 27] = [
 
 #[derive(Debug)]
 pub struct Requests {
-    /// For each kind, the successful requests and the failed ones.
-    kinds: [[Histogram; 2]; KINDS.len()],
+    kinds: [Outcomes<Histogram>; KINDS.len()],
+}
+
+/// The durations of the requests of one kind that have all succeeded, or all failed.
+#[derive(Debug)]
+pub struct RequestTimes<'a> {
+    pub kind: &'static str,
+    pub is_ok: bool,
+    pub took: &'a Histogram,
 }
 
 impl Requests {
     pub fn new(buckets: Buckets) -> Self {
-        let histogram = || Histogram::new(buckets);
-        Self { kinds: std::array::from_fn(|_| [histogram(), histogram()]) }
+        Self { kinds: std::array::from_fn(|_| Outcomes::new(buckets)) }
     }
 
     /// Records a request's duration, and whether it succeeded (`ok`). A `kind` that is not in
@@ -56,14 +62,15 @@ impl Requests {
     /// Like `observe`, for `n` requests that each took `took`.
     pub fn observe_each(&self, kind: &str, ok: bool, took: Duration, n: u64) {
         let at = KINDS.iter().position(|known| *known == kind).unwrap_or(KINDS.len() - 1);
-        self.kinds[at][usize::from(!ok)].observe_each(took, n);
+        self.kinds[at].of(ok).observe_each(took, n);
     }
 
-    /// Returns each non-empty histogram, with its request kind and whether it counts successes.
-    pub fn read(&self) -> impl Iterator<Item = (&'static str, bool, &Histogram)> {
-        let each = KINDS.iter().zip(&self.kinds);
-        each.flat_map(|(kind, [ok, failed])| [(*kind, true, ok), (*kind, false, failed)])
-            .filter(|(_, _, histogram)| !histogram.is_empty())
+    /// Returns each non-empty histogram.
+    pub fn read(&self) -> impl Iterator<Item = RequestTimes<'_>> {
+        let all = KINDS.into_iter().zip(&self.kinds).flat_map(|(kind, outcomes)| {
+            [true, false].map(|is_ok| RequestTimes { kind, is_ok, took: outcomes.of(is_ok) })
+        });
+        all.filter(|times| !times.took.is_empty())
     }
 }
 
@@ -77,7 +84,7 @@ mod tests {
         requests.observe("Put", true, Duration::from_millis(1));
         requests.observe_each("Put", false, Duration::from_millis(2), 3);
         requests.observe("something new", true, Duration::ZERO);
-        let read = requests.read().map(|(kind, ok, histogram)| (kind, ok, histogram.read().count));
+        let read = requests.read().map(|it| (it.kind, it.is_ok, it.took.read().count));
         let read: Vec<_> = read.collect();
         assert_eq!(read, [("Put", true, 1), ("Put", false, 3), ("Unknown", true, 1)]);
     }

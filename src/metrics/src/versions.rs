@@ -23,14 +23,40 @@ const OTHERS: &str = "other";
 #[derive(Debug)]
 struct Version {
     text: Box<str>,
-    /// The request counts, as `[unary, streaming]`.
-    requests: [Counter; 2],
+    requests: ByCallType,
+}
+
+#[derive(Debug, Default)]
+struct ByCallType {
+    unary: Counter,
+    stream: Counter,
+}
+
+impl ByCallType {
+    fn of(&self, streams: Streams) -> &Counter {
+        if streams == Streams::Unary { &self.unary } else { &self.stream }
+    }
+
+    fn read<'a>(&self, version: &'a str) -> [VersionCount<'a>; 2] {
+        [
+            VersionCount { call_type: "unary", version, requests: self.unary.get() },
+            VersionCount { call_type: "stream", version, requests: self.stream.get() },
+        ]
+    }
+}
+
+#[derive(Debug)]
+pub struct VersionCount<'a> {
+    /// `unary` or `stream`.
+    pub call_type: &'static str,
+    pub version: &'a str,
+    pub requests: u64,
 }
 
 #[derive(Debug, Default)]
 pub struct Versions {
     known: [OnceLock<Version>; VERSIONS_MAX],
-    others: [Counter; 2],
+    others: ByCallType,
 }
 
 impl Versions {
@@ -38,7 +64,6 @@ impl Versions {
     /// is not UTF-8 is not counted, because it is rejected.
     pub fn count(&self, streams: Streams, version: Option<&[u8]>) {
         let Ok(version) = version.map_or(Ok(UNKNOWN), std::str::from_utf8) else { return };
-        let slot = usize::from(streams != Streams::Unary);
         if version.len() <= VERSION_BYTES_MAX {
             let new = || Version { text: version.into(), requests: Default::default() };
             // Find this version's slot, or claim the first free one. Compare even after
@@ -46,28 +71,28 @@ impl Versions {
             // version.
             let mut known = self.known.iter().map(|place| place.get_or_init(new));
             if let Some(known) = known.find(|known| &*known.text == version) {
-                known.requests[slot].inc();
+                known.requests.of(streams).inc();
                 return;
             }
         }
-        self.others[slot].inc();
+        self.others.of(streams).inc();
     }
 
-    /// Returns the call type (`unary` or `stream`), the version and the count of each non-zero
-    /// counter.
-    pub fn read(&self) -> impl Iterator<Item = (&'static str, &str, u64)> {
+    /// Returns the counters that are not zero.
+    pub fn read(&self) -> impl Iterator<Item = VersionCount<'_>> {
         let known = self.known.iter().filter_map(OnceLock::get);
-        let known = known.map(|version| (&*version.text, &version.requests));
-        let all = known.chain([(OTHERS, &self.others)]);
-        all.flat_map(|(text, [unary, stream])| [("unary", text, unary), ("stream", text, stream)])
-            .map(|(kind, text, requests)| (kind, text, requests.get()))
-            .filter(|(_, _, requests)| *requests > 0)
+        let known = known.flat_map(|version| version.requests.read(&version.text));
+        known.chain(self.others.read(OTHERS)).filter(|count| count.requests > 0)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn row(count: VersionCount<'_>) -> (&str, &str, u64) {
+        (count.call_type, count.version, count.requests)
+    }
 
     #[test]
     fn requests_are_counted_by_version_and_kind() {
@@ -77,7 +102,7 @@ mod tests {
         versions.count(Streams::Server, Some(b"3.7"));
         versions.count(Streams::Unary, None);
         versions.count(Streams::Unary, Some(b"\xff"));
-        let counted: Vec<_> = versions.read().collect();
+        let counted: Vec<_> = versions.read().map(row).collect();
         assert_eq!(counted, [("unary", "3.7", 1), ("stream", "3.7", 2), ("unary", "unknown", 1)]);
     }
 
@@ -89,7 +114,7 @@ mod tests {
         }
         versions.count(Streams::Unary, Some(&[b'x'; VERSION_BYTES_MAX + 1]));
         assert_eq!(versions.read().count(), VERSIONS_MAX + 1);
-        let others = versions.read().find(|(_, version, _)| *version == OTHERS);
+        let others = versions.read().find(|count| count.version == OTHERS).map(row);
         assert_eq!(others, Some(("unary", OTHERS, 1001 - VERSIONS_MAX as u64)));
     }
 }

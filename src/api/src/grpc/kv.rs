@@ -245,7 +245,7 @@ impl Api {
             took,
         );
         if !is_txn {
-            metrics.range[usize::from(response.is_err())].observe(took);
+            metrics.range.of(response.is_ok()).observe(took);
         }
         if took <= expected {
             return;

@@ -61,8 +61,7 @@ pub(super) async fn health(
     let query = query.as_deref();
     let serializable = values(query, "serializable").contains(&"true");
     let reason = unhealthy(&local, serializable, &values(query, "exclude")).await;
-    let [well, ill] = &local.metrics().health;
-    (if reason.is_none() { well } else { ill }).inc();
+    local.metrics().health.of(reason.is_none()).inc();
     match reason {
         None => {
             let mut well = text(StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned());
@@ -170,7 +169,7 @@ async fn checks(
         }
         let result = run(local, *check).await;
         let counts = local.metrics().health_checks.of((path.trim_start_matches('/'), *name));
-        counts.done[usize::from(result.is_err())].inc();
+        counts.done.of(result.is_ok()).inc();
         counts.last.set(usize::from(result.is_ok()));
         match result {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),

@@ -127,24 +127,22 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
         metrics.last_backup.get(),
     );
     let certificates = metrics.certificates.all();
-    let ends = [
+    page.family(
         (
             "mainstay_certificate_not_before_seconds",
             "gauge",
             "When a certificate begins, since the Unix epoch.",
         ),
+        certificates.iter().map(|(flag, times)| ([("flag", *flag)], times.not_before.get())),
+    );
+    page.family(
         (
             "mainstay_certificate_not_after_seconds",
             "gauge",
             "When a certificate ends, since the Unix epoch. 0 if its files are not usable.",
         ),
-    ];
-    for (end, names) in ends.into_iter().enumerate() {
-        page.family(
-            names,
-            certificates.iter().map(|(flag, ends)| ([("flag", *flag)], ends[end].get())),
-        );
-    }
+        certificates.iter().map(|(flag, times)| ([("flag", *flag)], times.not_after.get())),
+    );
     let help = "When the next backup in --backup-dir is or was due, or 0.";
     page.gauge("mainstay_backup_due_timestamp_seconds", help, metrics.backup_due.get());
     let help = "The clock of this member, since the Unix epoch.";
@@ -220,7 +218,8 @@ fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
         ),
         rejected.iter().map(|(reason, n)| ([("Reason", reason.as_str())], n.get())),
     );
-    let [well, ill] = &metrics.health;
+    let well = &metrics.health.succeeded;
+    let ill = &metrics.health.failed;
     page.counter("etcd_server_health_success", "Probes of /health that succeeded.", well.get());
     page.counter("etcd_server_health_failures", "Probes of /health that failed.", ill.get());
     let quota = local.limits().quota_bytes.unwrap_or(0);
@@ -236,7 +235,7 @@ fn requests(page: &mut Page, metrics: &Metrics) {
         metrics
             .requests
             .read()
-            .map(|(kind, ok, took)| ([("success", truth(ok)), ("type", kind)], took)),
+            .map(|it| ([("success", truth(it.is_ok)), ("type", it.kind)], it.took)),
     );
     page.histograms(
         (
@@ -244,16 +243,15 @@ fn requests(page: &mut Page, metrics: &Metrics) {
             "How long it took to apply a command. Commands applied together share their time \
              equally.",
         ),
-        metrics.applied.read().map(|(kind, ok, took)| {
+        metrics.applied.read().map(|times| {
             // etcd spells "unknown" in lower case in this metric only.
-            let op = if kind == "Unknown" { "unknown" } else { kind };
-            ([("op", op), ("success", truth(ok)), ("version", "v3")], took)
+            let op = if times.kind == "Unknown" { "unknown" } else { times.kind };
+            ([("op", op), ("success", truth(times.is_ok)), ("version", "v3")], times.took)
         }),
     );
-    let [read, failed] = &metrics.range;
     page.histograms(
         ("etcd_server_range_duration_seconds", "How long reads of ranges took."),
-        [(true, read), (false, failed)].map(|(ok, took)| ([("success", truth(ok))], took)),
+        [true, false].map(|ok| ([("success", truth(ok))], metrics.range.of(ok))),
     );
 }
 
@@ -269,7 +267,8 @@ fn health(page: &mut Page, metrics: &Metrics) {
     page.family(
         ("etcd_server_healthchecks_total", "counter", "Health checks of this kind."),
         checks.iter().flat_map(|((kind, name), check)| {
-            let done = ["success", "error"].into_iter().zip(&check.done);
+            let done =
+                [("success", &check.done.succeeded), ("error", &check.done.failed)].into_iter();
             done.filter(|(_, n)| n.get() > 0).map(|(status, n)| {
                 ([("name", *name), ("status", status), ("type", *kind)], n.get())
             })
@@ -297,8 +296,8 @@ fn truth(ok: bool) -> &'static str {
 fn facts(page: &mut Page, local: &LocalMember) {
     let name = "etcd_server_feature_enabled";
     page.begin(name, "gauge", "1 if the feature is on.");
-    for (feature, stage, on) in &local.limits().features {
-        page.sample(name, &[("name", feature), ("stage", stage)], u8::from(*on));
+    for gate in &local.limits().features {
+        page.sample(name, &[("name", gate.name), ("stage", gate.stage)], u8::from(gate.is_on));
     }
     page.fact("etcd_server_version", "The server's version.", "server_version", SERVER_VERSION);
     page.fact("etcd_server_id", "The member's id.", "server_id", &hex(local.id()));

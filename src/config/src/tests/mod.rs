@@ -110,6 +110,7 @@ fn every_flag_of_the_contract_exists_and_no_other() {
 }
 
 #[test]
+#[expect(clippy::cognitive_complexity, reason = "a flat list of assertions, one for each setting")]
 fn defaults_are_etcds() {
     let parsed = run("").expect("no flags are needed");
     let c = parsed.config;
@@ -160,6 +161,7 @@ fn defaults_are_etcds() {
 }
 
 #[test]
+#[expect(clippy::cognitive_complexity, reason = "a flat list of assertions, one for each setting")]
 fn flags_reach_the_configuration() {
     let c = config(
         "-name m1 --data-dir=/d -wal-dir /w --listen-client-urls http://10.0.0.1:1,https://[::1]:2 \

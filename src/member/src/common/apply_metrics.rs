@@ -239,7 +239,7 @@ mod tests {
         let counts = vec![some("Put", true, 3), some("Txn", false, 1), some("Put", true, 4)];
         let metrics = Metrics::new(&[], false);
         time(&metrics, &Applied { counts, ..Applied::default() }, Duration::from_secs(8));
-        let read = metrics.applied.read().map(|(kind, ok, took)| (kind, ok, took.read().sum));
+        let read = metrics.applied.read().map(|it| (it.kind, it.is_ok, it.took.read().sum));
         assert_eq!(read.collect::<Vec<_>>(), [("Put", true, 7.0), ("Txn", false, 1.0)]);
         time(&metrics, &Applied::default(), Duration::from_secs(8));
     }

@@ -26,8 +26,7 @@ pub struct Limits {
     pub strict_reconfig: bool,
     /// The store's quota in bytes; `None` for no limit.
     pub quota_bytes: Option<u64>,
-    /// The feature gates: their names, their stages, and whether they are on.
-    pub features: Vec<(&'static str, &'static str, bool)>,
+    pub features: Vec<mainstay_config::GateState>,
     /// The quota as configured. The Status method reports this value.
     pub quota_configured: i64,
     /// Flag names and values, exported as a metric. `mainstayctl doctor` uses them in the commands

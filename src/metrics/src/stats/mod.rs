@@ -84,7 +84,11 @@ impl Stats {
     /// Computes the stats from two scrapes of one member, taken `elapsed` apart. `time` is the wall
     /// time of `now`. Rates and latencies are `None` if the member restarted in between.
     pub fn between(before: &Scrape, now: &Scrape, elapsed: Duration, time: Duration) -> Self {
-        let change = now.since(before).filter(|_| !elapsed.is_zero()).unwrap_or_default();
+        let change = if elapsed.is_zero() {
+            Scrape::default()
+        } else {
+            now.since(before).unwrap_or_default()
+        };
         let per_second = |count: Option<f64>| count.map(|count| count / elapsed.as_secs_f64());
         let rate = |name| per_second(change.value(name));
         let writes = |name, label| change.latency(name, Some((label, &["Put", "Txn"])));
@@ -142,24 +146,31 @@ pub struct Budget {
     /// The size of the budget, summed over all its pools.
     pub bytes: f64,
     pub used_bytes: f64,
-    /// The client (user or address) that uses the most memory, and its bytes. `None` without
-    /// clients.
-    pub heaviest: Option<(String, f64)>,
+    /// The client that uses the most memory. `None` without clients.
+    pub heaviest: Option<ClientMemory>,
     /// The rate of requests and connections that are rejected for lack of memory.
     pub rejections: Option<f64>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClientMemory {
+    /// A user or an address.
+    pub client: String,
+    pub bytes: f64,
 }
 
 impl Budget {
     fn of(metrics: &Scrape, rejections: Option<f64>) -> Option<Self> {
         const CLIENTS: &str = "mainstay_memory_client_bytes";
         let total = |client: &str| {
-            Some((client.to_owned(), metrics.sum(CLIENTS, Some(("client", &[client])))?))
+            let bytes = metrics.sum(CLIENTS, Some(("client", &[client])))?;
+            Some(ClientMemory { client: client.to_owned(), bytes })
         };
         let clients = metrics.by_label(CLIENTS, "client").into_keys().filter_map(total);
         Some(Self {
             bytes: metrics.value("mainstay_memory_budget_bytes")?,
             used_bytes: metrics.value("mainstay_memory_used_bytes")?,
-            heaviest: clients.max_by(|a, b| a.1.total_cmp(&b.1)),
+            heaviest: clients.max_by(|a, b| a.bytes.total_cmp(&b.bytes)),
             rejections,
         })
     }

@@ -36,11 +36,18 @@ impl Load {
     }
 }
 
+#[derive(Debug, Default)]
+struct PrefixLoad {
+    /// Ordinary writes.
+    usual: Load,
+    /// Large range deletions.
+    large: Load,
+}
+
 /// A sample of the writes in one period.
 #[derive(Debug, Default)]
 pub struct Prefixes {
-    /// For each prefix, the load of ordinary writes and the load of large range deletions.
-    loads: BTreeMap<Vec<u8>, [Load; 2]>,
+    loads: BTreeMap<Vec<u8>, PrefixLoad>,
     /// The load of all ordinary writes, without large range deletions.
     total: Load,
     /// The ratio of unsampled to sampled revisions, by which the rates are extrapolated.
@@ -83,12 +90,14 @@ impl Prefixes {
             && !prefix.is_empty()
             && !self.loads.contains_key(prefix)
         {
-            match parent(prefix) {
-                above if (self.loads.len() as f64) < 2.0 * WRITES_MAX && above.is_empty() => break,
-                above => prefix = above,
+            let above = parent(prefix);
+            if above.is_empty() && (self.loads.len() as f64) < 2.0 * WRITES_MAX {
+                break;
             }
+            prefix = above;
         }
-        let [usual, large] = self.loads.entry(prefix.to_vec()).or_default();
+
+        let PrefixLoad { usual, large } = self.loads.entry(prefix.to_vec()).or_default();
         if together > Self::USUAL_WRITES_MAX {
             large.add(load, 1.0);
         } else {
@@ -109,20 +118,24 @@ impl Prefixes {
 
     /// Combines samples that span `seconds` into rates per prefix, busiest first.
     pub fn busiest<'p>(samples: impl IntoIterator<Item = &'p Self>, seconds: f64) -> Vec<Busy> {
+        if seconds <= 0.0 {
+            return Vec::new();
+        }
         let mut loads = BTreeMap::<&[u8], Load>::new();
         let mut total = Load::default();
         let mut is_estimate = false;
-        for sample in samples.into_iter().filter(|_| seconds > 0.0) {
+        for sample in samples {
             is_estimate |= sample.left_out > 0.0;
-            for (prefix, [usual, large]) in &sample.loads {
+            for (prefix, PrefixLoad { usual, large }) in &sample.loads {
                 for sum in [&mut total, loads.entry(prefix).or_default()] {
                     sum.add(*usual, (1.0 + sample.left_out) / seconds);
                     sum.add(*large, 1.0 / seconds);
                 }
             }
         }
+
         let mut rows = Vec::new();
-        let mut previous = None::<&[u8]>;
+        let mut previous: Option<&[u8]> = None;
         // Reverse key order visits children before their parent, so a quiet prefix can be merged
         // into its parent before that is reported.
         while let Some((prefix, load)) = loads.pop_last() {
@@ -132,7 +145,8 @@ impl Prefixes {
                 loads.entry(parent(prefix)).or_default().add(load, 1.0);
                 continue;
             }
-            let is_rest = previous.replace(prefix).is_some_and(|below| below.starts_with(prefix));
+            let is_rest = previous.is_some_and(|below| below.starts_with(prefix));
+            previous = Some(prefix);
             let prefix = match units::printable(&String::from_utf8_lossy(prefix)) {
                 text if text.is_empty() => "(other keys)".to_owned(),
                 text if is_rest => format!("{text} (rest)"),

@@ -51,7 +51,8 @@ impl Repair {
         }
         let mut text = format!("{name} repairs itself with a {kind}");
         if self.received_bytes > 0.0 {
-            let [received, expected] = [self.received_bytes, self.expected_bytes].map(units::bytes);
+            let received = units::bytes(self.received_bytes);
+            let expected = units::bytes(self.expected_bytes);
             text += &format!(": {received} received from a store of {expected}");
         }
         Notice::warning("REPAIR", text)
@@ -73,7 +74,10 @@ impl Stats {
 
     /// Describes a repair that has ended within the last day. This is informational, not a problem.
     pub fn repaired(&self, name: &str) -> Option<String> {
-        let seconds = self.seconds_since_repair.filter(|_| self.repair.is_none())?;
+        if self.repair.is_some() {
+            return None;
+        }
+        let seconds = self.seconds_since_repair?;
         Some(format!("{name} was repaired {} ago", units::time(seconds)))
     }
 }

@@ -15,15 +15,17 @@ pub struct Latency {
     /// The number of observations. It is never zero.
     pub count: f64,
     pub mean: f64,
-    /// The bounds of the bucket with the 99th percentile. The upper one may be infinite.
-    pub p99: (f64, f64),
+    /// The lower bound of the bucket with the 99th percentile.
+    pub p99_lower: f64,
+    /// The upper bound of that bucket, which may be infinite.
+    pub p99_upper: f64,
 }
 
 impl Scrape {
     /// Reads the samples of a page, and skips all other lines.
     pub fn parse(text: &str) -> Self {
         let mut scrape = Self::default();
-        for (name, labels, value) in text.lines().filter_map(sample) {
+        for Sample { name, labels, value } in text.lines().filter_map(Sample::parse) {
             scrape.0.entry(name.to_owned()).or_default().insert(labels.to_owned(), value);
         }
         scrape
@@ -53,15 +55,15 @@ impl Scrape {
     /// Returns the label `wanted` of the first sample of `name` that passes `filter`. A label value
     /// with a comma or a backslash counts as missing.
     pub fn label(&self, name: &str, filter: Filter<'_>, wanted: &str) -> Option<&str> {
-        label(self.samples(name, filter).next()?.0, wanted).filter(|it| !it.contains([',', '\\']))
+        let (labels, _) = self.samples(name, filter).next()?;
+        label(labels, wanted).filter(|it| !it.contains([',', '\\']))
     }
 
     /// Returns how much each sample has grown since an earlier scrape, or `None` if the server has
     /// restarted in between.
     pub fn since(&self, before: &Self) -> Option<Self> {
-        let [then, now] =
-            [before, self].map(|it| it.value("process_start_time_seconds").unwrap_or(0.0));
-        if then != now {
+        let started = |scrape: &Self| scrape.value("process_start_time_seconds").unwrap_or(0.0);
+        if started(before) != started(self) {
             return None;
         }
         let mut change = self.clone();
@@ -93,7 +95,7 @@ impl Scrape {
                 lower = lower.max(bound);
             }
         }
-        Some(Latency { count, mean, p99: (lower, upper) })
+        Some(Latency { count, mean, p99_lower: lower, p99_upper: upper })
     }
 
     fn samples<'s>(
@@ -110,12 +112,24 @@ impl Scrape {
     }
 }
 
-/// Splits a line into the name, the string of the labels, and the value.
-fn sample(line: &str) -> Option<(&str, &str, f64)> {
-    let (name, rest) = line.split_once(['{', ' ']).filter(|_| !line.starts_with('#'))?;
-    let (labels, rest) = rest.rsplit_once('}').unwrap_or(("", rest));
-    let value: f64 = rest.split_whitespace().next()?.parse().ok()?;
-    value.is_finite().then_some((name, labels, value))
+/// A line of the page.
+struct Sample<'l> {
+    name: &'l str,
+    /// The text between the braces.
+    labels: &'l str,
+    value: f64,
+}
+
+impl<'l> Sample<'l> {
+    fn parse(line: &'l str) -> Option<Self> {
+        if line.starts_with('#') {
+            return None;
+        }
+        let (name, rest) = line.split_once(['{', ' '])?;
+        let (labels, rest) = rest.rsplit_once('}').unwrap_or(("", rest));
+        let value: f64 = rest.split_whitespace().next()?.parse().ok()?;
+        value.is_finite().then_some(Self { name, labels, value })
+    }
 }
 
 /// Finds the value of a label, without unescaping it.
@@ -165,8 +179,11 @@ mod tests {
         let before = scrape(5000, 5000, 100);
         let now = scrape(5005, 5010, 150);
         let latency = |before| now.since(before)?.latency("h", None);
-        assert_eq!(latency(&before), Some(Latency { count: 10.0, mean: 5.0, p99: (2.0, 16.0) }));
+        assert_eq!(
+            latency(&before),
+            Some(Latency { count: 10.0, mean: 5.0, p99_lower: 2.0, p99_upper: 16.0 })
+        );
         assert_eq!(latency(&now), None);
-        assert_eq!(now.latency("h", None).map(|it| it.p99), Some((0.0, 2.0)));
+        assert_eq!(now.latency("h", None).map(|it| (it.p99_lower, it.p99_upper)), Some((0.0, 2.0)));
     }
 }

@@ -61,10 +61,10 @@ pub fn time(seconds: f64) -> String {
 
 /// Formats the 99th percentile as a bound (`<4ms`), because a histogram only knows its bucket.
 pub fn p99(latency: Option<Latency>) -> String {
-    match latency.map(|latency| latency.p99) {
+    match latency {
         None => UNKNOWN.to_owned(),
-        Some((_, upper)) if upper.is_finite() => format!("<{}", time(upper)),
-        Some((lower, _)) => format!(">{}", time(lower)),
+        Some(it) if it.p99_upper.is_finite() => format!("<{}", time(it.p99_upper)),
+        Some(it) => format!(">{}", time(it.p99_lower)),
     }
 }
 

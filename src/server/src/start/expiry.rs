@@ -91,8 +91,8 @@ impl Checked {
         };
         let Validity { not_before, not_after } = read.as_ref().copied().unwrap_or_default();
         let gauges = metrics.certificates.of(self.flag);
-        gauges[0].set_seconds(not_before);
-        gauges[1].set_seconds(not_after);
+        gauges.not_before.set_seconds(not_before);
+        gauges.not_after.set_seconds(not_after);
         let now = runtime.wall();
         let reason = match read {
             Err(error) => format!("new connections fail: {error}"),

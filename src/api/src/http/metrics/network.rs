@@ -32,7 +32,7 @@ pub(super) fn network(page: &mut Page, local: &LocalMember) {
             .calls
             .versions
             .read()
-            .map(|(kind, version, n)| ([("client_api_version", version), ("type", kind)], n)),
+            .map(|it| ([("client_api_version", it.version), ("type", it.call_type)], it.requests)),
     );
     let failed = metrics.streams_failed.all();
     page.family(

@@ -254,11 +254,11 @@ fn latency(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<(), Gap> {
             Severity::error_if(sync.mean > timeout / 2.0),
             format!("takes {} for a sync", units::time(sync.mean)),
         ),
-        (.., Some(ever)) if ever.count >= 1000.0 && ever.p99.0 > timeout / 4.0 => (
+        (.., Some(ever)) if ever.count >= 1000.0 && ever.p99_lower > timeout / 4.0 => (
             Warning,
             format!(
                 "took more than {} for 1% of its syncs since the start",
-                units::time(ever.p99.0)
+                units::time(ever.p99_lower)
             ),
         ),
         (_, None, _) => {
@@ -335,8 +335,9 @@ pub(super) fn memory(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             let name = seen.name();
             let mut problem =
                 format!("{name} has rejected clients for lack of memory in the last 5 min.");
-            if let Some((client, bytes)) = facts.stats(seen).budget.and_then(|it| it.heaviest) {
-                problem += &format!(" Now {client} uses the most, {}.", units::bytes(Some(bytes)));
+            if let Some(heaviest) = facts.stats(seen).budget.and_then(|it| it.heaviest) {
+                let bytes = units::bytes(heaviest.bytes);
+                problem += &format!(" Now {} uses the most, {bytes}.", heaviest.client);
             }
             let advice = "Find the client and the reason. Then reduce that load, or raise the \
                           member's memory limit and any --memory-budget-bytes";

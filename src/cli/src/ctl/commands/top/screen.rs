@@ -143,8 +143,9 @@ fn budget(view: &View) -> Line<'static> {
 }
 
 fn heaviest(budget: &Budget) -> Option<String> {
-    let (client, bytes) = budget.heaviest.as_ref()?;
-    Some(format!("{} ({})", shortened(&units::printable(client), 24), units::bytes(Some(*bytes))))
+    let heaviest = budget.heaviest.as_ref()?;
+    let client = shortened(&units::printable(&heaviest.client), 24);
+    Some(format!("{client} ({})", units::bytes(heaviest.bytes)))
 }
 
 /// Returns one line for each problem of the cluster, errors first, or a single HEALTHY line. Each
