@@ -67,7 +67,9 @@ impl ConnectionInfo {
 
     /// Notes that the other side has proved its right to be here.
     pub(crate) fn confirm(&self) {
-        self.slot.iter().for_each(|it| it.confirm());
+        if let Some(slot) = &self.slot {
+            slot.confirm();
+        }
     }
 }
 
@@ -90,10 +92,15 @@ pub struct ConnectionMemory {
 
 #[derive(Default)]
 struct Accounts {
-    /// The accounts by pool and token.
-    known: Vec<(Pool, Option<HeaderValue>, Account)>,
+    known: Vec<CachedAccount>,
     /// The account of the last request.
     last: Option<Account>,
+}
+
+struct CachedAccount {
+    pool: Pool,
+    token: Option<HeaderValue>,
+    account: Account,
 }
 
 impl std::fmt::Debug for ConnectionMemory {
@@ -119,9 +126,12 @@ impl ConnectionMemory {
     /// Identifies the client by the name in its certificate, and moves the connection's claim to
     /// that identity's account in `pool`.
     pub(crate) fn certified(&mut self, name: &str, pool: Pool) {
-        if !name.is_empty() {
-            self.identity = format!("user:{name}");
-            self.account(pool).iter().for_each(|account| self.claim.transfer(account));
+        if name.is_empty() {
+            return;
+        }
+        self.identity = format!("user:{name}");
+        if let Some(account) = self.account(pool) {
+            self.claim.transfer(&account);
         }
     }
 
@@ -156,17 +166,18 @@ impl ConnectionMemory {
     ) -> Option<Account> {
         let budget = self.budget.as_ref()?;
         let known = &mut lock(&self.accounts).known;
-        if let Some((.., account)) = known.iter().find(|it| (it.0, it.1.as_ref()) == (pool, token))
-        {
-            return Some(account.clone());
+        let cached = known.iter().find(|it| it.pool == pool && it.token.as_ref() == token);
+        if let Some(cached) = cached {
+            return Some(cached.account.clone());
         }
+
         let account = budget.account(pool, &identity()?);
         if known.len() == ACCOUNTS_MAX {
             known.remove(0);
         }
         // Copy the token, because a clone would keep the buffer of all headers alive.
         let token = token.and_then(|token| HeaderValue::from_bytes(token.as_bytes()).ok());
-        known.push((pool, token, account.clone()));
+        known.push(CachedAccount { pool, token, account: account.clone() });
         Some(account)
     }
 
@@ -187,15 +198,18 @@ impl ConnectionMemory {
     ) -> Result<Claim, Shortage> {
         account.adopt(&self.claim, kind)?;
         self.claim.note_progress();
-        let headers = head
-            .headers
-            .iter()
-            .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
-        let bytes = REQUEST_BYTES
-            + head.uri.path_and_query().map_or(0, |it| it.as_str().len())
-            + headers.sum::<usize>();
-        let claim = account.admit(bytes, kind);
+        let claim = account.admit(request_bytes(head), kind);
         lock(&self.accounts).last = Some(account);
         claim
     }
+}
+
+/// Estimates the memory of a request without its body.
+fn request_bytes(head: &Parts) -> usize {
+    let path_bytes = head.uri.path_and_query().map_or(0, |it| it.as_str().len());
+    let mut bytes = REQUEST_BYTES + path_bytes;
+    for (name, value) in &head.headers {
+        bytes += HEADER_BYTES + name.as_str().len() + value.len();
+    }
+    bytes
 }

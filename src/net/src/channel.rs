@@ -101,11 +101,12 @@ impl ChannelOptions {
     /// connection window is scaled by the same factor.
     #[must_use]
     pub fn with_window(mut self, bytes: usize) -> Self {
-        let Http2 { stream_window, connection_window, .. } = &mut self.http2;
-        let streams = *connection_window / *stream_window;
-        let most = u32::MAX / 2;
-        *stream_window = u32::try_from(bytes).unwrap_or(most).clamp(WINDOW_MIN, most);
-        *connection_window = stream_window.saturating_mul(streams).min(most);
+        let http2 = &mut self.http2;
+        let streams = http2.connection_window / http2.stream_window;
+        let window_max = u32::MAX / 2;
+        let wanted = u32::try_from(bytes).unwrap_or(window_max);
+        http2.stream_window = wanted.clamp(WINDOW_MIN, window_max);
+        http2.connection_window = http2.stream_window.saturating_mul(streams).min(window_max);
         self
     }
 }
@@ -199,22 +200,20 @@ impl Channel {
     /// If there is no connection, or if the server does not respond with the code 200.
     pub async fn page(&self, path: &'static str) -> io::Result<Page> {
         let options = &self.shared.options;
-        let mut request = Request::new(Body::empty());
-        *request.uri_mut() = Uri::from_static(path);
-        // Try HTTP/2 only with TLS, because etcd treats all plaintext HTTP/2 requests as gRPC. Fall
-        // back to HTTP/1, which is all that a member speaks during a repair.
         let tls = options.tls.as_ref();
-        let response = if tls.is_some() { self.clone().call(request).await.ok() } else { None };
-        let Some(response) = response else {
-            let (head, page) = fetch(&self.shared.runtime, &options.address, tls, path).await?;
-            return Ok(Page { body: page.into(), date: field(&head, "date").and_then(parse_date) });
-        };
-        if response.status() != http::StatusCode::OK {
-            return Err(io::Error::other(format!("the server returned {}", response.status())));
+        // Try HTTP/2 only with TLS, because etcd treats all plaintext HTTP/2 requests as gRPC.
+        if tls.is_some() {
+            let mut request = Request::new(Body::empty());
+            *request.uri_mut() = Uri::from_static(path);
+            if let Ok(response) = self.clone().call(request).await {
+                return Page::read(response).await;
+            }
         }
-        let date = response.headers().get("date").and_then(|date| parse_date(date.to_str().ok()?));
-        let page = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
-        Ok(Page { body: page.map_err(io::Error::other)?.to_bytes(), date })
+
+        // Fall back to HTTP/1, which is all that a member speaks during a repair.
+        let (head, body) = fetch(&self.shared.runtime, &options.address, tls, path).await?;
+        let date = field(&head, "date").and_then(parse_date);
+        Ok(Page { body: body.into(), date })
     }
 
     /// Tells whether there is a connection, as far as the channel knows. A connection whose server
@@ -260,6 +259,18 @@ pub struct Page {
     pub date: Option<Duration>,
 }
 
+impl Page {
+    async fn read(response: Response<ResponseBody>) -> io::Result<Self> {
+        if response.status() != http::StatusCode::OK {
+            return Err(io::Error::other(format!("the server returned {}", response.status())));
+        }
+        let date = response.headers().get("date").and_then(|date| parse_date(date.to_str().ok()?));
+        let body = Limited::new(response.into_body(), PAGE_BYTES_MAX);
+        let collected = body.collect().await.map_err(io::Error::other)?;
+        Ok(Self { body: collected.to_bytes(), date })
+    }
+}
+
 fn parse_date(text: &str) -> Option<Duration> {
     httpdate::parse_http_date(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()
 }
@@ -292,18 +303,20 @@ impl Connector {
         {
             *state = State::Idle { retry_at: now, failures: 0, reason: "closed".into() };
         }
+
         match &*state {
             State::Ready { sender } => Ok(Found::Sender(sender.clone())),
             State::Connecting { done, .. } => Ok(Found::Wait(done.clone())),
             State::Idle { retry_at, reason, .. } if now < *retry_at => Err(unavailable(reason)),
             State::Idle { failures, .. } => {
-                let (tell, done) = latest::channel(());
+                let (attempt_running, done) = latest::channel(());
                 *state = State::Connecting { done: done.clone(), failures: *failures };
                 drop(state);
+
                 let shared = self.clone();
                 self.runtime.spawn(Executor::Serve, "connect", async move {
                     shared.make_connection().await;
-                    drop(tell);
+                    drop(attempt_running);
                 });
                 Ok(Found::Wait(done))
             }
@@ -332,27 +345,30 @@ impl Connector {
             Ok(result) => result,
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         };
-        let change = {
-            let mut state = self.lock();
-            let failures = match &*state {
-                State::Connecting { failures, .. } => *failures,
-                State::Idle { .. } | State::Ready { .. } => 0,
-            };
-            match result {
-                Ok(sender) => {
-                    *state = State::Ready { sender };
-                    Change::Connected
-                }
-                Err(error) => {
-                    let reason = format!("dial {}: {error}", self.options.address);
-                    let retry_at = self.runtime.now() + self.backoff(failures);
-                    let failures = failures.saturating_add(1);
-                    *state = State::Idle { retry_at, failures, reason: reason.as_str().into() };
-                    Change::Failed(reason)
-                }
-            }
-        };
+        let change = self.record_attempt(result);
         self.report(&change);
+    }
+
+    /// Stores the new connection, or after a failure the time of the next attempt.
+    fn record_attempt(&self, result: io::Result<http2::SendRequest<Body>>) -> Change {
+        let mut state = self.lock();
+        let failures = match &*state {
+            State::Connecting { failures, .. } => *failures,
+            State::Idle { .. } | State::Ready { .. } => 0,
+        };
+        match result {
+            Ok(sender) => {
+                *state = State::Ready { sender };
+                Change::Connected
+            }
+            Err(error) => {
+                let reason = format!("dial {}: {error}", self.options.address);
+                let retry_at = self.runtime.now() + self.backoff(failures);
+                let failures = failures.saturating_add(1);
+                *state = State::Idle { retry_at, failures, reason: reason.as_str().into() };
+                Change::Failed(reason)
+            }
+        }
     }
 
     /// Returns the pause before the next attempt. It doubles with each failure. It is then reduced
@@ -371,18 +387,16 @@ impl Connector {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let stream = self.runtime.connect(&self.options.address).await?;
-        match &self.options.tls {
-            None => self.speak_http2(stream).await,
-            Some(tls) => {
-                let host = match &self.options.address {
-                    Address::Tcp { host, .. } => host.as_str(),
-                    Address::Unix(_) => "localhost",
-                };
-                let stream = tls.connect(host, stream).await?;
-                let revocation = tls.revocation(&self.runtime, stream.get_ref().1);
-                self.speak_http2(tls::Revocable::new(revocation, stream)).await
-            }
-        }
+        let Some(tls) = &self.options.tls else { return self.speak_http2(stream).await };
+
+        let host = match &self.options.address {
+            Address::Tcp { host, .. } => host.as_str(),
+            Address::Unix(_) => "localhost",
+        };
+        let stream = tls.connect(host, stream).await?;
+        let (_, session) = stream.get_ref();
+        let revocation = tls.revocation(&self.runtime, session);
+        self.speak_http2(tls::Revocable::new(revocation, stream)).await
     }
 
     /// Performs the HTTP/2 handshake, waits for the server's first SETTINGS frame, and spawns a
@@ -392,54 +406,47 @@ impl Connector {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Http2 { keepalive_interval, keepalive_timeout, .. } = self.options.http2;
-        let limit = keepalive_interval.saturating_add(keepalive_timeout).min(NEVER);
-        let socket = Watched::new(&self.runtime, socket, limit);
+        let silence_max = keepalive_interval.saturating_add(keepalive_timeout).min(NEVER);
+        let socket = Watched::new(&self.runtime, socket, silence_max);
         let (cork, corked) = cork(socket, Bytes::new());
         let greeted = self.listen(&cork);
         let cork = Arc::new(cork);
-        let tasks = TurnTasks {
-            tasks: Arc::new(Tasks(self.runtime.clone())),
-            cork: cork.clone(),
-            begun: Arc::new(AtomicBool::new(false)),
-            has_new_request: Arc::default(),
-        };
-        let (sender, connection) =
-            self.http2_builder(tasks).handshake(corked).await.map_err(io::Error::other)?;
+
+        let builder = self.http2_builder(TurnTasks::new(&self.runtime, cork.clone()));
+        let (sender, connection) = builder.handshake(corked).await.map_err(io::Error::other)?;
         let mut ended = Box::pin(async move {
-            let end = connection.await;
-            // hyper does not pass on the socket's error, so prefer the one that the cork has
-            // recorded.
-            match (cork.read_error(), end) {
-                (Some(error), _) => End::of(&error),
-                (None, Ok(())) => End::Closed,
-                (None, Err(error)) => End::Error(explain(&error)),
-            }
+            let result = connection.await;
+            End::of_connection(result, cork.read_error().as_deref())
         });
         tokio::select! {
             biased;
             Ok(()) = greeted => {}
-            end = &mut ended => {
-                // With TLS 1.3, the server checks our certificate only after our side of the
-                // handshake is done. If it rejects the certificate, it may just close the
-                // connection without an alert. So suggest that cause in the error.
-                let shown = self.options.tls.as_ref().is_some_and(|tls| tls.presents_certificate());
-                let hint = match end {
-                    End::Closed if shown => ", perhaps because it rejects the certificate of this \
-                        client",
-                    _ => "",
-                };
-                return Err(io::Error::other(format!("error reading server preface: {end}{hint}")));
-            }
+            end = &mut ended => return Err(self.preface_error(&end)),
         }
-        let watching = Arc::downgrade(self);
+
+        let connector = Arc::downgrade(self);
         self.runtime.spawn(Executor::Serve, "channel", async move {
             let reason = ended.await.to_string();
             // If the channel was dropped, there is nobody to notify.
-            if let Some(shared) = watching.upgrade() {
-                shared.lost(reason);
+            if let Some(connector) = connector.upgrade() {
+                connector.lost(reason);
             }
         });
         Ok(sender)
+    }
+
+    /// Returns the error for a connection that ended before the server's first SETTINGS frame.
+    fn preface_error(&self, end: &End) -> io::Error {
+        // With TLS 1.3, the server checks our certificate only after our side of the handshake is
+        // done. If it rejects the certificate, it may just close the connection without an alert.
+        let has_certificate =
+            self.options.tls.as_ref().is_some_and(|tls| tls.presents_certificate());
+        let hint = if has_certificate && matches!(end, End::Closed) {
+            ", perhaps because it rejects the certificate of this client"
+        } else {
+            ""
+        };
+        io::Error::other(format!("error reading server preface: {end}{hint}"))
     }
 
     /// Updates `heard` whenever the server sends anything. The returned receiver completes on the
@@ -456,12 +463,15 @@ impl Connector {
         cork.listen(move |mut bytes| {
             let now = u64::try_from(runtime.now().0.as_millis()).unwrap_or(u64::MAX);
             heard.store(now, Ordering::Relaxed);
+
+            if greet.is_none() {
+                return;
+            }
+            let Some(first_frame) = frames.next(&mut bytes) else { return };
+            let greet = greet.take().expect("checked above");
             // The first frame of a server is always SETTINGS. After any other bytes, HTTP/2 closes
             // the connection.
-            if greet.is_some()
-                && let Some(head) = frames.next(&mut bytes)
-                && let Some(greet) = greet.take().filter(|_| head.kind == SETTINGS)
-            {
+            if first_frame.kind == SETTINGS {
                 // An error means that the attempt to connect has timed out.
                 let _ = greet.send(());
             }
@@ -471,14 +481,12 @@ impl Connector {
 
     fn http2_builder<S>(&self, tasks: TurnTasks<S>) -> http2::Builder<TurnTasks<S>> {
         let settings = &self.options.http2;
+        let stream_window =
+            mainstay_runtime::buggify!("channel_small_streams", WINDOW_MIN, settings.stream_window);
         let mut builder = http2::Builder::new(tasks);
         builder
             .timer(self.clock.clone())
-            .initial_stream_window_size(mainstay_runtime::buggify!(
-                "channel_small_streams",
-                WINDOW_MIN,
-                settings.stream_window
-            ))
+            .initial_stream_window_size(stream_window)
             .initial_connection_window_size(settings.connection_window)
             .max_frame_size(settings.frame_max)
             .max_header_list_size(settings.header_list_max)
@@ -542,14 +550,18 @@ impl Service<Request<Body>> for Channel {
                 // sent.
                 if error.message().is_some() { not_sent(status) } else { status }
             });
-            Ok(response?.map(|body| ResponseBody(body, shared.body_bytes.clone())))
+            Ok(response?.map(|body| ResponseBody { body, bytes_read: shared.body_bytes.clone() }))
         })
     }
 }
 
 /// The body of a response. An error while it is read becomes a [`Status`] with the code
-/// `Unavailable`. The second field is the counter behind `Channel::body_bytes`.
-pub struct ResponseBody(Incoming, Arc<AtomicU64>);
+/// `Unavailable`.
+pub struct ResponseBody {
+    body: Incoming,
+    /// The counter behind [`Channel::body_bytes`].
+    bytes_read: Arc<AtomicU64>,
+}
 
 impl http_body::Body for ResponseBody {
     type Data = Bytes;
@@ -559,10 +571,11 @@ impl http_body::Body for ResponseBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self(body, bytes) = self.get_mut();
+        let Self { body, bytes_read } = self.get_mut();
         let polled = Pin::new(body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled {
-            bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);
+            let length = frame.data_ref().map_or(0, Bytes::len);
+            bytes_read.fetch_add(length as u64, Ordering::Relaxed);
         }
         polled.map_err(|error| {
             unavailable(&format!("error reading from server: {}", explain(&error)))
@@ -570,11 +583,11 @@ impl http_body::Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
+        self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> http_body::SizeHint {
-        self.0.size_hint()
+        self.body.size_hint()
     }
 }
 
@@ -586,7 +599,19 @@ enum End {
 }
 
 impl End {
-    fn of(error: &io::Error) -> Self {
+    /// Prefers `read_error`, which the cork has recorded, because hyper does not pass on the
+    /// socket's error.
+    fn of_connection(result: hyper::Result<()>, read_error: Option<&io::Error>) -> Self {
+        if let Some(error) = read_error {
+            return Self::of_socket(error);
+        }
+        match result {
+            Ok(()) => Self::Closed,
+            Err(error) => Self::Error(explain(&error)),
+        }
+    }
+
+    fn of_socket(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => Self::Closed,
             _ => Self::Error(tls::rejection(error).unwrap_or_else(|| error.to_string())),
@@ -651,6 +676,17 @@ struct TurnTasks<S> {
     has_new_request: Arc<AtomicBool>,
 }
 
+impl<S> TurnTasks<S> {
+    fn new(runtime: &Runtime, cork: Arc<Cork<S>>) -> Self {
+        Self {
+            tasks: Arc::new(Tasks(runtime.clone())),
+            cork,
+            begun: Arc::default(),
+            has_new_request: Arc::default(),
+        }
+    }
+}
+
 impl<S> Clone for TurnTasks<S> {
     fn clone(&self) -> Self {
         Self {
@@ -669,24 +705,30 @@ where
     F::Output: Send,
 {
     fn execute(&self, future: F) {
-        if self.begun.swap(true, Ordering::Relaxed) {
+        let is_request_task = self.begun.swap(true, Ordering::Relaxed);
+        if is_request_task {
             self.has_new_request.store(true, Ordering::Relaxed);
             return self.tasks.execute(future);
         }
+
         let cork = self.cork.clone();
         let has_new_request = self.has_new_request.clone();
         self.tasks.execute(async move {
             let mut future = std::pin::pin!(future);
-            let mut waits = false;
+            let mut delays_flush = false;
             let turns = std::future::poll_fn(|cx| {
                 let done = future.as_mut().poll(cx).map(drop);
+
                 // After a new request, delay the flush by one poll. The request's task can then add
                 // the body, so that headers and body leave in one packet.
-                waits = has_new_request.swap(false, Ordering::Relaxed) && !waits;
-                if waits && done.is_pending() {
+                let is_after_request = has_new_request.swap(false, Ordering::Relaxed);
+                let delayed_last_flush = delays_flush;
+                delays_flush = is_after_request && !delayed_last_flush;
+                if delays_flush && done.is_pending() {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
+
                 match cork.end_turn(cx) {
                     // Dropping the task closes the connection, and hyper notifies the waiting
                     // requests.

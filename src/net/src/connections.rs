@@ -4,6 +4,7 @@
 //! needs no further login. When all slots are taken, a new connection displaces the oldest stranger
 //! from the address that has the most. Other connections never lose their slots.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,9 +33,8 @@ pub struct Connections {
 #[derive(Debug, Default)]
 struct Strangers {
     by_host: BTreeMap<String, BTreeMap<ConnectionId, Stranger>>,
-    /// The hosts of `by_host`, ordered by the number of their connections, and then by the age of
-    /// the oldest one.
-    ranking: BTreeSet<(usize, std::cmp::Reverse<ConnectionId>, String)>,
+    /// One entry for each host of `by_host`. The last one loses a connection first.
+    ranking: BTreeSet<Rank>,
     count: usize,
     last_id: u64,
 }
@@ -45,29 +45,49 @@ struct Stranger {
     displaced: Arc<Notify>,
 }
 
+/// Orders hosts by the number of their strangers, and then by the age of the oldest one.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    connections: usize,
+    oldest: Reverse<ConnectionId>,
+    host: String,
+}
+
+impl Rank {
+    /// Returns `None` for a host without strangers.
+    fn of(host: &str, strangers: &BTreeMap<ConnectionId, Stranger>) -> Option<Self> {
+        let (&oldest, _) = strangers.first_key_value()?;
+        Some(Self { connections: strangers.len(), oldest: Reverse(oldest), host: host.to_owned() })
+    }
+}
+
 impl Strangers {
+    /// Lets `edit` change the strangers of `host`, and keeps `ranking` and `count` up to date.
     fn edit(&mut self, host: &str, edit: impl FnOnce(&mut BTreeMap<ConnectionId, Stranger>)) {
-        let rank = |of: &BTreeMap<ConnectionId, _>| {
-            Some((of.len(), std::cmp::Reverse(*of.keys().next()?), host.to_owned()))
-        };
         let mut of_host = self.by_host.remove(host).unwrap_or_default();
-        rank(&of_host).inspect(|it| _ = self.ranking.remove(it));
+        if let Some(rank) = Rank::of(host, &of_host) {
+            self.ranking.remove(&rank);
+        }
         self.count -= of_host.len();
+
         edit(&mut of_host);
+
         self.count += of_host.len();
-        if let Some(rank) = rank(&of_host) {
+        if let Some(rank) = Rank::of(host, &of_host) {
             self.ranking.insert(rank);
             self.by_host.insert(host.to_owned(), of_host);
         }
     }
 
     fn displace_one(&mut self, now: Instant, slots: usize) {
-        let Some((.., host)) = self.ranking.last().cloned() else { return };
+        let Some(rank) = self.ranking.last() else { return };
+        let host = rank.host.clone();
         let is_crowd = self.count >= CROWD.min(slots.max(4));
         self.edit(&host, |of_host| {
-            let oldest =
-                of_host.first_entry().filter(|it| is_crowd || now >= it.get().since + GRACE);
-            oldest.into_iter().for_each(|it| it.remove().displaced.notify_one());
+            let Some(oldest) = of_host.first_entry() else { return };
+            if is_crowd || now >= oldest.get().since + GRACE {
+                oldest.remove().displaced.notify_one();
+            }
         });
     }
 }
@@ -84,21 +104,9 @@ impl Connections {
 
     /// Waits for a slot for a new connection from `address`.
     pub(crate) async fn enter(self: &Arc<Self>, runtime: &Runtime, address: &str) -> Slot {
-        let _permit = loop {
-            if let Ok(permit) = self.free.clone().try_acquire_owned() {
-                break permit;
-            }
-            lock(&self.strangers).displace_one(runtime.now(), self.max);
-            if let Ok(permit) = timeout(runtime, GRACE / 4, self.free.clone().acquire_owned()).await
-            {
-                break permit.expect("the semaphore is never closed");
-            }
-        };
-        let host = match address.parse::<SocketAddr>().map(|it| it.ip().to_canonical()) {
-            // One machine usually owns a whole /64.
-            Ok(IpAddr::V6(ip)) => format!("{:x}", ip.to_bits() >> 64),
-            _ => address.rsplit_once(':').unwrap_or_default().0.to_owned(),
-        };
+        let _permit = self.free_permit(runtime).await;
+        let host = host_of(address);
+
         let mut strangers = lock(&self.strangers);
         let displaced = Arc::<Notify>::default();
         strangers.last_id += 1;
@@ -107,6 +115,31 @@ impl Connections {
         strangers.edit(&host, |of_host| drop(of_host.insert(id, stranger)));
         Slot { id, host, displaced, is_stranger: true.into(), of: self.clone(), _permit }
     }
+
+    /// Displaces strangers until a slot is free.
+    async fn free_permit(&self, runtime: &Runtime) -> OwnedSemaphorePermit {
+        loop {
+            if let Ok(permit) = self.free.clone().try_acquire_owned() {
+                return permit;
+            }
+            lock(&self.strangers).displace_one(runtime.now(), self.max);
+            let freed = timeout(runtime, GRACE / 4, self.free.clone().acquire_owned()).await;
+            if let Ok(permit) = freed {
+                return permit.expect("the semaphore is never closed");
+            }
+        }
+    }
+}
+
+/// Returns the key by which the connections from one machine are grouped.
+fn host_of(address: &str) -> String {
+    let ip = address.parse::<SocketAddr>().map(|it| it.ip().to_canonical());
+    if let Ok(IpAddr::V6(ip)) = ip {
+        // One machine usually owns a whole /64.
+        return format!("{:x}", ip.to_bits() >> 64);
+    }
+    let (host, _port) = address.rsplit_once(':').unwrap_or_default();
+    host.to_owned()
 }
 
 /// The place of one open connection.
@@ -123,7 +156,8 @@ pub(crate) struct Slot {
 impl Slot {
     /// Protects the connection from being displaced.
     pub(crate) fn confirm(&self) {
-        if self.is_stranger.swap(false, Ordering::Relaxed) {
+        let was_stranger = self.is_stranger.swap(false, Ordering::Relaxed);
+        if was_stranger {
             lock(&self.of.strangers).edit(&self.host, |of_host| drop(of_host.remove(&self.id)));
         }
     }

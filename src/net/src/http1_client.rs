@@ -14,6 +14,8 @@ use super::tls::ClientTls;
 /// The longest response that is read.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
+const HEAD_END: &[u8] = b"\r\n\r\n";
+
 /// Sends a GET request, and returns the head and the body of the response.
 ///
 /// It has no time limit.
@@ -79,10 +81,12 @@ async fn exchange(
 /// Tells whether a response has as many bytes as its head announces.
 fn is_complete(response: &[u8]) -> bool {
     // The body of an error is of no interest.
-    let has_head = || response.windows(4).any(|bytes| bytes == b"\r\n\r\n");
-    let Some((head, body)) = split(response) else { return has_head() };
-    let length = field(&head, "content-length").and_then(|text| text.parse().ok());
-    length.map_or(head.split(' ').nth(1) == Some("204"), |length| body.len() >= length)
+    let Some((head, body)) = split(response) else { return head_length(response).is_some() };
+    let length: Option<usize> = field(&head, "content-length").and_then(|text| text.parse().ok());
+    match length {
+        Some(length) => body.len() >= length,
+        None => head.split(' ').nth(1) == Some("204"),
+    }
 }
 
 /// Returns the value of a field in the head of a response.
@@ -93,10 +97,15 @@ pub(super) fn field<'h>(head: &'h str, wanted: &str) -> Option<&'h str> {
 
 /// Splits a successful response into its head and its body.
 fn split(response: &[u8]) -> Option<(String, Vec<u8>)> {
-    let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
+    let end = head_length(response)?;
     let head = std::str::from_utf8(&response[..end]).ok()?;
     let code = head.strip_prefix("HTTP/1.")?.split(' ').nth(1)?;
-    matches!(code, "200" | "204").then(|| (head.to_owned(), response[end + 4..].to_vec()))
+    matches!(code, "200" | "204")
+        .then(|| (head.to_owned(), response[end + HEAD_END.len()..].to_vec()))
+}
+
+fn head_length(response: &[u8]) -> Option<usize> {
+    response.windows(HEAD_END.len()).position(|bytes| bytes == HEAD_END)
 }
 
 #[cfg(test)]

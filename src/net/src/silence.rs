@@ -48,12 +48,15 @@ impl<S: AsyncRead + Unpin> Watched<S> {
             ready!(self.timer.as_mut().poll(cx));
             let now = self.runtime.now();
             if now >= self.heard + self.limit {
-                if now - self.due <= LATE && !self.read_ahead(cx) {
-                    self.timer = Box::pin(std::future::ready(()));
-                    return Poll::Ready(Err(io::Error::new(
-                        io::ErrorKind::TimedOut,
-                        "keep-alive timed out",
-                    )));
+                let was_suspended = now - self.due > LATE;
+                if !was_suspended {
+                    let has_bytes = self.read_ahead(cx);
+                    if !has_bytes {
+                        // A completed timer must not be polled again.
+                        self.timer = Box::pin(std::future::ready(()));
+                        let error = io::Error::new(io::ErrorKind::TimedOut, "keep-alive timed out");
+                        return Poll::Ready(Err(error));
+                    }
                 }
                 self.heard = now;
             }

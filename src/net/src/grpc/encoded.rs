@@ -110,6 +110,26 @@ impl Pieces {
         self.rest = None;
         Frame::trailers(trailers(status))
     }
+
+    /// Takes at most [`PIECE_BYTES`] from the first queued chunk.
+    fn next_part(&mut self) -> Option<Bytes> {
+        let piece = self.pieces.front_mut()?;
+        let part = piece.split_to(piece.len().min(PIECE_BYTES));
+        if piece.is_empty() {
+            self.pieces.pop_front();
+        }
+        Some(part)
+    }
+
+    /// Returns the status for the trailers, once no more chunks can be sent.
+    fn final_status(&self) -> Status {
+        if self.left == 0 && self.pieces.is_empty() {
+            return Status::ok("");
+        }
+        // The length prefix has already been sent, and the chunks do not match it. All we can do
+        // is fail the call.
+        Status::internal("mainstay: the response has another length than announced")
+    }
 }
 
 impl http_body::Body for Pieces {
@@ -124,14 +144,13 @@ impl http_body::Body for Pieces {
         if this.ended {
             return Poll::Ready(None);
         }
+
         loop {
-            if let Some(piece) = this.pieces.front_mut() {
-                let part = piece.split_to(piece.len().min(PIECE_BYTES));
-                if piece.is_empty() {
-                    this.pieces.pop_front();
+            if let Some(part) = this.next_part() {
+                if part.len() > this.left {
+                    break;
                 }
-                let Some(left) = this.left.checked_sub(part.len()) else { break };
-                this.left = left;
+                this.left -= part.len();
                 return Poll::Ready(Some(Ok(Frame::data(part))));
             }
             let Some(rest) = &mut this.rest else { break };
@@ -142,14 +161,7 @@ impl http_body::Body for Pieces {
                 None => this.rest = None,
             }
         }
-        let is_whole = this.left == 0 && this.pieces.is_empty();
-        let status = if is_whole {
-            Status::ok("")
-        } else {
-            // The length prefix has already been sent, and the chunks do not match it. All we can
-            // do is fail the call.
-            Status::internal("mainstay: the response has another length than announced")
-        };
+        let status = this.final_status();
         Poll::Ready(Some(Ok(this.end(&status))))
     }
 

@@ -55,8 +55,10 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Taken {
-        let mut path = request.uri().path().split('/').skip(1);
-        if path.next() == Some(self.name) && path.next().is_some_and(|method| !method.is_empty()) {
+        let mut segments = request.uri().path().split('/').skip(1);
+        let service = segments.next();
+        let method = segments.next().unwrap_or_default();
+        if service == Some(self.name) && !method.is_empty() {
             Taken::Service(self.service.call(request))
         } else {
             Taken::Others(Box::pin(self.others.call(request)))

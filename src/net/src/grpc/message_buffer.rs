@@ -29,6 +29,9 @@ use super::no_memory;
 /// The length of a message header. It contains a flag for compression and the length of the
 /// message.
 const HEAD: usize = 5;
+/// The values of the flag for compression.
+const PLAIN: u8 = 0;
+const COMPRESSED: u8 = 1;
 /// The maximum length of a message that a client may send without having authenticated.
 const SMALL_BYTES: usize = 64 << 10;
 /// The number of bytes that are decompressed before other tasks get their turn.
@@ -52,7 +55,9 @@ pub struct Intake {
 pub(crate) struct MessageBuffer<B>(State<B>);
 
 enum State<B> {
+    /// Between two messages.
     Between(Reader<B>),
+    /// Inside a message that takes the slow path.
     Inside(BoxFuture<'static, (Reader<B>, Result<Bytes, BoxError>)>),
     Ended,
 }
@@ -104,13 +109,17 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
     /// The fast path, which nearly all messages take. Returns the next message if it is small,
     /// uncompressed and complete, and can be charged without waiting.
     fn take_simple(&mut self) -> Option<Bytes> {
-        let (&[0, ref length @ ..], rest) = self.rest.split_first_chunk::<HEAD>()? else {
+        let (&[flag, length @ ..], arrived) = self.rest.split_first_chunk::<HEAD>()?;
+        let length = u32::from_be_bytes(length) as usize;
+        let is_complete = length <= arrived.len();
+        let is_small = length <= SMALL_BYTES.min(self.intake.bytes_max);
+        if flag != PLAIN || !is_complete || !is_small {
             return None;
-        };
-        let length = u32::from_be_bytes(*length) as usize;
+        }
+
         let cost = length.saturating_mul(self.intake.expansion);
-        let most = rest.len().min(SMALL_BYTES).min(self.intake.bytes_max);
-        if length > most || !self.try_cover(cost) {
+        let is_covered = self.try_cover(cost);
+        if !is_covered {
             return None;
         }
         self.kept = self.kept.max(cost);
@@ -120,41 +129,56 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
     /// The slow path. Reads the next message, and waits for its data and its memory as needed.
     async fn take(&mut self) -> Result<Bytes, BoxError> {
         let mut message = Vec::new();
-        let most = self.intake.bytes_max;
         self.collect(&mut message, HEAD).await?;
         let flag = message[0];
         let length = (&message[1..]).get_u32() as usize;
-        // The flag is 0 for a plain message and 1 for a compressed one.
-        if flag > u8::from(self.accepts_gzip) {
-            return Err(Status::internal(match flag {
-                1 => "grpc: compressed flag set with identity or empty encoding".to_owned(),
-                _ => format!("grpc: received unexpected payload format {flag}"),
-            })
-            .into());
-        }
-        if length > most {
-            let words = format!("grpc: received message larger than max ({length} vs. {most})");
-            return Err(Status::resource_exhausted(words).into());
-        }
+        self.check_head(flag, length)?;
+
         self.afford(length, 0).await?;
         self.collect(&mut message, HEAD + length).await?;
-        if flag == 1 {
+        if flag == COMPRESSED {
             message = self.inflate(&message[HEAD..]).await?;
         }
-        self.kept = self.kept.max((message.len() - HEAD).saturating_mul(self.intake.expansion));
+
+        let cost = (message.len() - HEAD).saturating_mul(self.intake.expansion);
+        self.kept = self.kept.max(cost);
         Ok(message.into())
+    }
+
+    /// Rejects a message that is too long, or in an encoding that the call has not announced.
+    fn check_head(&self, flag: u8, length: usize) -> Result<(), Status> {
+        if flag == COMPRESSED && !self.accepts_gzip {
+            let words = "grpc: compressed flag set with identity or empty encoding";
+            return Err(Status::internal(words));
+        }
+        if flag != PLAIN && flag != COMPRESSED {
+            let words = format!("grpc: received unexpected payload format {flag}");
+            return Err(Status::internal(words));
+        }
+        let most = self.intake.bytes_max;
+        if length > most {
+            let words = format!("grpc: received message larger than max ({length} vs. {most})");
+            return Err(Status::resource_exhausted(words));
+        }
+        Ok(())
     }
 
     /// Reserves the memory to buffer and decode a message of `length` bytes, plus `more` bytes.
     /// Before the first large message, it also authenticates the client.
     async fn afford(&mut self, length: usize, more: usize) -> Result<(), Status> {
-        if let Some(authenticate) = self.intake.authenticate.take_if(|_| length > SMALL_BYTES) {
+        if length > SMALL_BYTES
+            && let Some(authenticate) = self.intake.authenticate.take()
+        {
             authenticate.await?;
         }
         // Our copy of the message and tonic's copy briefly coexist, hence a factor of at least 2.
         // Our copy is freed before decoding, so it does not add to `expansion`.
         let cost = length.saturating_mul(self.intake.expansion.max(2)).saturating_add(more);
-        if self.try_cover(cost) { Ok(()) } else { self.charge.cover(cost).await.map_err(no_memory) }
+        let is_covered = self.try_cover(cost);
+        if is_covered {
+            return Ok(());
+        }
+        self.charge.cover(cost).await.map_err(no_memory)
     }
 
     /// Grows the charge to `cost` bytes, and returns `false` if that needs a wait.
@@ -172,14 +196,16 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
     /// Appends bytes from the body until `message` is `length` bytes long.
     async fn collect(&mut self, message: &mut Vec<u8>, length: usize) -> Result<(), BoxError> {
         while message.len() < length {
-            if !poll_fn(|cx| self.poll_fill(cx)).await? {
+            let has_bytes = poll_fn(|cx| self.poll_fill(cx)).await?;
+            if !has_bytes {
                 return Err(Status::internal("unexpected EOF").into());
             }
-            let piece = self.rest.split_to(self.rest.len().min(length - message.len()));
+            let missing = length - message.len();
+            let piece = self.rest.split_to(self.rest.len().min(missing));
             // Allocate the full length only after enough data has arrived, so that a length prefix
             // alone cannot cause a large allocation.
             if message.len() + piece.len() >= length.min(SMALL_BYTES) {
-                message.reserve_exact(length - message.len());
+                message.reserve_exact(missing);
             }
             message.extend_from_slice(&piece);
             self.charge.claim().note_progress();
@@ -190,13 +216,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
     /// Decompresses a message, and returns it with a new gRPC prefix. The uncompressed length is
     /// known in advance from the last four bytes of the gzip data (RFC 1952, section 2.3.1).
     async fn inflate(&mut self, packed: &[u8]) -> Result<Vec<u8>, Status> {
-        let invalid = |why: &dyn std::fmt::Display| {
-            Status::internal(format!("grpc: failed to decompress the received message: {why}"))
-        };
-        let length =
-            u32::from_le_bytes(*packed.last_chunk().ok_or_else(|| invalid(&"unexpected EOF"))?);
-        let head = length.to_be_bytes();
-        let length = length as usize;
+        let trailer = packed.last_chunk().ok_or_else(|| cannot_inflate("unexpected EOF"))?;
+        let announced = u32::from_le_bytes(*trailer);
+        let length = announced as usize;
         let most = self.intake.bytes_max;
         if length > most {
             let words =
@@ -204,23 +226,30 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
             return Err(Status::resource_exhausted(words));
         }
         self.afford(length, packed.len() + INFLATER_BYTES).await?;
+
         // Read up to one extra byte, to detect data that is longer than the gzip trailer claims.
         let mut message = Vec::with_capacity(HEAD + length + 1);
-        message.push(0);
-        message.extend(head);
+        message.push(PLAIN);
+        message.extend(announced.to_be_bytes());
         let mut inflater = flate2::bufread::GzDecoder::new(packed).take(length as u64 + 1);
-        let mut step = |message: &mut Vec<u8>| {
-            (&mut inflater).take(INFLATED_BYTES_PER_TURN).read_to_end(message)
-        };
-        while step(&mut message).map_err(|error| invalid(&error))? as u64 == INFLATED_BYTES_PER_TURN
-        {
+        loop {
+            let mut turn = inflater.by_ref().take(INFLATED_BYTES_PER_TURN);
+            let inflated = turn.read_to_end(&mut message).map_err(cannot_inflate)?;
+            if inflated as u64 != INFLATED_BYTES_PER_TURN {
+                break;
+            }
             yield_now().await;
         }
+
         if message.len() != HEAD + length {
-            return Err(invalid(&"the length in its trailer is wrong"));
+            return Err(cannot_inflate("the length in its trailer is wrong"));
         }
         Ok(message)
     }
+}
+
+fn cannot_inflate(why: impl std::fmt::Display) -> Status {
+    Status::internal(format!("grpc: failed to decompress the received message: {why}"))
 }
 
 impl<B> http_body::Body for MessageBuffer<B>
@@ -245,12 +274,14 @@ where
                 }
                 State::Between(reader) => {
                     reader.charge.set(reader.kept);
-                    if !ready!(reader.poll_fill(cx))? {
+                    let has_bytes = ready!(reader.poll_fill(cx))?;
+                    if !has_bytes {
                         return Poll::Ready(None);
                     }
                     if let Some(message) = reader.take_simple() {
                         return Poll::Ready(Some(Ok(Frame::data(message))));
                     }
+                    // The slow path is a future that owns the reader, and returns it at its end.
                     if let State::Between(mut reader) = std::mem::replace(state, State::Ended) {
                         *state = State::Inside(Box::pin(async move {
                             let message = reader.take().await;

@@ -71,12 +71,27 @@ fn is_rejection(code: Code, method: &Method) -> bool {
     }
 }
 
+struct Stopwatch {
+    began: Instant,
+    clock: Clock,
+}
+
+impl Stopwatch {
+    fn start(clock: Clock) -> Self {
+        Self { began: clock(), clock }
+    }
+
+    fn elapsed(&self) -> Duration {
+        (self.clock)() - self.began
+    }
+}
+
 /// Records the metrics of a running call. Dropping it before `end` counts the call as cancelled.
 pub(crate) struct Call {
     calls: Arc<Calls>,
     index: usize,
-    /// The start of the call and the clock, if the duration of calls is measured.
-    timer: Option<(Instant, Clock)>,
+    /// `None` if the duration of calls is not measured.
+    timer: Option<Stopwatch>,
     warning: Option<Warning>,
     span: Option<Running>,
     pub(super) on_end: Option<OnEnd>,
@@ -95,13 +110,10 @@ impl Call {
         let index = calls.find(path)?;
         let method = &calls.methods()[index];
         method.started.inc();
-        let timer = (method.seconds.is_some() || warning.is_some()).then(|| {
-            let clock = clock();
-            (clock(), clock)
-        });
-        let calls = calls.clone();
+        let is_timed = method.seconds.is_some() || warning.is_some();
+        let timer = is_timed.then(|| Stopwatch::start(clock()));
         Some(Self {
-            calls,
+            calls: calls.clone(),
             index,
             timer,
             warning,
@@ -145,12 +157,15 @@ impl Call {
         if !self.ended && is_rejection(code, self.method()) {
             self.log_rejection(headers);
         }
-        self.on_end.take().into_iter().for_each(|it| it(code, Some(headers)));
+        if let Some(on_end) = self.on_end.take() {
+            on_end(code, Some(headers));
+        }
         self.end(code);
     }
 
     fn log_rejection(&self, headers: &HeaderMap) {
-        let Some(warning @ Warning { rejections: Some(limit), .. }) = &self.warning else { return };
+        let Some(warning) = &self.warning else { return };
+        let Some(limit) = &warning.rejections else { return };
         let Some(status) = Status::from_header_map(headers) else { return };
         let error: String = status.message().chars().take(REASON_CHARS_MAX).collect();
         let Method { service, name, .. } = self.method();
@@ -164,25 +179,33 @@ impl Call {
     /// Records the call's code and duration, and logs a slow unary call. Does nothing if the call
     /// has already ended.
     fn end(&mut self, code: Code) {
-        if std::mem::replace(&mut self.ended, true) {
+        if self.ended {
             return;
         }
-        self.on_end.take().into_iter().for_each(|it| it(code, None));
+        self.ended = true;
+        if let Some(on_end) = self.on_end.take() {
+            on_end(code, None);
+        }
         if let Some(span) = self.span.take() {
             span.end(code);
         }
+
         let method = self.method();
-        let handled = usize::try_from(code as i32).ok().and_then(|code| method.handled.get(code));
-        handled.unwrap_or(&method.handled[Code::Unknown as usize]).inc();
-        let Some((began, clock)) = &self.timer else { return };
-        let took = clock() - *began;
+        let unknown = &method.handled[Code::Unknown as usize];
+        method.handled.get(code as usize).unwrap_or(unknown).inc();
+
+        let Some(timer) = &self.timer else { return };
+        let took = timer.elapsed();
         if let Some(seconds) = &method.seconds {
             seconds.observe(took);
         }
-        if let Some(warning) = &self.warning
-            && took > warning.after
-            && method.streams == Streams::Unary
-        {
+        self.log_if_slow(took);
+    }
+
+    fn log_if_slow(&self, took: Duration) {
+        let Some(warning) = &self.warning else { return };
+        let method = self.method();
+        if took > warning.after && method.streams == Streams::Unary {
             let remote = warning.remote();
             tracing::warn!(
                 remote,
@@ -216,6 +239,7 @@ const HEAD: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Heads {
     head: [u8; HEAD],
+    /// The number of bytes in `head`.
     have: usize,
     /// The number of bytes of the current message that have not arrived yet.
     left: usize,
@@ -234,6 +258,7 @@ impl Heads {
                 piece.advance(n);
                 continue;
             }
+
             let n = (HEAD - self.have).min(piece.len());
             self.head[self.have..self.have + n].copy_from_slice(&piece[..n]);
             self.have += n;

@@ -127,12 +127,46 @@ impl<S> Grpc<S> {
         let runtime = self.runtime.clone();
         Box::new(move || runtime.now())
     }
+
+    /// Starts the timer for the header `grpc-timeout`, if the client has sent one.
+    fn start_timer(&self, headers: &HeaderMap) -> Result<Option<Timer>, Status> {
+        let Some(header) = headers.get("grpc-timeout") else { return Ok(None) };
+        let Some(timeout) = parse_timeout(header) else {
+            let text = header.to_str().unwrap_or_default();
+            return Err(Status::internal(format!("malformed grpc-timeout: {text:?}")));
+        };
+        let deadline = Deadline(self.runtime.now() + timeout);
+        Ok(Some(Timer { deadline, sleep: self.runtime.sleep(timeout) }))
+    }
+
+    /// Begins to count, trace and observe a call. Returns `None` if calls are not counted, or if
+    /// the method is unknown.
+    fn begin_call(&self, head: &mut Parts) -> Option<Call> {
+        let calls = self.calls.as_ref()?;
+        let warning = self.slow_call.map(|after| Warning {
+            after,
+            rejections: self.rejections.clone(),
+            caller: head.extensions.get::<Arc<ConnectionInfo>>().cloned(),
+        });
+        let mut call = Call::begin(calls, head.uri.path(), warning, || self.clock())?;
+        call.asked_by(head.headers.get("client-api-version"));
+        if let Some(tracer) = &self.tracer {
+            call.trace(tracer.begin(head.uri.path(), &head.headers));
+        }
+        if let Some(observer) = &self.observer {
+            call.on_end = Some(observer(head));
+        }
+        Some(call)
+    }
 }
 
 const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
-/// A deadline and its timer.
-type Sleep = (Deadline, BoxFuture<'static, ()>);
+struct Timer {
+    deadline: Deadline,
+    /// Completes at `deadline`.
+    sleep: BoxFuture<'static, ()>,
+}
 
 impl<S, B> Service<Request<B>> for Grpc<S>
 where
@@ -148,53 +182,28 @@ where
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         if let Some(rejection) = rejection(&request) {
-            return ResponseFuture(State::Rejected(Some(rejection)));
+            return ResponseFuture::rejected(rejection);
         }
         if let Err(status) = match_compression(request.headers_mut()) {
-            return ResponseFuture(State::Rejected(Some(only(*status))));
+            return ResponseFuture::rejected(only(*status));
         }
-        let timeout = match request.headers().get("grpc-timeout").map(parse_timeout) {
-            Some(None) => {
-                let text = request.headers()["grpc-timeout"].to_str().unwrap_or_default();
-                let status = Status::internal(format!("malformed grpc-timeout: {text:?}"));
-                return ResponseFuture(State::Rejected(Some(only(status))));
-            }
-            Some(Some(timeout)) => {
-                Some((Deadline(self.runtime.now() + timeout), self.runtime.sleep(timeout)))
-            }
-            None => None,
+        let timer = match self.start_timer(request.headers()) {
+            Ok(timer) => timer,
+            Err(status) => return ResponseFuture::rejected(only(status)),
         };
-        let calls = self.calls.as_ref();
-        let warning = self.slow_call.map(|after| Warning {
-            after,
-            rejections: self.rejections.clone(),
-            caller: request.extensions().get::<Arc<ConnectionInfo>>().cloned(),
-        });
-        let mut call = calls
-            .and_then(|calls| Call::begin(calls, request.uri().path(), warning, || self.clock()));
-        if let Some(call) = &call {
-            call.asked_by(request.headers().get("client-api-version"));
-        }
-        if let (Some(call), Some(tracer)) = (&mut call, &self.tracer) {
-            call.trace(tracer.begin(request.uri().path(), request.headers()));
-        }
-        let path = request.uri().path_and_query().cloned();
-        let services = self.services.clone();
-        let requests = call.as_ref().map(Call::requests);
+
         let (mut head, body) = request.into_parts();
-        if let (Some(call), Some(observer)) = (&mut call, &self.observer) {
-            call.on_end = Some(observer(&mut head));
-        }
+        let path = head.uri.path_and_query().cloned();
+        let unknown = Unknown { path, services: self.services.clone() };
+        let call = self.begin_call(&mut head);
+
         let claim = head.extensions.get::<Claim>().cloned().unwrap_or_default();
         let accepts_gzip = head.headers.contains_key(GRPC_ACCEPT_ENCODING);
-        let body = MessageBuffer::new(body, (self.intake)(&head), accepts_gzip, &claim);
-        let request = Request::from_parts(head, Asking::new(body, requests));
-        ResponseFuture(State::Running {
-            future: Box::pin(self.inner.call(request)),
-            deadline: timeout,
-            unknown: Unknown { path, services },
-            call,
-        })
+        let messages = MessageBuffer::new(body, (self.intake)(&head), accepts_gzip, &claim);
+        let body = Asking::new(messages, call.as_ref().map(Call::requests));
+
+        let future = Box::pin(self.inner.call(Request::from_parts(head, body)));
+        ResponseFuture(State::Running { future, timer, unknown, call })
     }
 }
 
@@ -262,7 +271,8 @@ pub fn no_memory(shortage: Shortage) -> Status {
 
 /// Parses a `grpc-timeout`. It has at most 8 digits and a unit.
 pub fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
-    let (digits, unit) = value.to_str().ok()?.split_at_checked(value.len().checked_sub(1)?)?;
+    let text = value.to_str().ok()?;
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
@@ -299,10 +309,16 @@ impl Unknown {
 
 pub struct ResponseFuture<F>(State<F>);
 
+impl<F> ResponseFuture<F> {
+    fn rejected(response: Response<Body>) -> Self {
+        Self(State::Rejected(Some(response)))
+    }
+}
+
 #[expect(clippy::large_enum_variant, reason = "nearly every call runs")]
 enum State<F> {
     Rejected(Option<Response<Body>>),
-    Running { future: Pin<Box<F>>, deadline: Option<Sleep>, unknown: Unknown, call: Option<Call> },
+    Running { future: Pin<Box<F>>, timer: Option<Timer>, unknown: Unknown, call: Option<Call> },
 }
 
 impl<F> Future for ResponseFuture<F>
@@ -317,12 +333,12 @@ where
                 let response = response.take().expect("a future is not polled after its end");
                 Poll::Ready(Ok(response.map(ResponseBody::plain)))
             }
-            State::Running { future, deadline, unknown, call } => {
+            State::Running { future, timer, unknown, call } => {
                 let response = if let Poll::Ready(Ok(response)) = future.as_mut().poll(cx) {
-                    finished(response, deadline.take(), unknown)
+                    finished(response, timer.take(), unknown)
                 } else {
-                    let Some((_, sleep)) = deadline else { return Poll::Pending };
-                    ready!(sleep.as_mut().poll(cx));
+                    let Some(timer) = timer else { return Poll::Pending };
+                    ready!(timer.sleep.as_mut().poll(cx));
                     only(too_late())
                 };
                 Poll::Ready(Ok(counted(response, call.take())))
@@ -346,30 +362,23 @@ fn too_late() -> Status {
 }
 
 /// Post-processes a handler's response. Swaps in a pre-encoded or zero-copy body if there is one,
-/// applies `deadline` to the body, and uses grpc-go's error for an unknown method.
-fn finished(
-    response: Response<Body>,
-    deadline: Option<Sleep>,
-    unknown: &Unknown,
-) -> Response<Body> {
+/// applies `timer` to the body, and uses grpc-go's error for an unknown method.
+fn finished(response: Response<Body>, timer: Option<Timer>, unknown: &Unknown) -> Response<Body> {
     // If the headers contain a status, they are the whole response. tonic sends errors in this way.
-    let Some(code) = response.headers().get("grpc-status") else {
-        let mut response = replace_body(finished_pieces(response));
-        return match deadline {
-            Some((deadline, sleep)) => {
-                response.extensions_mut().insert(deadline);
-                response.map(|body| Body::new(Limited { body, deadline: Some(sleep) }))
-            }
-            None => response,
-        };
-    };
-    let sent = || Status::from_header_map(response.headers());
-    match code.as_bytes() {
-        // tonic reports an unknown path as `Unimplemented` (12) without a message. Use the message
-        // that grpc-go would send.
-        b"12" if sent().is_none_or(|status| status.message().is_empty()) => only(unknown.status()),
-        _ => response,
+    if let Some(code) = response.headers().get("grpc-status") {
+        // tonic reports an unknown path as `Unimplemented` (12) without a message.
+        let is_unknown_path = code == "12" && !has_message(response.headers());
+        return if is_unknown_path { only(unknown.status()) } else { response };
     }
+
+    let mut response = replace_body(finished_pieces(response));
+    let Some(Timer { deadline, sleep }) = timer else { return response };
+    response.extensions_mut().insert(deadline);
+    response.map(|body| Body::new(Limited { body, deadline: Some(sleep) }))
+}
+
+fn has_message(headers: &HeaderMap) -> bool {
+    Status::from_header_map(headers).is_some_and(|status| !status.message().is_empty())
 }
 
 /// A stream of responses that ends at the deadline.
@@ -441,16 +450,19 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let secure =
             request.extensions().get::<Arc<ConnectionInfo>>().is_some_and(|caller| caller.secure);
-        let has_grpc_type = || {
-            let content_type = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
-            content_type.is_some_and(|it| it.windows(16).any(|part| part == b"application/grpc"))
-        };
-        if request.version() == Version::HTTP_2 && (!secure || has_grpc_type()) {
+        if request.version() == Version::HTTP_2 && (!secure || mentions_grpc(request.headers())) {
             Either::Grpc(Box::pin(self.grpc.call(request)))
         } else {
             Either::Http(Box::pin(self.http.call(request)))
         }
     }
+}
+
+/// Returns `true` if `application/grpc` occurs anywhere in the content type.
+fn mentions_grpc(headers: &HeaderMap) -> bool {
+    const GRPC: &[u8] = b"application/grpc";
+    let Some(content_type) = headers.get(CONTENT_TYPE) else { return false };
+    content_type.as_bytes().windows(GRPC.len()).any(|part| part == GRPC)
 }
 
 pub enum Either<A, B> {

@@ -78,24 +78,30 @@ impl Tracer {
     /// Begins a span for a call. Returns `None` if the call is not sampled.
     pub(crate) fn begin(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> Option<Running> {
         let parent = headers.get("traceparent").and_then(|text| Parent::parse(text.to_str().ok()?));
-        let (trace, parent) = match parent {
-            Some(parent) if !parent.sampled => return None,
-            Some(parent) => (parent.trace, Some(parent.span)),
-            None if self.per_million == 0 => return None,
-            None => {
-                let trace = u128::from((self.random)()) << 64 | u128::from((self.random)());
-                if !is_chosen(trace, self.per_million) {
-                    return None;
-                }
-                (trace, None)
-            }
+        let trace = match &parent {
+            Some(parent) if parent.sampled => parent.trace,
+            Some(_) => return None,
+            None => self.sample_new_trace()?,
         };
+        let parent = parent.map(|it| it.span);
+
         let start = (self.wall)();
         let method = path.trim_start_matches('/').to_owned();
         // The id must not be zero.
         let id = (self.random)().max(1);
         let span = Span { trace, id, parent, method, start, end: start, code: Code::Ok };
         Some(Running { tracer: self.clone(), span })
+    }
+
+    /// Draws the id of a new trace, and returns it if that trace is sampled.
+    fn sample_new_trace(&self) -> Option<u128> {
+        if self.per_million == 0 {
+            return None;
+        }
+        let high = u128::from((self.random)());
+        let low = u128::from((self.random)());
+        let trace = high << 64 | low;
+        is_chosen(trace, self.per_million).then_some(trace)
     }
 }
 

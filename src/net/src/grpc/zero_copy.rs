@@ -14,7 +14,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -72,6 +72,28 @@ impl Parts {
             self.whole.push_back(std::mem::take(&mut self.small).into());
         }
     }
+
+    fn add_charge(&mut self, charge: Charge) {
+        if self.charge.bytes() == 0 {
+            self.charge = charge;
+        } else {
+            self.charge.merge(charge);
+        }
+    }
+
+    /// Takes the next chunk that is ready to be sent, and gives up the charge for it.
+    fn next_chunk(&mut self) -> Option<Bytes> {
+        let first = self.whole.front_mut()?;
+        if first.len() > FRAME_BYTES_MAX {
+            return Some(first.split_to(FRAME_BYTES_MAX / 8));
+        }
+
+        let chunk = self.whole.pop_front()?;
+        let is_last = self.whole.is_empty() && self.small.is_empty();
+        let left = if is_last { 0 } else { self.charge.bytes().saturating_sub(chunk.len()) };
+        self.charge.set(left);
+        Some(chunk)
+    }
 }
 
 /// The messages of a stream, as they arrive from a channel.
@@ -115,9 +137,9 @@ pub struct ZeroCopy(Arc<Mutex<Option<Body>>>);
 pub(crate) fn replace_body(mut response: Response<Body>) -> Response<Body> {
     let Some(better) = response.extensions_mut().remove::<ZeroCopy>() else { return response };
     let is_compressed = response.headers().contains_key("grpc-encoding");
-    match lock(&better.0).take().filter(|_| !is_compressed) {
-        Some(body) => response.map(|_| body),
-        None => response,
+    match lock(&better.0).take() {
+        Some(body) if !is_compressed => response.map(|_| body),
+        _ => response,
     }
 }
 
@@ -137,6 +159,43 @@ struct ZeroCopyBody<T> {
     end: End,
 }
 
+impl<T: prost::Message> ZeroCopyBody<T> {
+    /// Moves the next message from the channel to `parts`, or notes the end of the stream.
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let next = ready!(lock(&self.messages.0).poll_recv(cx));
+        match next {
+            Some(Ok((message, charge))) => self.encode(*message, charge),
+            Some(Err(status)) => self.end = End::Due(status),
+            None => self.end = End::Due(Status::ok("")),
+        }
+        Poll::Ready(())
+    }
+
+    fn encode(&mut self, message: T, charge: Charge) {
+        match head(message.encoded_len()) {
+            Ok(head) => {
+                self.parts.add_charge(charge);
+                self.parts.small.extend(head);
+                (self.write)(message, &mut self.parts);
+            }
+            Err(status) => self.end = End::Due(*status),
+        }
+    }
+
+    /// Returns the trailers once the stream has ended, and `None` after them.
+    fn poll_trailers(&mut self) -> Poll<Option<Frame<Bytes>>> {
+        match &self.end {
+            End::None => Poll::Pending,
+            End::Due(status) => {
+                let frame = Frame::trailers(trailers(status));
+                self.end = End::Sent;
+                Poll::Ready(Some(frame))
+            }
+            End::Sent => Poll::Ready(None),
+        }
+    }
+}
+
 impl<T: prost::Message + 'static> http_body::Body for ZeroCopyBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
@@ -145,48 +204,21 @@ impl<T: prost::Message + 'static> http_body::Body for ZeroCopyBody<T> {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Self { messages, write, parts, end } = self.get_mut();
+        let this = self.get_mut();
         loop {
-            if let Some(huge) = parts.whole.front_mut().filter(|it| it.len() > FRAME_BYTES_MAX) {
-                return Poll::Ready(Some(Ok(Frame::data(huge.split_to(FRAME_BYTES_MAX / 8)))));
-            } else if let Some(part) = parts.whole.pop_front() {
-                let is_last = parts.whole.is_empty() && parts.small.is_empty();
-                let left =
-                    if is_last { 0 } else { parts.charge.bytes().saturating_sub(part.len()) };
-                parts.charge.set(left);
-                return Poll::Ready(Some(Ok(Frame::data(part))));
+            if let Some(chunk) = this.parts.next_chunk() {
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
-            let next = match end {
-                End::None if parts.small.len() < PIECE_BYTES => lock(&messages.0).poll_recv(cx),
-                _ => Poll::Pending,
-            };
-            match next {
-                Poll::Ready(Some(Ok((message, charge)))) => match head(message.encoded_len()) {
-                    Ok(head) => {
-                        if parts.charge.bytes() == 0 {
-                            parts.charge = charge;
-                        } else {
-                            parts.charge.merge(charge);
-                        }
-                        parts.small.extend(head);
-                        write(*message, parts);
-                    }
-                    Err(status) => *end = End::Due(*status),
-                },
-                Poll::Ready(Some(Err(status))) => *end = End::Due(status),
-                Poll::Ready(None) => *end = End::Due(Status::ok("")),
-                Poll::Pending if !parts.small.is_empty() => parts.finish_small(),
-                Poll::Pending => match std::mem::replace(end, End::Sent) {
-                    End::None => {
-                        *end = End::None;
-                        return Poll::Pending;
-                    }
-                    End::Due(status) => {
-                        return Poll::Ready(Some(Ok(Frame::trailers(trailers(&status)))));
-                    }
-                    End::Sent => return Poll::Ready(None),
-                },
+
+            // Batch small messages until the batch is full, or no further one has arrived.
+            let takes_more = matches!(this.end, End::None) && this.parts.small.len() < PIECE_BYTES;
+            if takes_more && this.poll_message(cx).is_ready() {
+                continue;
             }
+            if this.parts.small.is_empty() {
+                return this.poll_trailers().map(|frame| frame.map(Ok));
+            }
+            this.parts.finish_small();
         }
     }
 

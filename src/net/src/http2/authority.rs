@@ -68,8 +68,14 @@ impl Authorities {
         let (skipped, bytes) = bytes.split_at(self.skip.min(bytes.len()));
         self.skip -= skipped.len();
         out.extend_from_slice(skipped);
+
         self.held.extend_from_slice(bytes);
-        while self.verdict != Verdict::Fine && self.next_frame(out) {}
+        while self.verdict != Verdict::Fine {
+            let has_advanced = self.next_frame(out);
+            if !has_advanced {
+                break;
+            }
+        }
         if self.verdict == Verdict::Fine {
             self.end(out);
         }
@@ -90,19 +96,24 @@ impl Authorities {
     fn next_frame(&mut self, out: &mut BytesMut) -> bool {
         let Some(head) = Head::read(&self.held[self.block..]) else { return false };
         let end = self.block + HEAD_LEN + head.len;
-        if head.kind != HEADERS && self.block == 0 {
-            let here = end.min(self.held.len());
-            self.skip = end - here;
-            out.unsplit(self.held.split_to(here));
+        let is_outside_block = head.kind != HEADERS && self.block == 0;
+        if is_outside_block {
+            let arrived = end.min(self.held.len());
+            self.skip = end - arrived;
+            out.unsplit(self.held.split_to(arrived));
             return true;
         }
-        let begun = Head::read(&self.held[..self.block]);
-        let goes_on = |begun: Head| head.kind == CONTINUATION && head.stream == begun.stream;
+
         // Stop correcting after a malformed or oversized block, and leave it to the library.
-        if !begun.is_none_or(goes_on) || end > HELD_MAX {
+        let is_malformed = match Head::read(&self.held[..self.block]) {
+            Some(first) => head.kind != CONTINUATION || head.stream != first.stream,
+            None => false,
+        };
+        if is_malformed || end > HELD_MAX {
             self.verdict = Verdict::Fine;
             return true;
         }
+
         if self.held.len() < end {
             return false;
         }
@@ -132,41 +143,38 @@ impl Authorities {
 
 /// Re-encodes the frames of one header block with `:authority` reduced from a URL to `host:port`.
 /// Returns `None` if the block needs no change or is malformed.
-fn corrected(mut frames: &[u8]) -> Option<Vec<u8>> {
-    let mut first = None;
-    let mut fragments = Vec::new();
-    while let Some(head) = Head::read(frames) {
-        let (payload, rest) = frames[HEAD_LEN..].split_at_checked(head.len)?;
-        frames = rest;
-        if first.is_some() {
-            fragments.extend(payload);
-            continue;
-        }
-        let (priority, fragment) = opened(head, payload)?;
+fn corrected(frames: &[u8]) -> Option<Vec<u8>> {
+    let first = Head::read(frames)?;
+    let (payload, mut continuations) = frames[HEAD_LEN..].split_at_checked(first.len)?;
+    let priority_len = if first.flags & PRIORITY != 0 { PRIORITY_LEN } else { 0 };
+    let (priority, fragment) = unpadded(first, payload)?.split_at_checked(priority_len)?;
+
+    let mut fragments = fragment.to_vec();
+    while let Some(head) = Head::read(continuations) {
+        let (fragment, rest) = continuations[HEAD_LEN..].split_at_checked(head.len)?;
         fragments.extend(fragment);
-        first = Some((head, priority));
+        continuations = rest;
     }
-    let (first, priority) = first?;
+
     let block = replace_authority(&fragments, authority_of)?;
     Some(framed(first, priority, &block))
 }
 
-/// Splits the payload of a HEADERS frame into its priority and its part of the block. Removes the
-/// padding.
-fn opened(head: Head, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
-    if head.flags & PADDED != 0 {
-        let (&padding, padded) = payload.split_first()?;
-        payload = &padded[..padded.len().checked_sub(padding.into())?];
+/// Returns the payload of a HEADERS frame without its padding.
+fn unpadded(head: Head, payload: &[u8]) -> Option<&[u8]> {
+    if head.flags & PADDED == 0 {
+        return Some(payload);
     }
-    payload.split_at_checked(if head.flags & PRIORITY != 0 { PRIORITY_LEN } else { 0 })
+    let (&padding, padded) = payload.split_first()?;
+    let len = padded.len().checked_sub(padding.into())?;
+    Some(&padded[..len])
 }
 
 /// Splits a header block into a HEADERS frame and any CONTINUATION frames. `first` and `priority`
 /// come from the original HEADERS frame.
-fn framed(first: Head, priority: &[u8], mut block: &[u8]) -> Vec<u8> {
+fn framed(first: Head, mut priority: &[u8], mut block: &[u8]) -> Vec<u8> {
     let mut frames = Vec::with_capacity(HEAD_LEN + priority.len() + block.len());
     let mut head = Head { flags: first.flags & !(PADDED | END_HEADERS), ..first };
-    let mut priority = priority;
     loop {
         let (now, later) = block.split_at(block.len().min(PAYLOAD_MAX - priority.len()));
         if later.is_empty() {
@@ -179,6 +187,7 @@ fn framed(first: Head, priority: &[u8], mut block: &[u8]) -> Vec<u8> {
         if later.is_empty() {
             return frames;
         }
+
         head = Head { kind: CONTINUATION, flags: 0, ..first };
         priority = &[];
         block = later;

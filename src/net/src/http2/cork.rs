@@ -191,20 +191,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     /// # Errors
     /// If the socket has failed. The connection cannot be used any more.
     pub(crate) fn end_turn(&self, cx: &mut Context<'_>) -> io::Result<()> {
-        let mut shared = lock(&self.0);
-        shared.read_before = shared.read_before.saturating_add(shared.read_in_turn);
-        shared.read_in_turn = 0;
-        shared.written_in_turn = 0;
-        drop(shared);
+        lock(&self.0).reset_turn_limits();
         if buggify!("cork_writes_a_turn_later") {
             cx.waker().wake_by_ref();
             return Ok(());
         }
+
         let shared = &mut *lock(&self.0);
         let was_blocked = shared.is_blocked;
         shared.is_blocked = shared.drain(cx)?.is_pending();
-        let has_more = std::mem::take(&mut shared.has_more);
-        if let Some(meter) = shared.incoming.meter.as_mut().filter(|_| !shared.is_blocked) {
+        let has_more = shared.has_more;
+        shared.has_more = false;
+
+        if !shared.is_blocked
+            && let Some(meter) = &mut shared.incoming.meter
+        {
             if was_blocked && meter.is_congested() {
                 // Reads were paused while the socket was blocked, and registered no waker. Wake the
                 // task to resume them.
@@ -268,10 +269,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     /// Tells whether the client has sent pings too often. If so, it queues a GOAWAY frame.
     pub(crate) fn pinged_too_often(&self) -> bool {
         let mut shared = lock(&self.0);
-        let pings = shared.incoming.pings.as_ref();
-        let Some(pings) = pings.filter(|pings| pings.are_too_many()) else {
+        let Some(pings) = &shared.incoming.pings else { return false };
+        if !pings.are_too_many() {
             return false;
-        };
+        }
         let farewell = pings.farewell().unwrap_or_default();
         shared.unwritten.push(&farewell);
         shared.incoming.pings = None;
@@ -286,12 +287,45 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
+    fn reset_turn_limits(&mut self) {
+        self.read_before = self.read_before.saturating_add(self.read_in_turn);
+        self.read_in_turn = 0;
+        self.written_in_turn = 0;
+    }
+
+    /// Reads at most `room` bytes from the socket. Returns the result of [`Incoming::hand_on`].
+    fn read_socket(
+        &mut self,
+        cx: &mut Context<'_>,
+        room: usize,
+        put: &mut impl FnMut(&[u8]),
+    ) -> Poll<io::Result<bool>> {
+        let mut is_complete = false;
+        let mut take = |bytes: &[u8]| {
+            self.read_in_turn += bytes.len();
+            is_complete = self.incoming.hand_on(bytes, put);
+        };
+        let result = ready!((self.read_from)(&mut self.socket, cx, room, &mut take));
+        if let Err(error) = result {
+            let kind = error.kind();
+            let error = Arc::new(error);
+            self.read_error = Some(error.clone());
+            return Poll::Ready(Err(io::Error::new(kind, error)));
+        }
+        Poll::Ready(Ok(is_complete))
+    }
+
+    /// Like [`Self::read_socket`], for the bytes in `ahead`.
+    fn read_ahead(&mut self, room: usize, put: &mut impl FnMut(&[u8])) -> bool {
+        let bytes = self.ahead.split_to(self.ahead.len().min(room));
+        self.incoming.hand_on(&bytes, put)
+    }
+
     /// Writes the buffer to the socket and flushes the socket.
     fn drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check()?;
-        while let waiting = self.unwritten.waiting()
-            && !waiting.is_empty()
-        {
+        while !self.unwritten.waiting().is_empty() {
+            let waiting = self.unwritten.waiting();
             let most = buggify!("cork_writes_little", 7, usize::MAX).min(waiting.len());
             let some = &waiting[..most];
             let written = match ready!(Pin::new(&mut self.socket).poll_write(cx, some)) {
@@ -303,6 +337,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
             self.written = self.written.wrapping_add(n);
             self.dirty = true;
         }
+
         if self.dirty {
             let flushed = ready!(Pin::new(&mut self.socket).poll_flush(cx));
             self.keep_error(flushed)?;
@@ -403,14 +438,26 @@ impl Incoming {
             put(bytes);
             return true;
         };
+
+        let is_eof = bytes.is_empty();
         authorities.pass(bytes, &mut self.corrected);
-        if bytes.is_empty() {
+        if is_eof {
             authorities.end(&mut self.corrected);
         }
-        if bytes.is_empty() || authorities.are_fine() {
+        if is_eof || authorities.are_fine() {
             self.authorities = None;
         }
-        bytes.is_empty() && self.corrected.is_empty()
+        is_eof && self.corrected.is_empty()
+    }
+
+    /// Passes at most `room` bytes from `corrected` to `put`.
+    fn hand_on_corrected(&mut self, room: usize, put: &mut impl FnMut(&[u8])) {
+        let count = self.corrected.len().min(room);
+        put(&self.corrected.split_to(count));
+        if self.corrected.is_empty() {
+            // Free the buffer.
+            self.corrected = BytesMut::new();
+        }
     }
 }
 
@@ -428,6 +475,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
         if shared.is_blocked && shared.incoming.meter.as_ref().is_some_and(Meter::is_congested) {
             return Poll::Pending;
         }
+
         let mut room = wanted.min(buggify!("cork_reads_little", 7, READ_MAX));
         loop {
             if !shared.released {
@@ -440,37 +488,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
             if room == 0 {
                 return Poll::Ready(Ok(()));
             }
-            let corrected = &mut shared.incoming.corrected;
-            if !corrected.is_empty() {
-                let n = corrected.len().min(room);
-                put(&corrected.split_to(n));
-                if corrected.is_empty() {
-                    *corrected = BytesMut::new();
-                }
+
+            if !shared.incoming.corrected.is_empty() {
+                shared.incoming.hand_on_corrected(room, &mut put);
                 return Poll::Ready(Ok(()));
             }
-            let mut done = false;
-            if shared.ahead.is_empty() {
-                let incoming = &mut shared.incoming;
-                let read = &mut shared.read_in_turn;
-                let mut take = |bytes: &[u8]| {
-                    *read += bytes.len();
-                    done = incoming.hand_on(bytes, &mut put);
-                };
-                if let Err(error) =
-                    ready!((shared.read_from)(&mut shared.socket, cx, room, &mut take))
-                {
-                    let kind = error.kind();
-                    let error = Arc::new(error);
-                    shared.read_error = Some(error.clone());
-                    return Poll::Ready(Err(io::Error::new(kind, error)));
-                }
+            let is_complete = if shared.ahead.is_empty() {
+                ready!(shared.read_socket(cx, room, &mut put))?
             } else {
-                let n = shared.ahead.len().min(room);
-                let ahead = shared.ahead.split_to(n);
-                done = shared.incoming.hand_on(&ahead, &mut put);
-            }
-            if done {
+                shared.read_ahead(room, &mut put)
+            };
+            if is_complete {
                 return Poll::Ready(Ok(()));
             }
         }

@@ -70,6 +70,7 @@ impl Frames {
         let skipped = self.skip.min(bytes.len());
         self.skip -= skipped;
         *bytes = &bytes[skipped..];
+
         let taken = (self.head.len() - self.seen).min(bytes.len());
         self.head[self.seen..self.seen + taken].copy_from_slice(&bytes[..taken]);
         self.seen += taken;
@@ -77,6 +78,7 @@ impl Frames {
         if self.seen < self.head.len() {
             return None;
         }
+
         self.seen = 0;
         let head = Head::read(&self.head)?;
         self.skip = head.len;

@@ -33,23 +33,20 @@ pub(crate) fn replace_authority(
     replacement: impl Fn(&[u8]) -> Option<Vec<u8>>,
 ) -> Option<Vec<u8>> {
     let mut replaced = Vec::new();
+    // `block[..copied]` is already in `replaced`.
     let mut copied = 0;
     let mut rest = block;
     while let Some(&first) = rest.first() {
-        // In order: indexed field, literal with indexing, table size update, other literals.
-        let (prefix, literal) = match first {
-            0x80.. => (7, false),
-            0x40.. => (6, true),
-            0x20.. => (5, false),
-            _ => (4, true),
-        };
-        let index = integer(&mut rest, prefix)?;
-        if !literal {
+        let kind = Representation::of(first);
+        let index = integer(&mut rest, kind.prefix_bits())?;
+        if !kind.is_literal() {
             continue;
         }
         if index == 0 {
+            // The name is written out. Skip it.
             string(&mut rest)?;
         }
+
         let begin = block.len() - rest.len();
         let value = string(&mut rest)?;
         if index != AUTHORITY {
@@ -61,11 +58,46 @@ pub(crate) fn replace_authority(
             copied = block.len() - rest.len();
         }
     }
+
     if copied == 0 {
         return None;
     }
     replaced.extend(&block[copied..]);
     Some(replaced)
+}
+
+#[derive(Clone, Copy)]
+enum Representation {
+    Indexed,
+    /// A literal that is added to the dynamic table.
+    LiteralWithIndexing,
+    TableSizeUpdate,
+    OtherLiteral,
+}
+
+impl Representation {
+    fn of(first_byte: u8) -> Self {
+        match first_byte {
+            0x80.. => Self::Indexed,
+            0x40.. => Self::LiteralWithIndexing,
+            0x20.. => Self::TableSizeUpdate,
+            _ => Self::OtherLiteral,
+        }
+    }
+
+    /// Returns how many bits of the first byte belong to the index or the size.
+    fn prefix_bits(self) -> u32 {
+        match self {
+            Self::Indexed => 7,
+            Self::LiteralWithIndexing => 6,
+            Self::TableSizeUpdate => 5,
+            Self::OtherLiteral => 4,
+        }
+    }
+
+    fn is_literal(self) -> bool {
+        matches!(self, Self::LiteralWithIndexing | Self::OtherLiteral)
+    }
 }
 
 /// An encoded string.
@@ -97,6 +129,7 @@ fn integer(block: &mut &[u8], prefix: u32) -> Option<usize> {
     let (&first, mut rest) = block.split_first()?;
     let full = (1 << prefix) - 1;
     let mut value = usize::from(first) & full;
+    // A full prefix is followed by seven bits in each byte. The last byte has no high bit.
     if value == full {
         let mut shift = 0;
         loop {
@@ -145,30 +178,35 @@ const CODES_OF_LEN: [usize; 16] = [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 
 /// [`SYMBOLS`].
 fn unhuffman(coded: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(coded.len() * 2);
-    // `code` holds the `len` bits read since the last symbol. `first` is the smallest code of that
-    // length, and `place` is its index in `SYMBOLS`.
-    let mut code = 0;
-    let mut len = 0;
-    let mut first = 0;
-    let mut place = 0;
+    let mut code = PartialCode::default();
     let bits = coded.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
     for bit in bits {
-        code = code << 1 | usize::from(bit);
-        len += 1;
-        let codes = *CODES_OF_LEN.get(len)?;
-        if code < first + codes {
-            decoded.push(SYMBOLS[place + code - first]);
-            code = 0;
-            len = 0;
-            first = 0;
-            place = 0;
+        code.bits = code.bits << 1 | usize::from(bit);
+        code.len += 1;
+        let codes_of_len = *CODES_OF_LEN.get(code.len)?;
+        if code.bits < code.first_code + codes_of_len {
+            decoded.push(SYMBOLS[code.first_symbol + code.bits - code.first_code]);
+            code = PartialCode::default();
         } else {
-            first = (first + codes) << 1;
-            place += codes;
+            code.first_code = (code.first_code + codes_of_len) << 1;
+            code.first_symbol += codes_of_len;
         }
     }
+
     // Any leftover bits must be padding: fewer than 8, and all ones.
-    (len < 8 && code == (1 << len) - 1).then_some(decoded)
+    let is_padding = code.len < 8 && code.bits == (1 << code.len) - 1;
+    is_padding.then_some(decoded)
+}
+
+/// The bits that were read since the last symbol.
+#[derive(Default)]
+struct PartialCode {
+    bits: usize,
+    len: usize,
+    /// The smallest code of the length that is tried next.
+    first_code: usize,
+    /// The index of that code's symbol in [`SYMBOLS`].
+    first_symbol: usize,
 }
 
 #[cfg(test)]

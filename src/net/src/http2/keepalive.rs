@@ -91,8 +91,10 @@ impl Pings {
     /// response frames in between, clears all strikes instead.
     fn on_ping(&mut self) {
         let now = (self.now)();
-        let last = self.last.replace(now);
-        if std::mem::take(&mut self.responded) {
+        let last = self.last;
+        self.last = Some(now);
+        if self.responded {
+            self.responded = false;
             self.strikes = 0;
             return;
         }

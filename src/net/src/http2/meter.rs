@@ -67,7 +67,9 @@ impl Meter {
             let code = bytes.first_chunk().map(|code| u32::from_be_bytes(*code));
             let is_violation =
                 head.kind == RST_STREAM && code.is_some_and(|code| VIOLATIONS.contains(&code));
-            self.violations += usize::from(is_violation);
+            if is_violation {
+                self.violations += 1;
+            }
         }
     }
 
@@ -84,7 +86,8 @@ impl Meter {
     /// Estimates the memory that h2 holds outside of any request: queued replies, and an incomplete
     /// header block.
     pub(crate) fn hidden_bytes(&self) -> usize {
-        self.unanswered * ANSWER_BYTES + usize::from(self.is_in_block) * BLOCK_BYTES
+        let block_bytes = if self.is_in_block { BLOCK_BYTES } else { 0 };
+        self.unanswered * ANSWER_BYTES + block_bytes
     }
 
     /// Tells whether the client has caused so many protocol errors that it must be disconnected.

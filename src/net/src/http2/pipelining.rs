@@ -7,12 +7,13 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use futures_util::future::maybe_done;
+use futures_util::future::{MaybeDone, maybe_done};
 use futures_util::stream::{self, Stream, StreamExt as _};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The number of extra requests that a connection may run at once, beyond one for each stream.
 const PERMITS: usize = 64;
@@ -33,38 +34,71 @@ impl Pipeline {
     /// in the order of the stream.
     pub fn run<F: Future>(
         self,
-        mut requests: impl Stream<Item = F> + Unpin,
+        requests: impl Stream<Item = F> + Unpin,
     ) -> impl Stream<Item = F::Output> + Unpin {
-        // NB: Do not use `FuturesOrdered` here. It wakes itself whenever it has polled all its
-        // futures. When two streams do that, the connection's task yields early, and so flushes
-        // tiny packets.
-        let mut running = VecDeque::new();
-        let mut has_ended = false;
+        let mut pipelined =
+            Pipelined { permits: self.0, requests, running: VecDeque::new(), has_ended: false };
         stream::poll_fn(move |cx| {
-            while !has_ended {
-                let permit = (!running.is_empty()).then(|| self.0.clone().try_acquire_owned());
-                let Ok(permit) = permit.transpose() else { break };
-                match requests.poll_next_unpin(cx) {
-                    // Store the permit with the request, so that a finished request still counts
-                    // while it waits for earlier ones.
-                    Poll::Ready(Some(request)) => {
-                        running.push_back((Box::pin(maybe_done(request)), permit))
-                    }
-                    Poll::Ready(None) => has_ended = true,
-                    Poll::Pending => break,
-                }
-            }
-            let Some((first, _)) = running.front_mut() else {
-                return if has_ended { Poll::Ready(None) } else { Poll::Pending };
-            };
-            if first.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(
-                    running.pop_front().and_then(|(mut it, _)| it.as_mut().take_output()),
-                );
-            }
-            running.iter_mut().skip(1).for_each(|(later, _)| _ = later.as_mut().poll(cx));
-            Poll::Pending
+            pipelined.start_requests(cx);
+            pipelined.poll_next_result(cx)
         })
+    }
+}
+
+/// The requests of one stream.
+struct Pipelined<S, F: Future> {
+    permits: Arc<Semaphore>,
+    requests: S,
+    has_ended: bool,
+    /// NB: Do not use `FuturesOrdered` here. It wakes itself whenever it has polled all its
+    /// futures. When two streams do that, the connection's task yields early, and so flushes tiny
+    /// packets.
+    running: VecDeque<Running<F>>,
+}
+
+struct Running<F: Future> {
+    request: Pin<Box<MaybeDone<F>>>,
+    /// Kept until the result is returned, so that a finished request still counts while it waits
+    /// for earlier ones.
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl<S: Stream<Item = F> + Unpin, F: Future> Pipelined<S, F> {
+    /// Takes the requests that have arrived, as long as there are permits for them.
+    fn start_requests(&mut self, cx: &mut Context<'_>) {
+        while !self.has_ended {
+            let permit = if self.running.is_empty() {
+                None
+            } else {
+                let Ok(permit) = self.permits.clone().try_acquire_owned() else { return };
+                Some(permit)
+            };
+            match self.requests.poll_next_unpin(cx) {
+                Poll::Ready(Some(request)) => {
+                    let request = Box::pin(maybe_done(request));
+                    self.running.push_back(Running { request, _permit: permit });
+                }
+                Poll::Ready(None) => self.has_ended = true,
+                Poll::Pending => return,
+            }
+        }
+    }
+
+    /// Returns the result of the oldest request. While that is pending, drives the later ones.
+    fn poll_next_result(&mut self, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
+        let Some(oldest) = self.running.front_mut() else {
+            return if self.has_ended { Poll::Ready(None) } else { Poll::Pending };
+        };
+        if oldest.request.as_mut().poll(cx).is_ready() {
+            let result = oldest.request.as_mut().take_output();
+            self.running.pop_front();
+            return Poll::Ready(result);
+        }
+        for later in self.running.iter_mut().skip(1) {
+            // `MaybeDone` keeps the result.
+            let _ = later.request.as_mut().poll(cx);
+        }
+        Poll::Pending
     }
 }
 

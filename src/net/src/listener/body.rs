@@ -59,7 +59,8 @@ impl Arrived {
         self.charge.set(self.charge.bytes() + piece.len());
         // Keep large frames without a copy. Do the same for a final frame with nothing queued
         // before it, because the handler reads it at once.
-        if piece.len() >= SHARED_BYTES_MIN || (is_last && self.charge.bytes() == piece.len()) {
+        let is_alone = self.charge.bytes() == piece.len();
+        if piece.len() >= SHARED_BYTES_MIN || (is_last && is_alone) {
             self.end_short();
             self.pieces.push_back(piece);
         } else {
@@ -88,7 +89,35 @@ impl Arrived {
 
     fn discard(&mut self) {
         self.release(self.charge.bytes());
-        (self.stream, self.pieces, self.short) = Default::default();
+        self.stream = None;
+        self.pieces = VecDeque::new();
+        self.short = Vec::new();
+    }
+
+    /// Takes all data that h2 has for the stream. Returns `true` if there was data, or if the
+    /// stream has ended now.
+    fn receive(&mut self, cx: &mut Context<'_>) -> bool {
+        let mut has_changed = false;
+        while let Some(stream) = &mut self.stream {
+            let Poll::Ready(next) = stream.poll_data(cx) else { break };
+            has_changed = true;
+            match next {
+                Some(Ok(piece)) => {
+                    let is_last = stream.is_end_stream();
+                    self.push(piece, is_last);
+                }
+                Some(Err(error)) => self.end(Some(error.into())),
+                None => self.end(None),
+            }
+        }
+        has_changed
+    }
+
+    fn end(&mut self, error: Option<BoxError>) {
+        self.error = error;
+        // NB: Unread data need not be released here. h2 returns it to the connection's window when
+        // the stream is closed.
+        self.stream = None;
     }
 }
 
@@ -100,25 +129,13 @@ impl Feeder {
     /// Moves newly arrived data from h2 into the body, and wakes the reader.
     pub(super) fn poll(&self, cx: &mut Context<'_>) {
         let arrived = &mut *lock(&self.0);
-        let mut has_changed = false;
-        while let Some(stream) = &mut arrived.stream
-            && let Poll::Ready(next) = stream.poll_data(cx)
-        {
-            has_changed = true;
-            let Some(Ok(piece)) = next else {
-                arrived.error = next.and_then(Result::err).map(Into::into);
-                // NB: Unread data need not be released here. h2 returns it to the connection's
-                // window when the stream is closed.
-                arrived.stream = None;
-                break;
-            };
-            let is_last = stream.is_end_stream();
-            arrived.push(piece, is_last);
+        let has_changed = arrived.receive(cx);
+        if !has_changed {
+            return;
         }
         // Wake the reader only if it is another task. A handler in this task is polled next anyway.
-        if let Some(reader) =
-            arrived.reader.take_if(|reader| has_changed && !reader.will_wake(cx.waker()))
-        {
+        let other_task = arrived.reader.take_if(|reader| !reader.will_wake(cx.waker()));
+        if let Some(reader) = other_task {
             reader.wake();
         }
     }
@@ -131,7 +148,9 @@ impl Drop for Feeder {
             arrived.discard();
             arrived.error = Some(io::Error::from(io::ErrorKind::ConnectionAborted).into());
         }
-        if let Some(reader) = arrived.reader.take().filter(|_| Arc::strong_count(&self.0) > 1) {
+        let reader = arrived.reader.take();
+        let body_exists = Arc::strong_count(&self.0) > 1;
+        if body_exists && let Some(reader) = reader {
             reader.wake();
         }
     }
@@ -145,17 +164,20 @@ impl RequestBody {
     /// Wraps an HTTP/2 stream. Also returns a `Feeder` that the connection must poll, unless the
     /// body is short and already complete.
     pub(super) fn http2(mut stream: RecvStream, claim: &Claim) -> (Self, Option<Feeder>) {
-        let (first, error) = match stream.poll_data(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(Some(Ok(piece))) => (piece, None),
-            Poll::Ready(Some(Err(error))) => (Bytes::new(), Some(error.into())),
-            Poll::Ready(None) | Poll::Pending => (Bytes::new(), None),
-        };
+        let mut first = Bytes::new();
+        let mut error = None;
+        match stream.poll_data(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Some(Ok(piece))) => first = piece,
+            Poll::Ready(Some(Err(failure))) => error = Some(failure.into()),
+            Poll::Ready(None) | Poll::Pending => {}
+        }
         let is_last = stream.is_end_stream();
         if is_last && error.is_none() && first.len() <= WHOLE_BYTES_MAX {
             return (Self(Source::Whole(first)), None);
         }
+
         let mut arrived = Arrived {
-            stream: Some(stream).filter(|_| error.is_none()),
+            stream: error.is_none().then_some(stream),
             pieces: VecDeque::new(),
             short: Vec::new(),
             charge: claim.charge(0),
@@ -186,13 +208,13 @@ impl http_body::Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let arrived = match &mut self.get_mut().0 {
             Source::Http1(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Source::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
             Source::Whole(bytes) => {
-                return Poll::Ready(
-                    (!bytes.is_empty()).then(|| Ok(Frame::data(std::mem::take(bytes)))),
-                );
+                return Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes)))));
             }
             Source::Http2(arrived) => &mut *lock(arrived),
         };
+
         if arrived.pieces.is_empty() {
             arrived.end_short();
         }

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use axum::BoxError;
 use bytes::{Bytes, BytesMut};
 use mainstay_runtime::{Elapsed, Runtime, Stream, latest, timeout};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -22,7 +23,7 @@ use crate::caller::{ConnectionInfo, ConnectionMemory};
 use crate::http2::cork::{cork_reading, read_from};
 use crate::http2::stream_executor::Streams;
 use crate::options::{Endpoint, Options, Protocols, Security};
-use crate::tls::{Revocable, ServerTls};
+use crate::tls::{HandshakeError, Revocable, ServerTls};
 
 /// The size of the buffer for the first bytes of a connection.
 const SNIFF_BUFFER: usize = 1024;
@@ -50,7 +51,7 @@ pub(crate) async fn connection(
         options.endpoint.connection_pool(),
         &address,
     );
-    let mut caller = ConnectionInfo {
+    let caller = ConnectionInfo {
         connection: open.slot.id,
         names_member: options.names_member,
         slot: Some(open.slot.clone()),
@@ -59,52 +60,78 @@ pub(crate) async fn connection(
         _open: Some(open),
         ..ConnectionInfo::default()
     };
+
     let evicted = caller.evicted();
-    let served = async {
-        let opened = tokio::select! {
-            biased;
-            // On shutdown, close the connection at once, because it has no requests yet.
-            () = reached(phases, Phase::Drain) => None,
-            // Box this future and those below, so that the task only holds memory for the stage
-            // that is running.
-            opened = Box::pin(opened(shared, stream, &mut caller)) => opened,
-        };
-        let Some((socket, version, ahead)) = opened else { return Ok(()) };
-        if let Some(identity) = &caller.identity {
-            caller.memory.certified(identity.common_name(), options.endpoint.pool());
-            caller.confirm();
-        }
-        let socket = cork_reading(socket, ahead, Socket::read_from);
-        if version != http::Version::HTTP_2 {
-            return Box::pin(http1::serve(shared, socket, handler, Arc::new(caller), phases)).await;
-        }
-        let runtime = shared.runtime.clone();
-        let streams = Streams::new(move || runtime.now());
-        caller.starter = Some(streams.starter());
-        Box::pin(http2::serve(shared, socket, handler, (Arc::new(caller), streams), phases)).await
-    };
     let result = tokio::select! {
         biased;
         () = evicted => Err(SHED.into()),
-        result = served => result,
+        result = open_and_serve(shared, stream, handler, caller, phases) => result,
     };
     if let Err(error) = result {
         tracing::debug!(%error, "a connection ended early");
     }
 }
 
-/// Performs the TLS handshake, and detects the HTTP version. Returns the socket, the version, and
-/// the bytes that the detection has already read. Returns `None` if the connection must be closed.
+/// Opens the connection, and serves its requests with the client's version of HTTP.
+///
+/// The future of each stage is boxed, so that the task only holds memory for the running one.
+async fn open_and_serve(
+    shared: &Shared,
+    stream: Box<dyn Stream>,
+    handler: impl Handler,
+    mut caller: ConnectionInfo,
+    phases: &mut latest::Receiver<Phase>,
+) -> Result<(), BoxError> {
+    let opened = tokio::select! {
+        biased;
+        // On shutdown, close the connection at once, because it has no requests yet.
+        () = reached(phases, Phase::Drain) => None,
+        opened = Box::pin(opened(shared, stream, &mut caller)) => opened,
+    };
+    let Some(Opened { socket, is_http2, ahead }) = opened else { return Ok(()) };
+    if let Some(identity) = &caller.identity {
+        caller.memory.certified(identity.common_name(), shared.options.endpoint.pool());
+        caller.confirm();
+    }
+
+    let (cork, corked) = cork_reading(socket, ahead, Socket::read_from);
+    if is_http2 {
+        let runtime = shared.runtime.clone();
+        let streams = Streams::new(move || runtime.now());
+        caller.starter = Some(streams.starter());
+        let caller = Arc::new(caller);
+        Box::pin(http2::serve(shared, cork, corked, handler, caller, streams, phases)).await
+    } else {
+        Box::pin(http1::serve(shared, cork, corked, handler, Arc::new(caller), phases)).await
+    }
+}
+
+struct Opened {
+    socket: Socket,
+    is_http2: bool,
+    /// The bytes that were read from `socket` to detect the version of HTTP.
+    ahead: Bytes,
+}
+
+/// Performs the TLS handshake, and detects the HTTP version. Returns `None` if the connection must
+/// be closed.
 async fn opened(
     shared: &Shared,
     stream: Box<dyn Stream>,
     caller: &mut ConnectionInfo,
-) -> Option<(Socket, http::Version, Bytes)> {
+) -> Option<Opened> {
+    let Options { protocols, head_timeout, .. } = shared.options;
     let mut socket = secured(shared, stream, caller).await?;
-    let limit = shared.options.head_timeout;
-    let spoken = timeout(&shared.runtime, limit, spoken(shared, &mut socket)).await;
-    let (version, ahead) = spoken.ok()?.ok()?;
-    Some((socket, version?, ahead))
+
+    let mut read = BytesMut::new();
+    let detection = speaks_http2(protocols, &mut socket, &mut read);
+    let Ok(Ok(is_http2)) = timeout(&shared.runtime, head_timeout, detection).await else {
+        return None;
+    };
+    if is_http2 && protocols == Protocols::Http1 {
+        return None;
+    }
+    Some(Opened { socket, is_http2, ahead: read.freeze() })
 }
 
 /// Performs the TLS handshake if the listener uses TLS. Returns `None` if the connection must be
@@ -120,49 +147,68 @@ async fn secured(
         Security::Tls(tls) => (tls, handshake_timeout),
         Security::Either(tls) => (tls, head_timeout),
     };
+
     let mut read = BytesMut::with_capacity(SNIFF_BUFFER);
-    let begins = timeout(&shared.runtime, *limit, begins_tls(&mut stream, &mut read)).await;
-    let begins = begins.ok()?.ok()?;
+    let detection = begins_tls(&mut stream, &mut read);
+    let Ok(Ok(is_tls)) = timeout(&shared.runtime, *limit, detection).await else { return None };
     let said_nothing = read.is_empty();
     let stream = Rewound::new(read.freeze(), stream);
-    let (error, stream) = match (begins, security) {
-        (true, _) => match handshake(shared, tls, stream, caller).await {
-            Ok(socket) => return Some(socket),
-            Err(failure) => failure,
-        },
-        (false, Security::Either(_)) => return Some(Socket::Plain(stream)),
-        (false, _) if said_nothing => return None,
-        (false, _) => (io::Error::other(NO_TLS), Some(stream)),
+
+    let result = if is_tls {
+        handshake(shared, tls, stream, caller).await
+    } else if matches!(security, Security::Either(_)) {
+        Ok(Socket::Plain(stream))
+    } else if said_nothing {
+        return None;
+    } else {
+        Err(HandshakeError { error: io::Error::other(NO_TLS), stream: Some(stream) })
     };
-    shared.stats.rejected.fetch_add(1, Ordering::Relaxed);
-    log_rejected(shared, &caller.address, &error);
-    if let Some(stream) = stream {
-        linger(&shared.runtime, stream).await;
+    match result {
+        Ok(socket) => Some(socket),
+        Err(failure) => {
+            reject(shared, &caller.address, failure).await;
+            None
+        }
     }
-    None
 }
 
 /// Performs the TLS handshake, checks the client's certificate, and stores the client's identity in
-/// `caller`. An error comes with the stream if that is still usable, so that it can be closed
-/// without losing the TLS alert.
+/// `caller`.
 async fn handshake(
     shared: &Shared,
     tls: &ServerTls,
-    stream: Rewound<Box<dyn Stream>>,
+    stream: Sniffed,
     caller: &mut ConnectionInfo,
-) -> Result<Socket, (io::Error, Option<Rewound<Box<dyn Stream>>>)> {
+) -> Result<Socket, HandshakeError<Sniffed>> {
+    let runtime = &shared.runtime;
     let limit = shared.options.handshake_timeout;
+    let without_stream = |error| HandshakeError { error, stream: None };
+
     let prefers_http1 = shared.options.protocols == Protocols::Http1;
-    let accepted = timeout(&shared.runtime, limit, tls.accept(stream, prefers_http1)).await;
-    let accepted = accepted.unwrap_or_else(|late| Err((timed_out(late), None)))?;
-    let remote = remote_ip(&caller.address);
-    let checked = tls.check_peer(&shared.runtime, accepted.get_ref().1, remote);
-    let checked = timeout(&shared.runtime, limit, checked).await;
-    let identity = checked.unwrap_or_else(|late| Err(timed_out(late)));
-    caller.identity = identity.map_err(|error| (error, None))?;
+    let accepted = match timeout(runtime, limit, tls.accept(stream, prefers_http1)).await {
+        Ok(accepted) => accepted?,
+        Err(late) => return Err(without_stream(timed_out(late))),
+    };
+
+    let (_, session) = accepted.get_ref();
+    let check = tls.check_peer(runtime, session, remote_ip(&caller.address));
+    caller.identity = match timeout(runtime, limit, check).await {
+        Ok(identity) => identity.map_err(without_stream)?,
+        Err(late) => return Err(without_stream(timed_out(late))),
+    };
     caller.secure = true;
-    let revocation = tls.revocation(&shared.runtime, accepted.get_ref().1);
+
+    let revocation = tls.revocation(runtime, session);
     Ok(Socket::Tls(Box::new(Revocable::new(revocation, accepted))))
+}
+
+/// Counts, logs and closes a connection whose handshake has failed.
+async fn reject(shared: &Shared, address: &str, failure: HandshakeError<Sniffed>) {
+    shared.stats.rejected.fetch_add(1, Ordering::Relaxed);
+    log_rejected(shared, address, &failure.error);
+    if let Some(stream) = failure.stream {
+        linger(&shared.runtime, stream).await;
+    }
 }
 
 /// Logs a connection that was rejected before its first request. The messages are etcd's.
@@ -222,35 +268,35 @@ async fn linger<S: AsyncRead + AsyncWrite + Unpin>(runtime: &Runtime, mut stream
     let _ = closed.await;
 }
 
-/// Detects the client's HTTP version. Returns the version and the bytes that were read to detect
-/// it. The version is `None` if this listener does not support it.
-async fn spoken(
-    shared: &Shared,
+/// Detects the client's HTTP version. The bytes that it consumes stay in `read`.
+async fn speaks_http2(
+    protocols: Protocols,
     socket: &mut Socket,
-) -> io::Result<(Option<http::Version>, Bytes)> {
-    let mut read = BytesMut::new();
-    let protocols = shared.options.protocols;
-    let http2 = match socket {
-        _ if protocols == Protocols::Http2 => true,
-        _ if protocols == Protocols::Http1 => begins_http2(socket, &mut read).await?,
-        Socket::Tls(stream) if stream.get_ref().get_ref().1.alpn_protocol() == Some(b"h2") => true,
-        _ => begins_http2(socket, &mut read).await?,
-    };
-    let version = match (http2, protocols) {
-        (true, Protocols::Http1) => None,
-        (true, _) => Some(http::Version::HTTP_2),
-        (false, _) => Some(http::Version::HTTP_11),
-    };
-    Ok((version, read.freeze()))
+    read: &mut BytesMut,
+) -> io::Result<bool> {
+    match protocols {
+        Protocols::Http2 => Ok(true),
+        Protocols::Both if socket.has_negotiated_http2() => Ok(true),
+        Protocols::Both | Protocols::Http1 => begins_http2(socket, read).await,
+    }
 }
+
+/// A stream whose first bytes may have been read to detect TLS.
+type Sniffed = Rewound<Box<dyn Stream>>;
 
 /// The socket of a connection, with or without TLS.
 enum Socket {
-    Plain(Rewound<Box<dyn Stream>>),
-    Tls(Box<Revocable<TlsStream<Rewound<Box<dyn Stream>>>>>),
+    Plain(Sniffed),
+    Tls(Box<Revocable<TlsStream<Sniffed>>>),
 }
 
 impl Socket {
+    fn has_negotiated_http2(&self) -> bool {
+        let Self::Tls(revocable) = self else { return false };
+        let (_, session) = revocable.get_ref().get_ref();
+        session.alpn_protocol() == Some(b"h2")
+    }
+
     /// Reads up to `most` bytes, and passes them to `take`. With TLS, they come directly from the
     /// decrypted record, which saves a copy.
     fn read_from(

@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use axum::BoxError;
 use axum::body::Body;
 use bytes::Bytes;
-use http::Request;
+use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -28,7 +28,8 @@ use crate::lock;
 /// Serves requests until the connection ends or is upgraded.
 pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     shared: &Shared,
-    (cork, corked): (Cork<T>, Corked<T>),
+    cork: Cork<T>,
+    corked: Corked<T>,
     handler: impl Handler,
     caller: Arc<ConnectionInfo>,
     phases: &mut latest::Receiver<Phase>,
@@ -38,50 +39,84 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     // claim, the connection is closed.
     let responding = Arc::new(Mutex::new(Claim::default()));
     let queued = backlog.queued.clone();
+
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
         let (mut head, body) = request.into_parts();
-        let admitted = admit(shared, &caller, &mut head);
-        let call = admitted.map(|claim| {
-            (claim, handler.clone().call(Request::from_parts(head, RequestBody::http1(body))))
+        let admitted = admit(shared, &caller, &mut head).map(|claim| {
+            let request = Request::from_parts(head, RequestBody::http1(body));
+            Admitted { call: handler.clone().call(request), claim }
         });
         let queued = queued.clone();
         let responding = responding.clone();
         async move {
-            let mut response = None;
-            if let Ok((claim, call)) = call {
-                let mut call = pin!(call);
-                let unless_shed = |cx: &mut Context<'_>| match claim.poll_shed(cx) {
-                    Poll::Ready(()) => Poll::Ready(None),
-                    Poll::Pending => {
-                        call.as_mut().poll(cx).map(|Ok(response)| Some(response.map(Body::new)))
-                    }
-                };
-                response = poll_fn(unless_shed).await;
-                *lock(&responding) = if response.is_some() { claim } else { Claim::default() };
-            }
-            let response = response.unwrap_or_else(|| overloaded(/* is_grpc */ false));
+            let response = match admitted {
+                Ok(admitted) => admitted.response(&responding).await,
+                Err(_) => overloaded(/* is_grpc */ false),
+            };
             Ok::<_, Infallible>(response.map(|body| Counted { body, queued, responding }))
         }
     });
-    let mut builder = http1::Builder::new();
-    builder
-        .timer(shared.clock.clone())
-        .header_read_timeout(shared.options.head_timeout)
-        .auto_date_header(false);
-    builder.max_buf_size(shared.options.http2.header_list_max as usize);
-    let mut connection = pin!(builder.serve_connection(corked, service).with_upgrades());
+    let mut connection = pin!(builder(shared).serve_connection(corked, service).with_upgrades());
+
     let turn = |cx: &mut Context<'_>, goes_away: bool| {
         if goes_away {
             connection.as_mut().graceful_shutdown();
         }
         let done = connection.as_mut().poll(cx)?;
-        cork.end_turn(cx).or_else(|error| if done.is_ready() { Ok(()) } else { Err(error) })?;
+        let written = cork.end_turn(cx);
+        if done.is_pending() {
+            written?;
+        }
+
         let state = cork.state();
         let is_shed = backlog.poll_shed(cx, &caller.memory, state.held, state.written).is_ready()
             || lock(&responding).poll_shed(cx).is_ready();
         if is_shed && done.is_pending() { Poll::Ready(Err(SHED.into())) } else { done.map(Ok) }
     };
     turns(shared, &caller, &cork, turn, phases).await
+}
+
+fn builder(shared: &Shared) -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .timer(shared.clock.clone())
+        .header_read_timeout(shared.options.head_timeout)
+        .auto_date_header(false)
+        .max_buf_size(shared.options.http2.header_list_max as usize);
+    builder
+}
+
+/// A request that the memory budget has admitted.
+struct Admitted<F> {
+    claim: Claim,
+    /// The handler's future.
+    call: F,
+}
+
+impl<F, B> Admitted<F>
+where
+    F: Future<Output = Result<Response<B>, Infallible>>,
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+{
+    /// Awaits the handler's response, and moves the claim to `responding`. Returns an error
+    /// response if the budget sheds the claim first.
+    async fn response(self, responding: &Mutex<Claim>) -> Response<Body> {
+        let Self { claim, call } = self;
+        let mut call = pin!(call);
+        let unless_shed = poll_fn(|cx| {
+            if claim.poll_shed(cx).is_ready() {
+                return Poll::Ready(None);
+            }
+            let Ok(response) = ready!(call.as_mut().poll(cx));
+            Poll::Ready(Some(response.map(Body::new)))
+        });
+        let Some(response) = unless_shed.await else {
+            *lock(responding) = Claim::default();
+            return overloaded(/* is_grpc */ false);
+        };
+        *lock(responding) = claim;
+        response
+    }
 }
 
 /// A response body that counts its chunks in `queued`. Dropping it releases the request's memory

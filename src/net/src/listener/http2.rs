@@ -17,7 +17,7 @@ use h2::server::{Builder, Connection, SendResponse};
 use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
 use http::header::CONTENT_LENGTH;
 use http::{Request, Response};
-use http_body::Body;
+use http_body::{Body, Frame};
 use mainstay_budget::{Claim, Shortage};
 use mainstay_runtime::{BoxFuture, Instant, Runtime, buggify, latest, timeout};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -31,9 +31,9 @@ use crate::grpc::encoded::trailers;
 use crate::grpc::{Deadline, no_memory};
 use crate::http2::cork::{Cork, Corked, State};
 use crate::http2::keepalive::Pings;
-use crate::http2::stream_executor::Streams;
+use crate::http2::stream_executor::{Starter, Streams};
 use crate::http2::window::Window;
-use crate::options::{Http2, WINDOW_MIN};
+use crate::options::{Http2, Options, WINDOW_MIN};
 
 /// The maximum number of streams that a client may reset before the server has accepted them. It
 /// allows cancelling hundreds of watches at once, but stops a flood of resets.
@@ -50,9 +50,11 @@ const SEND_BYTES_MAX: usize = 64 << 10;
 /// Serves requests until the connection ends.
 pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
     shared: &Shared,
-    (cork, corked): (Cork<T>, Corked<T>),
+    cork: Cork<T>,
+    corked: Corked<T>,
     mut handler: impl Handler,
-    (caller, mut streams): (Arc<ConnectionInfo>, Streams),
+    caller: Arc<ConnectionInfo>,
+    mut streams: Streams,
     phases: &mut latest::Receiver<Phase>,
 ) -> Result<(), BoxError> {
     let Shared { runtime, options, .. } = shared;
@@ -62,17 +64,15 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         let runtime = runtime.clone();
         cork.count(Pings::new(move || runtime.now(), options.ping_interval_min));
     }
-    // Size the initial stream window so that the memory pool can hold a full window for each
-    // expected stream.
-    let pool =
-        options.budget.as_ref().map_or(usize::MAX, |budget| budget.limit(options.endpoint.pool()));
-    let window =
-        |bytes: usize| u32::try_from(bytes.min(WINDOW_MAX)).unwrap_or(u32::MAX).max(WINDOW_MIN);
-    let first = window(pool / options.endpoint.streams_expected()).min(options.http2.stream_window);
-    let first = buggify!("connection_small_streams", WINDOW_MIN, first);
+
+    let pool_bytes = match &options.budget {
+        Some(budget) => budget.limit(options.endpoint.pool()),
+        None => usize::MAX,
+    };
+    let window = initial_window(options, pool_bytes);
 
     let began = runtime.now();
-    let mut handshake = pin!(builder(&options.http2, first).handshake::<_, Piece>(corked));
+    let mut handshake = pin!(builder(&options.http2, window).handshake::<_, Piece>(corked));
     let handshake = poll_fn(|cx| {
         let done = handshake.as_mut().poll(cx)?;
         cork.end_turn(cx)?;
@@ -83,70 +83,126 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         () = reached(phases, Phase::Drain) => return Ok(()),
         connection = timeout(runtime, options.head_timeout, handshake) => connection??,
     };
-    let mut link = Link {
-        pings: connection.ping_pong().expect("nobody else takes the pings"),
-        window: Window::new(first),
-        announced: first,
-        began,
-        round_trip: None,
-        bytes_read: 0,
-        last_read: began,
-        pinged: None,
-        awaits_pong: false,
-        timer: runtime.sleep(options.http2.keepalive_interval),
+
+    let pings = connection.ping_pong().expect("nobody else takes the pings");
+    let mut session = Session {
+        shared,
+        cork: &cork,
+        caller: &caller,
+        handler: &mut handler,
+        starter: streams.starter(),
+        streams: &mut streams,
+        pool_bytes,
+        backlog: Backlog::default(),
+        link: Link::new(shared, pings, window, began),
+        connection,
     };
-    let mut backlog = Backlog::default();
-    let starter = streams.starter();
-    let queued = backlog.queued.clone();
-    let mut start = |request: Request<RecvStream>, respond: SendResponse<Piece>| {
-        let (mut head, body) = request.into_parts();
-        let is_grpc = is_grpc(&head);
-        let admitted = admit(shared, &caller, &mut head);
-        let Ok(claim) = admitted else { return reject(respond, is_grpc, &queued) };
-        let (body, feeder) = RequestBody::http2(body, &claim);
-        let call = handler.call(Request::from_parts(head, body));
-        let exchange =
-            Exchange { feeder, claim, is_grpc, queued: queued.clone(), runtime: runtime.clone() };
-        starter.start(Box::pin(exchange.run(call, respond)));
-    };
-    let turn = |cx: &mut Context<'_>, goes_away: bool| {
+    turns(shared, &caller, &cork, |cx, goes_away| session.turn(cx, goes_away), phases).await
+}
+
+/// Sizes the first stream window so that the memory pool can hold a full window for each expected
+/// stream.
+fn initial_window(options: &Options, pool_bytes: usize) -> u32 {
+    let share = pool_bytes / options.endpoint.streams_expected();
+    let window = clamped_window(share).min(options.http2.stream_window);
+    buggify!("connection_small_streams", WINDOW_MIN, window)
+}
+
+fn clamped_window(bytes: usize) -> u32 {
+    u32::try_from(bytes.min(WINDOW_MAX)).unwrap_or(u32::MAX).max(WINDOW_MIN)
+}
+
+/// A connection after its handshake.
+struct Session<'a, T, H> {
+    shared: &'a Shared,
+    cork: &'a Cork<T>,
+    caller: &'a Arc<ConnectionInfo>,
+    handler: &'a mut H,
+    streams: &'a mut Streams,
+    starter: Starter,
+    /// The size of the memory pool that pays for requests by default.
+    pool_bytes: usize,
+    backlog: Backlog,
+    link: Link,
+    connection: Connection<Corked<T>, Piece>,
+}
+
+impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
+    /// Polls the connection and its requests once, and flushes the socket. Completes when the
+    /// connection has ended or must be closed.
+    fn turn(&mut self, cx: &mut Context<'_>, goes_away: bool) -> Poll<Result<(), BoxError>> {
         if goes_away {
-            connection.graceful_shutdown();
+            self.connection.graceful_shutdown();
         }
-        let mut accept = |cx: &mut Context<'_>| loop {
-            let Some((request, respond)) = ready!(connection.poll_accept(cx)).transpose()? else {
-                return Poll::Ready(Ok::<_, h2::Error>(()));
-            };
-            start(request, respond);
-        };
-        streams.begin_turn();
-        streams.poll(cx);
-        let mut done = accept(cx);
-        // `accept` may have started new requests, and many finish on their first poll. Poll them,
-        // and then the connection again, so that their responses leave in this turn.
-        if done.is_pending() && streams.poll(cx) {
-            done = accept(cx);
-        }
-        let pinged_too_often = cork.pinged_too_often();
-        let written = cork.end_turn(cx);
+        let done = self.poll_requests(cx);
+        let pinged_too_often = self.cork.pinged_too_often();
+        let written = self.cork.end_turn(cx);
         if done.is_ready() {
             return done.map_err(Into::into);
         }
         written?;
-        let state = cork.state();
+
+        let state = self.cork.state();
         if pinged_too_often {
             return Poll::Ready(Err("got too many pings from the client".into()));
         }
         if state.has_too_many_violations {
             return Poll::Ready(Err("the client has provoked too many resets".into()));
         }
-        // Every stream gets the same window, so divide the memory limit by the number of streams. A
-        // client with many streams fills the link even with small windows.
-        let window_max = window(pool / options.endpoint.largest_windows() / streams.count().max(1));
-        link.poll(cx, shared, state, window_max, &mut connection)?;
-        backlog.poll_shed(cx, &caller.memory, state.held, state.written).map(|()| Err(SHED.into()))
-    };
-    turns(shared, &caller, &cork, turn, phases).await
+
+        let window_max = self.window_max();
+        self.link.on_turn(cx, self.shared, state, window_max, &mut self.connection);
+        self.link.keep_alive(cx, self.shared)?;
+
+        ready!(self.backlog.poll_shed(cx, &self.caller.memory, state.held, state.written));
+        Poll::Ready(Err(SHED.into()))
+    }
+
+    /// Polls the running requests and starts new ones. Completes when the connection has ended.
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        self.streams.begin_turn();
+        self.streams.poll(cx);
+        let done = self.accept(cx);
+        if done.is_ready() {
+            return done;
+        }
+
+        // `accept` may have started new requests, and many finish on their first poll. Poll them,
+        // and then the connection again, so that their responses leave in this turn.
+        let has_new_requests = self.streams.poll(cx);
+        if has_new_requests { self.accept(cx) } else { Poll::Pending }
+    }
+
+    /// Lets h2 read and write, and starts each request that has arrived.
+    fn accept(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
+        while let Some(accepted) = ready!(self.connection.poll_accept(cx)) {
+            let (request, respond) = accepted?;
+            self.start(request, respond);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn start(&mut self, request: Request<RecvStream>, respond: SendResponse<Piece>) {
+        let (mut head, body) = request.into_parts();
+        let is_grpc = is_grpc(&head);
+        let queued = &self.backlog.queued;
+        let admitted = admit(self.shared, self.caller, &mut head);
+        let Ok(claim) = admitted else { return reject(respond, is_grpc, queued) };
+
+        let (body, feeder) = RequestBody::http2(body, &claim);
+        let call = self.handler.call(Request::from_parts(head, body));
+        let runtime = self.shared.runtime.clone();
+        let exchange = Exchange { feeder, claim, is_grpc, queued: queued.clone(), runtime };
+        self.starter.start(Box::pin(exchange.run(call, respond)));
+    }
+
+    /// Every stream gets the same window, so the memory limit is divided by the number of streams.
+    /// A client with many streams fills the link even with small windows.
+    fn window_max(&self) -> u32 {
+        let connection_bytes = self.pool_bytes / self.shared.options.endpoint.largest_windows();
+        let stream_bytes = connection_bytes / self.streams.count().max(1);
+        clamped_window(stream_bytes)
+    }
 }
 
 fn builder(settings: &Http2, window: u32) -> Builder {
@@ -185,55 +241,92 @@ struct Link {
 }
 
 impl Link {
-    /// Grows the window and runs the keepalive timer, at the end of each turn. Any incoming byte
-    /// proves that the client is alive, because a pong may be queued behind a lot of data.
-    fn poll<T: AsyncRead + AsyncWrite + Unpin>(
+    fn new(shared: &Shared, pings: PingPong, window: u32, began: Instant) -> Self {
+        Self {
+            window: Window::new(window),
+            announced: window,
+            began,
+            round_trip: None,
+            bytes_read: 0,
+            last_read: began,
+            pings,
+            pinged: None,
+            awaits_pong: false,
+            timer: shared.runtime.sleep(shared.options.http2.keepalive_interval),
+        }
+    }
+
+    /// Records the bytes that have arrived in this turn, and grows the window if it limits the
+    /// client.
+    fn on_turn<T: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
-        Shared { runtime, options, .. }: &Shared,
+        shared: &Shared,
         state: State,
         window_max: u32,
         connection: &mut Connection<T, Piece>,
-    ) -> Result<(), BoxError> {
-        if state.read != self.bytes_read {
-            let now = runtime.now();
-            if state.has_acknowledged {
-                let round_trip = *self.round_trip.get_or_insert(now - self.began);
-                self.window.on_read(state.read - self.bytes_read, now, round_trip, window_max);
-            }
-            self.bytes_read = state.read;
-            self.last_read = now;
-            self.pinged = None;
-            // Announce a changed window. This fails until the client has acknowledged the previous
-            // change, so a later read tries again.
-            let window = self.window.bytes();
-            if window != self.announced && connection.set_initial_window_size(window).is_ok() {
-                self.announced = window;
-                cx.waker().wake_by_ref();
-            }
+    ) {
+        if state.read == self.bytes_read {
+            return;
         }
-        let Http2 { keepalive_interval, keepalive_timeout, .. } = options.http2;
+        let now = shared.runtime.now();
+        if state.has_acknowledged {
+            let round_trip = *self.round_trip.get_or_insert(now - self.began);
+            self.window.on_read(state.read - self.bytes_read, now, round_trip, window_max);
+        }
+        self.bytes_read = state.read;
+
+        // Any byte proves that the client is alive, because a pong may be queued behind a lot of
+        // data.
+        self.last_read = now;
+        self.pinged = None;
+
+        let window = self.window.bytes();
+        if window == self.announced {
+            return;
+        }
+        // This fails until the client has acknowledged the previous change, so a later read tries
+        // again.
+        let announcement = connection.set_initial_window_size(window);
+        if announcement.is_ok() {
+            self.announced = window;
+            cx.waker().wake_by_ref();
+        }
+    }
+
+    /// Pings a silent client, and fails if it stays silent for `keepalive_timeout` after that.
+    fn keep_alive(&mut self, cx: &mut Context<'_>, shared: &Shared) -> Result<(), BoxError> {
+        let Http2 { keepalive_interval, keepalive_timeout, .. } = shared.options.http2;
         while self.timer.as_mut().poll(cx).is_ready() {
-            let now = runtime.now();
-            if self.pinged.is_none() && now >= self.last_read + keepalive_interval {
+            let now = shared.runtime.now();
+            let ping_due = self.last_read + keepalive_interval;
+            if self.pinged.is_none() && now >= ping_due {
                 self.pinged = Some(now);
-                // h2 allows one ping at a time, so an unanswered earlier ping stands for this one.
-                if !self.awaits_pong || self.pings.poll_pong(cx).is_ready() {
-                    self.pings.send_ping(Ping::opaque())?;
-                    self.awaits_pong = true;
-                    cx.waker().wake_by_ref();
-                }
+                self.ping(cx)?;
             }
-            let due = self
-                .pinged
-                .map_or(self.last_read + keepalive_interval, |at| at + keepalive_timeout);
+
+            let due = match self.pinged {
+                Some(pinged) => pinged + keepalive_timeout,
+                None => ping_due,
+            };
             if now >= due {
                 return Err("the client does not respond to pings".into());
             }
             // Sleep for at most one interval: if the client responds, the next ping may have to be
             // sent before this ping's timeout.
-            self.timer = runtime.sleep((due - now).min(keepalive_interval));
+            self.timer = shared.runtime.sleep((due - now).min(keepalive_interval));
         }
+        Ok(())
+    }
+
+    fn ping(&mut self, cx: &mut Context<'_>) -> Result<(), h2::Error> {
+        // h2 allows one ping at a time, so an unanswered earlier ping stands for this one.
+        if self.awaits_pong && self.pings.poll_pong(cx).is_pending() {
+            return Ok(());
+        }
+        self.pings.send_ping(Ping::opaque())?;
+        self.awaits_pong = true;
+        cx.waker().wake_by_ref();
         Ok(())
     }
 }
@@ -307,8 +400,9 @@ impl Exchange {
             Err(Abort::Shed) => return reject(respond, self.is_grpc, &self.queued),
             Err(_) => return,
         };
+
         let is_empty = body.is_end_stream();
-        if let Some(length) = body.size_hint().exact().filter(|_| !is_empty) {
+        if !is_empty && let Some(length) = body.size_hint().exact() {
             head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
         }
         let deadline = head.extensions.remove::<Deadline>();
@@ -318,16 +412,24 @@ impl Exchange {
         if is_empty {
             return;
         }
-        match self.send_body(pin!(body), &mut stream, deadline).await {
-            Ok(()) | Err(Abort::Gone) => {}
-            Err(Abort::Reset(reason)) => stream.send_reset(reason),
+
+        if let Err(abort) = self.send_body(pin!(body), &mut stream, deadline).await {
+            self.end_early(&mut stream, abort);
+        }
+    }
+
+    /// Ends a response whose body could not be sent completely.
+    fn end_early(&self, stream: &mut SendStream<Piece>, abort: Abort) {
+        match abort {
+            Abort::Gone => {}
+            Abort::Reset(reason) => stream.send_reset(reason),
             // Reset the stream instead of sending an error status. Plain HTTP has no status
             // trailers, and gRPC's would wait behind the queued data, which a reset frees at once.
-            Err(Abort::Shed) if !self.is_grpc || self.queued.bytes() > 0 => {
+            Abort::Shed if !self.is_grpc || self.queued.bytes() > 0 => {
                 stream.send_reset(Reason::INTERNAL_ERROR)
             }
             // Nothing is queued, so send a gRPC status. This only fails if the client has gone.
-            Err(Abort::Shed) => drop(stream.send_trailers(trailers(&no_memory(Shortage::Busy)))),
+            Abort::Shed => drop(stream.send_trailers(trailers(&no_memory(Shortage::Busy)))),
         }
     }
 
@@ -338,26 +440,38 @@ impl Exchange {
         deadline: Option<Deadline>,
     ) -> Result<(), Abort> {
         loop {
-            let frame = poll_fn(|cx| {
-                self.attend(cx)?;
-                match body.as_mut().poll_frame(cx) {
-                    Poll::Ready(frame) => Poll::Ready(
-                        frame.transpose().map_err(|_| Abort::Reset(Reason::INTERNAL_ERROR)),
-                    ),
-                    Poll::Pending => stream.poll_reset(cx).map(|_| Err(Abort::Gone)),
-                }
-            });
-            let (data, is_last) = match frame.await?.map(http_body::Frame::into_data) {
-                Some(Ok(data)) => (data, body.is_end_stream()),
-                Some(Err(frame)) => {
-                    return Ok(stream.send_trailers(frame.into_trailers().unwrap_or_default())?);
-                }
-                None => (Bytes::new(), true),
+            let next = poll_fn(|cx| self.poll_frame(cx, body.as_mut(), stream)).await?;
+            let Some(frame) = next else {
+                return self.send_data(stream, Bytes::new(), /* is_last */ true, deadline).await;
             };
+            let data = match frame.into_data() {
+                Ok(data) => data,
+                Err(frame) => {
+                    let trailers = frame.into_trailers().unwrap_or_default();
+                    return Ok(stream.send_trailers(trailers)?);
+                }
+            };
+            let is_last = body.is_end_stream();
             self.send_data(stream, data, is_last, deadline).await?;
             if is_last {
                 return Ok(());
             }
+        }
+    }
+
+    /// Polls for the next frame of the response, unless the request is reset or shed first.
+    fn poll_frame<B: Body<Data = Bytes>>(
+        &self,
+        cx: &mut Context<'_>,
+        body: Pin<&mut B>,
+        stream: &mut SendStream<Piece>,
+    ) -> Poll<Result<Option<Frame<Bytes>>, Abort>> {
+        self.attend(cx)?;
+        match body.poll_frame(cx) {
+            Poll::Ready(Some(Ok(frame))) => Poll::Ready(Ok(Some(frame))),
+            Poll::Ready(Some(Err(_))) => Poll::Ready(Err(Abort::Reset(Reason::INTERNAL_ERROR))),
+            Poll::Ready(None) => Poll::Ready(Ok(None)),
+            Poll::Pending => stream.poll_reset(cx).map(|_| Err(Abort::Gone)),
         }
     }
 
@@ -382,12 +496,17 @@ impl Exchange {
                     let piece = self.queued.piece(std::mem::take(&mut data), whole);
                     return Poll::Ready(Ok(stream.send_data(piece, is_last)?));
                 }
-                charge.get_or_insert_with(|| self.claim.charge(whole));
+
+                if charge.is_none() {
+                    charge = Some(self.claim.charge(whole));
+                }
                 if room > 0 {
                     self.claim.note_progress();
                     stream.send_data(self.queued.piece(data.split_to(room), 0), false)?;
                     continue;
                 }
+
+                // The window is shut. Wait until it opens, but not beyond the deadline.
                 self.attend(cx)?;
                 if let Some(Deadline(at)) = deadline {
                     let timer =
@@ -396,7 +515,9 @@ impl Exchange {
                         return Poll::Ready(Err(Abort::Reset(Reason::CANCEL)));
                     }
                 }
-                ready!(stream.poll_capacity(cx)).ok_or(Abort::Gone)??;
+                let Some(Ok(_)) = ready!(stream.poll_capacity(cx)) else {
+                    return Poll::Ready(Err(Abort::Gone));
+                };
             }
         })
         .await

@@ -120,7 +120,8 @@ impl Backlog {
         }
         let charge = self.charge.get_or_insert_with(|| memory.backlog().charge(0));
         charge.set(bytes);
-        if std::mem::replace(&mut self.written, written) != written {
+        if written != self.written {
+            self.written = written;
             charge.claim().note_progress();
         }
         charge.claim().poll_shed(cx)

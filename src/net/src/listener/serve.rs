@@ -157,10 +157,14 @@ impl Serving {
         self.drain();
         let drained = timeout(&self.runtime, drain, self.gone.recv()).await.is_ok();
         self.phase.send_modify(|phase| *phase = Phase::Abort);
-        if !drained && timeout(&self.runtime, ABORT_WAIT, self.gone.recv()).await.is_err() {
+        if drained {
+            return true;
+        }
+        let aborted = timeout(&self.runtime, ABORT_WAIT, self.gone.recv()).await;
+        if aborted.is_err() {
             tracing::warn!("some connections did not end in time");
         }
-        drained
+        false
     }
 }
 
@@ -194,6 +198,7 @@ pub fn serve_on<S: Handler>(
     assert_eq!(runtimes.len(), services.len(), "each thread needs a service");
     let runtime = &runtimes[0];
     let problems = Arc::new(LogLimit::new(runtime, WARN_INTERVAL));
+
     let sites = runtimes.iter().zip(services).map(|(runtime, service)| {
         let shared = Shared {
             runtime: runtime.clone(),
@@ -205,6 +210,7 @@ pub fn serve_on<S: Handler>(
         };
         Site { shared: Arc::new(shared), service }
     });
+
     let accepting = accept(threads.clone(), sites.collect(), listener, phases, alive);
     runtime.spawn(Executor::Serve, "accept", accepting);
     Serving {
@@ -221,6 +227,31 @@ pub fn serve_on<S: Handler>(
 struct Site<S> {
     shared: Arc<Shared>,
     service: S,
+}
+
+impl<S: Handler> Site<S> {
+    /// Serves a connection on this thread, until it ends or the listener aborts. `moves` means that
+    /// another thread has accepted it.
+    fn spawn_connection(
+        &self,
+        stream: Box<dyn Stream>,
+        moves: bool,
+        mut phases: latest::Receiver<Phase>,
+        open: Open,
+    ) {
+        let shared = self.shared.clone();
+        let service = self.service.clone();
+        let open = Arc::new(open);
+        self.shared.runtime.spawn(Executor::Serve, "connection", async move {
+            let Some(stream) = moved(stream, moves) else { return };
+            let mut aborts = phases.clone();
+            tokio::select! {
+                biased;
+                () = reached(&mut aborts, Phase::Abort) => {}
+                () = connection(&shared, stream, service, &mut phases, open) => {}
+            }
+        });
+    }
 }
 
 /// The data that the connections of one thread share.
@@ -246,8 +277,8 @@ async fn accept<S: Handler>(
     alive: mpsc::Sender<Infallible>,
 ) {
     let address = listener.local_addr().to_string();
-    let Shared { runtime, options, stats, .. } = &*sites[0].shared;
-    let connections = &options.connections;
+    let shared = &*sites[0].shared;
+    let runtime = &shared.runtime;
     // NB: Use a rate limiter other than `Shared::problems`, so that a flood of rejected clients
     // cannot suppress these warnings.
     let problems = LogLimit::new(runtime, WARN_INTERVAL);
@@ -261,18 +292,7 @@ async fn accept<S: Handler>(
                 drop(listener);
                 return;
             }
-            accepted = async {
-                let stream = listener.accept().await?;
-                if connections.is_full() {
-                    let max = connections.max;
-                    problems.log("", "too many connections", |since, left_out| {
-                        tracing::warn!(address, max, since, left_out, "too many connections; new \
-                            ones displace those without a login, or wait");
-                    });
-                }
-                let slot = connections.enter(runtime, &stream.peer_addr()).await;
-                std::io::Result::Ok((stream, slot))
-            } => accepted,
+            accepted = accept_one(shared, &mut *listener, &address, &problems) => accepted,
         };
         let (stream, slot) = match accepted {
             Ok(accepted) => accepted,
@@ -288,24 +308,39 @@ async fn accept<S: Handler>(
         if mainstay_runtime::buggify!("accept_hangs_up") {
             continue;
         }
+
         let place = threads.choose();
-        let Site { shared, service } = &sites[place.number];
-        let shared = shared.clone();
-        let service = service.clone();
-        let mut phases = phases.clone();
+        let site = &sites[place.number];
         let moves = place.number != 0;
-        let open = Arc::new(Open::new(stats, &alive, slot, place));
-        let runtime = shared.runtime.clone();
-        runtime.spawn(Executor::Serve, "connection", async move {
-            let Some(stream) = moved(stream, moves) else { return };
-            let mut aborts = phases.clone();
-            tokio::select! {
-                biased;
-                () = reached(&mut aborts, Phase::Abort) => {}
-                () = connection(&shared, stream, service, &mut phases, open) => {}
-            }
+        let open = Open::new(&shared.stats, &alive, slot, place);
+        site.spawn_connection(stream, moves, phases.clone(), open);
+    }
+}
+
+/// Waits for a new connection on the listener at `address`, and then for a slot for it.
+async fn accept_one(
+    shared: &Shared,
+    listener: &mut dyn Listener,
+    address: &str,
+    problems: &LogLimit,
+) -> std::io::Result<(Box<dyn Stream>, Slot)> {
+    let stream = listener.accept().await?;
+    let connections = &shared.options.connections;
+    if connections.is_full() {
+        let max = connections.max;
+        problems.log("", "too many connections", |since, left_out| {
+            tracing::warn!(
+                address,
+                max,
+                since,
+                left_out,
+                "too many connections; new ones displace \
+                those without a login, or wait"
+            );
         });
     }
+    let slot = connections.enter(&shared.runtime, &stream.peer_addr()).await;
+    Ok((stream, slot))
 }
 
 /// Registers `stream` with the current thread if `moves` is set, which means that another thread

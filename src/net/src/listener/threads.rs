@@ -74,10 +74,18 @@ impl Load {
         self.connections -= 1;
     }
 
-    /// Returns the sort key for choosing a thread: its rounded recent work, then its connections.
-    fn order(&self) -> (u128, usize) {
-        (self.recent.as_nanos() / WORK_STEP.as_nanos(), self.connections)
+    fn order(&self) -> Order {
+        let work_steps = self.recent.as_nanos() / WORK_STEP.as_nanos();
+        Order { work_steps, connections: self.connections }
     }
+}
+
+/// The sort key for choosing a thread.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Order {
+    /// The recent work, in units of [`WORK_STEP`].
+    work_steps: u128,
+    connections: usize,
 }
 
 /// Returns what remains of `work` after it has decayed for `passed`.
@@ -104,10 +112,12 @@ impl Threads {
     pub(crate) fn choose(self: &Arc<Self>) -> Place {
         let mut loads = lock(&self.loads);
         let now = self.runtimes[0].now();
-        let passed = now - std::mem::replace(&mut loads.at, now);
+        let passed = now - loads.at;
+        loads.at = now;
         for (load, runtime) in loads.threads.iter_mut().zip(&self.runtimes) {
             load.add_sample(runtime.busy(), passed);
         }
+
         let numbered = loads.threads.iter_mut().enumerate();
         let (number, load) =
             numbered.min_by_key(|(_, load)| load.order()).expect("there is a thread");

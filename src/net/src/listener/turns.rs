@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use axum::BoxError;
@@ -47,12 +47,16 @@ pub(super) fn admit(
         Some(payers) => payers(head, caller),
         None => (caller.memory.account(shared.options.endpoint.pool()), RequestKind::default()),
     };
-    let claim = account.map(|account| caller.memory.admit(head, account, kind));
-    let claim = claim.transpose()?.unwrap_or_default();
+    let claim = match account {
+        Some(account) => caller.memory.admit(head, account, kind)?,
+        None => Claim::default(),
+    };
+
     let pool = claim.pool().unwrap_or(shared.options.endpoint.pool());
     if pool != mainstay_budget::Pool::Unauthenticated {
         caller.confirm();
     }
+
     if let Some(identity) = &caller.identity {
         head.extensions.insert(identity.clone());
     }
@@ -78,20 +82,26 @@ pub(crate) struct Gate {
     waiting: BTreeMap<Ticket, Waker>,
     /// The number of waiting or running connections of each identity (user or address).
     tickets: BTreeMap<Option<IdentityId>, u32>,
-    /// The current virtual time of the fair queue, and the serial number of the latest ticket.
-    clock: Ticket,
+    /// The current virtual time of the fair queue.
+    clock: Duration,
+    last_serial: u64,
 }
 
-/// A connection's position in the `Gate`: its virtual start time, and a serial number to break
-/// ties.
-type Ticket = (Duration, u64);
+/// A connection's position in the `Gate`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Ticket {
+    /// In virtual time.
+    start: Duration,
+    /// Breaks ties.
+    serial: u64,
+}
 
 impl Gate {
     /// Queues a connection whose last turn ended at the virtual time `finish`, and returns its
     /// ticket.
     fn join(&mut self, finish: Duration, waker: &Waker) -> Ticket {
-        self.clock.1 += 1;
-        let ticket = (finish.max(self.clock.0), self.clock.1);
+        self.last_serial += 1;
+        let ticket = Ticket { start: finish.max(self.clock), serial: self.last_serial };
         self.waiting.insert(ticket, waker.clone());
         self.admit_next();
         ticket
@@ -101,21 +111,23 @@ impl Gate {
     /// virtual clock by a share of `cost`. New connections start at the clock's time, so if it
     /// stood still, they would always overtake the waiting ones.
     fn leave(&mut self, ticket: Ticket, cost: Duration) {
-        self.clock.0 += cost / u32::try_from(self.waiting.len() + 1).unwrap_or(u32::MAX);
+        self.clock += cost / u32::try_from(self.waiting.len() + 1).unwrap_or(u32::MAX);
         self.waiting.remove(&ticket);
-        self.holder.take_if(|holder| *holder == ticket);
+        if self.holder == Some(ticket) {
+            self.holder = None;
+        }
         self.admit_next();
     }
 
     /// Wakes the waiting connection with the earliest ticket, unless another one holds the gate.
     fn admit_next(&mut self) {
-        if self.holder.is_none()
-            && let Some((ticket, waker)) = self.waiting.pop_first()
-        {
-            self.holder = Some(ticket);
-            self.clock.0 = ticket.0.max(self.clock.0);
-            waker.wake();
+        if self.holder.is_some() {
+            return;
         }
+        let Some((ticket, waker)) = self.waiting.pop_first() else { return };
+        self.holder = Some(ticket);
+        self.clock = ticket.start.max(self.clock);
+        waker.wake();
     }
 }
 
@@ -150,23 +162,37 @@ impl<'a> Weight<'a> {
         turn: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         if self.credit < CREDIT_MIN {
-            let mut gate = lock(self.gate);
-            if self.ticket.is_none() {
-                self.identity = self.claim.identity();
-                *gate.tickets.entry(self.identity).or_default() += 1;
-                self.ticket = Some(gate.join(self.finish, cx.waker()));
-                return Poll::Pending;
-            } else if gate.holder != self.ticket {
-                return Poll::Pending;
-            }
+            ready!(self.poll_gate(cx));
         }
+
         let began = self.runtime.now();
         let done = turn(cx);
         let took = self.runtime.now() - began;
-        self.credit = (self.credit + if took >= LONG_TURN { -LONG_TURN_COST } else { 1 })
-            .clamp(2 * CREDIT_MIN, CREDIT_MAX);
-        self.leave(if took < LONG_TURN { Duration::ZERO } else { took.min(TURN_COST_MAX) });
+
+        if took >= LONG_TURN {
+            self.add_credit(-LONG_TURN_COST);
+            self.leave(took.min(TURN_COST_MAX));
+        } else {
+            self.add_credit(1);
+            self.leave(Duration::ZERO);
+        }
         done
+    }
+
+    /// Queues at the gate on the first call, and completes once the connection holds the gate.
+    fn poll_gate(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut gate = lock(self.gate);
+        if self.ticket.is_none() {
+            self.identity = self.claim.identity();
+            *gate.tickets.entry(self.identity).or_default() += 1;
+            self.ticket = Some(gate.join(self.finish, cx.waker()));
+            return Poll::Pending;
+        }
+        if gate.holder == self.ticket { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn add_credit(&mut self, change: i32) {
+        self.credit = (self.credit + change).clamp(2 * CREDIT_MIN, CREDIT_MAX);
     }
 
     /// Gives up the connection's ticket, if any, and charges it `cost` in virtual time. The cost is
@@ -176,8 +202,10 @@ impl<'a> Weight<'a> {
         let Some(ticket) = self.ticket.take() else { return };
         let mut gate = lock(self.gate);
         let tickets = gate.tickets.remove(&self.identity).expect("the ticket is counted");
-        gate.tickets.extend((tickets > 1).then_some((self.identity, tickets - 1)));
-        self.finish = ticket.0 + cost * tickets;
+        if tickets > 1 {
+            gate.tickets.insert(self.identity, tickets - 1);
+        }
+        self.finish = ticket.start + cost * tickets;
         gate.leave(ticket, cost * tickets);
     }
 }
@@ -198,37 +226,36 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
     phases: &mut latest::Receiver<Phase>,
 ) -> Result<(), BoxError> {
     let mut draining = false;
-    let mut goes_away = false;
+    let mut must_go_away = false;
     let mut weight = Weight::new(&shared.runtime, &shared.gate, caller.memory.claim().clone());
-    loop {
+    let ended = loop {
         let turns = poll_fn(|cx| {
             weight.poll(cx, |cx| {
-                turn(cx, std::mem::take(&mut goes_away) || buggify!("connection_goes_away"))
+                let goes_away = must_go_away || buggify!("connection_goes_away");
+                must_go_away = false;
+                turn(cx, goes_away)
             })
         });
         tokio::select! {
             biased;
             () = reached(phases, Phase::Drain), if !draining => {
-            draining = true;
-            goes_away = true;
-            },
-            ended = turns => {
-                // Uncork the socket. After a WebSocket upgrade, a handler keeps writing to it, and
-                // nobody calls `end_turn` to flush it.
-                cork.release();
-                return match ended {
-                    Ok(()) => Ok(cork.emptied().await?),
-                    // Try once to flush, because the last bytes may tell the client why it was
-                    // closed. Do not wait, or a client that does not read would keep the connection
-                    // open.
-                    Err(error) => {
-                        let _ = poll_fn(|cx| Poll::Ready(cork.end_turn(cx))).await;
-                        Err(error)
-                    }
-                };
+                draining = true;
+                must_go_away = true;
             }
+            ended = turns => break ended,
         }
+    };
+
+    // Uncork the socket. After a WebSocket upgrade, a handler keeps writing to it, and nobody calls
+    // `end_turn` to flush it.
+    cork.release();
+    if let Err(error) = ended {
+        // Try once to flush, because the last bytes may tell the client why it was closed. Do not
+        // wait, or a client that does not read would keep the connection open.
+        let _ = poll_fn(|cx| Poll::Ready(cork.end_turn(cx))).await;
+        return Err(error);
     }
+    Ok(cork.emptied().await?)
 }
 
 #[cfg(test)]

@@ -43,19 +43,21 @@ impl Bundle {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(path) = &self.path else { return state.roots.clone() };
         let read = load::read(path);
-        if read.as_ref().ok() != state.seen.as_ref() {
-            state.seen = read.as_ref().ok().cloned();
-            let file = path.display();
-            match read.and_then(|pem| Self::parse(path, &pem)) {
-                Ok(roots) => {
-                    info!(%file, certificates = roots.certificates.len(), "CA file was reloaded");
-                    if roots.certificates != state.roots.certificates {
-                        state.roots = Arc::new(roots);
-                    }
+        if read.as_ref().ok() == state.seen.as_ref() {
+            return state.roots.clone();
+        }
+
+        state.seen = read.as_ref().ok().cloned();
+        let file = path.display();
+        match read.and_then(|pem| Self::parse(path, &pem)) {
+            Ok(roots) => {
+                info!(%file, certificates = roots.certificates.len(), "CA file was reloaded");
+                if roots.certificates != state.roots.certificates {
+                    state.roots = Arc::new(roots);
                 }
-                Err(error) => {
-                    warn!(%file, %error, "CA file is unusable; the previous CAs stay trusted")
-                }
+            }
+            Err(error) => {
+                warn!(%file, %error, "CA file is unusable; the previous CAs stay trusted")
             }
         }
         state.roots.clone()
@@ -71,12 +73,9 @@ impl Bundle {
         }
         // The PEM parser silently skips a block with a damaged BEGIN line. Count the END lines to
         // detect that.
-        if String::from_utf8_lossy(pem)
-            .lines()
-            .filter(|it| it.starts_with("-----END CERTIFICATE-----"))
-            .count()
-            > roots.certificates.len()
-        {
+        let text = String::from_utf8_lossy(pem);
+        let end_lines = text.lines().filter(|it| it.starts_with("-----END CERTIFICATE-----"));
+        if end_lines.count() > roots.certificates.len() {
             return Err(load::contents(path, "a certificate has no valid BEGIN line"));
         }
         Ok(roots)
@@ -97,17 +96,22 @@ impl Bundles {
         if let Some(bundle) = open.get(&key).and_then(Weak::upgrade) {
             return Ok(bundle);
         }
-        let (certificates, seen) = match path {
+
+        let mut seen = None;
+        let certificates = match path {
             Some(path) => {
                 let pem = load::read(path)?;
-                (load::certificates(path, &pem)?, Some(pem))
+                let certificates = load::certificates(path, &pem)?;
+                seen = Some(pem);
+                certificates
             }
-            None => (load::system_certificates(), None),
+            None => load::system_certificates(),
         };
         if certificates.is_empty() {
             // As in etcd, only handshakes fail. A single member never verifies a peer.
             warn!("no CA file was given and the system has none, so no certificate is trusted");
         }
+
         let state = Mutex::new(State { seen, roots: Arc::new(Roots::new(certificates)) });
         let bundle = Arc::new(Bundle { path: key.clone().filter(|it| it.is_file()), state });
         open.insert(key, Arc::downgrade(&bundle));

@@ -93,6 +93,7 @@ pub(super) fn check_signers<'a>(
         }
         below += 1;
     }
+
     let root = certificate(root).ok_or(webpki::Error::BadDer)?;
     check_dates(&root, now)?;
     if !has_known_extensions(&root) {
@@ -153,13 +154,15 @@ impl Search<'_> {
         if roots.any(|root| self.is_signed_by(child, root)) {
             return true;
         }
+        if below >= DEPTH_MAX {
+            return false;
+        }
         let mut signers = self.intermediates.iter().filter(|signer| signer.der != child.der);
-        below < DEPTH_MAX
-            && signers.any(|signer| {
-                may_sign(&signer.certificate, below)
-                    && self.is_signed_by(child, signer)
-                    && self.reaches_root(signer, below + 1)
-            })
+        signers.any(|signer| {
+            may_sign(&signer.certificate, below)
+                && self.is_signed_by(child, signer)
+                && self.reaches_root(signer, below + 1)
+        })
     }
 
     fn is_signed_by(&self, child: &Link<'_>, signer: &Link<'_>) -> bool {
@@ -233,21 +236,14 @@ fn root_may_sign(root: &X509Certificate<'_>, below: usize) -> bool {
 /// Tells whether `signer` is a CA that may sign certificates, with `below` intermediate
 /// certificates between it and the leaf.
 fn may_sign(signer: &X509Certificate<'_>, below: usize) -> bool {
-    let is_ca = match signer.basic_constraints() {
-        Ok(Some(constraints)) => {
-            let room = constraints
-                .value
-                .path_len_constraint
-                .is_none_or(|max| usize::try_from(max).is_ok_and(|max| below <= max));
-            constraints.value.ca && room
-        }
-        Ok(None) | Err(_) => false,
+    let Ok(Some(constraints)) = signer.basic_constraints() else { return false };
+    let Ok(usage) = signer.key_usage() else { return false };
+    let allows_depth = match constraints.value.path_len_constraint {
+        Some(max) => usize::try_from(max).is_ok_and(|max| below <= max),
+        None => true,
     };
-    let usage = match signer.key_usage() {
-        Ok(usage) => usage.is_none_or(|usage| usage.value.key_cert_sign()),
-        Err(_) => false,
-    };
-    is_ca && usage
+    let signs_certificates = usage.is_none_or(|usage| usage.value.key_cert_sign());
+    constraints.value.ca && allows_depth && signs_certificates
 }
 
 /// Tells whether a certificate's extended key usage permits `usage`. Without that extension, every

@@ -46,8 +46,29 @@ pub fn generate(
             "selfSignedCertValidity is invalid,it should be greater than 0".into(),
         ));
     }
+
     let failed = |error: rcgen::Error| TlsError::Options(error.to_string());
-    let mut params = CertificateParams::new(hosts).map_err(failed)?;
+    let params = parameters(hosts, years, wall).map_err(failed)?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let certificate = params.self_signed(&key).map_err(failed)?;
+
+    // This may create the data directory itself, so make it accessible only to its owner.
+    let mut private = std::fs::DirBuilder::new();
+    private.recursive(true).mode(0o700);
+    private.create(dir).map_err(|error| TlsError::Read { path: dir.to_path_buf(), error })?;
+    // If we crash between these writes, the key is missing, so the next start generates both files
+    // again.
+    write(&files.cert_file, certificate.pem().as_bytes(), 0o644)?;
+    write(&files.key_file, key.serialize_pem().as_bytes(), 0o600)?;
+    Ok(files)
+}
+
+fn parameters(
+    hosts: &[String],
+    years: u32,
+    wall: Duration,
+) -> Result<CertificateParams, rcgen::Error> {
+    let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -59,17 +80,7 @@ pub fn generate(
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.not_before = rcgen::date_time_ymd(1970, 1, 1) + wall;
     params.not_after = params.not_before + DAY * 365 * years;
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-    let certificate = params.self_signed(&key).map_err(failed)?;
-    // This may create the data directory itself, so make it accessible only to its owner.
-    let mut private = std::fs::DirBuilder::new();
-    private.recursive(true).mode(0o700);
-    private.create(dir).map_err(|error| TlsError::Read { path: dir.to_path_buf(), error })?;
-    // If we crash between these writes, the key is missing, so the next start generates both files
-    // again.
-    write(&files.cert_file, certificate.pem().as_bytes(), 0o644)?;
-    write(&files.key_file, key.serialize_pem().as_bytes(), 0o600)?;
-    Ok(files)
+    Ok(params)
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), TlsError> {

@@ -80,8 +80,11 @@ impl PeerIdentity {
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let four = <[u8; 4]>::try_from(bytes).map(|four| IpAddr::V4(Ipv4Addr::from(four)));
-    four.or_else(|_| <[u8; 16]>::try_from(bytes).map(|six| IpAddr::V6(Ipv6Addr::from(six)))).ok()
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
+        return Some(IpAddr::V4(Ipv4Addr::from(octets)));
+    }
+    let octets = <[u8; 16]>::try_from(bytes).ok()?;
+    Some(IpAddr::V6(Ipv6Addr::from(octets)))
 }
 
 /// Restricts whose certificates are accepted. The rules are the same for both directions of
@@ -124,14 +127,17 @@ impl Allowed {
         if let Some(path) = &self.crl_file {
             revocation::check(path, shown)?;
         }
-        let is_named = self.cns.is_empty() && self.hostnames.is_empty()
-            || verified && self.cns.iter().any(|cn| cn == identity.common_name())
-            || verified && self.hostnames.iter().any(|host| covers_host(leaf, host));
-        if is_named {
-            Ok(Some(identity))
-        } else {
-            Err(rejected("client certificate authentication failed"))
+        let allows_any_name = self.cns.is_empty() && self.hostnames.is_empty();
+        if allows_any_name || (verified && self.lists(leaf, &identity)) {
+            return Ok(Some(identity));
         }
+        Err(rejected("client certificate authentication failed"))
+    }
+
+    /// Returns `true` if the certificate has one of the allowed names.
+    fn lists(&self, leaf: &CertificateDer<'_>, identity: &PeerIdentity) -> bool {
+        self.cns.iter().any(|cn| cn == identity.common_name())
+            || self.hostnames.iter().any(|host| covers_host(leaf, host))
     }
 }
 
@@ -157,7 +163,8 @@ pub(super) async fn check_address(
     let remote = remote.to_canonical();
     let addresses = identity.ip_addresses();
     let names = identity.dns_names();
-    if addresses.is_empty() && names.is_empty() || addresses.contains(&remote) {
+    let lists_nothing = addresses.is_empty() && names.is_empty();
+    if lists_nothing || addresses.contains(&remote) {
         return Ok(());
     }
     if names.is_empty() {
@@ -165,25 +172,39 @@ pub(super) async fn check_address(
         let valid = valid.join(", ");
         return Err(rejected(format!("x509: certificate is valid for {valid}, not {remote}")));
     }
-    let mut by_name = pin!(has_address(dns, names, remote));
-    let mut by_address = pin!(has_name(dns, names, remote));
-    let checked = tokio::select! {
-        biased;
-        found = &mut by_name => match found {
-            true => Ok(()),
-            false => by_address.await,
-        },
-        found = &mut by_address => match found {
-            Err(_) if by_name.await => Ok(()),
-            found => found,
-        },
+
+    let why = match look_up(dns, names, remote).await {
+        Lookup::Match => return Ok(()),
+        Lookup::NoMatch => String::new(),
+        Lookup::Failed(error) => format!(" ({error})"),
     };
-    checked.map_err(|why| {
-        let why = why.map_or_else(String::new, |why| format!(" ({why})"));
-        let names: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
-        let names = names.join(" ");
-        rejected(format!("tls: \"{remote}\" does not match any of DNSNames [{names}]{why}"))
-    })
+    let names: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
+    let names = names.join(" ");
+    Err(rejected(format!("tls: \"{remote}\" does not match any of DNSNames [{names}]{why}")))
+}
+
+/// Whether DNS links an address to one of a certificate's names.
+enum Lookup {
+    Match,
+    NoMatch,
+    /// The reverse lookup has failed.
+    Failed(io::Error),
+}
+
+/// Runs the forward and the reverse lookups concurrently, until one of them finds a match.
+async fn look_up(dns: &dyn Resolver, names: &[String], address: IpAddr) -> Lookup {
+    let mut forward = pin!(has_address(dns, names, address));
+    let mut reverse = pin!(look_up_reverse(dns, names, address));
+    tokio::select! {
+        biased;
+        is_match = &mut forward => {
+            if is_match { Lookup::Match } else { reverse.await }
+        }
+        lookup = &mut reverse => {
+            let is_match = matches!(lookup, Lookup::Match) || forward.await;
+            if is_match { Lookup::Match } else { lookup }
+        }
+    }
 }
 
 /// Tells whether any of `names` resolves to `address`. Wildcard names are skipped.
@@ -202,16 +223,13 @@ async fn has_address(dns: &dyn Resolver, names: &[String], address: IpAddr) -> b
     false
 }
 
-/// Checks that a reverse DNS lookup of `address` returns one of `names`. Returns `Err(None)` if the
-/// lookup succeeds but no name matches, and `Err(Some(_))` if the lookup itself fails.
-async fn has_name(
-    dns: &dyn Resolver,
-    names: &[String],
-    address: IpAddr,
-) -> Result<(), Option<io::Error>> {
-    let found = dns.names_of(address).await.map_err(Some)?;
+async fn look_up_reverse(dns: &dyn Resolver, names: &[String], address: IpAddr) -> Lookup {
+    let found = match dns.names_of(address).await {
+        Ok(found) => found,
+        Err(error) => return Lookup::Failed(error),
+    };
     let matches = |name: &String| found.iter().any(|found| covers(name, found));
-    if names.iter().any(matches) { Ok(()) } else { Err(None) }
+    if names.iter().any(matches) { Lookup::Match } else { Lookup::NoMatch }
 }
 
 /// Tells whether `name` from a certificate, which may be a wildcard, matches the DNS name `found`.

@@ -56,7 +56,7 @@ use rustls::sign::SingleCertAndKey;
 use rustls::time_provider::TimeProvider;
 use rustls::{
     AlertDescription, ClientConfig, HandshakeKind, ProtocolVersion, ServerConfig, ServerConnection,
-    SupportedProtocolVersion,
+    SupportedCipherSuite, SupportedProtocolVersion,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -80,6 +80,13 @@ impl From<TlsError> for io::Error {
     fn from(error: TlsError) -> Self {
         Self::new(io::ErrorKind::InvalidData, error)
     }
+}
+
+/// A failed handshake of a server.
+pub(crate) struct HandshakeError<S> {
+    pub(crate) error: io::Error,
+    /// The stream if it is still usable, so that it can be closed without losing the TLS alert.
+    pub(crate) stream: Option<S>,
 }
 
 /// The parts of the runtime that TLS needs: the cryptography, and the wall clock for the validity
@@ -214,31 +221,30 @@ impl ServerTls {
 
     /// Does the handshake.
     ///
-    /// If the handshake fails, the TLS alert has already been sent. The error contains the stream
-    /// if it can still be used, so that the caller can close it without losing the alert.
+    /// If the handshake fails, the TLS alert has already been sent.
     pub(super) async fn accept<S>(
         &self,
         stream: S,
         prefers_http1: bool,
-    ) -> Result<tokio_rustls::server::TlsStream<S>, (io::Error, Option<S>)>
+    ) -> Result<tokio_rustls::server::TlsStream<S>, HandshakeError<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let mut hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
         let mut hello = match (&mut hello).await {
             Ok(hello) => hello,
-            Err(error) => return Err((error, hello.take_io())),
+            Err(error) => return Err(HandshakeError { error, stream: hello.take_io() }),
         };
         match self.config(&hello.client_hello(), prefers_http1) {
             Ok(config) => {
                 let accepted = hello.into_stream(config).into_fallible().await;
-                accepted.map_err(|(error, stream)| (error, Some(stream)))
+                accepted.map_err(|(error, stream)| HandshakeError { error, stream: Some(stream) })
             }
             Err(error) => {
                 // Our own TLS files are unusable, so send an `internal_error` alert, on a
                 // best-effort basis.
                 let _ = hello.io.write_all(&ALERT_INTERNAL_ERROR).await;
-                Err((error.into(), Some(hello.io)))
+                Err(HandshakeError { error: error.into(), stream: Some(hello.io) })
             }
         }
     }
@@ -252,9 +258,8 @@ impl ServerTls {
         prefers_http1: bool,
     ) -> Result<Arc<ServerConfig>, TlsError> {
         let configs = self.configs()?;
-        let offered: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
-        let uses_http1 = offered.contains(&&b"http/1.1"[..])
-            && (prefers_http1 || !offered.contains(&&b"h2"[..]));
+        let offers = |protocol: &[u8]| hello.alpn().into_iter().flatten().any(|it| it == protocol);
+        let uses_http1 = offers(b"http/1.1") && (prefers_http1 || !offers(b"h2"));
         Ok(if uses_http1 { configs.silent } else { configs.http2 })
     }
 
@@ -269,6 +274,7 @@ impl ServerTls {
         } else {
             Pair::read(&self.options.cert_file, &self.options.key_file)?
         };
+
         let roots = self.bundle.as_deref().map(Bundle::roots);
         let is_renewed = current.pair != pair;
         if is_renewed || !are_same(roots.as_ref(), current.roots.as_ref()) {
@@ -297,8 +303,9 @@ impl ServerTls {
             Some(HandshakeKind::Resumed) => self.judge(shown)?,
             _ => self.options.allowed.check(shown, /* verified */ true)?,
         };
-        if let (Some(identity), true, Some(remote)) =
-            (&identity, self.options.check_address, remote)
+        if self.options.check_address
+            && let Some(identity) = &identity
+            && let Some(remote) = remote
         {
             identity::check_address(runtime.names(), identity, remote).await?;
         }
@@ -312,7 +319,9 @@ impl ServerTls {
     /// # Errors
     /// If the client may not connect.
     pub fn judge(&self, shown: &[CertificateDer<'_>]) -> io::Result<Option<PeerIdentity>> {
-        if let (Some(bundle), Some((leaf, between))) = (&self.bundle, shown.split_first()) {
+        if let Some(bundle) = &self.bundle
+            && let Some((leaf, between)) = shown.split_first()
+        {
             let verifier = verify::clients(bundle.roots(), &self.provider);
             let verified = verifier.verify_client_cert(leaf, between, self.platform.unix_time());
             verified.map_err(|error| rejected(error.to_string()))?;
@@ -420,7 +429,8 @@ impl ClientTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let stream = self.handshake(self.config()?, host, stream).await?;
-        if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+        let (_, session) = stream.get_ref();
+        if session.alpn_protocol() != Some(b"h2") {
             let text = "the server does not support HTTP/2";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
@@ -454,7 +464,8 @@ impl ClientTls {
                 .map_or(error, |text| io::Error::new(io::ErrorKind::PermissionDenied, text))
         })?;
         // Checking after the handshake is safe: no request has been sent to the server yet.
-        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let (_, session) = stream.get_ref();
+        let shown = session.peer_certificates().unwrap_or_default();
         self.options.allowed.check(shown, self.bundle.is_some())?;
         Ok(stream)
     }
@@ -475,10 +486,13 @@ impl ClientTls {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let roots = self.bundle.as_deref().map(Bundle::roots);
         if current.pair != pair || !are_same(roots.as_ref(), current.roots.as_ref()) {
-            let trusted = roots.as_ref();
-            let own = pair.as_ref();
-            let config =
-                client_config(&self.options, &self.platform, &self.provider, trusted, own)?;
+            let config = client_config(
+                &self.options,
+                &self.platform,
+                &self.provider,
+                roots.as_ref(),
+                pair.as_ref(),
+            )?;
             *current = CurrentClient { pair, roots, config };
         }
         Ok(current.config.clone())
@@ -544,11 +558,15 @@ fn client_config(
 
 fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     let max = protocol.version_max.unwrap_or(Version::Tls13);
-    let spoken = |version: &Version| (protocol.version_min..=max).contains(version);
-    [(Version::Tls13, &rustls::version::TLS13), (Version::Tls12, &rustls::version::TLS12)]
-        .into_iter()
-        .filter_map(|(version, it)| spoken(&version).then_some(it))
-        .collect()
+    let allowed = protocol.version_min..=max;
+    let mut versions = Vec::new();
+    if allowed.contains(&Version::Tls13) {
+        versions.push(&rustls::version::TLS13);
+    }
+    if allowed.contains(&Version::Tls12) {
+        versions.push(&rustls::version::TLS12);
+    }
+    versions
 }
 
 /// Returns a copy of the crypto provider, restricted to the configured TLS 1.2 cipher suites.
@@ -557,27 +575,31 @@ fn provider(all: &CryptoProvider, protocol: &Protocol) -> Result<CryptoProvider,
     if protocol.cipher_suites.is_empty() {
         return Ok(provider);
     }
-    let all = std::mem::take(&mut provider.cipher_suites);
-    let is_13 =
-        |suite: &rustls::SupportedCipherSuite| suite.version().version == ProtocolVersion::TLSv1_3;
-    provider.cipher_suites = all.iter().copied().filter(is_13).collect();
+
+    provider.cipher_suites.retain(is_tls13);
     for name in &protocol.cipher_suites {
-        // Also accept a suite's name without `_SHA256`, because Go has such legacy aliases.
-        let known = |suite: &&rustls::SupportedCipherSuite| {
-            let iana = format!("{:?}", suite.suite());
-            iana == *name || iana.strip_suffix("_SHA256") == Some(name)
+        let Some(suite) = all.cipher_suites.iter().find(|suite| has_name(suite, name)) else {
+            tracing::warn!(suite = %name, "an insecure cipher suite is ignored");
+            continue;
         };
-        match all.iter().find(known) {
-            Some(suite) if !provider.cipher_suites.contains(suite) => {
-                provider.cipher_suites.push(*suite);
-            }
-            Some(_) => {}
-            None => tracing::warn!(suite = %name, "an insecure cipher suite is ignored"),
+        if !provider.cipher_suites.contains(suite) {
+            provider.cipher_suites.push(*suite);
         }
     }
-    let has_12 = provider.cipher_suites.iter().any(|suite| !is_13(suite));
-    if !has_12 && protocol.version_max == Some(Version::Tls12) {
+
+    let has_only_tls13 = provider.cipher_suites.iter().all(is_tls13);
+    if has_only_tls13 && protocol.version_max == Some(Version::Tls12) {
         return Err(TlsError::Options("none of the requested cipher suites is supported".into()));
     }
     Ok(provider)
+}
+
+fn is_tls13(suite: &SupportedCipherSuite) -> bool {
+    suite.version().version == ProtocolVersion::TLSv1_3
+}
+
+/// Also accepts a suite's name without `_SHA256`, because Go has such legacy aliases.
+fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
+    let iana = format!("{:?}", suite.suite());
+    iana == name || iana.strip_suffix("_SHA256") == Some(name)
 }

@@ -62,12 +62,14 @@ fn read(path: &Path) -> Result<Serials, TlsError> {
     if let Some(plain) = der.strip_prefix(PLAIN_LIST) {
         let words = plain.split(u8::is_ascii_whitespace).filter(|it| !it.is_empty());
         return words.map(|it| BigUint::parse_bytes(it, 16).ok_or_else(malformed)).collect();
-    } else if der.first() != Some(&SEQUENCE_TAG) {
+    }
+    if der.first() != Some(&SEQUENCE_TAG) {
         let pem = std::mem::take(&mut der);
         for list in CertificateRevocationListDer::pem_slice_iter(&pem) {
             der.extend_from_slice(&list.map_err(|_| malformed())?);
         }
     }
+
     let mut unread = &der[..];
     let mut revoked = Serials::new();
     loop {
@@ -82,32 +84,47 @@ fn read(path: &Path) -> Result<Serials, TlsError> {
 }
 
 fn serials(chain: &[CertificateDer<'_>]) -> io::Result<Serials> {
-    let parsed = chain.iter().map(|der| {
-        parse_x509_certificate(der).map_err(|_| rejected("x509: malformed certificate"))
-    });
-    parsed.map(|it| Ok(it?.1.tbs_certificate.serial)).collect()
+    let mut serials = Serials::new();
+    for der in chain {
+        let (_, certificate) =
+            parse_x509_certificate(der).map_err(|_| rejected("x509: malformed certificate"))?;
+        serials.insert(certificate.tbs_certificate.serial);
+    }
+    Ok(serials)
 }
 
 /// A cached CRL. All open connections share one read of the file per interval.
 #[derive(Debug)]
 pub(super) struct RevocationList {
     path: PathBuf,
-    last_read: Mutex<Option<(Instant, Serials)>>,
+    cached: Mutex<Option<Cached>>,
+}
+
+#[derive(Debug)]
+struct Cached {
+    read_at: Instant,
+    revoked: Serials,
 }
 
 impl RevocationList {
     pub(super) fn new(path: PathBuf) -> Arc<Self> {
-        Arc::new(Self { path, last_read: Mutex::default() })
+        Arc::new(Self { path, cached: Mutex::default() })
     }
 
     /// Tells whether any of `serials` is revoked. Reloads the CRL if the cached copy is stale. An
     /// unreadable file counts as empty, so that it closes no connections.
     fn has_any(&self, serials: &Serials, now: Instant) -> bool {
-        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
-        last_read.take_if(|(time, _)| now.saturating_since(*time) >= INTERVAL);
-        let (_, revoked) =
-            last_read.get_or_insert_with(|| (now, read(&self.path).unwrap_or_default()));
-        !revoked.is_disjoint(serials)
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_stale =
+            cached.as_ref().is_some_and(|it| now.saturating_since(it.read_at) >= INTERVAL);
+        if is_stale {
+            *cached = None;
+        }
+        let cached = cached.get_or_insert_with(|| Cached {
+            read_at: now,
+            revoked: read(&self.path).unwrap_or_default(),
+        });
+        !cached.revoked.is_disjoint(serials)
     }
 }
 
@@ -154,11 +171,16 @@ impl<S: Unpin> Revocable<S> {
     /// Returns the stream, or an error if the remote certificate was revoked. Also schedules a
     /// wakeup for the next CRL check.
     pub(crate) fn checked(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
-        self.is_revoked |= self.revocation.take_if(|it| it.poll_unpin(cx).is_ready()).is_some();
-        match self.is_revoked {
-            true => Err(rejected("the certificate of the other side was revoked")),
-            false => Ok(Pin::new(&mut self.stream)),
+        if let Some(revocation) = &mut self.revocation
+            && revocation.poll_unpin(cx).is_ready()
+        {
+            self.revocation = None;
+            self.is_revoked = true;
         }
+        if self.is_revoked {
+            return Err(rejected("the certificate of the other side was revoked"));
+        }
+        Ok(Pin::new(&mut self.stream))
     }
 }
 

@@ -437,7 +437,7 @@ fn keys_on_p521_work_on_both_sides_and_in_both_versions() {
         });
         let (connected, accepted) = both.expect("a runtime");
         connected.expect("the client trusts the server");
-        let accepted = accepted.map_err(|(error, _)| error).expect("the server trusts the client");
+        let accepted = accepted.map_err(|it| it.error).expect("the server trusts the client");
         let shown = accepted.get_ref().1.peer_certificates().expect("the client's certificate");
         assert_eq!(shown, [der(&cert_file)]);
     }

@@ -8,6 +8,7 @@ use mainstay_runtime::{Address, Runtime};
 use rustls::ClientConnection;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use x509_parser::time::ASN1Time;
 
 use super::{ClientTls, ClientTlsOptions, Pair, Platform, ServerTls, TlsError, load};
 
@@ -26,8 +27,10 @@ pub struct Validity {
 impl Validity {
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-        let [not_before, not_after] = [parsed.validity().not_before, parsed.validity().not_after]
-            .map(|time| Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0)));
+        let since_epoch =
+            |time: ASN1Time| Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0));
+        let not_before = since_epoch(parsed.validity().not_before);
+        let not_after = since_epoch(parsed.validity().not_after);
         Some(Self { not_before, not_after })
     }
 
@@ -73,7 +76,8 @@ impl Validity {
     /// If there is no connection, or the server presents no certificate.
     pub async fn of_server(runtime: &Runtime, address: &Address) -> io::Result<Self> {
         let options = ClientTlsOptions { insecure_skip_verify: true, ..Default::default() };
-        let mut config = (*ClientTls::load(options, Platform::of(runtime))?.config()?).clone();
+        let client = ClientTls::load(options, Platform::of(runtime))?;
+        let mut config = (*client.config()?).clone();
         // Do not offer `h2` in ALPN, because etcd's peer ports do not support HTTP/2.
         config.alpn_protocols.clear();
         let host = match address {
@@ -82,17 +86,21 @@ impl Validity {
         };
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let mut tls = ClientConnection::new(config.into(), name).map_err(io::Error::other)?;
+
         let mut stream = runtime.connect(address).await?;
         loop {
             if let Some(chain) = tls.peer_certificates() {
                 return Self::of_chain(chain).ok_or_else(|| io::ErrorKind::InvalidData.into());
             }
+
             let mut outgoing = Vec::new();
-            let mut incoming = [0; 1024];
             tls.write_tls(&mut outgoing)?;
             stream.write_all(&outgoing).await?;
+
+            let mut incoming = [0; 1024];
             let length = stream.read(&mut incoming).await?;
-            if tls.read_tls(&mut &incoming[..length])? == 0 {
+            let taken = tls.read_tls(&mut &incoming[..length])?;
+            if taken == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             tls.process_new_packets().map_err(io::Error::other)?;
@@ -114,8 +122,12 @@ impl Validity {
 }
 
 impl ServerTls {
-    pub fn files(&self) -> (&Path, &Path) {
-        (&self.options.cert_file, &self.options.key_file)
+    pub fn cert_file(&self) -> &Path {
+        &self.options.cert_file
+    }
+
+    pub fn key_file(&self) -> &Path {
+        &self.options.key_file
     }
 
     /// Reloads the CA file, and returns the validity of the trusted CA that expires last. Returns

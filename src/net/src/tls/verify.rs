@@ -53,27 +53,43 @@ fn check_chain(
     usage: Usage,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<(), Error> {
-    let all = algorithms.all;
-    let first = EndEntityCert::try_from(leaf).and_then(|leaf| {
-        let needed = match usage {
-            Usage::Client => KeyUsage::client_auth(),
-            Usage::Server => KeyUsage::server_auth(),
-        };
-        let allowed = |path: &VerifiedPath<'_>| {
-            let mut roots = roots.anchors.iter().zip(&roots.certificates);
-            let root = roots.find(|(anchor, _)| std::ptr::eq(*anchor, path.anchor()));
-            let (_, root) = root.expect("webpki got these anchors");
-            let signers = path.intermediate_certificates().map(|signer| signer.der());
-            chain::check_signers(signers, root, now, usage)
-        };
-        let anchors = &roots.anchors;
-        let allowed = Some(&allowed as _);
-        leaf.verify_for_usage(all, anchors, intermediates, now, needed, None, allowed).map(drop)
-    });
-    first.or_else(|error| {
-        let second = chain::verify(leaf, intermediates, &roots.certificates, now, usage, all);
-        second.map_err(|NoChain| Error::InvalidCertificate(reason(error)))
-    })
+    let Err(error) = verify_with_webpki(leaf, intermediates, roots, now, usage, algorithms) else {
+        return Ok(());
+    };
+    chain::verify(leaf, intermediates, &roots.certificates, now, usage, algorithms.all)
+        .map_err(|NoChain| Error::InvalidCertificate(reason(error)))
+}
+
+/// Lets webpki look for a path whose signers also satisfy Go's rules.
+fn verify_with_webpki(
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    roots: &Roots,
+    now: UnixTime,
+    usage: Usage,
+    algorithms: &WebPkiSupportedAlgorithms,
+) -> Result<(), webpki::Error> {
+    let leaf = EndEntityCert::try_from(leaf)?;
+    let key_usage = match usage {
+        Usage::Client => KeyUsage::client_auth(),
+        Usage::Server => KeyUsage::server_auth(),
+    };
+    let check_signers = |path: &VerifiedPath<'_>| {
+        let index = roots.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+        let root = &roots.certificates[index.expect("webpki got these anchors")];
+        let signers = path.intermediate_certificates().map(|signer| signer.der());
+        chain::check_signers(signers, root, now, usage)
+    };
+    leaf.verify_for_usage(
+        algorithms.all,
+        &roots.anchors,
+        intermediates,
+        now,
+        key_usage,
+        /* revocation */ None,
+        Some(&check_signers),
+    )?;
+    Ok(())
 }
 
 /// Converts an error of webpki, so that rustls sends the right alert.
@@ -111,9 +127,7 @@ impl ClientCertVerifier for Clients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let roots = &self.roots;
-        let usage = Usage::Client;
-        check_chain(leaf, intermediates, roots, now, usage, &self.algorithms)?;
+        check_chain(leaf, intermediates, &self.roots, now, Usage::Client, &self.algorithms)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -155,9 +169,7 @@ impl ServerCertVerifier for Servers {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let roots = &self.roots;
-        let usage = Usage::Server;
-        check_chain(leaf, intermediates, roots, now, usage, &self.algorithms)?;
+        check_chain(leaf, intermediates, &self.roots, now, Usage::Server, &self.algorithms)?;
         rustls::client::verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         Ok(ServerCertVerified::assertion())
     }

@@ -41,7 +41,8 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
     let mut sources = Vec::new();
     for (tls, cert_flag, ca_flag) in sides {
         let Some(tls) = tls else { continue };
-        let (cert, key) = tls.files();
+        let cert = tls.cert_file();
+        let key = tls.key_file();
         sources.push((cert_flag, Source::Files(cert.into(), key.into())));
         sources.extend(tls.ca_validity().map(|_| (ca_flag, Source::Cas(tls.clone()))));
     }
