@@ -57,14 +57,17 @@ impl Balancer {
         let (weighted, unweighted): (Vec<usize>, Vec<usize>) = working()
             .filter(|i| self.remotes[*i].service.priority == best)
             .partition(|i| weight(*i) > 0);
+
         let all: u64 = weighted.iter().map(|i| weight(*i)).sum();
         if all > 0 && (unweighted.is_empty() || random() % UNWEIGHTED_SHARE > 0) {
             let mut left = random() % all;
-            return weighted.into_iter().find(|i| {
-                let found = left < weight(*i);
-                left = left.saturating_sub(weight(*i));
-                found
-            });
+            for index in weighted {
+                if left < weight(index) {
+                    return Some(index);
+                }
+                left -= weight(index);
+            }
+            unreachable!("the draw is below the sum of the weights");
         }
         self.round_robin = self.round_robin.wrapping_add(1);
         Some(unweighted[self.round_robin % unweighted.len()])

@@ -20,7 +20,7 @@ use mainstay_client::{Endpoint, servers};
 use mainstay_config::cli::{self, Args, duration, list, switch, text};
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_net::{Change, Channel, ChannelOptions};
-use mainstay_runtime::{Address, BoxFuture, Runtime, Service};
+use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Service};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
@@ -67,17 +67,7 @@ async fn serve(runtime: &Runtime, args: &[OsString], ready: fn()) -> u8 {
         print!("{}", definition.render_help());
         return 0;
     };
-    let prepared = async {
-        let remotes = remotes(runtime, sub_matches).await?;
-        let listen = sub_matches.string("listen-addr");
-        let address: Address =
-            listen.parse().map_err(|_| format!("failed to validate listen address: {listen}"))?;
-        reject_circle(runtime, &address, &remotes).await?;
-        let listener = runtime.listen(&address).await;
-        let listener = listener.map_err(|error| format!("listen tcp {address}: bind: {error}"))?;
-        Ok::<_, String>((listener, remotes))
-    };
-    let (listener, remotes) = match prepared.await {
+    let (listener, remotes) = match prepare(runtime, sub_matches).await {
         Ok(prepared) => prepared,
         Err(why) => {
             println!("{why}");
@@ -89,38 +79,61 @@ async fn serve(runtime: &Runtime, args: &[OsString], ready: fn()) -> u8 {
     balancer::run(runtime, listener, Balancer::new(remotes), retry_delay).await
 }
 
-/// Returns the members that DNS lists, or those of `--endpoints` if there are none.
-async fn remotes(runtime: &Runtime, matches: &clap::ArgMatches) -> Result<Vec<Remote>, String> {
-    let domain = matches.string("discovery-srv");
-    let mut found = Vec::new();
-    if !domain.is_empty() {
-        found = servers(runtime.names(), domain, matches.string("discovery-srv-name")).await?;
-        if !matches.flag("insecure-discovery") {
-            let options = ClientTlsOptions {
-                trusted_ca_file: Some(matches.string("trusted-ca-file"))
-                    .filter(|path| !path.is_empty())
-                    .map(Into::into),
-                server_name: Some(domain.to_owned()),
-                ..ClientTlsOptions::default()
-            };
-            let tls = ClientTls::load(options, Platform::of(runtime));
-            let tls = Arc::new(tls.map_err(|error| error.to_string())?);
-            let mut safe = Vec::new();
-            for (has_tls, server) in found {
-                match proven(runtime, &tls, has_tls, &server).await {
-                    Ok(()) => safe.push((has_tls, server)),
-                    Err(error) => {
-                        let Service { host, port, .. } = &server;
-                        warn!(host, port, error, "failed to validate discovered endpoints");
-                    }
-                }
-            }
-            found = safe;
-        }
+/// Finds the members, and opens the listener.
+async fn prepare(
+    runtime: &Runtime,
+    matches: &clap::ArgMatches,
+) -> Result<(Box<dyn Listener>, Vec<Remote>), String> {
+    let mut remotes = discovered(runtime, matches).await?;
+    if remotes.is_empty() {
+        remotes = listed(matches)?;
     }
-    if !found.is_empty() {
+
+    let listen = matches.string("listen-addr");
+    let address: Address =
+        listen.parse().map_err(|_| format!("failed to validate listen address: {listen}"))?;
+    reject_circle(runtime, &address, &remotes).await?;
+    let listener = runtime.listen(&address).await;
+    let listener = listener.map_err(|error| format!("listen tcp {address}: bind: {error}"))?;
+    Ok((listener, remotes))
+}
+
+/// Returns the members that DNS lists. Without `--insecure-discovery`, leaves out those that fail
+/// the check of their certificate.
+async fn discovered(runtime: &Runtime, matches: &clap::ArgMatches) -> Result<Vec<Remote>, String> {
+    let domain = matches.string("discovery-srv");
+    if domain.is_empty() {
+        return Ok(Vec::new());
+    }
+    let found = servers(runtime.names(), domain, matches.string("discovery-srv-name")).await?;
+    if matches.flag("insecure-discovery") {
         return Ok(found.into_iter().map(|(_, server)| Remote::new(server)).collect());
     }
+
+    let ca_file = matches.string("trusted-ca-file");
+    let options = ClientTlsOptions {
+        trusted_ca_file: if ca_file.is_empty() { None } else { Some(ca_file.into()) },
+        server_name: Some(domain.to_owned()),
+        ..ClientTlsOptions::default()
+    };
+    let tls = ClientTls::load(options, Platform::of(runtime));
+    let tls = Arc::new(tls.map_err(|error| error.to_string())?);
+
+    let mut safe = Vec::new();
+    for (has_tls, server) in found {
+        match proven(runtime, &tls, has_tls, &server).await {
+            Ok(()) => safe.push(Remote::new(server)),
+            Err(error) => {
+                let Service { host, port, .. } = &server;
+                warn!(host, port, error, "failed to validate discovered endpoints");
+            }
+        }
+    }
+    Ok(safe)
+}
+
+/// Returns the members of `--endpoints`.
+fn listed(matches: &clap::ArgMatches) -> Result<Vec<Remote>, String> {
     let endpoints = matches.get_many::<String>("endpoints").unwrap_or_default();
     let remote = |text: &String| match text.parse::<Endpoint>().map(|endpoint| endpoint.address) {
         Ok(Address::Tcp { host, port }) => {

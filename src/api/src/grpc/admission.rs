@@ -101,9 +101,9 @@ impl Api {
     /// Tells `net` how to read a request's messages: their size limit, their memory cost, and how
     /// to authenticate a caller who is not identified yet.
     pub fn intake(&self, head: &Parts, bytes_max: usize) -> Intake {
-        let is_known =
-            head.extensions.get::<Claim>().and_then(Claim::pool) != Some(Pool::Unauthenticated);
-        let authenticate = (!is_known).then(|| {
+        let pool = head.extensions.get::<Claim>().and_then(Claim::pool);
+        let is_unknown = pool == Some(Pool::Unauthenticated);
+        let authenticate = is_unknown.then(|| {
             let metadata = MetadataMap::from_headers(head.headers.clone());
             let mut request = Request::from_parts(metadata, head.extensions.clone(), ());
             // The method itself describes the request for the audit log.

@@ -37,14 +37,18 @@ const ROUTINE: [&str; 14] = [
 
 /// Returns `None` if the audit log is off.
 pub fn observer(local: &LocalMember) -> Option<Observer> {
-    let local = Some(local.clone()).filter(|it| it.audit().is_on())?;
+    if !local.audit().is_on() {
+        return None;
+    }
+    let local = local.clone();
     Some(Arc::new(move |head: &mut Parts| {
         let method = head.uri.path().rsplit('/').next().unwrap_or_default();
         let trail = local.audit().trail(|| origin(head, method), ROUTINE.contains(&method));
         head.extensions.insert(trail.clone());
         let local = local.clone();
         Box::new(move |code, headers: Option<&HeaderMap>| {
-            let status = headers.filter(|_| code != Code::Ok).and_then(Status::from_header_map);
+            let status =
+                if code == Code::Ok { None } else { headers.and_then(Status::from_header_map) };
             let (verdict, error) = judge(code, status.as_ref().map_or("", Status::message));
             trail.end(verdict, error, || local.reader().revision());
         }) as OnEnd
@@ -59,9 +63,9 @@ fn origin(head: &Parts, method: &str) -> Fields {
 /// Adds the address and the certificate of a request's connection.
 pub fn caller(fields: Fields, extensions: &http::Extensions) -> Fields {
     let Some(connection) = extensions.get::<Arc<ConnectionInfo>>() else { return fields };
-    connection.identity.iter().fold(fields.text("address", &connection.address), |fields, it| {
-        fields.text("certificate", it.common_name()).text("serial", it.serial())
-    })
+    let fields = fields.text("address", &connection.address);
+    let Some(identity) = &connection.identity else { return fields };
+    fields.text("certificate", identity.common_name()).text("serial", identity.serial())
 }
 
 /// Returns the outcome of a call, and the text for its error.

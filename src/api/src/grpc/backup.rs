@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::fail;
-use super::send_timeout::{SendTimeout, too_slow};
+use super::send_timeout::{Aborted, SendTimeout, too_slow};
 use super::watch::Receiver;
 
 /// The size of a blob, as in etcd.
@@ -36,7 +36,7 @@ pub(super) fn stream(
     let rest = BytesMut::new();
     let mut sending = Sending { messages, version, runtime, guard, stall_check, rest, left: None };
     handle.runtime().spawn(Executor::Serve, "backup", async move {
-        if let Err(Some(status)) = sending.run(backup).await {
+        if let Err(Aborted::Failed(status)) = sending.run(backup).await {
             // A send error only means that the client is gone.
             let _ = sending.messages.send(Err(status)).await;
         }
@@ -57,21 +57,18 @@ struct Sending {
     left: Option<u64>,
 }
 
-/// The reason why a backup ended early, or `None` if the client has gone.
-type Ended = Option<Status>;
-
 impl Sending {
     /// Sends the file and then its hash. Each part of the file is sent while the next one is read.
-    async fn run(&mut self, mut backup: BackupStream) -> Result<(), Ended> {
+    async fn run(&mut self, mut backup: BackupStream) -> Result<(), Aborted> {
         let mut bytes = Bytes::new();
         loop {
-            let next = async { backup.next().await.map_err(|error| Some(fail(error))) };
+            let next = async { backup.next().await.map_err(|error| Aborted::Failed(fail(error))) };
             let ((), piece) = tokio::try_join!(biased; self.send_blobs(bytes), next)?;
             self.left = self.left.or(backup.file_bytes());
             bytes = match piece {
                 // Nothing is sent while the file's size is being computed, so check explicitly
                 // whether the client is gone.
-                Piece::Nothing if self.messages.is_closed() => return Err(None),
+                Piece::Nothing if self.messages.is_closed() => return Err(Aborted::ClientGone),
                 Piece::Nothing => Bytes::new(),
                 Piece::Bytes(bytes) => bytes.into(),
                 Piece::Hash(hash) => {
@@ -86,7 +83,7 @@ impl Sending {
     }
 
     /// Sends `bytes` in blobs of exactly `BLOB_BYTES`, and buffers the remainder in `self.rest`.
-    async fn send_blobs(&mut self, mut bytes: Bytes) -> Result<(), Ended> {
+    async fn send_blobs(&mut self, mut bytes: Bytes) -> Result<(), Aborted> {
         while self.rest.len() + bytes.len() >= BLOB_BYTES {
             let mut blob = bytes.split_to(BLOB_BYTES - self.rest.len());
             if !self.rest.is_empty() {
@@ -100,8 +97,8 @@ impl Sending {
     }
 
     /// Sends one message, after checking that the caller is still an administrator.
-    async fn send(&mut self, blob: Bytes) -> Result<(), Ended> {
-        self.guard.check(Auth::permits_admin).map_err(|error| Some(fail(error)))?;
+    async fn send(&mut self, blob: Bytes) -> Result<(), Aborted> {
+        self.guard.check(Auth::permits_admin).map_err(|error| Aborted::Failed(fail(error)))?;
         let left = self.left.as_mut().expect("bytes come after the store was measured");
         let bytes = blob.len();
         *left = left.saturating_sub(bytes as u64);
@@ -113,7 +110,7 @@ impl Sending {
         tokio::select! {
             biased;
             sent = send_timeout.send(&self.messages, bytes, Ok(response)) => sent,
-            () = self.stall_check.must_end() => Err(Some(too_slow())),
+            () = self.stall_check.must_end() => Err(Aborted::Failed(too_slow())),
         }
     }
 }

@@ -97,14 +97,19 @@ impl Queue {
     /// Returns the transaction that deletes the key of a request whose client has left, unless a
     /// later request has written it. If an earlier request has created the key, it also stays if it
     /// is first in the queue, because that request may have responded by now.
-    fn withdrawal(&self, place: &Place, is_new: bool) -> Txn {
-        let mut withdraw =
-            if_created_at(&place.key, 0, vec![TxnOp::DeleteRange(delete(&place.key))]);
-        withdraw.compares[0].target = CompareTarget::Mod;
-        withdraw.compares[0].operand = Operand::Mod(place.written.0);
-        if is_new {
+    fn withdrawal(&self, place: &Place) -> Txn {
+        let is_last_write = Compare {
+            range: KeyRange::One(place.key.clone()),
+            result: CompareResult::Equal,
+            target: CompareTarget::Mod,
+            operand: Operand::Mod(place.written.0),
+        };
+        let success = vec![TxnOp::DeleteRange(delete(&place.key))];
+        let withdraw = Txn { compares: vec![is_last_write], success, failure: Vec::new() };
+        if place.is_new {
             return withdraw;
         }
+
         let is_first = Compare {
             range: self.range(),
             result: CompareResult::Greater,
@@ -140,10 +145,7 @@ pub(super) fn delete(key: &Bytes) -> DeleteRange {
 
 /// A put without options.
 pub(super) fn put(key: &Bytes, value: Bytes, lease: LeaseId) -> Put {
-    let prev_kv = false;
-    let ignore_value = false;
-    let ignore_lease = false;
-    Put { key: key.clone(), value, lease, prev_kv, ignore_value, ignore_lease }
+    Put { key: key.clone(), value, lease, prev_kv: false, ignore_value: false, ignore_lease: false }
 }
 
 /// Returns the first key-value pair of a range result. Returns `None` for other operations.
@@ -162,6 +164,8 @@ pub(super) struct Place {
     pub(super) created: Revision,
     /// The revision at which this request wrote the key.
     pub(super) written: Revision,
+    /// Whether this request created the key.
+    is_new: bool,
 }
 
 /// An internal watch on some key ranges, used to wait for a lock or to observe an election.
@@ -249,9 +253,14 @@ impl Changes {
     }
 }
 
-/// The waiting task sends this when its candidate is first in the queue. A read at the given
-/// revision has shown that. The handler confirms on the channel that it responds to the client.
-type Owned = (Place, Revision, oneshot::Sender<()>);
+/// The waiting task sends this when its candidate is first in the queue.
+struct Owned {
+    place: Place,
+    /// The revision of the read that has shown the candidate to be first.
+    revision: Revision,
+    /// The handler confirms here that it responds to the client.
+    confirm: oneshot::Sender<()>,
+}
 
 impl Api {
     /// Queues a client for a lock or an election, and waits until the client is first in the queue.
@@ -276,7 +285,7 @@ impl Api {
             async move { api.wait_on_behalf(caller, queue, lease, value, gone, reply).await };
         self.handle.runtime().spawn(Executor::Serve, "concurrency", task);
         let owned = replied.await.unwrap_or_else(|_| Err(fail(ServeError::Stopped)));
-        let (place, revision, confirm) = owned?;
+        let Owned { place, revision, confirm } = owned?;
         // Without this confirmation, the task assumes that the client has left and deletes the key.
         let _ = confirm.send(());
         Ok((place, revision))
@@ -293,8 +302,8 @@ impl Api {
         gone: &str,
         mut reply: oneshot::Sender<Result<Owned, Status>>,
     ) {
-        let (place, is_new) = match self.enter(&caller, &queue, lease, value).await {
-            Ok(entered) => entered,
+        let place = match self.enter(&caller, &queue, lease, value).await {
+            Ok(place) => place,
             Err(status) => return drop(reply.send(Err(status))),
         };
         // Resolve the caller's token to its user now, because the token may expire during the wait.
@@ -304,11 +313,13 @@ impl Api {
             () = reply.closed() => None,
             owned = self.first_in_queue(&caller, &queue, &place, gone) => Some(owned),
         };
-        let withdrawal = queue.withdrawal(&place, is_new);
+
+        let withdrawal = queue.withdrawal(&place);
         let has_response = match owned {
             Some(Ok(revision)) => {
                 let (confirm, confirmed) = oneshot::channel();
-                reply.send(Ok((place, revision, confirm))).is_ok() && confirmed.await.is_ok()
+                let sent = reply.send(Ok(Owned { place, revision, confirm }));
+                sent.is_ok() && confirmed.await.is_ok()
             }
             Some(Err(status)) => {
                 drop(reply.send(Err(status)));
@@ -339,6 +350,7 @@ impl Api {
                 self.handle.txn(caller, read, /* linearizable */ true).await.map_err(fail)?;
             // In a long queue, the store defers the search for the predecessor. Complete it here.
             let read = self.settled(caller, read).await?;
+
             let own = first_key(&read.responses[0]);
             if own.is_none_or(|own| own.create_revision != place.created) {
                 return Err(Status::unknown(gone));
@@ -347,16 +359,16 @@ impl Api {
                 return Ok(read.revision);
             };
             let keys = [&before.key, &place.key].map(|key| KeyRange::One(key.clone()));
-            Changes::watch(self, caller, &keys, read.revision, /* only_deletes */ true)?
-                .next()
-                .await?;
+            let mut deletes =
+                Changes::watch(self, caller, &keys, read.revision, /* only_deletes */ true)?;
+            deletes.next().await?;
         }
     }
 
     /// Renews the request's lease, as etcd does, or grants a new one if `lease` is 0.
     pub(super) async fn lease_of(&self, caller: &Caller, lease: i64) -> Result<LeaseId, Status> {
         if lease == 0 {
-            return Ok(self.grant(caller, 0, LEASE_SECONDS).await?.0);
+            return Ok(self.grant(caller, 0, LEASE_SECONDS).await?.id);
         }
         // An error does not matter here. If the lease does not exist, the following put is
         // rejected.
@@ -364,15 +376,14 @@ impl Api {
         Ok(LeaseId(lease))
     }
 
-    /// Adds a client to the queue by creating its key, or by rewriting the key if it exists. The
-    /// returned bool is true if the key was created.
+    /// Adds a client to the queue by creating its key, or by rewriting the key if it exists.
     async fn enter(
         &self,
         caller: &Caller,
         queue: &Queue,
         lease: i64,
         value: Option<Bytes>,
-    ) -> Result<(Place, bool), Status> {
+    ) -> Result<Place, Status> {
         let lease = self.lease_of(caller, lease).await?;
         let key = queue.key(lease);
         let ignore_value = value.is_none();
@@ -384,11 +395,11 @@ impl Api {
         };
         let mut enter = if_created_at(&key, 0, then_read(create));
         enter.failure = then_read(write);
+
         let entered = self.write(caller, enter).await?;
         let created = first_key(&entered.responses[1]).map(|kv| kv.create_revision);
         let created = created.expect("the transaction has just written the key");
-        let place = Place { key, lease, created, written: entered.revision };
-        Ok((place, entered.succeeded))
+        Ok(Place { key, lease, created, written: entered.revision, is_new: entered.succeeded })
     }
 
     /// Runs a transaction that may write.

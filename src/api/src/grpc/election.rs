@@ -143,7 +143,8 @@ impl Api {
         let read = Txn { compares: Vec::new(), success, failure: Vec::new() };
         let (read, mut charge) =
             self.handle.txn(caller, read, /* linearizable */ true).await.map_err(fail)?;
-        charge.cover(if read.has_later() { CHUNK_BYTES } else { 0 }).await.map_err(no_memory)?;
+        let chunk_bytes = if read.has_later() { CHUNK_BYTES } else { 0 };
+        charge.cover(chunk_bytes).await.map_err(no_memory)?;
         let read = self.settled(caller, read).await?;
         let leader = first_key(&read.responses[0]).cloned();
         charge.set(KeyValue::weight(leader.as_slice()));
@@ -163,31 +164,41 @@ impl Api {
         let caller = &self.handle.pin_user(caller, &queue.range()).map_err(fail)?;
         caller.trail.watches(queue.range(), self.handle.revision());
         loop {
-            let (mut revision, mut leader) = self.leader_of(caller, queue).await?;
-            if leader.is_none() {
-                let mut changes = Changes::watch(
-                    self,
-                    caller,
-                    &[queue.range()],
-                    revision,
-                    /* only_deletes */ false,
-                )?;
-                // The queue is empty, so the first key that is put belongs to the new leader.
-                while leader.is_none()
-                    && let Some(events) = changes.next().await?
-                {
-                    leader = events.into_iter().find_map(|(_, event)| match event {
-                        Event::Put { kv, .. } => Some(kv),
-                        Event::Delete { .. } => None,
-                    });
+            let (mut revision, current) = self.leader_of(caller, queue).await?;
+            let leader = match current {
+                Some(leader) => leader,
+                None => {
+                    let Some(leader) = self.first_put(caller, queue, revision).await? else {
+                        continue;
+                    };
+                    revision = leader.mod_revision;
+                    leader
                 }
-                revision = leader.as_ref().map_or(revision, |kv| kv.mod_revision);
-            }
-            let Some(leader) = leader else { continue };
+            };
             let key = KeyRange::One(leader.key.clone());
             self.send_leader(responses, revision, leader).await;
             self.follow_one(caller, key, revision, responses).await?;
         }
+    }
+
+    /// Waits for the first put into a queue that was empty at revision `after`. That key belongs to
+    /// the new leader. Returns `None` if a compaction has removed the changes.
+    async fn first_put(
+        &self,
+        caller: &Caller,
+        queue: &Queue,
+        after: Revision,
+    ) -> Result<Option<KeyValue>, Status> {
+        let mut changes =
+            Changes::watch(self, caller, &[queue.range()], after, /* only_deletes */ false)?;
+        while let Some(events) = changes.next().await? {
+            for (_, event) in events {
+                if let Event::Put { kv, .. } = event {
+                    return Ok(Some(kv));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Sends each value that one leader proclaims after revision `after`, until its key is deleted.

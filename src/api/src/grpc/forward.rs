@@ -69,6 +69,30 @@ async fn abandoned<T>(callers: &mut [Option<oneshot::Sender<T>>]) {
     }
 }
 
+/// Sends `request` to the leader, and passes each TTL on to the caller at its position. Returns
+/// early if all callers have given up.
+async fn relay_renewals(
+    client: &mut Client,
+    request: wire::RenewLeasesRequest,
+    callers: &mut [Option<oneshot::Sender<Result<i64, ServeError>>>],
+) -> Result<Response<()>, Status> {
+    let response = stream::once(client.renew_leases(request));
+    let mut results = pin!(response.map_ok(Response::into_inner).try_flatten());
+    loop {
+        let next = tokio::select! {
+            biased;
+            next = results.try_next() => next?,
+            () = abandoned(callers) => None,
+        };
+        let Some(renewed) = next else { return Ok(Response::new(())) };
+        let caller = callers.get_mut(renewed.position as usize).and_then(Option::take);
+        if let Some(caller) = caller {
+            // An error means that the caller has given up.
+            let _ = caller.send(Ok(renewed.ttl));
+        }
+    }
+}
+
 impl PeerCalls for Forward {
     fn renew_leases(&self, leader: NodeId, (member, term): (NodeId, Term), renewals: Vec<Renewal>) {
         let transport = self.transport.clone();
@@ -82,28 +106,12 @@ impl PeerCalls for Forward {
                 term: term.0,
                 ids,
             };
-            let call = async {
-                let mut results = pin!(
-                    stream::once(client.renew_leases(request))
-                        .map_ok(Response::into_inner)
-                        .try_flatten()
-                );
-                while let Some(renewed) = tokio::select! {
-                    biased;
-                    next = results.try_next() => next?,
-                    () = abandoned(&mut callers) => None,
-                } {
-                    if let Some(caller) =
-                        callers.get_mut(renewed.position as usize).and_then(Option::take)
-                    {
-                        // An error means that the caller has given up.
-                        let _ = caller.send(Ok(renewed.ttl));
-                    }
-                }
-                Ok(Response::new(()))
-            };
+            let call = relay_renewals(&mut client, request, &mut callers);
             if let Err(status) = transport.call(call).await {
-                callers.into_iter().flatten().for_each(|it| drop(it.send(Err(forwarded(&status)))));
+                for caller in callers.into_iter().flatten() {
+                    // An error means that the caller has given up.
+                    let _ = caller.send(Err(forwarded(&status)));
+                }
             }
         }));
     }
@@ -127,8 +135,8 @@ impl PeerCalls for Forward {
             };
             drop(runtime.spawn(Executor::Serve, "push progress", async move {
                 // Ignore errors: without the push, the client requests a progress report itself.
-                // The permit is released only when the call has ended.
-                drop((transport.call(client.push_progress(request)).await, permit));
+                let _ = transport.call(client.push_progress(request)).await;
+                drop(permit);
             }));
         }
     }

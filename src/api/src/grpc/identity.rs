@@ -45,11 +45,12 @@ impl Identity for IdentityApi {
             return Err(Status::aborted("the member has restarted since its report"));
         }
         // Only a member that the same recovery has stopped may become the only voter.
-        if let Order::Lead { origin, .. } = order
-            && (self.local.is_some()
-                || !matches!(own.order, Some(Order::Follow { origin: it, .. }) if it == origin))
-        {
-            return Err(Status::aborted("this recovery has not stopped the member"));
+        if let Order::Lead { origin, .. } = order {
+            let follows =
+                matches!(own.order, Some(Order::Follow { origin: it, .. }) if it == origin);
+            if self.local.is_some() || !follows {
+                return Err(Status::aborted("this recovery has not stopped the member"));
+            }
         }
         warn!(?order, "got an order from `mainstayctl recover`");
         let details =

@@ -8,7 +8,7 @@ use std::pin::Pin;
 
 use futures_util::StreamExt;
 use mainstay_budget::Charge;
-use mainstay_command::{KeyValue, Txn};
+use mainstay_command::{KeyValue, Range, Txn};
 use mainstay_command::{
     LaterOf, LongRange, Op, Outcome, RangeChunk, RangeOutcome, SortOrder, SortTarget,
 };
@@ -23,7 +23,7 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::large_response::LARGE_BYTES;
-use super::send_timeout::SendTimeout;
+use super::send_timeout::{Aborted, SendTimeout};
 use super::{Api, ServedBy, convert, fail};
 
 /// The values of the `prefix` field in the log line for a slow read.
@@ -42,6 +42,22 @@ pub(super) fn is_serializable(request: &pb::TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure).peekable();
     ops.peek().is_some()
         && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(it)) if it.serializable))
+}
+
+/// Rejects the options that `RangeStream` does not support.
+fn check_streamable(range: &Range) -> Result<(), Status> {
+    // Only ascending key order may be requested. As in etcd, the order `None` is accepted with any
+    // sort target.
+    let (order, target) = range.sort;
+    let allowed =
+        order == SortOrder::None || (order == SortOrder::Ascend && target == SortTarget::Key);
+    if !allowed {
+        return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+    }
+    if [range.min_mod, range.max_mod, range.min_create, range.max_create] != [0; 4] {
+        return Err(Status::unimplemented("RangeStream does not support revision filters"));
+    }
+    Ok(())
 }
 
 #[tonic::async_trait]
@@ -97,20 +113,11 @@ impl Kv for Api {
         let request = request.into_inner();
         let serializable = request.serializable;
         let range = convert::range(request)?;
-        // Only ascending key order may be requested. As in etcd, the order `None` is accepted with
-        // any sort target.
-        let (order, target) = range.sort;
-        let allowed =
-            order == SortOrder::None || (order == SortOrder::Ascend && target == SortTarget::Key);
-        if !allowed {
-            return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
-        }
-        if [range.min_mod, range.max_mod, range.min_create, range.max_create] != [0; 4] {
-            return Err(Status::unimplemented("RangeStream does not support revision filters"));
-        }
+        check_streamable(&range)?;
         let (read, charge) =
             self.handle.range(&caller, &range, !serializable).await.map_err(fail)?;
         let guard = self.handle.stream_guard(&caller).map_err(fail)?;
+
         let (chunks, stream) = mpsc::channel(2);
         let api = self.clone();
         self.handle.runtime().spawn(Executor::Serve, "range stream", async move {
@@ -210,15 +217,14 @@ impl Api {
             return self.txn_response(caller, outcome).await;
         }
         let began = self.handle.runtime().now();
-        let sizes = [txn.compares.len(), txn.success.len(), txn.failure.len()];
+        let compares = txn.compares.len();
+        let success = txn.success.len();
+        let failure = txn.failure.len();
         let response = match self.handle.txn(caller, txn, linearizable).await {
             Ok((outcome, _charge)) => self.txn_response(caller, outcome).await,
             Err(error) => Err(fail(error)),
         };
-        let request = || {
-            let [compares, success, failure] = sizes;
-            format!("compare:<{compares}> success:<{success}> failure:<{failure}>")
-        };
+        let request = || format!("compare:<{compares}> success:<{success}> failure:<{failure}>");
         self.note_read(began, READ_ONLY_TXN, request, &response, |txn| {
             format!("responses:<{}> size:{}", txn.responses.len(), txn.encoded_len())
         });
@@ -239,22 +245,18 @@ impl Api {
         let metrics = self.handle.metrics();
         let took = self.handle.runtime().now() - began;
         let is_txn = prefix == READ_ONLY_TXN;
-        metrics.requests.observe(
-            if is_txn { "ReadonlyTxn" } else { "Range" },
-            response.is_ok(),
-            took,
-        );
+        let kind = if is_txn { "ReadonlyTxn" } else { "Range" };
+        metrics.requests.observe(kind, response.is_ok(), took);
         if !is_txn {
             metrics.range.of(response.is_ok()).observe(took);
         }
         if took <= expected {
             return;
         }
+
         metrics.slow_applies.inc();
-        let (response, error) = match response {
-            Ok(response) => (describe(response.get_ref()), None),
-            Err(status) => (String::new(), Some(status.message())),
-        };
+        let error = response.as_ref().err().map(Status::message);
+        let response = response.as_ref().map(|it| describe(it.get_ref())).unwrap_or_default();
         tracing::warn!(
             ?took,
             "expected-duration" = ?expected,
@@ -361,8 +363,8 @@ async fn send_chunks(
         let charge = charge.split(weight(&response));
         match send_timeout.send(to, bytes, Ok((chunk(response), charge))).await {
             Ok(()) => {}
-            Err(Some(status)) => return Err(status),
-            Err(None) => break, // The client has gone.
+            Err(Aborted::Failed(status)) => return Err(status),
+            Err(Aborted::ClientGone) => break,
         }
     }
     Ok(())

@@ -22,7 +22,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::sync::mpsc;
 use tonic::{Response, Status};
 
-use super::send_timeout::SendTimeout;
+use super::send_timeout::{Aborted, SendTimeout};
 use super::status::rejected;
 use super::{Api, convert, fail};
 
@@ -84,9 +84,36 @@ fn head(of: LaterOf, header: Option<pb::ResponseHeader>) -> Bytes {
 /// A part of a message.
 enum Part {
     Bytes(Bytes),
-    /// Keys that were not kept in memory, and are read again while sending. The fields are the kind
-    /// of response, the read to continue, and the charge for that read's sort state.
-    Keys(LaterOf, Box<dyn LongRange>, Charge),
+    /// Keys that were not kept in memory, and are read again while sending.
+    Keys {
+        of: LaterOf,
+        rest: Box<dyn LongRange>,
+        /// Pays for the sort state of `rest`.
+        _charge: Charge,
+    },
+}
+
+/// One chunk of a range in the first pass.
+struct EncodedChunk {
+    bytes: Bytes,
+    /// Whether `bytes` are the fields that follow the last key.
+    is_end: bool,
+    /// A copy of the read from before this chunk.
+    fork: Option<Box<dyn LongRange>>,
+}
+
+impl EncodedChunk {
+    fn read(range: &mut dyn LongRange, of: LaterOf, forks: bool) -> Result<Self, Rejection> {
+        let fork = forks.then(|| range.fork());
+        let chunk = range.next_chunk()?;
+        let is_end = matches!(chunk, RangeChunk::End { .. });
+        let bytes = match chunk {
+            RangeChunk::Keys(kvs) => keys(of, kvs),
+            RangeChunk::End { count, more } if of == LaterOf::Range => end(count, more),
+            RangeChunk::End { .. } => Bytes::new(),
+        };
+        Ok(Self { bytes, is_end, fork })
+    }
 }
 
 /// A response whose encoded length is known, although some of its keys may not be in memory.
@@ -203,23 +230,20 @@ impl Api {
             // Fork the read before the first chunk that is not kept, so that `stream` can reread
             // from this position.
             let begins_rest = !fits && !has_rest;
-            let read_chunk = move |range: &mut dyn LongRange| {
-                let rest = begins_rest.then(|| range.fork());
-                Ok(match range.next_chunk()? {
-                    RangeChunk::Keys(kvs) => (rest, keys(of, kvs), false),
-                    RangeChunk::End { count, more } if of == LaterOf::Range => {
-                        (rest, end(count, more), true)
-                    }
-                    RangeChunk::End { .. } => (rest, Bytes::new(), true),
-                })
-            };
-            let ((rest, bytes, is_end), charge) = range.next(read_chunk).await?;
-            if let Some(rest) = rest {
-                let state = if has_begun { range.working.bytes() } else { 0 };
-                draft.parts.push(Part::Keys(of, rest, caller.claim.charge(state)));
+            let (chunk, charge) =
+                range.next(move |range| EncodedChunk::read(range, of, begins_rest)).await?;
+            let EncodedChunk { bytes, is_end, fork } = chunk;
+            if let Some(rest) = fork {
+                let state_bytes = if has_begun { range.working.bytes() } else { 0 };
+                draft.parts.push(Part::Keys {
+                    of,
+                    rest,
+                    _charge: caller.claim.charge(state_bytes),
+                });
                 has_rest = true;
             }
             has_begun = true;
+
             if is_end {
                 draft.push(bytes);
                 return Ok(draft);
@@ -240,7 +264,7 @@ impl Api {
         if parts.iter().all(|part| matches!(part, Part::Bytes(_))) {
             let pieces = parts.into_iter().filter_map(|part| match part {
                 Part::Bytes(bytes) => Some(bytes),
-                Part::Keys(..) => None,
+                Part::Keys { .. } => None,
             });
             return encoded_response(Encoded::new(pieces.collect()));
         }
@@ -253,7 +277,7 @@ impl Api {
                 () = pieces.closed() => return,
                 sent = api.stream(&caller, parts, &pieces) => sent,
             };
-            if let Err(Some(status)) = sent {
+            if let Err(Aborted::Failed(status)) = sent {
                 // A send error only means that the client is gone.
                 let _ = pieces.send(Err(status)).await;
             }
@@ -261,14 +285,13 @@ impl Api {
         encoded_response(Encoded::streamed(bytes, stream))
     }
 
-    /// Sends the parts of a draft while the client reads them. The error is `None` if the client
-    /// has gone.
+    /// Sends the parts of a draft while the client reads them.
     async fn stream(
         &self,
         caller: &Caller,
         parts: Vec<Part>,
         pieces: &mpsc::Sender<Result<Bytes, Status>>,
-    ) -> Result<(), Option<Status>> {
+    ) -> Result<(), Aborted> {
         let mut send_timeout = SendTimeout::new(self.handle.runtime());
         for part in parts {
             let (of, mut range) = match part {
@@ -276,7 +299,7 @@ impl Api {
                     send_timeout.send(pieces, bytes.len(), Ok(bytes)).await?;
                     continue;
                 }
-                Part::Keys(of, range, _charge) => (of, self.chunked(caller, range, None).await?),
+                Part::Keys { of, rest, _charge } => (of, self.chunked(caller, rest, None).await?),
             };
             let read_chunk = move |range: &mut dyn LongRange| match range.next_chunk()? {
                 RangeChunk::Keys(kvs) => Ok(Some(keys(of, kvs))),
@@ -459,7 +482,7 @@ mod tests {
             .iter()
             .flat_map(|part| match part {
                 Part::Bytes(bytes) => bytes.to_vec(),
-                Part::Keys(..) => unreachable!("everything is in memory"),
+                Part::Keys { .. } => unreachable!("everything is in memory"),
             })
             .collect();
         assert_eq!(txn.bytes, bytes.len());

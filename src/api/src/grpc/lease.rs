@@ -28,7 +28,7 @@ impl Lease for Api {
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
-        let (id, ttl, revision) = self.grant(&caller, request.id, request.ttl).await?;
+        let Granted { id, ttl, revision } = self.grant(&caller, request.id, request.ttl).await?;
         let header = self.header(revision);
         Ok(Response::new(pb::LeaseGrantResponse { header, id: id.0, ttl, error: String::new() }))
     }
@@ -68,32 +68,42 @@ impl Lease for Api {
         let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
         let mut requests = request.into_inner().take_until(ending).peekable();
         let has_request = Pin::new(&mut requests).peek().now_or_never().is_some();
+
         let shared = Arc::new((self.clone(), caller));
         let handle = self.handle.clone();
         let renew = move |request| {
             let shared = shared.clone();
-            async move { shared.0.renew(&shared.1, request).await }
+            async move {
+                let (api, caller) = &*shared;
+                api.renew(caller, request).await
+            }
         };
         // Run renewals concurrently, so that they share the quorum round trips with which the
         // leader confirms its leadership. One round trip per renewal would limit a client to a few
         // thousand leases.
         let mut renewals = pipeline.run(requests.map(renew));
+
         let mut has_ended = false;
         let mut responses = stream::poll_fn(move |cx| {
             if has_ended {
                 return Poll::Ready(None);
             }
-            if leaderless.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready()) {
+            if let Some(timer) = &mut leaderless
+                && timer.poll_unpin(cx).is_ready()
+            {
                 has_ended = true;
                 return Poll::Ready(Some(Err(fail(ServeError::NoLeader))));
             }
-            let stopped = || handle.is_ending().then(|| Err(fail(ServeError::Stopped)));
-            let next = ready!(renewals.poll_next_unpin(cx)).flatten().or_else(stopped);
+            let mut next = ready!(renewals.poll_next_unpin(cx)).flatten();
+            if next.is_none() && handle.is_ending() {
+                next = Some(Err(fail(ServeError::Stopped)));
+            }
             has_ended =
                 !matches!(next, Some(Ok(_))) || mainstay_runtime::buggify!("keep_alive_ends");
             Poll::Ready(next)
         })
         .boxed();
+
         // Many streams carry only one renewal. If it has already arrived, wait for its response, so
         // that the response can share a packet with the headers.
         let first = if has_request { responses.next().await } else { None };
@@ -149,6 +159,12 @@ impl Lease for Api {
     }
 }
 
+pub(super) struct Granted {
+    pub(super) id: LeaseId,
+    ttl: i64,
+    revision: Revision,
+}
+
 impl Api {
     /// Serves one request of a stream of renewals. Returns `None` if the client has gone.
     async fn renew(
@@ -159,7 +175,8 @@ impl Api {
         let id = match request {
             Ok(request) => request.id,
             Err(status) => {
-                return self.is_invalid(&status, "lease-keepalive").then(|| Err(status));
+                let is_invalid = self.is_invalid(&status, "lease-keepalive");
+                return is_invalid.then_some(Err(status));
             }
         };
         // As in etcd, the header has the revision from before the renewal.
@@ -168,14 +185,13 @@ impl Api {
         Some(ttl.map(|ttl| pb::LeaseKeepAliveResponse { header, id, ttl }).map_err(fail))
     }
 
-    /// Grants a lease and returns its id, its TTL and the store's revision. If `id` is 0, this
-    /// member picks a random id.
+    /// Grants a lease. If `id` is 0, this member picks a random id.
     pub(super) async fn grant(
         &self,
         caller: &Caller,
         id: i64,
         ttl: i64,
-    ) -> Result<(LeaseId, i64, Revision), Status> {
+    ) -> Result<Granted, Status> {
         // Raise a short TTL to the minimum. An excessive TTL is passed on unchanged, for the state
         // machine to reject.
         let ttl = if ttl > mainstay_store::lease::TTL_SECONDS_MAX {
@@ -186,7 +202,9 @@ impl Api {
         loop {
             let drawn = if id == 0 { self.random_lease_id() } else { LeaseId(id) };
             match self.handle.propose(caller, Op::LeaseGrant { id: drawn, ttl }).await {
-                Ok(Outcome::LeaseGrant { id, ttl, revision }) => return Ok((id, ttl, revision)),
+                Ok(Outcome::LeaseGrant { id, ttl, revision }) => {
+                    return Ok(Granted { id, ttl, revision });
+                }
                 Ok(other) => return Err(Status::internal(format!("mainstay: {other:?}"))),
                 // The random id is already in use, so retry with another.
                 Err(ServeError::Rejected(Rejection::LeaseExists, _)) if id == 0 => {}

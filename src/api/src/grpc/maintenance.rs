@@ -143,12 +143,8 @@ impl Maintenance for Api {
         let caller = self.admit(&request, ServedBy::Anyone).await?;
         let guard = self.handle.stream_guard(&caller).map_err(fail)?;
         // Reserve memory for the backup's buffers until the request ends.
-        caller
-            .claim
-            .reserve(2 * mainstay_member::frontend::CHUNK_BYTES)
-            .await
-            .map_err(no_memory)?
-            .keep();
+        let buffers = caller.claim.reserve(2 * mainstay_member::frontend::CHUNK_BYTES).await;
+        buffers.map_err(no_memory)?.keep();
         let backup = self.handle.backup(&caller).await.map_err(fail)?;
         Ok(Response::new(Box::pin(super::backup::stream(&self.handle, backup, guard))))
     }

@@ -39,7 +39,7 @@ pub(crate) mod watch;
 use std::future::Future;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue};
+use http::{Extensions, HeaderMap, HeaderValue};
 use mainstay_budget::{Claim, Pool};
 use mainstay_command::Secret;
 use mainstay_member::common::audit::Trail;
@@ -50,6 +50,7 @@ use mainstay_net as net;
 use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::Revision;
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use self::audit::Arguments;
@@ -129,6 +130,11 @@ enum ServedBy {
     Anyone,
 }
 
+struct RequestHead {
+    metadata: MetadataMap,
+    extensions: Extensions,
+}
+
 impl Api {
     /// Creates the services. If `certificates_authenticate` is true, the common name in a client's
     /// certificate is its user name.
@@ -158,7 +164,8 @@ impl Api {
         kind: ServedBy,
     ) -> impl Future<Output = Result<Caller, Status>> + use<'a, T> {
         let version = request.metadata().get("client-api-version");
-        let trail = self.handle.is_audited().then(|| request.extensions().get::<Trail>()).flatten();
+        let trail =
+            if self.handle.is_audited() { request.extensions().get::<Trail>() } else { None };
         let arguments = trail.map(|_| Arguments::of(request.get_ref()));
         let admission = Admission {
             trail: trail.cloned().unwrap_or_default(),
@@ -176,8 +183,13 @@ impl Api {
         // A request whose token this member does not know yet is charged to the unauthenticated
         // pool. `Handle::admit` waits until the token is known. Keep a copy of the headers, so that
         // the request's memory can then be moved to the user's account.
-        let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))
-            .then(|| Box::new((request.metadata().clone(), request.extensions().clone())));
+        let is_unknown = admission.claim.pool() == Some(Pool::Unauthenticated);
+        let unknown = is_unknown.then(|| {
+            Box::new(RequestHead {
+                metadata: request.metadata().clone(),
+                extensions: request.extensions().clone(),
+            })
+        });
         self.finish_admission(admission, unknown, arguments)
     }
 
@@ -186,12 +198,12 @@ impl Api {
     async fn finish_admission(
         &self,
         admission: Admission,
-        unknown: Option<Box<(tonic::metadata::MetadataMap, http::Extensions)>>,
+        unknown: Option<Box<RequestHead>>,
         arguments: Option<Arguments>,
     ) -> Result<Caller, Status> {
         let caller = self.handle.admit(admission).await.map_err(fail)?;
         if let Some(head) = unknown {
-            self.recognise(&caller.claim, head.0.as_ref(), &head.1);
+            self.recognise(&caller.claim, head.metadata.as_ref(), &head.extensions);
         }
         if let Some(Arguments { fields, user, only_proposes }) = arguments {
             let user = user.or_else(|| self.handle.user(caller.credentials()));
@@ -228,10 +240,13 @@ fn credentials(
     }
     // Ignore the certificate on calls from a JSON gateway. Such a proxy presents its own
     // certificate for all its clients, so the certificate does not identify the caller.
-    let certificate = certificate
-        .filter(|_| certificates_authenticate && !headers.contains_key("grpcgateway-accept"));
-    certificate
-        .map_or(Credentials::Nothing, |it| Credentials::Certificate(it.common_name().to_owned()))
+    if certificates_authenticate
+        && let Some(certificate) = certificate
+        && !headers.contains_key("grpcgateway-accept")
+    {
+        return Credentials::Certificate(certificate.common_name().to_owned());
+    }
+    Credentials::Nothing
 }
 
 /// Tells whether the caller wants an error if this member has no leader.

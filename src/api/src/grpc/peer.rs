@@ -180,7 +180,9 @@ impl Peer for PeerApi {
         let mut wanted = seats(&self.local.reader().members());
         wanted.retain(|it| it.is_at(&request.get_ref().peer_urls));
         // NB: After `recover`, a member has no seat. Only a revocation keeps such a caller out.
-        wanted.chunks(1).try_for_each(|seat| Speaker::of(&request).check_among(seat))?;
+        for seat in &wanted {
+            Speaker::of(&request).check_among(std::slice::from_ref(seat))?;
+        }
         let (_, extensions, request) = request.into_parts();
         self.same_cluster(request.cluster_id)?;
         let member_id = rejoin::replace(&self.local, &request).await?.0;
@@ -199,12 +201,14 @@ impl Peer for PeerApi {
         request: Request<wire::CopyStateRequest>,
     ) -> Result<Response<Self::CopyStateStream>, Status> {
         let number = |name| number_in(request.metadata(), name);
-        let interrupted = number(TRANSFER_HEADER).zip(number(PARTS_HEADER));
-        let respond = |(id, parts): (u64, _)| {
+        let transfer_id = number(TRANSFER_HEADER);
+        let parts_received = number(PARTS_HEADER);
+        let respond = |id: u64, parts| {
             let mut response = Response::<Self::CopyStateStream>::new(Box::pin(Receiver(parts)));
             response.metadata_mut().insert(TRANSFER_HEADER, id.into());
             response
         };
+
         self.check_speaker(&request, Some(request.get_ref().member_id))?;
         let (_, extensions, request) = request.into_parts();
         self.same_cluster(request.cluster_id)?;
@@ -216,24 +220,30 @@ impl Peer for PeerApi {
         if request.from_leader && self.local.status().leader != Some(own) {
             return Err(fail(&ServeError::NotLeader));
         }
+
         if self.local.status().leader.is_some() {
             // The peer is replacing its store with this copy, so clear its CORRUPT alarm to let
             // writes resume. If this fails, the peer clears the alarm itself once it has the copy.
             let _ = clear_alarm(&self.local, to).await;
         }
-        if let Some(at @ (id, _)) = interrupted.filter(|_| !self.local.is_damaged())
-            && let Some(parts) = self.copies.resume(to, at, Index(request.least_index)).await
+        let least = Index(request.least_index);
+        if let Some(id) = transfer_id
+            && let Some(received) = parts_received
+            && !self.local.is_damaged()
+            && let Some(parts) = self.copies.resume(to, id, received, least).await
         {
-            return Ok(respond((id, parts)));
+            return Ok(respond(id, parts));
         }
+
         let copy = self.local.driver().copy_state(to).await.map_err(|error| fail(&error))?;
-        if copy.sender.header().position.index < Index(request.least_index) {
+        if copy.sender.header().position.index < least {
             return Err(Status::failed_precondition("this member is behind the one that asks"));
         }
         self.local
             .audit()
             .note("CopyState", |it| audit::caller(it, &extensions).id("target", to.0));
-        Ok(respond(self.copies.begin(&self.local, self.transport.clone(), copy, to)))
+        let (id, parts) = self.copies.begin(&self.local, self.transport.clone(), copy, to);
+        Ok(respond(id, parts))
     }
 
     type RenewLeasesStream = Pin<Box<dyn Stream<Item = Result<wire::RenewedLease, Status>> + Send>>;
@@ -270,13 +280,16 @@ impl Peer for PeerApi {
         let id = LeaseId(request.id);
         let millis =
             self.local.cluster().lease_remaining_here(id).await.map_err(|error| fail(&error))?;
-        let found = millis.and_then(|ms| self.local.reader().lease(id).map(|l| (ms, l)));
-        let (ttl, granted_ttl) = found.map_or((-1, 0), |(millis, lease)| {
-            (i64::try_from(millis / 1000).unwrap_or(i64::MAX), lease.granted_seconds)
-        });
         // Each member lists the keys from its own store, within its client's budget.
-        let keys = Vec::new();
-        Ok(Response::new(wire::ForwardLeaseTimeToLiveResponse { ttl, granted_ttl, keys }))
+        let mut response =
+            wire::ForwardLeaseTimeToLiveResponse { ttl: -1, granted_ttl: 0, keys: Vec::new() };
+        if let Some(millis) = millis
+            && let Some(lease) = self.local.reader().lease(id)
+        {
+            response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
+            response.granted_ttl = lease.granted_seconds;
+        }
+        Ok(Response::new(response))
     }
 
     async fn push_progress(

@@ -21,6 +21,19 @@ pub(super) fn too_slow() -> Status {
     Status::deadline_exceeded("mainstay: the client reads the response too slowly")
 }
 
+/// Why a response was not sent completely.
+pub(super) enum Aborted {
+    ClientGone,
+    /// The client must get this status.
+    Failed(Status),
+}
+
+impl From<Status> for Aborted {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
+}
+
 /// The time that one client has left to read one response.
 pub(super) struct SendTimeout {
     runtime: Runtime,
@@ -42,29 +55,28 @@ impl SendTimeout {
         (PAUSE_MAX + earned).saturating_sub(self.waited)
     }
 
-    /// Queues a message of `bytes` bytes, waiting for room in the channel. Fails with `None` if the
-    /// client is gone, or with the status to send if the client was too slow.
+    /// Queues a message of `bytes` bytes, waiting for room in the channel. Fails if the client is
+    /// gone or too slow.
     pub(super) async fn send<T>(
         &mut self,
         to: &mpsc::Sender<T>,
         bytes: usize,
         message: T,
-    ) -> Result<(), Option<Status>> {
+    ) -> Result<(), Aborted> {
         let message = match to.try_send(message) {
             Ok(()) => {
                 self.taken += bytes as u64;
                 return Ok(());
             }
-            Err(mpsc::error::TrySendError::Closed(_)) => return Err(None),
+            Err(mpsc::error::TrySendError::Closed(_)) => return Err(Aborted::ClientGone),
             Err(mpsc::error::TrySendError::Full(message)) => message,
         };
+
         let began = self.runtime.now();
         let sent = tokio::select! {
             biased;
-            sent = to.send(message) => sent.map_err(|_| None),
-            () = self.runtime.sleep(self.left()) => {
-                Err(Some(too_slow()))
-            }
+            sent = to.send(message) => sent.map_err(|_| Aborted::ClientGone),
+            () = self.runtime.sleep(self.left()) => Err(Aborted::Failed(too_slow())),
         };
         self.waited += self.runtime.now() - began;
         self.taken += bytes as u64;

@@ -40,8 +40,13 @@ type Report = Result<wire::SnapshotProgress, Status>;
 /// Receives snapshots, and routes each `TransferSnapshot` call to the task of its transfer.
 pub(super) struct Arrivals {
     target: Target,
-    /// The id of the latest transfer, and the channel that passes new attempts to its task.
-    latest: Mutex<Option<(u64, mpsc::Sender<Attempt>)>>,
+    latest: Mutex<Option<Running>>,
+}
+
+/// A handle to the task of a transfer.
+struct Running {
+    id: u64,
+    attempts: mpsc::Sender<Attempt>,
 }
 
 /// The parts of this member that receiving a snapshot needs.
@@ -88,16 +93,18 @@ impl Arrivals {
         let (reports, stream) = mpsc::channel(2);
         let attempt = Attempt { chunks, reports };
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, attempts)) =
-            latest.as_ref().filter(|(known, attempts)| *known == id && !attempts.is_closed())
+        if let Some(running) = &*latest
+            && running.id == id
+            && !running.attempts.is_closed()
         {
             // Pass this call to the transfer's running task. If another call is already queued
             // there, this one is dropped, and the sender retries.
-            drop(attempts.try_send(attempt));
+            drop(running.attempts.try_send(attempt));
             return stream;
         }
+
         let (attempts, later) = mpsc::channel(1);
-        *latest = Some((id, attempts));
+        *latest = Some(Running { id, attempts });
         let arrival = Arrival::new(self.target.clone(), speaker);
         let driver = self.target.events.clone();
         let runtime = self.target.local.runtime().for_peers();
@@ -180,7 +187,8 @@ impl Arrival {
     /// Receives the snapshot and reports progress to the sender. If the connection breaks, waits
     /// for the next attempt on `later`.
     async fn run(mut self, id: u64, mut attempt: Attempt, mut later: mpsc::Receiver<Attempt>) {
-        self.id = self.target.local.repairs().progress().map(|_| id);
+        let is_repair = self.target.local.repairs().progress().is_some();
+        self.id = is_repair.then_some(id);
         let taken = AtomicU64::new(self.resume().await.unwrap_or(0));
         let runtime = self.target.local.runtime().clone();
         let progress =
@@ -245,7 +253,9 @@ impl Arrival {
             self.unreadable(&error);
             Status::invalid_argument(error.to_string())
         })?;
-        if let (None, Some(message)) = (&self.message, envelope) {
+        if self.message.is_none()
+            && let Some(message) = envelope
+        {
             self.speaker.check(&self.target.local.reader().members(), message.from)?;
             self.set_message(message);
         }
@@ -260,6 +270,7 @@ impl Arrival {
         }
         local.repairs().show_received(&chunk);
         self.has_trailer |= matches!(chunk, Chunk::Trailer(_));
+
         let mut incoming = match self.incoming.take() {
             Some(incoming) => incoming,
             None => {

@@ -29,9 +29,12 @@ const POLL: Duration = Duration::from_millis(200);
 
 type Part = Result<wire::SnapshotChunk, Status>;
 
-/// A request to resume: the number of parts that the receiver has, and a reply channel for the
-/// stream of the remaining parts.
-type Attempt = (u64, oneshot::Sender<mpsc::Receiver<Part>>);
+/// A request to resume.
+struct Attempt {
+    parts_received: u64,
+    /// Takes the stream of the remaining parts.
+    reply: oneshot::Sender<mpsc::Receiver<Part>>,
+}
 
 /// The latest outgoing copy of the state for each peer, kept so that the peer can resume it.
 #[derive(Default)]
@@ -75,18 +78,19 @@ impl Copies {
         (id, stream)
     }
 
-    /// Resumes a copy after its first `chunks` parts. Returns `None` if the copy has ended or its
-    /// log index is below `least`.
+    /// Resumes the copy `id` after `parts_received` parts. Returns `None` if the copy has ended or
+    /// its log index is below `least`.
     pub(super) async fn resume(
         &self,
         to: NodeId,
-        (id, chunks): (u64, u64),
+        id: u64,
+        parts_received: u64,
         least: Index,
     ) -> Option<mpsc::Receiver<Part>> {
         let copy = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&to).cloned();
         let copy = copy.filter(|copy| copy.id == id && copy.index >= least)?;
         let (reply, stream) = oneshot::channel();
-        copy.attempts.send((chunks, reply)).await.ok()?;
+        copy.attempts.send(Attempt { parts_received, reply }).await.ok()?;
         stream.await.ok()
     }
 }
@@ -125,6 +129,7 @@ async fn send(
             }
         }
         drop(parts);
+
         // The receiver may be restarting, so wait a while for a request to resume.
         let until = runtime.now() + RESTART_WITHIN;
         while next.is_none() && runtime.now() < until && is_away() {
@@ -132,10 +137,14 @@ async fn send(
                 next = Some(attempt?);
             }
         }
-        let (chunks, reply) = next?;
-        copy.next(move |sender| sender.rewind(chunks)).await.ok()?.then_some(())?;
-        let stream;
-        (parts, stream) = mpsc::channel(PARTS_MAX);
+
+        let Attempt { parts_received, reply } = next?;
+        let has_rewound = copy.next(move |sender| sender.rewind(parts_received)).await.ok()?;
+        if !has_rewound {
+            return None;
+        }
+        let (new_parts, stream) = mpsc::channel(PARTS_MAX);
+        parts = new_parts;
         drop(reply.send(stream));
     }
 }

@@ -14,6 +14,7 @@ use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Code, Status};
 
 /// Makes the status of a failed request.
+#[expect(clippy::too_many_lines, reason = "a flat table of errors")]
 pub(crate) fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
         ServeError::Rejected(rejection, _) => return rejected(rejection),

@@ -9,6 +9,8 @@ use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use mainstay_budget::Charge;
+use mainstay_command::Txn;
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::KvServer;
@@ -43,7 +45,7 @@ fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
     // `TxnRequest` and `RequestOp`.
     let mut open = vec![txn];
     let mut count = 0;
-    while let (depth, Some(rest)) = (open.len(), open.last_mut()) {
+    while let Some(rest) = open.last_mut() {
         if rest.is_empty() {
             open.pop();
             continue;
@@ -52,8 +54,12 @@ fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
         // decoder may allocate a lot before it notices the error.
         let Some((number, content)) = next_field(rest) else { return Some(txn.len() / 2) };
         fields_max = fields_max.checked_sub(1)?;
+
+        let depth = open.len();
         let is_txn = depth % 2 == 1;
-        count += usize::from(is_txn);
+        if is_txn {
+            count += 1;
+        }
         let leads_on =
             if is_txn { number == SUCCESS || number == FAILURE } else { number == REQUEST_TXN };
         // Bound the stack. Deeper levels need no count, because the decoder's depth limit is lower.
@@ -69,9 +75,8 @@ fn count_operations(txn: &[u8], mut fields_max: usize) -> Option<usize> {
 fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (number, kind) = decode_key(message).ok()?;
     if kind != WireType::LengthDelimited {
-        return skip_field(kind, number, message, DecodeContext::default())
-            .ok()
-            .map(|()| (number, &[][..]));
+        skip_field(kind, number, message, DecodeContext::default()).ok()?;
+        return Some((number, &[]));
     }
     let length = decode_varint(message).ok()?.try_into().ok()?;
     Some((number, message.split_off(..length)?))
@@ -124,6 +129,13 @@ impl tonic::server::UnaryService<Bytes> for TxnMethod {
     }
 }
 
+struct Decoded {
+    txn: Txn,
+    is_linearizable: bool,
+    /// Pays for the operations of `txn`.
+    charge: Charge,
+}
+
 impl Api {
     /// Serves a transaction that is still encoded: counts its operations, reserves memory for them,
     /// and only then decodes, validates and runs it.
@@ -147,18 +159,20 @@ impl Api {
         };
         let charge =
             caller.claim.reserve(count.saturating_mul(OPERATION_BYTES)).await.map_err(no_memory)?;
+
         let ops_max = handle.limits().txn_ops_max;
         let convert = move || {
             let request = decode::<pb::TxnRequest>(message)?;
             let is_linearizable = !super::kv::is_serializable(&request);
             let txn = super::convert::txn(request, ops_max)?;
-            Ok::<_, Status>((txn, is_linearizable, charge))
+            Ok::<_, Status>(Decoded { txn, is_linearizable, charge })
         };
-        let (txn, is_linearizable, charge) = if counted.is_some() {
+        let Decoded { txn, is_linearizable, charge } = if counted.is_some() {
             convert()?
         } else {
             handle.job(&caller, convert).await.map_err(fail)??
         };
+
         // Keep the memory charged until the request ends, because the response may hold some of it
         // until the client has read everything.
         charge.keep();

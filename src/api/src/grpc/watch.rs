@@ -66,6 +66,12 @@ const EVENT_BYTES: usize = 2 * size_of::<Bytes>();
 /// How many events the session encodes before it yields. A single revision may have far more.
 const EVENTS_PER_TURN: usize = 256;
 
+/// For deciding when to yield, this many bytes count as one more event.
+const BYTES_PER_EVENT_OF_WORK: usize = 4 << 10;
+
+/// The estimated size of an event's tag and length in a response.
+const EVENT_FIELD_BYTES: usize = 8;
+
 /// A stream that requires a leader ends after this number of election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
@@ -208,6 +214,15 @@ impl Backlog {
     }
 }
 
+/// How `Session::send_events` treats the events of one delivery.
+struct EventOptions {
+    prev_kv: bool,
+    fragment: bool,
+    /// Whether the events belong to a `Delivery::Bulk`, which is charged as a whole and never
+    /// requeued. Otherwise, `Backlog::charge` has a share for each event.
+    is_bulk: bool,
+}
+
 /// A response that is being filled with events.
 struct Draft {
     head: WatchHead,
@@ -230,7 +245,7 @@ impl Draft {
     fn push(&mut self, event: Bytes, charge: Charge) {
         self.charge.merge(charge);
         self.count += 1;
-        self.bytes += event.len() + 8;
+        self.bytes += event.len() + EVENT_FIELD_BYTES;
         if self.events.len() < SHARED_EVENTS_MAX {
             self.events.push(event);
         } else {
@@ -250,6 +265,7 @@ impl Session {
         let spread = clock.random_u64() % 1000;
         let interval = interval + interval.mul_f64(spread_fraction(spread));
         let mut next_progress = clock.now() + interval;
+
         let mut reading = true;
         let mut backlog = Backlog::default();
         let mut member = self.api.handle.watch_status();
@@ -272,6 +288,7 @@ impl Session {
                     wake = wake.min(since + leaderless_max);
                 }
             }
+
             let done = tokio::select! {
                 biased;
                 () = self.responses.closed() => Err(Gone),
@@ -282,14 +299,8 @@ impl Session {
                         reading = false;
                         Ok(())
                     }
-                    Err(status) => {
-                        if self.api.is_invalid(&status, "watch") {
-                            let _ = self.responses.send(Err(status)).await;
-                        }
-                        Err(Gone)
-                    }
+                    Err(status) => self.on_request_error(status).await,
                 },
-
                 changed = member.changed() => {
                     let end =
                         changed.map_err(|_| ServeError::Stopped).and_then(|()| self.may_continue());
@@ -389,6 +400,15 @@ impl Session {
         }
     }
 
+    /// Ends the session after an unreadable request, and tells the client unless it is gone.
+    async fn on_request_error(&self, status: Status) -> Result<(), Gone> {
+        let is_invalid = self.api.is_invalid(&status, "watch");
+        if is_invalid {
+            let _ = self.responses.send(Err(status)).await;
+        }
+        Err(Gone)
+    }
+
     /// Handles one create, cancel or progress request.
     async fn on_request(
         &self,
@@ -429,25 +449,14 @@ impl Session {
         create: pb::WatchCreateRequest,
         backlog: &mut Backlog,
     ) -> Result<(), Gone> {
-        let has = |filter: FilterType| create.filters.contains(&(filter as i32));
-        let no_put = has(FilterType::Noput);
-        let no_delete = has(FilterType::Nodelete);
-        // An empty key means the smallest key. Only watch requests have this rule.
-        let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key };
-        let spec = WatchSpec {
-            range: KeyRange::from_wire(key, create.range_end),
-            start: create.start_revision,
-            id: create.watch_id,
-            no_put,
-            no_delete,
-            progress_notify: create.progress_notify,
-            prev_kv: create.prev_kv,
-            fragment: create.fragment,
-        };
-        let (registered, revision) = self.watchers.create(spec).await;
+        let (registered, revision) = self.watchers.create(watch_spec(create)).await;
         // NB: The client would apply a pending stream-wide progress report to the new watcher too,
         // which may not have caught up. So drop those reports and request them again.
-        (0..backlog.forget(None)).for_each(|_| self.watchers.request_progress());
+        let dropped_reports = backlog.forget(None);
+        for _ in 0..dropped_reports {
+            self.watchers.request_progress();
+        }
+
         let response = match registered {
             Ok(registered) => {
                 WatchHead { created: true, ..self.head(registered.watch_id, registered.revision) }
@@ -455,19 +464,7 @@ impl Session {
             Err(error) => WatchHead {
                 created: true,
                 canceled: true,
-                cancel_reason: match error {
-                    WatchError::Denied(error) => status::as_message(&fail(error)),
-                    WatchError::Unusable(error @ RegisterError::NoMemory) => error.to_string(),
-                    WatchError::Unusable(RegisterError::EmptyRange) => {
-                        "mvcc: watcher range is empty".to_owned()
-                    }
-                    WatchError::Unusable(RegisterError::NegativeStart) => {
-                        status::COMPACTED.to_owned()
-                    }
-                    WatchError::Unusable(RegisterError::DuplicateId) => {
-                        "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
-                    }
-                },
+                cancel_reason: refusal(error),
                 ..self.head(-1, revision)
             },
         };
@@ -512,6 +509,7 @@ impl Session {
                 .await?;
             }
         }
+
         // Limit the encoded bytes too, because previous values can make a batch much larger than it
         // was in the hub.
         backlog.encoded = 0;
@@ -520,8 +518,11 @@ impl Session {
         {
             self.deliver_one(delivery, backlog).await?;
         }
+
         if backlog.deliveries.is_empty() {
-            (backlog.deliveries, backlog.charge) = Default::default();
+            // Free the memory of the batch.
+            backlog.deliveries = VecDeque::new();
+            backlog.charge = Charge::default();
         }
         backlog.is_due = backlog.more || !backlog.deliveries.is_empty();
         if backlog.is_due {
@@ -534,46 +535,20 @@ impl Session {
     /// backlog.
     async fn deliver_one(&self, delivery: Delivery, backlog: &mut Backlog) -> Result<(), Gone> {
         match delivery {
-            // Fast path: send the events as the hub encoded them. `backlog.charge` already covers
-            // their memory, and they are few enough to send without yielding.
             Delivery::Events { watch_id, revision, events, prev_kv: false, fragment: false }
                 if events.len() <= EVENTS_PER_TURN =>
             {
-                let began = self.api.handle.runtime().now();
-                let count = events.len();
-                let charge =
-                    backlog.charge.split(events.iter().map(|event| event.charged(false)).sum());
-                let head = self.head(watch_id, revision);
-                let events = events.iter().map(|event| event.wire().clone()).collect();
-                self.send_charged(
-                    EncodedWatchResponse { head, events, fields: Bytes::new() },
-                    charge,
-                )
-                .await?;
-                self.sent_events(count, began);
-                Ok(())
+                self.send_few_events(self.head(watch_id, revision), &events, backlog).await
             }
             Delivery::Events { watch_id, revision, events, prev_kv, fragment } => {
                 let head = self.head(watch_id, revision);
                 let mut events = events.into_iter().peekable();
-                self.send_events(
-                    head,
-                    &mut events,
-                    /* are_charged */ true,
-                    prev_kv,
-                    fragment,
-                    backlog,
-                )
-                .await?;
+                let options = EventOptions { prev_kv, fragment, is_bulk: false };
+                self.send_events(head, &mut events, options, backlog).await?;
                 if events.peek().is_some() {
                     let events = events.collect();
-                    backlog.deliveries.push_front(Delivery::Events {
-                        watch_id,
-                        revision,
-                        events,
-                        prev_kv,
-                        fragment,
-                    });
+                    let rest = Delivery::Events { watch_id, revision, events, prev_kv, fragment };
+                    backlog.deliveries.push_front(rest);
                 }
                 Ok(())
             }
@@ -583,21 +558,13 @@ impl Session {
                 let charge = backlog.charge.split(part.cost());
                 if prev_kv || fragment || self.is_compressed {
                     let mut events = part.events().peekable();
-                    return self
-                        .send_events(
-                            head,
-                            &mut events,
-                            /* are_charged */ false,
-                            prev_kv,
-                            fragment,
-                            backlog,
-                        )
-                        .await;
+                    let options = EventOptions { prev_kv, fragment, is_bulk: true };
+                    return self.send_events(head, &mut events, options, backlog).await;
                 }
                 let began = self.api.handle.runtime().now();
-                let fields = part.wire();
-                let events = Vec::new();
-                self.send_charged(EncodedWatchResponse { head, fields, events }, charge).await?;
+                let response =
+                    EncodedWatchResponse { head, events: Vec::new(), fields: part.wire() };
+                self.send_charged(response, charge).await?;
                 self.sent_events(part.len(), began);
                 Ok(())
             }
@@ -616,22 +583,36 @@ impl Session {
         }
     }
 
+    /// The fast path: sends the events as the hub encoded them. `backlog.charge` already covers
+    /// their memory, and they are few enough to send without yielding.
+    async fn send_few_events(
+        &self,
+        head: WatchHead,
+        events: &[Arc<Encoded>],
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
+        let began = self.api.handle.runtime().now();
+        let charged = events.iter().map(|event| event.charged(/* prev_kv */ false)).sum();
+        let charge = backlog.charge.split(charged);
+        let wires = events.iter().map(|event| event.wire().clone()).collect();
+        let response = EncodedWatchResponse { head, events: wires, fields: Bytes::new() };
+        self.send_charged(response, charge).await?;
+        self.sent_events(events.len(), began);
+        Ok(())
+    }
+
     /// Sends events in one response, or in fragments if they are large and `fragment` is set.
     ///
     /// With `prev_kv`, stops at a revision boundary once the batch has reached `TAKE_BYTES`, and
     /// leaves the rest in `events`.
-    ///
-    /// `are_charged` is true if `backlog.charge` has a share for each event. It is false for a
-    /// `Delivery::Bulk`, which is charged as a whole.
     async fn send_events(
         &self,
         head: WatchHead,
         events: &mut Peekable<impl Iterator<Item = Arc<Encoded>>>,
-        are_charged: bool,
-        prev_kv: bool,
-        fragment: bool,
+        options: EventOptions,
         backlog: &mut Backlog,
     ) -> Result<(), Gone> {
+        let EventOptions { prev_kv, fragment, is_bulk } = options;
         let began = self.api.handle.runtime().now();
         let most = self.api.handle.limits().request_bytes_max + (512 << 10);
         let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
@@ -639,29 +620,33 @@ impl Session {
         let mut count = 0;
         let mut work = 0;
         while let Some(event) = events.next() {
-            let mut charge =
-                backlog.charge.split(if are_charged { event.charged(prev_kv) } else { 0 });
+            let share = if is_bulk { 0 } else { event.charged(prev_kv) };
+            let mut charge = backlog.charge.split(share);
             let bytes = match self.encode(&event, prev_kv, &mut charge).await? {
                 Ok(bytes) => bytes,
                 Err(error) => {
-                    // The watcher is being cancelled, so discard its remaining events. Otherwise,
-                    // `deliver_one` would requeue them. That is unnecessary for a `Delivery::Bulk`
-                    // (`!are_charged`), which is never requeued.
-                    while events.next().is_some() && are_charged {}
+                    if !is_bulk {
+                        // Discard the remaining events, or `deliver_one` would requeue them.
+                        events.for_each(drop);
+                    }
                     let reason = status::as_message(&fail(error));
                     return self.cancel(draft.head.watch_id, reason, backlog).await;
                 }
             };
-            if fragment && draft.count > 0 && draft.bytes + bytes.len() + 8 >= most {
+
+            let is_full = draft.count > 0 && draft.bytes + bytes.len() + EVENT_FIELD_BYTES >= most;
+            if fragment && is_full {
                 let next = Draft::new(draft.head.clone(), charge.split(0));
                 self.send_draft(std::mem::replace(&mut draft, next), true).await?;
                 self.drained().await;
             }
-            backlog.encoded += if prev_kv { bytes.len() } else { 0 };
-            // For deciding when to yield, each 4 KiB counts as one more event.
-            count = count + 1;
-            work = work + 1 + bytes.len() / 4096;
+            if prev_kv {
+                backlog.encoded += bytes.len();
+            }
+            count += 1;
+            work += 1 + bytes.len() / BYTES_PER_EVENT_OF_WORK;
             draft.push(bytes, charge);
+
             let revision = event.event().revision();
             if backlog.encoded >= TAKE_BYTES
                 && events.peek().is_some_and(|next| next.event().revision() > revision)
@@ -689,28 +674,42 @@ impl Session {
         charge: &mut Charge,
     ) -> Result<Result<Bytes, ServeError>, Gone> {
         loop {
-            let mut failed = None;
-            // Like etcd, leave out a previous value that a compaction has deleted in the meantime.
-            let mut previous =
-                || self.watchers.previous(event.event()).map_err(|it| failed = Some(it)).ok()?;
-            let extend = || previous().map(|previous| with_previous(event.wire(), previous));
-            let extended = prev_kv.then(|| event.extended(extend)).flatten();
-            if let Some(error) = failed {
-                return Ok(Err(error));
-            }
-            let bytes = extended.unwrap_or_else(|| event.wire().clone());
+            let encoded =
+                if prev_kv { self.encode_with_previous(event) } else { Ok(event.wire().clone()) };
+            let bytes = match encoded {
+                Ok(bytes) => bytes,
+                Err(error) => return Ok(Err(error)),
+            };
             let needed = bytes.len() + EVENT_BYTES;
-            if charge.try_cover(needed) {
+            let is_covered = charge.try_cover(needed);
+            if is_covered {
                 return Ok(Ok(bytes));
             }
+
             drop(bytes);
-            match Box::pin(self.unless_gone(self.watchers.reserve_rest(needed - charge.bytes())))
-                .await?
-            {
+            let missing = needed - charge.bytes();
+            let reserved = Box::pin(self.unless_gone(self.watchers.reserve_rest(missing))).await?;
+            match reserved {
                 Ok(more) => charge.merge(more),
                 Err(shortage) => return Ok(Err(shortage.into())),
             }
         }
+    }
+
+    /// Like etcd, leaves out a previous value that a compaction has deleted in the meantime.
+    fn encode_with_previous(&self, event: &Encoded) -> Result<Bytes, ServeError> {
+        let mut failure = None;
+        let extended = event.extended(|| match self.watchers.previous(event.event()) {
+            Ok(previous) => previous.map(|previous| with_previous(event.wire(), previous)),
+            Err(error) => {
+                failure = Some(error);
+                None
+            }
+        });
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        Ok(extended.unwrap_or_else(|| event.wire().clone()))
     }
 
     /// Sends `draft` as one response. `fragment` tells the client that more fragments follow.
@@ -728,6 +727,39 @@ impl Session {
         self.responses_took().events.observe(took);
         let count = u32::try_from(count.max(1)).unwrap_or(u32::MAX);
         self.responses_took().per_event.observe(took / count);
+    }
+}
+
+fn watch_spec(create: pb::WatchCreateRequest) -> WatchSpec {
+    let has = |filter: FilterType| create.filters.contains(&(filter as i32));
+    let no_put = has(FilterType::Noput);
+    let no_delete = has(FilterType::Nodelete);
+    // An empty key means the smallest key. Only watch requests have this rule.
+    let key = if create.key.is_empty() { Bytes::from_static(&[0]) } else { create.key };
+    WatchSpec {
+        range: KeyRange::from_wire(key, create.range_end),
+        start: create.start_revision,
+        id: create.watch_id,
+        no_put,
+        no_delete,
+        progress_notify: create.progress_notify,
+        prev_kv: create.prev_kv,
+        fragment: create.fragment,
+    }
+}
+
+/// Returns the `cancel_reason` for a watcher that could not be created.
+fn refusal(error: WatchError) -> String {
+    match error {
+        WatchError::Denied(error) => status::as_message(&fail(error)),
+        WatchError::Unusable(error @ RegisterError::NoMemory) => error.to_string(),
+        WatchError::Unusable(RegisterError::EmptyRange) => {
+            "mvcc: watcher range is empty".to_owned()
+        }
+        WatchError::Unusable(RegisterError::NegativeStart) => status::COMPACTED.to_owned(),
+        WatchError::Unusable(RegisterError::DuplicateId) => {
+            "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
+        }
     }
 }
 

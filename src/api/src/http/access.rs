@@ -47,10 +47,10 @@ const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 /// name. The JSON gateway ignores that name, so the call would have no user.
 pub fn reject_names(routes: Router, local: LocalMember) -> Router {
     routes.layer(from_fn(move |request: Request, next: Next| {
-        let named = request.extensions().get::<PeerIdentity>();
-        let named = named.is_some_and(|identity| !identity.common_name().is_empty());
-        let calls = GATEWAY.iter().any(|prefix| request.uri().path().starts_with(prefix));
-        let rejected = named && calls && local.reader().auth().is_enabled();
+        let identity = request.extensions().get::<PeerIdentity>();
+        let has_name = identity.is_some_and(|identity| !identity.common_name().is_empty());
+        let calls_gateway = GATEWAY.iter().any(|prefix| request.uri().path().starts_with(prefix));
+        let rejected = has_name && calls_gateway && local.reader().auth().is_enabled();
         async move {
             if !rejected {
                 return next.run(request).await;

@@ -122,13 +122,20 @@ enum Check {
     NonLearner,
 }
 
-const LIVEZ: &[(&str, Check)] = &[("serializable_read", Check::SerializableRead)];
-const READYZ: &[(&str, Check)] = &[
-    ("data_corruption", Check::DataCorruption),
-    ("serializable_read", Check::SerializableRead),
-    ("linearizable_read", Check::LinearizableRead),
-    ("non_learner", Check::NonLearner),
-];
+impl Check {
+    fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+        }
+    }
+}
+
+const LIVEZ: &[Check] = &[Check::SerializableRead];
+const READYZ: &[Check] =
+    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
     match check {
@@ -156,19 +163,20 @@ async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
 async fn checks(
     local: &LocalMember,
     path: &'static str,
-    all: &[(&'static str, Check)],
+    all: &[Check],
     query: Option<&str>,
 ) -> Response {
     let exclude = values(query, "exclude");
     let verbose = !values(query, "verbose").is_empty();
     let mut lines = String::new();
     let mut failed = false;
-    for (name, check) in all {
-        if exclude.contains(name) {
+    for check in all {
+        let name = check.name();
+        if exclude.contains(&name) {
             continue;
         }
         let result = run(local, *check).await;
-        let counts = local.metrics().health_checks.of((path.trim_start_matches('/'), *name));
+        let counts = local.metrics().health_checks.of((path.trim_start_matches('/'), name));
         counts.done.of(result.is_ok()).inc();
         counts.last.set(usize::from(result.is_ok()));
         match result {
@@ -191,11 +199,11 @@ async fn checks(
 async fn one(
     local: &LocalMember,
     path: &'static str,
-    all: &[(&'static str, Check)],
+    all: &[Check],
     name: &str,
     query: Option<&str>,
 ) -> Response {
-    match all.iter().find(|(known, _)| *known == name) {
+    match all.iter().find(|check| check.name() == name) {
         Some(check) => checks(local, path, std::slice::from_ref(check), query).await,
         None => super::not_found().await,
     }

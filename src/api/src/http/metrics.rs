@@ -51,6 +51,7 @@ pub(super) fn text(local: &LocalMember) -> String {
     facts(&mut page, local);
     disk(&mut page, local);
     store(&mut page, local);
+    watches(&mut page, local);
     leases(&mut page, metrics);
     network::network(&mut page, local);
     network::grpc(&mut page, metrics);
@@ -58,6 +59,8 @@ pub(super) fn text(local: &LocalMember) -> String {
     process(&mut page, local);
     memory::budget(&mut page, local.budget());
     diagnosis(&mut page, local);
+    certificates(&mut page, metrics);
+    clocks(&mut page, local);
     repair_metrics::repairs(&mut page, local.repairs());
     page.into_text()
 }
@@ -105,11 +108,9 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
     );
     drop(members);
     page.family(
-        (
-            "mainstay_flag_info",
-            "gauge",
-            "The paths and the peer URLs that this member was started with.",
-        ),
+        "mainstay_flag_info",
+        "gauge",
+        "The paths and the peer URLs that this member was started with.",
         local
             .limits()
             .flags
@@ -126,27 +127,34 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
          start.",
         metrics.last_backup.get(),
     );
+}
+
+fn certificates(page: &mut Page, metrics: &Metrics) {
     let certificates = metrics.certificates.all();
     page.family(
-        (
-            "mainstay_certificate_not_before_seconds",
-            "gauge",
-            "When a certificate begins, since the Unix epoch.",
-        ),
+        "mainstay_certificate_not_before_seconds",
+        "gauge",
+        "When a certificate begins, since the Unix epoch.",
         certificates.iter().map(|(flag, times)| ([("flag", *flag)], times.not_before.get())),
     );
     page.family(
-        (
-            "mainstay_certificate_not_after_seconds",
-            "gauge",
-            "When a certificate ends, since the Unix epoch. 0 if its files are not usable.",
-        ),
+        "mainstay_certificate_not_after_seconds",
+        "gauge",
+        "When a certificate ends, since the Unix epoch. 0 if its files are not usable.",
         certificates.iter().map(|(flag, times)| ([("flag", *flag)], times.not_after.get())),
     );
+}
+
+/// Writes the time of the next backup, and the clock against which tools compare it.
+fn clocks(page: &mut Page, local: &LocalMember) {
     let help = "When the next backup in --backup-dir is or was due, or 0.";
-    page.gauge("mainstay_backup_due_timestamp_seconds", help, metrics.backup_due.get());
+    page.gauge("mainstay_backup_due_timestamp_seconds", help, local.metrics().backup_due.get());
     let help = "The clock of this member, since the Unix epoch.";
-    page.gauge("mainstay_time_seconds", help, format_args!("{:.3}", seconds(runtime.wall())));
+    page.gauge(
+        "mainstay_time_seconds",
+        help,
+        format_args!("{:.3}", seconds(local.runtime().wall())),
+    );
 }
 
 fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
@@ -211,11 +219,9 @@ fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
     page.counter("etcd_server_learner_promote_successes", help, metrics.promotions.get());
     let rejected = metrics.promotions_rejected.all();
     page.family(
-        (
-            "etcd_server_learner_promote_failures",
-            "counter",
-            "Promotions rejected while this member led.",
-        ),
+        "etcd_server_learner_promote_failures",
+        "counter",
+        "Promotions rejected while this member led.",
         rejected.iter().map(|(reason, n)| ([("Reason", reason.as_str())], n.get())),
     );
     let well = &metrics.health.succeeded;
@@ -228,21 +234,17 @@ fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
 
 fn requests(page: &mut Page, metrics: &Metrics) {
     page.histograms(
-        (
-            "etcd_server_request_duration_seconds",
-            "How long requests took, from the proposal to the result.",
-        ),
+        "etcd_server_request_duration_seconds",
+        "How long requests took, from the proposal to the result.",
         metrics
             .requests
             .read()
             .map(|it| ([("success", truth(it.is_ok)), ("type", it.kind)], it.took)),
     );
     page.histograms(
-        (
-            "etcd_server_apply_duration_seconds",
-            "How long it took to apply a command. Commands applied together share their time \
-             equally.",
-        ),
+        "etcd_server_apply_duration_seconds",
+        "How long it took to apply a command. Commands applied together share their time \
+         equally.",
         metrics.applied.read().map(|times| {
             // etcd spells "unknown" in lower case in this metric only.
             let op = if times.kind == "Unknown" { "unknown" } else { times.kind };
@@ -250,7 +252,8 @@ fn requests(page: &mut Page, metrics: &Metrics) {
         }),
     );
     page.histograms(
-        ("etcd_server_range_duration_seconds", "How long reads of ranges took."),
+        "etcd_server_range_duration_seconds",
+        "How long reads of ranges took.",
         [true, false].map(|ok| ([("success", truth(ok))], metrics.range.of(ok))),
     );
 }
@@ -259,13 +262,17 @@ fn requests(page: &mut Page, metrics: &Metrics) {
 fn health(page: &mut Page, metrics: &Metrics) {
     let checks = metrics.health_checks.all();
     page.family(
-        ("etcd_server_healthcheck", "gauge", "1 if the last check of this kind succeeded."),
+        "etcd_server_healthcheck",
+        "gauge",
+        "1 if the last check of this kind succeeded.",
         checks
             .iter()
             .map(|((kind, name), check)| ([("name", *name), ("type", *kind)], check.last.get())),
     );
     page.family(
-        ("etcd_server_healthchecks_total", "counter", "Health checks of this kind."),
+        "etcd_server_healthchecks_total",
+        "counter",
+        "Health checks of this kind.",
         checks.iter().flat_map(|((kind, name), check)| {
             let done =
                 [("success", &check.done.succeeded), ("error", &check.done.failed)].into_iter();
@@ -281,7 +288,9 @@ fn health(page: &mut Page, metrics: &Metrics) {
         .map(|((member, kind), on)| (alarm_name(kind), hex(member), on.get()))
         .collect();
     page.family(
-        ("etcd_debugging_server_alarms", "gauge", "1 while this alarm of this member is on."),
+        "etcd_debugging_server_alarms",
+        "gauge",
+        "1 while this alarm of this member is on.",
         alarms.iter().map(|(kind, member, on)| {
             ([("alarm_type", *kind), ("server_id", member.as_str())], *on)
         }),
@@ -357,7 +366,9 @@ fn disk(page: &mut Page, local: &LocalMember) {
         scrubs.completed.get(),
     );
     page.family(
-        ("mainstay_scrub_findings_total", "counter", "Damage that scrubs have found."),
+        "mainstay_scrub_findings_total",
+        "counter",
+        "Damage that scrubs have found.",
         [
             ([("part", "store")], scrubs.store_findings.get()),
             ([("part", "wal")], scrubs.wal_findings.get()),
@@ -429,6 +440,10 @@ fn store(page: &mut Page, local: &LocalMember) {
         "Bytes of keys and values put.",
         metrics.put_bytes.get(),
     );
+}
+
+fn watches(page: &mut Page, local: &LocalMember) {
+    let metrics = local.metrics();
     let events = metrics.events.get();
     page.counter("etcd_debugging_mvcc_events_total", "Events sent to watchers.", events);
     let watches = {
@@ -513,7 +528,9 @@ fn process(page: &mut Page, local: &LocalMember) {
         pages.running.get(),
     );
     page.family(
-        ("promhttp_metric_handler_requests_total", "counter", "Responses of this page."),
+        "promhttp_metric_handler_requests_total",
+        "counter",
+        "Responses of this page.",
         [([("code", "200")], pages.sent.get())],
     );
     let help = "Lines of the audit log that could not be written.";

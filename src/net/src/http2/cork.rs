@@ -137,6 +137,9 @@ struct Shared<S> {
     incoming: Incoming,
 }
 
+/// A callback that observes all incoming bytes.
+type ReadListener = Box<dyn FnMut(&[u8]) + Send>;
+
 /// The hooks that inspect incoming bytes before the HTTP library gets them.
 #[derive(Default)]
 struct Incoming {
@@ -144,8 +147,7 @@ struct Incoming {
     pings: Option<Pings>,
     /// Tracks the memory use and protocol violations that a client's frames cause.
     meter: Option<Meter>,
-    /// A callback that observes all incoming bytes.
-    listener: Option<Box<dyn FnMut(&[u8]) + Send>>,
+    listener: Option<ReadListener>,
     /// Rewrites URLs in the `:authority` header. `None` if the connection does not need that.
     authorities: Option<Authorities>,
     /// The output of `authorities` that the HTTP library has not read yet. Reads return it first.

@@ -334,8 +334,7 @@ async fn accept_one(
                 max,
                 since,
                 left_out,
-                "too many connections; new ones displace \
-                those without a login, or wait"
+                "too many connections; new ones displace those without a login, or wait"
             );
         });
     }

@@ -25,6 +25,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
 use axum::routing::any;
@@ -33,6 +34,7 @@ use mainstay_budget::Claim;
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::grpc::parse_timeout;
 use mainstay_runtime::BoxFuture;
+use mainstay_types::Origin;
 use prost_reflect::MethodDescriptor;
 use tonic::{Code, Status};
 use tower_service::Service;
@@ -89,19 +91,7 @@ where
     for prefix in PREFIXES {
         for path in [prefix.to_owned(), format!("{prefix}{{*path}}")] {
             let gateway = gateway.clone();
-            let local = local.clone();
-            let serve = move |request: Request| {
-                let gateway = gateway.clone();
-                let local = local.clone();
-                async move {
-                    if !websocket::is_upgrade(&request) {
-                        return gateway.respond(request).await;
-                    }
-                    let most = gateway.text_bytes_max;
-                    let respond = move |request| Box::pin(gateway.respond(request)) as BoxFuture<_>;
-                    websocket::accept(request, &local, most, respond)
-                }
-            };
+            let serve = move |request: Request| gateway.clone().serve(request);
             routes = routes.route(&path, any(serve));
         }
     }
@@ -121,9 +111,21 @@ fn method(path: &str) -> Option<&'static MethodDescriptor> {
 impl<G, B> JsonGateway<G>
 where
     G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
+    G: Send + 'static,
+    G::Future: Send,
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<axum::BoxError>,
 {
+    async fn serve(self, request: Request) -> Response {
+        if !websocket::is_upgrade(&request) {
+            return self.respond(request).await;
+        }
+        let local = self.local.clone();
+        let text_bytes_max = self.text_bytes_max;
+        let respond = move |request| Box::pin(self.respond(request)) as BoxFuture<_>;
+        websocket::accept(request, &local, text_bytes_max, respond)
+    }
+
     /// Serves one HTTP request by calling the gRPC method that its path maps to.
     async fn respond(mut self, request: Request) -> Response {
         let Some(method) = method(request.uri().path()) else {
@@ -153,6 +155,15 @@ where
         self.local.reader().store().storage().damage().is_some()
     }
 
+    /// Returns a function that runs work as a background job of `origin`.
+    fn offload(&self, origin: Origin) -> Offload {
+        let local = self.local.clone();
+        Arc::new(move |work| {
+            let local = local.clone();
+            Box::pin(async move { local.job(origin, work).await.map_err(|error| status(&error))? })
+        })
+    }
+
     /// Calls the gRPC `method` in this process, translating the request from JSON and the response
     /// to JSON. Stores the gRPC response's headers in `headers`.
     async fn call(
@@ -163,28 +174,16 @@ where
     ) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
         let (body, failed) = Requests::new(body, method, self.text_bytes_max);
-        let of = mainstay_net::origin(&parts.extensions);
-        let local = self.local.clone();
-        let offload: Offload = Arc::new(move |work| {
-            let local = local.clone();
-            Box::pin(async move { local.job(of, work).await.map_err(|error| status(&error))? })
-        });
         let claim = parts.extensions.get::<Claim>().cloned().unwrap_or_default();
-        let body = body.within(&claim, offload);
-        let mut call = http::Request::new(Body::new(body));
-        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-        *call.uri_mut() = path.parse().expect("the names of services and methods are plain");
-        *call.method_mut() = Method::POST;
-        *call.version_mut() = Version::HTTP_2;
-        *call.headers_mut() = metadata(&parts.headers)?;
-        // The services read the caller from the extensions.
-        *call.extensions_mut() = parts.extensions;
+        let body = body.within(&claim, self.offload(mainstay_net::origin(&parts.extensions)));
+        let call = grpc_request(method, parts, Body::new(body))?;
 
         let Ok(()) = poll_fn(|cx| self.grpc.poll_ready(cx)).await;
         let Ok(response) = self.grpc.call(call).await;
         *headers = response.headers().clone();
         let mut messages = Messages::new(response.map(Body::new), method, failed)?;
         messages.claim = claim;
+
         let first = poll_fn(|cx| messages.poll_next(cx)).await?;
         let streams = method.is_server_streaming();
         Ok(match first {
@@ -198,6 +197,18 @@ where
             Some(first) => json(Body::new(Pieces::new(messages, first))),
         })
     }
+}
+
+fn grpc_request(method: &MethodDescriptor, head: Parts, body: Body) -> Result<Request, Status> {
+    let mut call = Request::new(body);
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    *call.uri_mut() = path.parse().expect("the names of services and methods are plain");
+    *call.method_mut() = Method::POST;
+    *call.version_mut() = Version::HTTP_2;
+    *call.headers_mut() = metadata(&head.headers)?;
+    // The services read the caller from the extensions.
+    *call.extensions_mut() = head.extensions;
+    Ok(call)
 }
 
 /// Converts the headers of an HTTP request into the headers of the gRPC call.

@@ -7,22 +7,27 @@ use std::collections::BTreeMap;
 use mainstay_proto::descriptors;
 use prost_reflect::MethodDescriptor;
 
-/// For each service, the paths below `/v3/` and the names of the methods.
-const PATHS: &[(&str, &[(&str, &str)])] = &[
-    (
-        "etcdserverpb.KV",
-        &[
+struct Service {
+    name: &'static str,
+    /// Maps each path below `/v3/` to the name of its method.
+    methods: &'static [(&'static str, &'static str)],
+}
+
+const SERVICES: &[Service] = &[
+    Service {
+        name: "etcdserverpb.KV",
+        methods: &[
             ("kv/range", "Range"),
             ("kv/put", "Put"),
             ("kv/deleterange", "DeleteRange"),
             ("kv/txn", "Txn"),
             ("kv/compaction", "Compact"),
         ],
-    ),
-    ("etcdserverpb.Watch", &[("watch", "Watch")]),
-    (
-        "etcdserverpb.Lease",
-        &[
+    },
+    Service { name: "etcdserverpb.Watch", methods: &[("watch", "Watch")] },
+    Service {
+        name: "etcdserverpb.Lease",
+        methods: &[
             ("lease/grant", "LeaseGrant"),
             ("lease/revoke", "LeaseRevoke"),
             ("lease/keepalive", "LeaseKeepAlive"),
@@ -33,20 +38,20 @@ const PATHS: &[(&str, &[(&str, &str)])] = &[
             ("kv/lease/timetolive", "LeaseTimeToLive"),
             ("kv/lease/leases", "LeaseLeases"),
         ],
-    ),
-    (
-        "etcdserverpb.Cluster",
-        &[
+    },
+    Service {
+        name: "etcdserverpb.Cluster",
+        methods: &[
             ("cluster/member/add", "MemberAdd"),
             ("cluster/member/remove", "MemberRemove"),
             ("cluster/member/update", "MemberUpdate"),
             ("cluster/member/list", "MemberList"),
             ("cluster/member/promote", "MemberPromote"),
         ],
-    ),
-    (
-        "etcdserverpb.Maintenance",
-        &[
+    },
+    Service {
+        name: "etcdserverpb.Maintenance",
+        methods: &[
             ("maintenance/alarm", "Alarm"),
             ("maintenance/status", "Status"),
             ("maintenance/defragment", "Defragment"),
@@ -56,10 +61,10 @@ const PATHS: &[(&str, &[(&str, &str)])] = &[
             ("maintenance/transfer-leadership", "MoveLeader"),
             ("maintenance/downgrade", "Downgrade"),
         ],
-    ),
-    (
-        "etcdserverpb.Auth",
-        &[
+    },
+    Service {
+        name: "etcdserverpb.Auth",
+        methods: &[
             ("auth/enable", "AuthEnable"),
             ("auth/disable", "AuthDisable"),
             ("auth/status", "AuthStatus"),
@@ -78,25 +83,25 @@ const PATHS: &[(&str, &[(&str, &str)])] = &[
             ("auth/role/grant", "RoleGrantPermission"),
             ("auth/role/revoke", "RoleRevokePermission"),
         ],
-    ),
-    ("v3lockpb.Lock", &[("lock/lock", "Lock"), ("lock/unlock", "Unlock")]),
-    (
-        "v3electionpb.Election",
-        &[
+    },
+    Service { name: "v3lockpb.Lock", methods: &[("lock/lock", "Lock"), ("lock/unlock", "Unlock")] },
+    Service {
+        name: "v3electionpb.Election",
+        methods: &[
             ("election/campaign", "Campaign"),
             ("election/proclaim", "Proclaim"),
             ("election/leader", "Leader"),
             ("election/observe", "Observe"),
             ("election/resign", "Resign"),
         ],
-    ),
+    },
 ];
 
 /// Returns the method for each path below `/v3/`.
 pub(super) fn methods() -> BTreeMap<&'static str, MethodDescriptor> {
     let mut methods = BTreeMap::new();
-    for (service, paths) in PATHS {
-        let service = descriptors().get_service_by_name(service).expect("the service is declared");
+    for Service { name, methods: paths } in SERVICES {
+        let service = descriptors().get_service_by_name(name).expect("the service is declared");
         for (path, name) in *paths {
             let method = service.methods().find(|method| method.name() == *name);
             methods.insert(*path, method.expect("the method is declared"));

@@ -71,18 +71,7 @@ struct Reader<'a> {
 /// Returns the raw JSON token at the start of `text`. A string includes its quotes.
 fn first(text: &str) -> &str {
     let length = match text.as_bytes().first() {
-        Some(b'"') => {
-            let mut end = 1;
-            loop {
-                let Some(quote) = text[end..].find('"') else { break text.len() };
-                end += quote + 1;
-                // A quote ends the string unless an odd number of backslashes precedes it.
-                let before = text[1..end - 1].bytes().rev();
-                if before.take_while(|byte| *byte == b'\\').count() % 2 == 0 {
-                    break end;
-                }
-            }
-        }
+        Some(b'"') => string_length(text),
         Some(b'{' | b'}' | b'[' | b']') => 1,
         _ => {
             let ends = |letter: char| !letter.is_ascii_alphanumeric() && !"+-.".contains(letter);
@@ -90,6 +79,21 @@ fn first(text: &str) -> &str {
         }
     };
     &text[..length]
+}
+
+/// Returns the length of the JSON string at the start of `text`, with its quotes.
+fn string_length(text: &str) -> usize {
+    let mut end = 1;
+    while let Some(quote) = text[end..].find('"') {
+        end += quote + 1;
+        // A quote ends the string unless an odd number of backslashes precedes it.
+        let before = text[1..end - 1].bytes().rev();
+        let backslashes = before.take_while(|byte| *byte == b'\\').count();
+        if backslashes % 2 == 0 {
+            return end;
+        }
+    }
+    text.len()
 }
 
 impl<'a> Reader<'a> {
@@ -187,20 +191,24 @@ impl<'a> Reader<'a> {
                 self.skip()?;
                 continue;
             };
-            if !seen.insert(field.number()) {
+
+            let is_new = seen.insert(field.number());
+            if !is_new {
                 return Err(self.error(at, "", &format!("duplicate field {}", first(raw))));
             }
             if self.rest().starts_with("null") {
                 self.skip()?;
                 continue;
             }
-            let oneof = field.containing_oneof();
-            if let Some(oneof) = oneof.filter(|it| it.fields().any(|it| message.has_field(&it))) {
+            if let Some(oneof) = field.containing_oneof()
+                && oneof.fields().any(|other| message.has_field(&other))
+            {
                 let raw = first(raw);
                 let name = oneof.full_name();
                 let reason = format!("error parsing {raw}, oneof {name} is already set");
                 return Err(self.error(at, "", &reason));
             }
+
             let value = if field.is_list() {
                 Some(Value::List(self.list(&field, depth)?))
             } else {

@@ -163,6 +163,7 @@ impl Requests {
             if self.ended {
                 return Poll::Ready(Ok(None));
             }
+
             if let Some(end) = self.scanner.end(&self.text) {
                 let text = self.text.split_to(end).freeze();
                 if self.text.is_empty() {
@@ -177,31 +178,40 @@ impl Requests {
                 let words = format!("the JSON text of a message is longer than {most} bytes");
                 return Poll::Ready(Err(Status::resource_exhausted(words)));
             }
+
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => {
                     if let Ok(piece) = frame.into_data() {
-                        self.text.extend_from_slice(&piece);
-                        let bytes = 2 * self.text.len();
-                        if !self.charge.try_cover(bytes) {
-                            let claim = self.charge.claim().clone();
-                            let more = bytes - self.charge.bytes();
-                            self.growing = Some(Box::pin(async move {
-                                claim.reserve(more).await.map_err(no_memory)
-                            }));
-                        }
+                        self.append(&piece);
                     }
                 }
                 Some(Err(error)) => return Poll::Ready(Err(Status::cancelled(error.to_string()))),
-                None => {
-                    self.ended = true;
-                    let text = self.text.split().freeze();
-                    if !text.trim_ascii().is_empty() {
-                        self.parse(text);
-                    } else if !self.method.is_client_streaming() {
-                        self.parse(Bytes::from_static(b"{}"));
-                    }
-                }
+                None => self.parse_rest(),
             }
+        }
+    }
+
+    /// Appends `piece` to `text`. If its memory is not available now, starts to wait for it.
+    fn append(&mut self, piece: &[u8]) {
+        self.text.extend_from_slice(piece);
+        let bytes = 2 * self.text.len();
+        let is_covered = self.charge.try_cover(bytes);
+        if is_covered {
+            return;
+        }
+        let claim = self.charge.claim().clone();
+        let more = bytes - self.charge.bytes();
+        self.growing = Some(Box::pin(async move { claim.reserve(more).await.map_err(no_memory) }));
+    }
+
+    /// Parses the text that is left at the end of the body.
+    fn parse_rest(&mut self) {
+        self.ended = true;
+        let text = self.text.split().freeze();
+        if !text.trim_ascii().is_empty() {
+            self.parse(text);
+        } else if !self.method.is_client_streaming() {
+            self.parse(Bytes::from_static(b"{}"));
         }
     }
 
@@ -224,9 +234,9 @@ impl Requests {
                 charge.set(message.len());
                 Ok(charge.attach(message))
             };
-            match offload.filter(|_| values > INLINE_VALUES_MAX) {
-                Some(offload) => offload(Box::new(parse)).await,
-                None => parse(),
+            match offload {
+                Some(offload) if values > INLINE_VALUES_MAX => offload(Box::new(parse)).await,
+                _ => parse(),
             }
         }));
     }

@@ -26,6 +26,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use http_body::Body as _;
 use http_body_util::BodyExt;
@@ -90,61 +91,33 @@ pub(super) fn accept(
     let Some(key) = request.headers().get(SEC_WEBSOCKET_KEY).cloned() else {
         return (StatusCode::BAD_REQUEST, "Bad Request\n").into_response();
     };
-    let bears = request.headers().get(SEC_WEBSOCKET_PROTOCOL);
-    let bears = bears.is_some_and(|value| value.as_bytes().starts_with(b"Bearer"));
+    let protocols = request.headers().get(SEC_WEBSOCKET_PROTOCOL);
+    let has_bearer = protocols.is_some_and(|value| value.as_bytes().starts_with(b"Bearer"));
     let (send, messages) = mpsc::channel(1);
     let inner = inner(&request, messages);
     let upgrading = hyper::upgrade::on(&mut request);
     let mut member = local.watch_status();
+
     let task = async move {
         // Hold on to the `ConnectionInfo`, so that the listener keeps counting this connection.
         let caller = request.extensions().get::<Arc<ConnectionInfo>>().cloned().unwrap_or_default();
         let claim = request.extensions().get::<Claim>().cloned().unwrap_or_default();
         let Ok(_read_buffer) = claim.hold(READ_BUFFER_BYTES) else { return };
         let Ok(upgraded) = upgrading.await else { return };
+
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER_BYTES)
             .max_message_size(Some(message_bytes_max))
             .max_frame_size(Some(message_bytes_max));
         let unread = Arc::new(AtomicUsize::new(0));
-        let socket = Socket(upgraded, unread.clone(), claim.charge(0));
+        let socket = Socket { stream: upgraded, unread: unread.clone(), charge: claim.charge(0) };
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
         let (mut outgoing, mut incoming) = socket.split();
-        let read = async {
-            while let Some(Ok(message)) = incoming.next().await {
-                if message.is_text() || message.is_binary() {
-                    unread.store(0, Ordering::Relaxed);
-                    // An error means that the method needs no more messages.
-                    let _ = send.send(message.into_data()).await;
-                }
-            }
-        };
+
+        let read = receive(&mut incoming, &send, &unread);
         let write = async {
-            let mut body = respond(inner).await.into_body();
-            // A long line arrives in several body chunks, which become the frames of one message.
-            let mut part = Data::Text;
-            let mut write_buffer = claim.charge(0);
-            while let Some(frame) = body.frame().await {
-                // After a body error, the client has a truncated message. Drop the connection
-                // without a close frame, so that the client notices.
-                let Ok(frame) = frame else { return };
-                let Ok(mut piece) = frame.into_data() else { continue };
-                let ends_line = piece.ends_with(b"\n");
-                piece.truncate(piece.len() - usize::from(ends_line));
-                let is_last = ends_line || body.is_end_stream();
-                write_buffer.set(write_buffer.bytes().max(piece.len()));
-                let _unwritten = claim.charge(UNWRITTEN_BYTES);
-                let frame = Frame::message(piece, OpCode::Data(part), is_last);
-                if outgoing.send(Message::Frame(frame)).await.is_err() {
-                    return;
-                }
-                part = if is_last { Data::Text } else { Data::Continue };
-            }
-            if part == Data::Continue {
-                let end = Frame::message(Bytes::new(), OpCode::Data(part), true);
-                let _ = outgoing.send(Message::Frame(end)).await;
-            }
-            let _ = outgoing.close().await;
+            let body = respond(inner).await.into_body();
+            send_lines(body, &mut outgoing, &claim).await;
         };
         tokio::select! {
             biased;
@@ -157,6 +130,64 @@ pub(super) fn accept(
     };
     local.runtime().spawn(Executor::Serve, "websocket", task);
 
+    switching_protocols(&key, has_bearer)
+}
+
+/// Passes the client's messages on to the request's body, until the client closes the connection.
+async fn receive(
+    incoming: &mut SplitStream<WebSocketStream<Socket>>,
+    body: &mpsc::Sender<Bytes>,
+    unread: &AtomicUsize,
+) {
+    while let Some(Ok(message)) = incoming.next().await {
+        if message.is_text() || message.is_binary() {
+            unread.store(0, Ordering::Relaxed);
+            // An error means that the method needs no more messages.
+            let _ = body.send(message.into_data()).await;
+        }
+    }
+}
+
+/// Sends each line of `body` as one message, and then closes the connection.
+async fn send_lines(
+    mut body: Body,
+    outgoing: &mut SplitSink<WebSocketStream<Socket>, Message>,
+    claim: &Claim,
+) {
+    // A long line arrives in several body chunks, which become the frames of one message.
+    let mut part = Data::Text;
+    let mut write_buffer = claim.charge(0);
+    while let Some(frame) = body.frame().await {
+        // After a body error, the client has a truncated message. Drop the connection without a
+        // close frame, so that the client notices.
+        let Ok(frame) = frame else { return };
+        let Ok(mut piece) = frame.into_data() else { continue };
+        let ends_line = piece.ends_with(b"\n");
+        if ends_line {
+            piece.truncate(piece.len() - 1);
+        }
+        let is_last = ends_line || body.is_end_stream();
+
+        write_buffer.set(write_buffer.bytes().max(piece.len()));
+        let _unwritten = claim.charge(UNWRITTEN_BYTES);
+        let frame = Frame::message(piece, OpCode::Data(part), is_last);
+        let sent = outgoing.send(Message::Frame(frame)).await;
+        if sent.is_err() {
+            return;
+        }
+        part = if is_last { Data::Text } else { Data::Continue };
+    }
+
+    if part == Data::Continue {
+        let end = Frame::message(Bytes::new(), OpCode::Data(part), true);
+        let _ = outgoing.send(Message::Frame(end)).await;
+    }
+    let _ = outgoing.close().await;
+}
+
+/// Returns the response that completes the handshake. `has_bearer` means that the client has asked
+/// for the subprotocol `Bearer`.
+fn switching_protocols(key: &HeaderValue, has_bearer: bool) -> Response {
     let accept_key = Sha1::new().chain_update(key.as_bytes()).chain_update(KEY_SUFFIX).finalize();
     let accept_key =
         HeaderValue::try_from(BASE64_STANDARD.encode(accept_key)).expect("base64 is text");
@@ -165,7 +196,7 @@ pub(super) fn accept(
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(SEC_WEBSOCKET_ACCEPT, accept_key);
-    if bears {
+    if has_bearer {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
     response
@@ -189,10 +220,13 @@ impl http_body::Body for Messages {
 }
 
 /// Adapts hyper's I/O traits to tokio's, and accounts for the WebSocket library's read buffers.
-///
-/// Field 1 counts the bytes read since the last complete message. Field 2 is the charge for the
-/// buffers. It follows the peak of that count, because the library never shrinks them.
-struct Socket(Upgraded, Arc<AtomicUsize>, Charge);
+struct Socket {
+    stream: Upgraded,
+    /// The bytes read since the last complete message.
+    unread: Arc<AtomicUsize>,
+    /// Follows the peak of `unread`, because the library never shrinks its buffers.
+    charge: Charge,
+}
 
 impl AsyncRead for Socket {
     fn poll_read(
@@ -201,13 +235,13 @@ impl AsyncRead for Socket {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let mut read = hyper::rt::ReadBuf::new(buf.initialize_unfilled());
-        ready!(hyper::rt::Read::poll_read(Pin::new(&mut self.0), cx, read.unfilled()))?;
+        ready!(hyper::rt::Read::poll_read(Pin::new(&mut self.stream), cx, read.unfilled()))?;
         let length = read.filled().len();
         buf.advance(length);
-        let unread = self.1.fetch_add(length, Ordering::Relaxed) + length;
+        let unread = self.unread.fetch_add(length, Ordering::Relaxed) + length;
         // Charge for three buffers: the raw frames, the assembled message and the previous message.
-        let bytes = self.2.bytes().max(3 * unread);
-        self.2.set(bytes);
+        let bytes = self.charge.bytes().max(3 * unread);
+        self.charge.set(bytes);
         Poll::Ready(Ok(()))
     }
 }
@@ -218,14 +252,14 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        hyper::rt::Write::poll_write(Pin::new(&mut self.0), cx, bytes)
+        hyper::rt::Write::poll_write(Pin::new(&mut self.stream), cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        hyper::rt::Write::poll_flush(Pin::new(&mut self.0), cx)
+        hyper::rt::Write::poll_flush(Pin::new(&mut self.stream), cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        hyper::rt::Write::poll_shutdown(Pin::new(&mut self.0), cx)
+        hyper::rt::Write::poll_shutdown(Pin::new(&mut self.stream), cx)
     }
 }

@@ -132,7 +132,8 @@ impl Writer {
     pub(super) fn write(&mut self, from: &mut Arrived, into: &mut Vec<u8>) -> Result<bool, Status> {
         while into.len() < PIECE_BYTES {
             if let Some(value) = &mut self.value {
-                if !value.write(from, into)? {
+                let is_complete = value.write(from, into)?;
+                if !is_complete {
                     return Ok(false);
                 }
                 self.value = None;
@@ -168,6 +169,7 @@ impl Writer {
         let left = message.left.checked_sub(before - from.remaining());
         let left = left.and_then(|left| left.checked_sub(length));
         message.left = left.ok_or_else(|| broken("a field is longer than its message"))?;
+
         let kind = field.kind();
         let is_message = matches!(kind, Kind::Message(_));
         // Protobuf's JSON omits fields with default values.
@@ -215,7 +217,8 @@ impl Open {
     }
 
     fn end_list(&mut self, into: &mut Vec<u8>) {
-        if std::mem::take(&mut self.in_list) {
+        if self.in_list {
+            self.in_list = false;
             into.push(b']');
         }
     }

@@ -26,23 +26,26 @@ pub(super) fn budget(page: &mut Page, budget: &Budget) {
         u64::from(budget.has_rejected_recently()),
     );
     let pools = Pool::ALL.map(|pool| (pool.name(), budget.usage(pool)));
-    let mut by_pool = |metric, value: fn(&Usage) -> u64| {
-        page.family(metric, pools.iter().map(|(pool, usage)| ([("pool", *pool)], value(usage))));
+    let mut by_pool = |name, kind, help, value: fn(&Usage) -> u64| {
+        let samples = pools.iter().map(|(pool, usage)| ([("pool", *pool)], value(usage)));
+        page.family(name, kind, help, samples);
     };
     by_pool(
-        ("mainstay_memory_used_bytes", "gauge", "The bytes that are charged to each pool."),
+        "mainstay_memory_used_bytes",
+        "gauge",
+        "The bytes that are charged to each pool.",
         |it| it.used as u64,
     );
     by_pool(
-        ("mainstay_memory_waits_total", "counter", "How often a request waited for memory."),
+        "mainstay_memory_waits_total",
+        "counter",
+        "How often a request waited for memory.",
         |it| it.waits,
     );
     by_pool(
-        (
-            "mainstay_memory_rejections_total",
-            "counter",
-            "Requests and connections that were rejected for lack of memory.",
-        ),
+        "mainstay_memory_rejections_total",
+        "counter",
+        "Requests and connections that were rejected for lack of memory.",
         |it| it.rejections,
     );
 
@@ -58,11 +61,9 @@ pub(super) fn budget(page: &mut Page, budget: &Budget) {
         }
     }
     page.family(
-        (
-            "mainstay_memory_client_bytes",
-            "gauge",
-            "The bytes of the heaviest users and addresses in each pool.",
-        ),
+        "mainstay_memory_client_bytes",
+        "gauge",
+        "The bytes of the heaviest users and addresses in each pool.",
         heaviest
             .iter()
             .map(|((pool, name), bytes)| ([("pool", *pool), ("client", name.as_str())], *bytes)),

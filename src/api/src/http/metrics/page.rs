@@ -74,7 +74,9 @@ impl Page {
     /// Writes a metric with labels, if it has samples.
     pub(super) fn family<'l, const N: usize>(
         &mut self,
-        (name, kind, help): (&str, &str, &str),
+        name: &str,
+        kind: &str,
+        help: &str,
         samples: impl IntoIterator<Item = ([(&'l str, &'l str); N], u64)>,
     ) {
         let mut samples = samples.into_iter().peekable();
@@ -87,7 +89,8 @@ impl Page {
     /// Writes a histogram with labels, if it has samples. Empty histograms are left out.
     pub(super) fn histograms<'h, const N: usize>(
         &mut self,
-        (name, help): (&str, &str),
+        name: &str,
+        help: &str,
         histograms: impl IntoIterator<Item = ([(&'h str, &'h str); N], &'h Histogram)>,
     ) {
         let used = histograms.into_iter().filter(|(_, histogram)| !histogram.is_empty());
@@ -146,12 +149,12 @@ mod tests {
         let mut page = Page::default();
         let used = Histogram::new(Buckets::numbers(1));
         let unused = Histogram::new(Buckets::numbers(1));
-        page.family(("a", "gauge", "A."), std::iter::empty::<([(&str, &str); 1], u64)>());
-        page.histograms(("b", "B."), [([("l", "1")], &unused)]);
+        page.family("a", "gauge", "A.", std::iter::empty::<([(&str, &str); 1], u64)>());
+        page.histograms("b", "B.", [([("l", "1")], &unused)]);
         assert_eq!(page.0, "");
         used.observe_number(1);
-        page.family(("a", "gauge", "A."), [([("l", "1")], 7)]);
-        page.histograms(("b", "B."), [([("l", "1")], &unused), ([("l", "2")], &used)]);
+        page.family("a", "gauge", "A.", [([("l", "1")], 7)]);
+        page.histograms("b", "B.", [([("l", "1")], &unused), ([("l", "2")], &used)]);
         let wanted = "# HELP a A.\n# TYPE a gauge\na{l=\"1\"} 7\n# HELP b B.\n# TYPE b histogram\n\
             b_bucket{l=\"2\",le=\"1\"} 1\nb_bucket{l=\"2\",le=\"+Inf\"} 1\n\
             b_sum{l=\"2\"} 1\nb_count{l=\"2\"} 1\n";

@@ -9,7 +9,9 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     let record = repairs.record();
     let progress = repairs.progress();
     page.family(
-        ("mainstay_repairs_total", "counter", "The repairs of this data directory."),
+        "mainstay_repairs_total",
+        "counter",
+        "The repairs of this data directory.",
         Repair::ALL.map(|it| ([("kind", it.name())], record.counts[it as usize].into())),
     );
     let help = "When this data directory was last repaired, or 0.";
@@ -23,12 +25,14 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     let retired = repairs.retired().join(" ");
     if !retired.is_empty() {
         let help = "The files from etcd's time that this member still has.";
-        page.family(("mainstay_etcd_files_info", "gauge", help), [([("paths", &*retired)], 1)]);
+        page.family("mainstay_etcd_files_info", "gauge", help, [([("paths", &*retired)], 1)]);
     }
     let Some(progress) = progress else { return };
     let obstacle = progress.obstacle.as_deref().unwrap_or_default();
     page.family(
-        ("mainstay_repair_info", "gauge", "The current repair, and why it waits if it does."),
+        "mainstay_repair_info",
+        "gauge",
+        "The current repair, and why it waits if it does.",
         [([("kind", progress.repair.name()), ("obstacle", obstacle)], 1)],
     );
     let help = "The bytes that the current repair has received.";

@@ -189,50 +189,64 @@ fn cards(it: &Stats) -> String {
 }
 
 /// One point of each graph.
-pub(super) type Sample = [f64; 3];
+pub(super) struct Sample {
+    puts: f64,
+    reads: f64,
+    memory_bytes: f64,
+}
 
 /// The graphs show five minutes.
 pub(super) const SAMPLES_MAX: usize = 150;
 
-pub(super) fn sample(it: &Stats) -> Sample {
-    [it.puts, it.reads, it.memory_bytes].map(Option::unwrap_or_default)
+pub(super) fn sample(stats: &Stats) -> Sample {
+    Sample {
+        puts: stats.puts.unwrap_or_default(),
+        reads: stats.reads.unwrap_or_default(),
+        memory_bytes: stats.memory_bytes.unwrap_or_default(),
+    }
 }
 
 fn graphs(trend: &[Sample]) -> String {
-    let kinds: [(_, fn(f64) -> String); 3] =
-        [("Puts/s", units::number), ("Reads/s", units::number), ("Memory", units::bytes)];
-    let graph = |(kind, (title, show)): (usize, (_, fn(f64) -> String))| {
-        let most = trend.iter().map(|it| it[kind]).fold(0.0, f64::max);
-        let points = (SAMPLES_MAX - trend.len()..).zip(trend);
-        let points =
-            points.map(|(x, it)| format!("{x},{:.0} ", 98.0 - 96.0 * it[kind] / most.max(1.0)));
-        let head = table([title, &format!("up to {} in five minutes", show(most))], []);
-        let line = format!("<polyline points=\"{}\"/>", String::from_iter(points));
-        let frame = format!("viewBox=\"0 0 {SAMPLES_MAX} 100\" preserveAspectRatio=\"none\"");
-        card("numbers", &format!("{head}<svg {frame}>{line}</svg>"))
-    };
-    kinds.into_iter().enumerate().map(graph).collect()
+    [
+        graph("Puts/s", trend, |it| it.puts, units::number),
+        graph("Reads/s", trend, |it| it.reads, units::number),
+        graph("Memory", trend, |it| it.memory_bytes, units::bytes),
+    ]
+    .concat()
+}
+
+/// Draws one `value` of each sample, with the newest at the right edge. `show` formats the maximum.
+fn graph(
+    title: &str,
+    trend: &[Sample],
+    value: fn(&Sample) -> f64,
+    show: fn(f64) -> String,
+) -> String {
+    let most = trend.iter().map(value).fold(0.0, f64::max);
+    let first_x = SAMPLES_MAX - trend.len();
+    let mut points = String::new();
+    for (x, sample) in (first_x..).zip(trend) {
+        let y = 98.0 - 96.0 * value(sample) / most.max(1.0);
+        points.push_str(&format!("{x},{y:.0} "));
+    }
+
+    let head = table([title, &format!("up to {} in five minutes", show(most))], []);
+    let line = format!("<polyline points=\"{points}\"/>");
+    let frame = format!("viewBox=\"0 0 {SAMPLES_MAX} 100\" preserveAspectRatio=\"none\"");
+    card("numbers", &format!("{head}<svg {frame}>{line}</svg>"))
 }
 
 /// Renders the tables of the most written key prefixes. `None` means that keys must stay hidden.
 fn prefixes(busiest: Option<Vec<Busy>>) -> String {
-    let mut rows = match busiest {
-        None => {
-            return card(
-                "",
-                &element(
-                    "p",
-                    "dim",
-                    "Key prefixes are hidden, because authentication is on or clients need a \
-                     certificate.",
-                ),
-            );
-        }
-        Some(rows) if rows.is_empty() => {
-            return card("", &element("p", "dim", "No recent writes."));
-        }
-        Some(rows) => rows,
+    let Some(mut rows) = busiest else {
+        let why =
+            "Key prefixes are hidden, because authentication is on or clients need a certificate.";
+        return card("", &element("p", "dim", why));
     };
+    if rows.is_empty() {
+        return card("", &element("p", "dim", "No recent writes."));
+    }
+
     let list = |title, rows: &[Busy]| {
         let row = |it: &Busy| {
             let [writes, bytes] = it.rates();

@@ -48,6 +48,7 @@ pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
         "compare keys",
         corruption::observe(Periodic::new(local), publish),
     ));
+
     let mut member = Periodic::new(local);
     let current = page.clone();
     // Use a dedicated worker, because the page matters most when the shared ones are overloaded.
@@ -63,6 +64,7 @@ pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
             *current.lock().unwrap_or_else(PoisonError::into_inner) = text;
         }
     }));
+
     let status = move || {
         let text = page.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let headers =
@@ -108,6 +110,7 @@ impl Observations {
         };
         self.recent.retain(|observation| at - observation.at < WINDOW + INTERVAL);
         self.recent.push_back(Observation { at, metrics, revision, writes });
+
         let first = &self.recent[0];
         let last = &self.recent[self.recent.len() - 1];
         let elapsed = at - first.at;
@@ -146,7 +149,9 @@ fn sample(store: &Store, after: Revision, upto: Revision) -> Prefixes {
             {
                 add_events(&mut sample, &mut held);
             }
-            held.extend(Some(event).filter(|it| it.revision() <= upto));
+            if event.revision() <= upto {
+                held.push(event);
+            }
         });
         add_events(&mut sample, &mut held);
         let Ok(next) = next else { break };
