@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 pub(crate) fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
         ServeError::Rejected(rejection, _) => return rejected(rejection),
-        ServeError::NoSpaceForCopy(..)
+        ServeError::NoSpaceForCopy { .. }
         | ServeError::TablesFull(_)
         | ServeError::EntryTooLarge(_)
         | ServeError::TooManyAlarms => {

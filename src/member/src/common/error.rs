@@ -92,13 +92,12 @@ pub enum ServeError {
     /// This member cannot prove that it still leads, so it cannot renew a lease.
     #[error("not a primary lessor")]
     NotPrimaryLessor,
-    /// The disk has no space for a compact copy of the store. Contains the needed and the free
-    /// number of bytes.
+    /// The disk has no space for a compact copy of the store.
     #[error(
-        "a defragmentation needs {0} bytes of free disk space for a copy of the store and for the \
-         reserve, and {1} are free"
+        "a defragmentation needs {needed} bytes of free disk space for a copy of the store and for \
+         the reserve, and {free} are free"
     )]
-    NoSpaceForCopy(u64, u64),
+    NoSpaceForCopy { needed: u64, free: u64 },
     /// The store contains something that the format of backups cannot hold. The message says what
     /// to do.
     #[error("{0}")]

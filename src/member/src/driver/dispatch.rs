@@ -1,21 +1,23 @@
 //! Passes each [`Event`] to the part of the driver that handles it.
 
-use mainstay_raft::{self as raft, Envelope, Message};
-use mainstay_types::NodeId;
+use mainstay_raft::{self as raft, Envelope, Message, Proposal};
+use mainstay_runtime::Instant;
+use mainstay_types::{NodeId, Term};
 
-use super::applying::Task;
+use super::applying::{ApplyFinished, Task};
 use super::consensus::wal_writer::WalReport;
 use super::{Driver, Event};
 use crate::common::StopReason;
 
 impl Driver {
+    #[expect(clippy::too_many_lines, reason = "a flat match with one arm for each event")]
     pub(super) fn on(&mut self, event: Event) {
         let now = self.runtime.now();
         match event {
             Event::Propose { of, proposed } => {
                 let load = self.load();
-                if let Some(proposed) = self.pending_requests.requests().enqueue(of, proposed, load)
-                {
+                let admitted = self.pending_requests.requests().enqueue(of, proposed, load);
+                if let Some(proposed) = admitted {
                     self.propose_for(proposed, now);
                 }
             }
@@ -25,7 +27,8 @@ impl Driver {
             }
             Event::Renew { id, arrived, via, reply } => {
                 let node = self.consensus.node();
-                let is_confirmed = via.is_some_and(|(peer, term)| node.is_confirmed_by(peer, term));
+                let is_confirmed =
+                    via.is_some_and(|via| node.is_confirmed_by(via.member, via.term));
                 self.pending_requests.leases().renew(id, arrived, now, is_confirmed, reply);
             }
             Event::Remaining { id, reply } => {
@@ -36,19 +39,16 @@ impl Driver {
             }
             Event::Member { change, by, reply } => {
                 let term = self.consensus.node().term();
-                self.consensus.propose(self.pending_requests.propose_change(
-                    &change,
-                    by.as_ref(),
-                    reply,
-                    now,
-                    term,
-                ));
+                let proposal =
+                    self.pending_requests.propose_change(&change, by.as_ref(), reply, now, term);
+                self.consensus.propose(proposal);
             }
             Event::Defragment { reply } => {
                 self.defragmentation.request(reply, self.applier.reader());
             }
             Event::Defragmented { result, took } => {
-                if let Err(why) = self.defragmentation.ended(&result, took, self.applier.reader()) {
+                let ended = self.defragmentation.ended(&result, took, self.applier.reader());
+                if let Err(why) = ended {
                     self.fail(&why);
                 }
             }
@@ -74,30 +74,19 @@ impl Driver {
                 self.messages_lost(peer);
                 self.consensus.connection_lost(peer);
             }
-            // The next start may give this WAL up, so no quorum must rely on its newest entries.
-            Event::Wal(WalReport::Durable(..))
-                if matches!(self.member.failure(), Some(StopReason::Repair(_))) => {}
-            Event::Wal(WalReport::Durable(tickets, marked)) => {
-                self.consensus.written(tickets, marked);
-            }
-            Event::Wal(WalReport::Read(read, entries)) => self.consensus.log_read(read, entries),
-            Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
+            Event::Wal(report) => self.on_wal_report(report),
             Event::WalJob(job) => self.consensus.wal().run(job),
             Event::ForgetEntries(index) => self.consensus.forget_entries(index),
             Event::FilesGone(reason) => self.fail(&reason),
             Event::Found(finding, reason) => self.member.found(finding, reason),
             Event::Restart(reason) => self.member.restart(reason),
             Event::CommittedElsewhere => self.consensus.heed_commits(self.member.members()),
-            Event::ApplyFinished(back) => {
-                let Some((entries, applied, took)) = self.applier.take_back(*back) else { return };
-                self.finish(&entries, applied, took);
-                self.write_store(now);
-                self.work();
-            }
+            Event::ApplyFinished(back) => self.on_apply_finished(*back, now),
             Event::Flushed(Ok(position)) => self.applier.flushed(position),
             Event::DiskFull(batch) => self.applier.store_writer().disk_full(batch, now),
             Event::CompactionStepDone(Ok(done)) => {
-                if self.applier.store_writer().finished_compaction(&done, now) {
+                let was_last = self.applier.store_writer().finished_compaction(&done, now);
+                if was_last {
                     self.settings.metrics.compactions.last.set_seconds(self.runtime.wall());
                 }
             }
@@ -111,6 +100,24 @@ impl Driver {
             Event::Drain => self.member.drain(),
             Event::Stop { done } => self.start_stop(done, now),
         }
+    }
+
+    fn on_wal_report(&mut self, report: WalReport) {
+        let stops_for_repair = matches!(self.member.failure(), Some(StopReason::Repair(_)));
+        match report {
+            // The next start may give this WAL up, so no quorum must rely on its newest entries.
+            WalReport::Durable { .. } if stops_for_repair => {}
+            WalReport::Durable { tickets, was_reset } => self.consensus.written(tickets, was_reset),
+            WalReport::Read(read, entries) => self.consensus.log_read(read, entries),
+            WalReport::Failed(error) => self.fail(&error.to_string()),
+        }
+    }
+
+    fn on_apply_finished(&mut self, back: ApplyFinished, now: Instant) {
+        let Some(done) = self.applier.take_back(back) else { return };
+        self.finish(&done.entries, done.applied, done.took);
+        self.write_store(now);
+        self.work();
     }
 
     /// Passes messages from other members to the node, as far as the log has room for their
@@ -127,30 +134,28 @@ impl Driver {
                 Message::Append { entries, .. } if !entries.is_empty() && is_full() => {}
                 Message::Propose { proposals } => {
                     for proposal in proposals {
-                        if self.pending_requests.requests().is_crowded() {
-                            let message = Message::ProposeRejected {
-                                id: proposal.id,
-                                reason: raft::Rejection::Overloaded,
-                            };
-                            self.consensus.transport().send(vec![Envelope {
-                                from: to,
-                                to: from,
-                                term,
-                                message,
-                            }]);
-                            continue;
-                        }
-                        let message = Message::Propose { proposals: vec![proposal] };
-                        let load = self.load();
-                        let message = Envelope { from, to, term, message };
-                        self.consensus.receive(
-                            self.pending_requests.requests().enqueue_forwarded(message, load),
-                        );
+                        self.receive_proposal(from, to, term, proposal);
                     }
                 }
                 message => self.consensus.receive([Envelope { from, to, term, message }]),
             }
         }
+    }
+
+    /// Admits, queues or rejects one proposal that the follower `from` has forwarded.
+    fn receive_proposal(&mut self, from: NodeId, to: NodeId, term: Term, proposal: Proposal) {
+        if self.pending_requests.requests().is_crowded() {
+            let reason = raft::Rejection::Overloaded;
+            let message = Message::ProposeRejected { id: proposal.id, reason };
+            self.consensus.transport().send(vec![Envelope { from: to, to: from, term, message }]);
+            return;
+        }
+
+        let message = Message::Propose { proposals: vec![proposal] };
+        let envelope = Envelope { from, to, term, message };
+        let load = self.load();
+        let admitted = self.pending_requests.requests().enqueue_forwarded(envelope, load);
+        self.consensus.receive(admitted);
     }
 
     /// Handles lost messages to a peer. If it is the leader, forwarded proposals may never

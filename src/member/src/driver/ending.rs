@@ -51,13 +51,16 @@ impl Driver {
     /// goes on, because the remaining voters may need it to commit that entry.
     pub(super) fn has_missed_its_removal(&self) -> bool {
         let id = self.settings.id;
+        if self.member.ends_at().is_none() || self.member.members().is_removed(id) {
+            return false;
+        }
+
         let node = self.consensus.node();
         let removal = ConfChangeKind::Member(ConfChangeItem::Remove(id));
         let mut unapplied = (node.applied().0 + 1..).map_while(|index| node.entry_at(index.into()));
-        self.member.ends_at().is_some()
-            && !self.member.members().is_removed(id)
-            && !unapplied
-                .any(|it| matches!(&it.payload, Payload::ConfChange(it) if it.kind == removal))
+        !unapplied.any(
+            |entry| matches!(&entry.payload, Payload::ConfChange(change) if change.kind == removal),
+        )
     }
 
     /// Returns the only remaining voter, if this member was removed. That voter has no quorum until
@@ -65,41 +68,21 @@ impl Driver {
     fn last_voter(&self) -> Option<NodeId> {
         let members = self.member.members();
         let is_last = members.is_removed(self.settings.id) && members.voters().count() == 1;
-        members.voters().next().filter(|_| is_last)
+        if is_last { members.voters().next() } else { None }
     }
 
     /// Records a finding for the next start if this member stops because of a fault in its data.
     /// Returns the stop reason to publish.
     pub(super) async fn record_finding(&mut self, reason: StopReason) -> StopReason {
-        let reader = self.applier.reader().clone();
-        let repairs = self.settings.repairs.clone();
-        let storage = reader.store().storage().clone();
-        let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
-        let finding = match (&reason, self.member.finding()) {
-            (_, Some(finding)) => finding,
-            (StopReason::Failed(_), _) if is_damaged => Finding::Unusable,
-            (StopReason::Failed(text), _)
-                if storage.poisoned().is_some() && !self.settings.disk_space.is_short() =>
-            {
-                self.member.close_barrier();
-                let now = self.runtime.wall().as_secs();
-                let recording = repairs.update(|record| record.note_failed_write(text, now));
-                // Ignore the result: `update` logs errors, and the member stops in any case.
-                let _ = timeout(&self.runtime, STORE_TIMEOUT, recording).await;
-                return reason;
+        let Some(finding) = self.finding_behind(&reason) else {
+            if let StopReason::Failed(text) = &reason {
+                self.record_failed_write(text).await;
             }
-            (StopReason::Removed, _) if reader.members().is_replaced(self.settings.id) => {
-                Finding::LostPromises
-            }
-            // A removal in another history must not tell the operator to delete this one.
-            (StopReason::Removed, _)
-                if repairs.has_conflict() && !reader.members().is_removed(self.settings.id) =>
-            {
-                Finding::Forked
-            }
-            _ => return reason,
+            return reason;
         };
+
         self.member.close_barrier();
+        let repairs = self.settings.repairs.clone();
         let text = reason.to_string();
         let recording = repairs.update(|record| record.note(finding, &text));
         match timeout(&self.runtime, STORE_TIMEOUT, recording).await {
@@ -109,6 +92,47 @@ impl Driver {
             }
             _ => StopReason::Failed(text),
         }
+    }
+
+    /// Returns the fault in this member's data that has caused the stop, if any.
+    fn finding_behind(&self, reason: &StopReason) -> Option<Finding> {
+        if let Some(finding) = self.member.finding() {
+            return Some(finding);
+        }
+
+        let id = self.settings.id;
+        let reader = self.applier.reader();
+        match reason {
+            StopReason::Failed(_) => {
+                let store = reader.store();
+                let storage = store.storage();
+                let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
+                is_damaged.then_some(Finding::Unusable)
+            }
+            StopReason::Removed if reader.members().is_replaced(id) => Some(Finding::LostPromises),
+            // A removal in another history must not tell the operator to delete this one.
+            StopReason::Removed
+                if self.settings.repairs.has_conflict() && !reader.members().is_removed(id) =>
+            {
+                Some(Finding::Forked)
+            }
+            _ => None,
+        }
+    }
+
+    /// Records `failure` if a write to the store has failed although the disk has space.
+    async fn record_failed_write(&mut self, failure: &str) {
+        let is_poisoned = self.applier.reader().store().storage().poisoned().is_some();
+        if !is_poisoned || self.settings.disk_space.is_short() {
+            return;
+        }
+
+        self.member.close_barrier();
+        let now = self.runtime.wall().as_secs();
+        let recording =
+            self.settings.repairs.update(|record| record.note_failed_write(failure, now));
+        // Ignore the result: `update` logs errors, and the member stops in any case.
+        let _ = timeout(&self.runtime, STORE_TIMEOUT, recording).await;
     }
 
     /// Writes everything that this member has applied to the store's file. So the tools that read
@@ -121,8 +145,8 @@ impl Driver {
             {
                 match self.inbox.recv().await {
                     Some(Event::ApplyFinished(back)) => drop(self.applier.take_back(*back)),
-                    Some(Event::Wal(WalReport::Durable(tickets, marked))) => {
-                        self.consensus.written(tickets, marked)
+                    Some(Event::Wal(WalReport::Durable { tickets, was_reset })) => {
+                        self.consensus.written(tickets, was_reset);
                     }
                     Some(
                         Event::Unreadable(_)

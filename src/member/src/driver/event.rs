@@ -33,6 +33,23 @@ pub struct StateCopy {
 
 pub(crate) type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
 
+/// The peer that has forwarded a lease renewal to the leader.
+#[derive(Clone, Copy, Debug)]
+pub struct Forwarder {
+    pub member: NodeId,
+    /// The peer's term when it forwarded the renewal.
+    pub term: Term,
+}
+
+/// How far a member has replicated the leader's log.
+#[derive(Clone, Copy, Debug)]
+pub struct Replication {
+    /// The member's match index, or `None` if it is not a peer of the leader.
+    pub matched: Option<Index>,
+    /// The leader's commit index.
+    pub commit: Index,
+}
+
 /// An input to the driver from a client, a peer or a worker.
 pub enum Event {
     /// Events that a serving thread hands over together, so that they wake the driver only once.
@@ -42,11 +59,10 @@ pub enum Event {
     /// A linearizable read waits until this member has applied everything that is committed now.
     Read { reply: reads::Reply },
     /// A client renews a lease. Only the leader's clock can respond.
-    /// `via` is the peer that has forwarded the renewal, with its term at that moment.
     Renew {
         id: LeaseId,
         arrived: Instant,
-        via: Option<(NodeId, Term)>,
+        via: Option<Forwarder>,
         reply: super::requests::leases::RenewReply,
     },
     /// A client asks for the remaining milliseconds of a lease. The response is `None` if the lease
@@ -65,9 +81,8 @@ pub enum Event {
     Defragment { reply: super::applying::defragment::Reply },
     /// A defragmentation has ended.
     Defragmented { result: Result<(), ServeError>, took: Duration },
-    /// Asks for the match index of the member `of`, and for the commit index. Only the leader can
-    /// respond.
-    Progress { of: NodeId, reply: oneshot::Sender<Result<(Option<Index>, Index), ServeError>> },
+    /// Asks how far the member `of` has replicated the log. Only the leader can respond.
+    Progress { of: NodeId, reply: oneshot::Sender<Result<Replication, ServeError>> },
     /// An operator transfers leadership.
     Transfer { to: NodeId, reply: oneshot::Sender<Result<(), ServeError>> },
     /// This leader is stuck at the applied index `stalled_at`, and the voter `to` can take over.

@@ -49,6 +49,7 @@ mod settings;
 mod snapshots;
 
 use std::collections::VecDeque;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -87,7 +88,6 @@ use self::requests::backpressure::{Admitted, Load};
 use self::requests::pending::PendingRequests;
 use self::snapshots::Snapshots;
 use crate::common::StopReason;
-use crate::common::disk_space::has_space;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::common::status::NodeStatus;
@@ -135,35 +135,42 @@ pub struct Driver {
     sends_first: bool,
 }
 
+/// What the start has loaded from the data directory.
+pub struct Loaded {
+    pub machine: Machine,
+    pub restored: raft::Restored,
+    pub wal: Wal,
+    /// The parent directory of all stores.
+    pub stores: PathBuf,
+}
+
+/// The driver's ends of the channels that connect it to the rest of the member.
+pub struct Channels {
+    /// Sends to `inbox`. The driver's workers report through it.
+    pub events: mpsc::UnboundedSender<Event>,
+    pub inbox: mpsc::UnboundedReceiver<Event>,
+    pub requests: mpsc::UnboundedReceiver<Event>,
+    pub status: latest::Sender<NodeStatus>,
+}
+
 impl Driver {
     /// Creates the driver. It does nothing before [`Driver::run`].
-    #[expect(clippy::too_many_arguments, reason = "each is one part, and there is one caller")]
     pub fn new(
         runtime: &Runtime,
         settings: Settings,
         transport: Transport,
-        machine: Machine,
-        restored: raft::Restored,
-        (wal, stores): (Wal, std::path::PathBuf),
+        loaded: Loaded,
         hub: Arc<Mutex<Hub>>,
-        (events, inbox): (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
-        requests: mpsc::UnboundedReceiver<Event>,
-        status: latest::Sender<NodeStatus>,
+        channels: Channels,
     ) -> Result<Self, raft::RestoreError> {
+        let Loaded { machine, restored, wal, stores } = loaded;
+        let Channels { events, inbox, requests, status } = channels;
+
         let log_bytes = settings.budget.limit(Pool::Log);
         let memory = LogMemory::new(log_bytes, settings.election_ticks);
-        let defaults = raft::Config::new(settings.id);
-        let config = raft::Config {
-            election_ticks: settings.election_ticks,
-            pre_vote: settings.pre_vote,
-            initial_election_tick_advance: settings.initial_election_tick_advance,
-            committed_entries_max: ENTRIES_PER_PAGE_MAX,
-            uncommitted_bytes_max: log_bytes as u64,
-            inflight_bytes_max: transport.window_bytes().min(log_bytes / 2) as u64,
-            committed_bytes_max: defaults.committed_bytes_max.min(log_bytes as u64 / 8),
-            ..defaults
-        };
+        let config = settings.raft_config(log_bytes, transport.window_bytes());
         let node = raft::Node::new(config, restored)?;
+
         let reports = events.clone();
         let disk_space = settings.disk_space.clone();
         let metrics = settings.metrics.clone();
@@ -171,18 +178,8 @@ impl Driver {
             // An error means that the driver has ended, so nobody needs the report.
             let _ = reports.send(Event::Wal(report));
         });
-        let disk = runtime.disk();
-        let dir = stores.clone();
-        let store_writer = StoreWriter::new(
-            runtime.worker("store"),
-            events.clone(),
-            &settings,
-            Arc::new(move |bytes| disk.free_bytes(&dir).is_ok_and(|free| !has_space(free, bytes))),
-            {
-                let clock = runtime.clone();
-                Arc::new(move || clock.now())
-            },
-        );
+
+        let store_writer = StoreWriter::new(runtime, stores.clone(), events.clone(), &settings);
         let pending_requests = PendingRequests::new(runtime, &settings);
         let reading = runtime.worker("read snapshot");
         Ok(Self {
@@ -193,7 +190,8 @@ impl Driver {
             file_check: FileCheck::new(runtime, &settings.repairs.paths, events.clone()),
             defragmentation: Defragmentation::new(
                 runtime,
-                [store_writer.worker(), reading.clone()],
+                store_writer.worker(),
+                reading.clone(),
                 stores.clone(),
                 events.clone(),
                 &settings,
@@ -223,18 +221,21 @@ impl Driver {
         self.consensus.heed_commits(self.member.members());
         let mut is_done = self.turn();
         // Creating a timer may cost a system call, so reuse this one until the deadline changes.
-        let mut timer = (Instant::default(), self.runtime.sleep(Duration::ZERO));
+        let mut timer = self.runtime.sleep(Duration::ZERO);
+        let mut timer_deadline = Instant::default();
         let reason = loop {
             if let Some(reason) = self.finished() {
                 break reason;
             }
+
             let now = self.runtime.now();
             let wake = self.wake_at();
             let load = self.load();
             let is_idle = is_done && self.inbox.is_empty() && self.requests.is_empty();
             if wake > now && is_idle && !self.pending_requests.requests().has_next(load) {
-                if timer.0 != wake {
-                    timer = (wake, self.runtime.sleep(wake - now));
+                if timer_deadline != wake {
+                    timer = self.runtime.sleep(wake - now);
+                    timer_deadline = wake;
                 }
                 tokio::select! {
                     biased;
@@ -243,23 +244,18 @@ impl Driver {
                         None => break StopReason::Stopped,
                     },
                     Some(request) = self.requests.recv() => self.on(request),
-                    () = &mut timer.1 => timer.0 = Instant::default(),
+                    () = &mut timer => timer_deadline = Instant::default(),
                 }
             } else {
                 self.runtime.yield_to_io().await;
             }
+
             self.sends_first = false;
-            // If leases may expire in this turn, drain the whole inbox first, so that the lease
-            // clock sees every renewal that has arrived.
-            let leases_due = self.pending_requests.leases().wake_at().is_some_and(|at| at <= now);
-            let queued = if leases_due { self.inbox.len() } else { 0 };
-            for _ in 0..buggify!("driver_one_event_a_turn", 1, EVENTS_PER_TURN_MAX).max(queued) {
-                let Ok(event) = self.inbox.try_recv() else { break };
-                self.on(event);
-            }
+            self.handle_inbox(now);
             self.serve_clients();
             is_done = self.turn();
         };
+
         let reason = self.record_finding(reason).await;
         self.end(&reason);
         if matches!(reason, StopReason::Stopped | StopReason::Removed) {
@@ -267,6 +263,19 @@ impl Driver {
         }
         self.transfers.stopped();
         reason
+    }
+
+    /// Handles a bounded number of the events that have arrived.
+    fn handle_inbox(&mut self, now: Instant) {
+        // If leases may expire in this turn, drain the whole inbox first, so that the lease
+        // clock sees every renewal that has arrived.
+        let leases_due = self.pending_requests.leases().wake_at().is_some_and(|at| at <= now);
+        let queued = if leases_due { self.inbox.len() } else { 0 };
+        let events_max = buggify!("driver_one_event_a_turn", 1, EVENTS_PER_TURN_MAX).max(queued);
+        for _ in 0..events_max {
+            let Ok(event) = self.inbox.try_recv() else { break };
+            self.on(event);
+        }
     }
 
     /// Returns the earliest time at which the driver has work without a new event.
@@ -280,7 +289,7 @@ impl Driver {
     /// Returns the deadline for sending the membership responses that a removed leader holds back
     /// while it waits for a successor. Returns `None` if no response is held back.
     fn release_at(&self) -> Option<Instant> {
-        self.member.release_at().filter(|_| self.pending_requests.holds_responses())
+        if self.pending_requests.holds_responses() { self.member.release_at() } else { None }
     }
 
     /// Runs the expired timers, and processes the Raft node's output. Returns `false` if work
@@ -296,24 +305,17 @@ impl Driver {
             self.consensus.ask_for_read(id);
         }
         self.pump();
-        // A leader that removed itself holds its response back until another member leads. Stepping
-        // down is not enough, because the candidate may still need this member's vote.
-        let follows =
-            self.consensus.node().leader().is_some_and(|leader| leader != self.settings.id);
-        // If only one voter remains, hold the response until the deadline. That voter may lead
-        // without knowing that the removal is committed, and then still needs this member's
-        // acknowledgement.
-        let may_release = || follows && self.consensus.node().conf_state().voters.len() > 1;
-        if self.release_at().is_some_and(|at| now >= at || may_release()) {
-            self.pending_requests.release_responses();
-        }
+
+        self.release_responses_if_due(now);
         if !buggify!("driver_polls_leases_later") {
             for op in self.pending_requests.leases().poll(now) {
                 self.propose_own(op);
             }
         }
+
         let mut is_done = self.pump();
-        if self.write_store(now) {
+        let has_trimmed = self.write_store(now);
+        if has_trimmed {
             is_done = self.pump();
         }
         self.pending_requests.count();
@@ -325,15 +327,32 @@ impl Driver {
         is_done
     }
 
+    fn release_responses_if_due(&mut self, now: Instant) {
+        let Some(deadline) = self.release_at() else { return };
+        let node = self.consensus.node();
+        // A leader that removed itself holds its response back until another member leads. Stepping
+        // down is not enough, because the candidate may still need this member's vote.
+        let follows = node.leader().is_some_and(|leader| leader != self.settings.id);
+        // If only one voter remains, hold the response until the deadline. That voter may lead
+        // without knowing that the removal is committed, and then still needs this member's
+        // acknowledgement.
+        let has_several_voters = node.conf_state().voters.len() > 1;
+        if now >= deadline || (follows && has_several_voters) {
+            self.pending_requests.release_responses();
+        }
+    }
+
     /// Starts a flush or a compaction step if one is due, and trims the log. Returns whether the
     /// log was trimmed, so that the node may have new requests.
     fn write_store(&mut self, now: Instant) -> bool {
         let below = self.applier.write_store(now, self.consensus.node().persisted());
-        let trimmed = below.is_some_and(|below| {
-            self.consensus.trim(below, self.applier.applied().index, &self.settings)
-        });
+        let mut trimmed = false;
+        if let Some(below) = below {
+            trimmed = self.consensus.trim(below, self.applier.applied().index, &self.settings);
+        }
         let forwarded = self.pending_requests.requests().forwarded_bytes();
-        let trimmed = self.consensus.trim_excess(forwarded) || trimmed;
+        trimmed |= self.consensus.trim_excess(forwarded);
+
         let entries = consensus::log_memory::bytes_after(self.consensus.node(), Index(0));
         self.settings.budget.report(Pool::Log, entries + forwarded);
         trimmed
@@ -348,6 +367,7 @@ impl Driver {
         let late = buggify!("driver_ticks_late", 2, 1);
         self.next_tick = now + interval * late;
         self.consensus.tick(now, self.settings.budget.limit(Pool::Log));
+
         self.pending_requests.expire(now, || TimeoutCause {
             own: self.settings.id,
             leader: self.consensus.node().leader(),
@@ -364,24 +384,32 @@ impl Driver {
         if self.file_check.start_if_due(now) {
             self.consensus.wal().check_files();
         }
-        let reader = self.applier.reader();
-        let tokens = self.settings.authentication.token_bytes(None);
-        self.settings
-            .budget
-            .report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
-        let store = reader.store();
-        // An estimate of how much of the store's file fits into the kernel's page cache.
-        let budget = &self.settings.budget;
-        store.storage().fit_read_ahead(budget.usable().saturating_sub(budget.bytes() / 3 * 2) / 2);
-        store.storage().fit_caches(self.settings.budget.cache_bytes());
-        self.settings.budget.tick();
-        if cfg!(debug_assertions) {
-            self.settings.budget.check();
-        }
+        self.tick_budget();
+
+        let store = self.applier.reader().store();
         if let Some(why) = store.storage().poisoned() {
             self.fail(why);
         }
         self.propose_again();
+    }
+
+    /// Reports the size of the in-memory tables, and fits the store's caches to the budget.
+    fn tick_budget(&self) {
+        let budget = &self.settings.budget;
+        let reader = self.applier.reader();
+        let tokens = self.settings.authentication.token_bytes(None);
+        budget.report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
+
+        // An estimate of how much of the store's file fits into the kernel's page cache.
+        let cached_bytes = budget.usable().saturating_sub(budget.bytes() / 3 * 2) / 2;
+        let store = reader.store();
+        store.storage().fit_read_ahead(cached_bytes);
+        store.storage().fit_caches(budget.cache_bytes());
+
+        budget.tick();
+        if cfg!(debug_assertions) {
+            budget.check();
+        }
     }
 
     /// Asserts the invariants of all parts at the end of a turn.
@@ -469,7 +497,8 @@ impl Driver {
         let until = clock.now() + PUMP_TIME;
         let enough = |long| buggify!("driver_pumps_once") || (long && clock.now() >= until);
         self.work();
-        self.pump_until(enough) && !self.applier.has_work()
+        let is_drained = self.pump_until(enough);
+        is_drained && !self.applier.has_work()
     }
 
     /// Processes `Ready`s until none is left or `enough` returns true. `enough` is called after
@@ -519,10 +548,13 @@ impl Driver {
         let reader = self.applier.reader();
         let applied = self.applier.applied().index;
         self.pending_requests.leases().look_ahead(reader, self.consensus.node(), applied, now);
-        self.sends_first |= ready.committed.len()
-            > buggify!("driver_sends_first", 0, ENTRIES_BEFORE_SEND_MAX)
-            && !ready.messages_now.is_empty();
+
+        let entries_max = buggify!("driver_sends_first", 0, ENTRIES_BEFORE_SEND_MAX);
+        if ready.committed.len() > entries_max && !ready.messages_now.is_empty() {
+            self.sends_first = true;
+        }
         self.consensus.send_and_write(&mut ready);
+
         if let Some(meta) = ready.install.take() {
             match self.snapshots.take_staged(&meta) {
                 Some(state) => self.snapshots.switch_store(state, &mut self.applier),
@@ -532,6 +564,7 @@ impl Driver {
         if delivers {
             self.with_machine(Task::Apply(std::mem::take(&mut ready.committed).into()));
         }
+
         self.pending_requests.on_read_indexes(&ready, self.applier.applied().index, now);
         for rejected in ready.rejected {
             self.pending_requests.rejected(rejected, now);
@@ -558,7 +591,8 @@ impl Driver {
                 // A deposed leader may lack a later commit, but it steps down within two election
                 // timeouts. So report a fork only if the contradiction lasts longer.
                 let limit = self.settings.election_timeout() * 3;
-                if self.member.contradicted(self.consensus.node().term(), now) > limit {
+                let lasted = self.member.contradicted(self.consensus.node().term(), now);
+                if lasted > limit {
                     let text = format!("leader {:x} lacks the committed entry {}", from.0, index.0);
                     self.member.found(Finding::Forked, text);
                 }
@@ -570,7 +604,8 @@ impl Driver {
     /// Handles a change of term, leader or role. If this member is not the leader, stops the work
     /// that only a leader does.
     fn on_soft_state(&mut self, soft: raft::SoftState, now: Instant) {
-        if self.member.leader_changed(soft, now) {
+        let has_new_leader = self.member.leader_changed(soft, now);
+        if has_new_leader {
             self.pending_requests.reads().leader_found(now);
         }
         if soft.role != Role::Leader {
@@ -589,10 +624,11 @@ impl Driver {
 
     /// Runs the machine's queued tasks for up to `PUMP_TIME`. The rest waits for the next call.
     fn work(&mut self) {
-        let mut until = None;
+        let mut deadline = None;
         while self.member.failure().is_none() && self.applier.has_work() && !self.sends_first {
             let now = self.runtime.now();
-            if now >= *until.get_or_insert(now + PUMP_TIME) {
+            let deadline = *deadline.get_or_insert(now + PUMP_TIME);
+            if now >= deadline {
                 break;
             }
             let Some(task) = self.applier.next_task() else { break };
@@ -623,15 +659,17 @@ impl Driver {
     /// many watch events to publish here.
     fn apply(&mut self, mut entries: VecDeque<Entry>) {
         debug_assert!(!self.member.barrier_is_open(), "reads do not wait for committed entries");
-        let (done, applied, took) = self.applier.apply_inline(entries.make_contiguous());
-        if !applied.events.is_empty() {
-            return self.applier.publish_rest(entries, done, applied, took);
+        let inline = self.applier.apply_inline(entries.make_contiguous());
+        if !inline.applied.events.is_empty() {
+            return self.applier.publish_rest(entries, inline);
         }
-        if done == 0 {
+        if inline.count == 0 {
             return self.applier.offload(entries);
         }
-        self.finish(&entries.as_slices().0[..done], applied, took);
-        drop(entries.drain(..done));
+
+        let (contiguous, _) = entries.as_slices();
+        self.finish(&contiguous[..inline.count], inline.applied, inline.took);
+        drop(entries.drain(..inline.count));
         self.applier.put_back(entries);
     }
 
@@ -644,11 +682,13 @@ impl Driver {
         let last = entries.last().expect("the caller has entries").index;
         assert!(last <= applied.position.index, "{last} is finished, and not applied");
         self.consensus.applied(&applied.conf, last);
+
         self.settings.authentication.on(&applied.auth, now);
         if applied.auth.contains(&auth::Change::Permissions) {
             // Each stream checks the permissions of its watchers again.
             self.applier.wake_streams();
         }
+
         let node = self.consensus.node();
         self.pending_requests.applied(entries, &mut applied, self.applier.reader(), node, now);
         if new_term {

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
+use mainstay_raft as raft;
 use mainstay_store::cluster::Membership;
 use mainstay_types::NodeId;
 
+use super::ENTRIES_PER_PAGE_MAX;
 use crate::common::{Authentication, DiskSpace, Repairs};
 use crate::transport::PeerAddress;
 
@@ -53,6 +55,22 @@ impl Settings {
     /// Returns the election timeout, which is a multiple of the heartbeat interval.
     pub(super) fn election_timeout(&self) -> Duration {
         self.heartbeat_interval * self.election_ticks
+    }
+
+    /// Returns the node's configuration, for a log with `log_bytes` of memory and a transport that
+    /// may have `window_bytes` in flight to each peer.
+    pub(super) fn raft_config(&self, log_bytes: usize, window_bytes: usize) -> raft::Config {
+        let defaults = raft::Config::new(self.id);
+        raft::Config {
+            election_ticks: self.election_ticks,
+            pre_vote: self.pre_vote,
+            initial_election_tick_advance: self.initial_election_tick_advance,
+            committed_entries_max: ENTRIES_PER_PAGE_MAX,
+            uncommitted_bytes_max: log_bytes as u64,
+            inflight_bytes_max: window_bytes.min(log_bytes / 2) as u64,
+            committed_bytes_max: defaults.committed_bytes_max.min(log_bytes as u64 / 8),
+            ..defaults
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use mainstay_config::{Config, Feature, texts};
 use mainstay_member::common::{
     Authentication, DiskSpace, NodeStatus, Repairs, Shares, TokenKind, disk_space,
 };
-use mainstay_member::driver::{Driver, Event, PeerInbox, Settings};
+use mainstay_member::driver::{Channels, Driver, Event, Loaded, PeerInbox, Settings};
 use mainstay_member::frontend::{
     ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls,
 };
@@ -167,13 +167,9 @@ pub(super) fn assemble(
             authentication: authentication.clone(),
         },
         transport.clone(),
-        machine,
-        restored,
-        (log, stores.clone()),
+        Loaded { machine, restored, wal: log, stores: stores.clone() },
         hub.clone(),
-        (events.clone(), own_events),
-        requested,
-        status,
+        Channels { events: events.clone(), inbox: own_events, requests: requested, status },
     )?;
     let status = published.clone();
     let context = Arc::new(MemberContext {

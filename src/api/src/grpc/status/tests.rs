@@ -9,13 +9,16 @@ use super::*;
 /// Makes a list of errors with etcd's codes and messages, and checks that the list is complete.
 macro_rules! table {
     ($all:ident,
-        $error:ident: $($variant:ident $(($argument:expr))? => $code:ident, $text:literal;)*) => {
+        $error:ident: $(
+            $variant:ident $(($argument:expr))? $({ $($fields:tt)* })?
+                => $code:ident, $text:literal;
+        )*) => {
         fn $all() -> Vec<($error, Code, &'static str)> {
             #[allow(dead_code)]
             fn is_complete(error: &$error) {
                 match error { $($error::$variant { .. } => {})* }
             }
-            vec![$(($error::$variant $(($argument))?, Code::$code, $text)),*]
+            vec![$(($error::$variant $(($argument))? $({ $($fields)* })?, Code::$code, $text)),*]
         }
     };
 }
@@ -150,7 +153,7 @@ serve_errors! {
     TransferTimeout => Unknown, "etcdserver: request timed out, leader transfer took too long";
     NotPrimaryLessor => Unknown, "not a primary lessor";
     UnsafeChange(UnsafeChange::Unhealthy) => Unavailable, "etcdserver: unhealthy cluster";
-    NoSpaceForCopy(9, 8)
+    NoSpaceForCopy { needed: 9, free: 8 }
         => ResourceExhausted, "mainstay: a defragmentation needs 9 bytes of free disk space for a \
             copy of the store and for the reserve, and 8 are free";
     NotUpgraded(mainstay_types::FormatLevel::new(2), "why".to_owned())

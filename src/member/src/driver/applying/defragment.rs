@@ -64,7 +64,8 @@ pub(in crate::driver) struct Defragmentation {
 impl Defragmentation {
     pub(in crate::driver) fn new(
         runtime: &Runtime,
-        [worker, remover]: [Worker; 2],
+        worker: Worker,
+        remover: Worker,
         stores: PathBuf,
         events: mpsc::UnboundedSender<Event>,
         settings: &Settings,
@@ -114,12 +115,12 @@ impl Defragmentation {
         if self.current.is_some() {
             return;
         }
-        let waiting = std::mem::take(&mut self.waiting);
-        let replies: Vec<Reply> = waiting.into_iter().filter(|reply| !reply.is_closed()).collect();
-        if replies.is_empty() {
+        self.waiting.retain(|reply| !reply.is_closed());
+        if self.waiting.is_empty() {
             return;
         }
-        self.current = Some(replies);
+
+        self.current = Some(std::mem::take(&mut self.waiting));
         self.metrics.defragmentations.set(1);
         let run = Run { parts: self.parts.clone(), storage: reader.store().storage().clone() };
         drop(self.parts.runtime.spawn(Executor::Serve, "defragment", async move {
@@ -225,19 +226,25 @@ impl Run {
                 let text = "the disk became nearly full, so the copy was given up";
                 return Err(ServeError::NotDefragmented(text.to_owned()));
             }
+
             let began = self.parts.runtime.now();
             let bytes = buggify!("defragment_copies_little", 100, PIECE_BYTES);
-            match self.on_worker(move |storage| storage.copy_piece(bytes)).await?.map_err(failed)? {
+            let copied = self.on_worker(move |storage| storage.copy_piece(bytes)).await?;
+            match copied.map_err(failed)? {
                 Copied::Piece => {}
-                Copied::All => break,
+                Copied::All => return self.switch_to_copy().await,
                 Copied::Ended => return Ok(false),
             }
+
             let pause = (self.parts.runtime.now() - began).min(PAUSE_MAX);
-            self.parts
-                .runtime
-                .sleep(buggify!("defragment_waits", Duration::from_secs(1), pause))
-                .await;
+            let pause = buggify!("defragment_waits", Duration::from_secs(1), pause);
+            self.parts.runtime.sleep(pause).await;
         }
+    }
+
+    /// Makes the complete copy the current store. Returns `false` if a snapshot has replaced the
+    /// store meanwhile.
+    async fn switch_to_copy(&self) -> Result<bool, ServeError> {
         let disk = self.parts.runtime.disk();
         let stores = self.parts.stores.clone();
         let finish = move |storage: &Storage| {
@@ -281,7 +288,7 @@ impl Run {
 
 fn failed(error: StorageError) -> ServeError {
     match error {
-        StorageError::NoSpace { needed, free } => ServeError::NoSpaceForCopy(needed, free),
+        StorageError::NoSpace { needed, free } => ServeError::NoSpaceForCopy { needed, free },
         other => ServeError::NotDefragmented(other.to_string()),
     }
 }

@@ -73,6 +73,22 @@ pub struct ApplyFinished {
     took: Duration,
 }
 
+/// The result of [`Applier::apply_inline`].
+#[derive(Default)]
+pub(super) struct AppliedInline {
+    /// How many entries were applied. 0 means that the caller should `offload` them.
+    pub(super) count: usize,
+    pub(super) applied: Applied,
+    pub(super) took: Duration,
+}
+
+/// Entries that the worker has applied, and whose events are all published.
+pub(super) struct AppliedOnWorker {
+    pub(super) entries: Vec<Entry>,
+    pub(super) applied: Applied,
+    pub(super) took: Duration,
+}
+
 /// Batches of at least this many entries are applied on the worker, if there are enough CPUs. With
 /// fewer entries, waking the worker would take longer than applying them.
 const PAGE_ENTRIES_MIN: usize = 32;
@@ -124,6 +140,24 @@ fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
     }
     drop(hub);
     applied.events.drain(..done);
+}
+
+/// Applies the cheap entries at the front of `entries`, or else a single expensive one. Returns
+/// their results and their number.
+fn apply_front(machine: &mut Machine, entries: &[Entry]) -> Result<(Applied, usize), ApplyError> {
+    let (applied, count) = machine.apply_inline(entries);
+    if count > 0 {
+        return Ok((applied, count));
+    }
+    Ok((machine.try_apply(&entries[0])?, 1))
+}
+
+/// Returns the event that stops the member after an entry could not be applied.
+fn failure_event(error: &ApplyError) -> Event {
+    match error {
+        ApplyError::Damaged(_) => Event::ApplyFailed(error.to_string()),
+        _ => Event::Unreadable(error.to_string()),
+    }
 }
 
 fn lock(hub: &Mutex<Hub>) -> MutexGuard<'_, Hub> {
@@ -223,22 +257,22 @@ impl Applier {
     }
 
     /// Applies entries on this thread, stopping before the first expensive one. Publishes a bounded
-    /// number of their watch events. Returns how many entries were applied, their results, and the
-    /// time taken. A count of 0 means that the caller should `offload` the entries.
-    pub(super) fn apply_inline(&mut self, entries: &[Entry]) -> (usize, Applied, Duration) {
+    /// number of their watch events.
+    pub(super) fn apply_inline(&mut self, entries: &[Entry]) -> AppliedInline {
         if entries.len() >= self.page_entries_min {
-            return (0, Applied::default(), Duration::ZERO);
+            return AppliedInline::default();
         }
         let began = self.runtime.now();
-        let (mut applied, done) = self.machine().apply_inline(entries);
-        if done == 0 {
-            return (0, applied, Duration::ZERO);
+        let (mut applied, count) = self.machine().apply_inline(entries);
+        if count == 0 {
+            return AppliedInline { count, applied, took: Duration::ZERO };
         }
+
         apply_metrics::count(&self.metrics, &applied);
         publish(&self.hub, &mut applied);
         let took = self.runtime.now() - began;
         apply_metrics::time(&self.metrics, &applied, took);
-        (done, applied, took)
+        AppliedInline { count, applied, took }
     }
 
     /// Lends the machine to the worker, which applies either the cheap entries at the front or a
@@ -258,23 +292,16 @@ impl Applier {
         let later = buggify!("events_are_published_late").then(|| self.worker.clone());
         self.worker.run(move || {
             let began = clock.now();
-            let (mut applied, mut done) = machine.apply_inline(entries.make_contiguous());
-            if done == 0 {
-                match machine.try_apply(&entries[0]) {
-                    Ok(long) => {
-                        applied = long;
-                        done = 1;
-                    }
+            let (mut applied, done) = match apply_front(&mut machine, entries.make_contiguous()) {
+                Ok(front) => front,
+                Err(error) => {
                     // The member stops, so it does not need the machine back.
-                    Err(error @ ApplyError::Damaged(_)) => {
-                        return drop(events.send(Event::ApplyFailed(error.to_string())));
-                    }
-                    Err(error) => {
-                        return drop(events.send(Event::Unreadable(error.to_string())));
-                    }
+                    let _ = events.send(failure_event(&error));
+                    return;
                 }
-            }
+            };
             apply_metrics::count(&metrics, &applied);
+
             let finish = move || {
                 publish(&hub, &mut applied);
                 let took = clock.now() - began;
@@ -291,17 +318,12 @@ impl Applier {
         });
     }
 
-    /// Lends the machine to the worker, which publishes the remaining events of the first `done`
-    /// entries.
-    pub(super) fn publish_rest(
-        &mut self,
-        mut entries: VecDeque<Entry>,
-        done: usize,
-        applied: Applied,
-        took: Duration,
-    ) {
+    /// Lends the machine to the worker, which publishes the remaining events of the entries that
+    /// were applied `inline`. They are at the front of `entries`.
+    pub(super) fn publish_rest(&mut self, mut entries: VecDeque<Entry>, inline: AppliedInline) {
+        let AppliedInline { count, applied, took } = inline;
         let machine = self.machine.take().expect("tasks run while the machine is here");
-        let left = entries.split_off(done);
+        let left = entries.split_off(count);
         self.publish_slice(ApplyFinished { machine, done: entries.into(), left, applied, took });
     }
 
@@ -317,13 +339,9 @@ impl Applier {
         });
     }
 
-    /// Takes the machine back from the worker. Returns the applied entries, their results and the
-    /// time taken. If watch events remain unpublished, sends `back` to the worker again and returns
-    /// `None`.
-    pub(super) fn take_back(
-        &mut self,
-        back: ApplyFinished,
-    ) -> Option<(Vec<Entry>, Applied, Duration)> {
+    /// Takes the machine back from the worker. If watch events remain unpublished, sends `back` to
+    /// the worker again and returns `None`.
+    pub(super) fn take_back(&mut self, back: ApplyFinished) -> Option<AppliedOnWorker> {
         if !back.applied.events.is_empty() {
             self.publish_slice(back);
             return None;
@@ -332,13 +350,14 @@ impl Applier {
         assert!(self.is_lent(), "the worker returns a second machine");
         self.machine = Some(machine);
         self.put_back(left);
-        Some((done, applied, took))
+        Some(AppliedOnWorker { entries: done, applied, took })
     }
 
     /// Notes that the driver has handled the results of the entries up to `position`. Returns
     /// whether they include the first entry of a new term.
     pub(super) fn finished(&mut self, position: LogPosition) -> bool {
-        let before = std::mem::replace(&mut self.applied, position);
+        let before = self.applied;
+        self.applied = position;
         assert!(before <= position, "{position} is finished after {before}");
         position.term > before.term
     }
@@ -388,7 +407,7 @@ impl Applier {
     /// Returns when the next flush or compaction step is due. `logged` is the WAL's durable index.
     /// Returns `None` while the worker has the machine, because neither can start then.
     pub(super) fn wake_at(&self, logged: Index) -> Option<Instant> {
-        self.machine.as_ref().and_then(|_| self.store_writer.wake_at(logged))
+        if self.is_lent() { None } else { self.store_writer.wake_at(logged) }
     }
 
     /// Starts a flush or a compaction step if one is due. The WAL is durable up to `logged`.

@@ -22,6 +22,7 @@ use tracing::warn;
 use crate::common::hex;
 use crate::driver::consensus::Consensus;
 use crate::driver::event::Event;
+use crate::transport::Transport;
 
 /// How long a stalled leader waits before it asks a voter for its applied index. The voter needs
 /// that time to apply the latest commits.
@@ -90,35 +91,28 @@ impl Handover {
         let applied = node.applied();
         let commit = node.commit();
         let is_blocking = !consensus.memory().room(node).large;
-        if !self.is_due(applied, commit, is_blocking) || node.role() != Role::Leader {
+        let is_due = self.is_due(applied, commit, is_blocking);
+        if !is_due || node.role() != Role::Leader {
             return;
         }
-        let is_fit = |(id, matched): &(NodeId, Index)| {
-            node.conf_state().is_voter(*id) && *matched >= commit && !reader.is_corrupt(*id)
-        };
-        let ask = |(id, _)| {
-            let transport = consensus.transport().clone();
-            Box::pin(async move {
-                let mut client = transport.client(id).ok_or(())?;
-                transport.runtime().sleep(APPLY_TIME).await;
-                let found = transport.call(client.describe(DescribeRequest::default())).await;
-                found.is_ok_and(|found| found.applied_index >= commit.0).then_some(id).ok_or(())
-            })
-        };
-        let asked: Vec<_> = node.matched().filter(is_fit).map(ask).collect();
+
+        let mut asked = Vec::new();
+        for (id, matched) in node.matched() {
+            if node.conf_state().is_voter(id) && matched >= commit && !reader.is_corrupt(id) {
+                asked.push(Box::pin(confirm_applied(consensus.transport().clone(), id, commit)));
+            }
+        }
         let events = self.events.clone();
-        drop(consensus.transport().runtime().spawn(
-            Executor::Serve,
-            "find successor",
-            async move {
-                if !asked.is_empty()
-                    && let Ok((to, _)) = select_ok(asked).await
-                {
-                    // An error means that the driver has ended.
-                    let _ = events.send(Event::Successor { to, stalled_at: applied });
-                }
-            },
-        ));
+        let task = async move {
+            if asked.is_empty() {
+                return;
+            }
+            if let Ok((to, _)) = select_ok(asked).await {
+                // An error means that the driver has ended.
+                let _ = events.send(Event::Successor { to, stalled_at: applied });
+            }
+        };
+        drop(consensus.transport().runtime().spawn(Executor::Serve, "find successor", task));
     }
 
     /// Transfers leadership, unless the stall has ended meanwhile.
@@ -139,22 +133,35 @@ impl Handover {
     /// Updates the stall and the backoff for one tick. Returns whether to look for a successor now.
     /// `is_blocking` tells whether the log is too full for large proposals.
     fn is_due(&mut self, applied: Index, commit: Index, is_blocking: bool) -> bool {
-        if self.stall.ticks(applied) == 0 && std::mem::take(&mut self.has_given_way) {
+        if self.stall.ticks(applied) == 0 && self.has_given_way {
+            self.has_given_way = false;
             self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
         }
         self.stall.tick(applied, commit);
         let ticks = self.stall.ticks(applied);
         let elections = ticks / self.election_ticks;
+
         let is_calm = elections < BLOCKING_ELECTIONS;
         self.calm_ticks = if is_calm { self.calm_ticks.saturating_add(1) } else { 0 };
         if self.calm_ticks / self.election_ticks >= CALM_ELECTIONS {
             self.backoff = 1;
         }
+
         let limit = if is_blocking { BLOCKING_ELECTIONS } else { STALLED_ELECTIONS };
         // Try only once every `BLOCKING_ELECTIONS` election timeouts, because the node rejects
         // proposals during each leadership transfer.
         elections >= limit * self.backoff
             && ticks.is_multiple_of(BLOCKING_ELECTIONS * self.election_ticks)
+    }
+}
+
+/// Returns `voter` if it reports, after `APPLY_TIME`, that it has applied the entry `commit`.
+async fn confirm_applied(transport: Transport, voter: NodeId, commit: Index) -> Result<NodeId, ()> {
+    let mut client = transport.client(voter).ok_or(())?;
+    transport.runtime().sleep(APPLY_TIME).await;
+    match transport.call(client.describe(DescribeRequest::default())).await {
+        Ok(found) if found.applied_index >= commit.0 => Ok(voter),
+        _ => Err(()),
     }
 }
 

@@ -19,18 +19,20 @@
 //! - While the disk is full, nothing is written, because a failed write would stop the member. Only
 //!   if too much is in memory does the member try nevertheless.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_budget::{Budget, Pool};
 use mainstay_metrics::Metrics;
-use mainstay_runtime::{Instant, Worker, buggify};
+use mainstay_runtime::{Instant, Runtime, Worker, buggify};
 use mainstay_storage::{FlushJob, Space, Storage, StorageError, Unwritten};
 use mainstay_store::machine::{Machine, Reader};
 use mainstay_store::mvcc::{CompactionProgress, Corruption};
 use mainstay_types::{Index, Revision};
 use tokio::sync::mpsc;
 
+use crate::common::disk_space::has_space;
 use crate::driver::Settings;
 use crate::driver::event::Event;
 
@@ -94,8 +96,8 @@ pub(crate) struct StoreWriter {
     compacting_since: Option<Instant>,
     /// When a compaction step last made progress.
     compaction_moved: Instant,
-    /// `Some` after a flush, when the log can be trimmed further. The index itself is unused.
-    trim: Option<Index>,
+    /// Whether a flush has ended since the log was last trimmed.
+    may_trim: bool,
     /// Whether the last job was a flush. If so, a due compaction step runs next, so that constant
     /// writes cannot starve compaction.
     has_flushed: bool,
@@ -140,13 +142,18 @@ fn has_steps(reader: &Reader) -> bool {
 }
 
 impl StoreWriter {
+    /// Starts the worker for the stores in the directory `stores`.
     pub(crate) fn new(
-        worker: Worker,
+        runtime: &Runtime,
+        stores: PathBuf,
         events: mpsc::UnboundedSender<Event>,
         settings: &Settings,
-        is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
-        clock: Arc<dyn Fn() -> Instant + Send + Sync>,
     ) -> Self {
+        let disk = runtime.disk();
+        let is_full = Arc::new(move |bytes: usize| {
+            disk.free_bytes(&stores).is_ok_and(|free| !has_space(free, bytes))
+        });
+
         let quota_bytes = settings.quota_bytes;
         let disk_space = settings.disk_space.clone();
         let lacks = is_full.clone();
@@ -156,8 +163,10 @@ impl StoreWriter {
             let is_disk_tight = lacks(disk_space.reserve_bytes() as usize / 8 * 5);
             storage.fit_space(Space { quota_bytes, is_disk_tight });
         });
+
+        let runtime = runtime.clone();
         Self {
-            worker,
+            worker: runtime.worker("store"),
             events,
             is_full,
             fit_space,
@@ -167,14 +176,14 @@ impl StoreWriter {
             compaction_rows: settings.compaction_rows,
             compaction_pause: settings.compaction_pause,
             metrics: settings.metrics.clone(),
-            clock,
+            clock: Arc::new(move || runtime.now()),
             dirty_since: None,
             paced_until: Instant::default(),
             busy: false,
             compaction_at: Some(Instant::default()),
             compacting_since: None,
             compaction_moved: Instant::default(),
-            trim: None,
+            may_trim: false,
             has_flushed: false,
             compact_revision: None,
             awaits_compaction: false,
@@ -227,8 +236,10 @@ impl StoreWriter {
     ) {
         self.entry_bytes += entry_bytes;
         let compact_revision = reader.store().compact_revision();
-        self.awaits_compaction |=
-            std::mem::replace(&mut self.compact_revision, compact_revision) != compact_revision;
+        if compact_revision != self.compact_revision {
+            self.compact_revision = compact_revision;
+            self.awaits_compaction = true;
+        }
         self.measure(reader.store().storage().unwritten());
         if !are_ticks || self.entry_bytes >= TICK_BYTES_MAX || self.is_behind() {
             self.dirty_since.get_or_insert(now);
@@ -252,7 +263,7 @@ impl StoreWriter {
         self.measure(reader.store().storage().unwritten());
         self.has_flushed = true;
         self.end_job();
-        self.trim = Some(Index(0)).filter(|_| !buggify!("store_forgets_to_trim"));
+        self.may_trim = !buggify!("store_forgets_to_trim");
         // A compaction may have become durable with this batch. Its rows can be deleted only now.
         self.compaction_at = Some(Instant::default());
     }
@@ -302,12 +313,14 @@ impl StoreWriter {
     pub(crate) fn wake_at(&self, logged: Index) -> Option<Instant> {
         if self.busy {
             return None;
-        } else if let Some(job) = &self.kept {
+        }
+        if let Some(job) = &self.kept {
             // No timer is needed while the batch waits for the WAL, whose report wakes the driver.
             return (job.position().index <= logged).then_some(self.resume_at);
         }
-        let flush = self.dirty_since.map(|since| since + self.flush_interval());
-        flush.into_iter().chain(self.compaction_at).min().map(|at| at.max(self.resume_at))
+        let flush_at = self.dirty_since.map(|since| since + self.flush_interval());
+        let earliest = flush_at.into_iter().chain(self.compaction_at).min()?;
+        Some(earliest.max(self.resume_at))
     }
 
     /// Starts a batch or a compaction step if one is due. The log is durable up to `logged`.
@@ -319,40 +332,63 @@ impl StoreWriter {
         logged: Index,
     ) -> Option<Index> {
         let storage = machine.storage();
-        let trimmed = self.trim.take().map(|_| storage.trim_floor());
-        let is_free = !self.busy && now >= self.resume_at;
-        let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval())
-            || (self.dirty_since.is_some()
-                && (self.is_large(&storage) || buggify!("store_flushes_early")));
-        // After a flush, a due compaction step goes first, so that writes cannot starve it.
-        let compacts = is_free
-            && self.kept.is_none()
-            && std::mem::take(&mut self.has_flushed)
-            && self.compaction_at.is_some_and(|at| now >= at)
-            && has_steps(&machine.reader());
-        let due = due && !compacts;
-        if is_free && due && self.kept.is_none() {
-            self.dirty_since = buggify!("store_flushes_late").then_some(now);
-            if self.dirty_since.is_none() {
-                self.kept = storage.begin_flush();
-                self.paced_until =
-                    self.paced_until.clamp(now, now + QUICK_FLUSH_CREDIT) + FLUSH_INTERVAL;
-                self.entry_bytes = 0;
-                self.unwritten.next_batch = 0;
-                self.awaits_compaction = false;
+        let trim_floor = self.may_trim.then(|| storage.trim_floor());
+        self.may_trim = false;
+
+        let is_flush_due = self.is_flush_due(now, &storage);
+        if self.busy || now < self.resume_at {
+            return trim_floor;
+        }
+
+        let is_compaction_due = self.compaction_at.is_some_and(|at| now >= at);
+        if self.kept.is_none() {
+            // After a flush, a due compaction step goes first, so that writes cannot starve it.
+            let compacts_first =
+                self.has_flushed && is_compaction_due && has_steps(&machine.reader());
+            self.has_flushed = false;
+            if is_flush_due && !compacts_first {
+                self.close_batch(now, &storage);
             }
         }
-        if self.kept.is_some() {
-            if let Some(job) = self.kept.take_if(|job| is_free && job.position().index <= logged) {
-                self.write(job, storage.clone());
-            }
-        } else if is_free && self.compaction_at.is_some_and(|at| now >= at) {
-            self.compaction_at = buggify!("compaction_waits").then(|| now + self.flush_interval());
-            if self.compaction_at.is_none() && has_steps(&machine.reader()) {
-                self.compact(&machine.reader(), now);
-            }
+
+        if let Some(job) = self.kept.take_if(|job| job.position().index <= logged) {
+            self.write(job, storage.clone());
+        } else if self.kept.is_none() && is_compaction_due {
+            self.compact_if_needed(now, machine);
         }
-        trimmed
+        trim_floor
+    }
+
+    fn is_flush_due(&self, now: Instant, storage: &Storage) -> bool {
+        let Some(since) = self.dirty_since else { return false };
+        now >= since + self.flush_interval()
+            || self.is_large(storage)
+            || buggify!("store_flushes_early")
+    }
+
+    /// Turns the changes in memory into the next batch, which waits in `kept`.
+    fn close_batch(&mut self, now: Instant, storage: &Storage) {
+        if buggify!("store_flushes_late") {
+            self.dirty_since = Some(now);
+            return;
+        }
+        self.dirty_since = None;
+        self.kept = storage.begin_flush();
+        self.paced_until = self.paced_until.clamp(now, now + QUICK_FLUSH_CREDIT) + FLUSH_INTERVAL;
+        self.entry_bytes = 0;
+        self.unwritten.next_batch = 0;
+        self.awaits_compaction = false;
+    }
+
+    fn compact_if_needed(&mut self, now: Instant, machine: &Machine) {
+        if buggify!("compaction_waits") {
+            self.compaction_at = Some(now + self.flush_interval());
+            return;
+        }
+        self.compaction_at = None;
+        if has_steps(&machine.reader()) {
+            self.compact(&machine.reader(), now);
+        }
     }
 
     /// Flushes a batch on the worker. If the disk is full, the batch comes back in

@@ -111,8 +111,8 @@ impl LogMemory {
     pub(in crate::driver) fn excess(&self, node: &Node, other_bytes: usize) -> Option<Index> {
         let mut low = node.base().index;
         let mut high = done(node);
-        let most =
-            self.limit.saturating_sub(other_bytes).min(bytes_after(node, high) + APPLIED_BYTES_MAX);
+        let available = self.limit.saturating_sub(other_bytes);
+        let most = available.min(bytes_after(node, high) + APPLIED_BYTES_MAX);
         if low >= high || bytes_after(node, low) <= most {
             return None;
         }

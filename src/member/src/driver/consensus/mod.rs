@@ -41,6 +41,7 @@ use self::log_memory::LogMemory;
 use self::retention::Retention;
 use self::wal_writer::{HandOver, WalWriter};
 use super::Settings;
+use super::event::Replication;
 use crate::common::error::ServeError;
 use crate::transport::Transport;
 
@@ -115,9 +116,8 @@ impl Consensus {
         self.memory.resize(log_bytes);
         self.node.step(Input::Tick);
         self.retention.update(&self.node.status().peers, self.node.base().index, now);
-        self.node.step(Input::Retained(
-            self.retention.first().filter(|_| !buggify!("driver_retains_nothing")),
-        ));
+        let retained = self.retention.first().filter(|_| !buggify!("driver_retains_nothing"));
+        self.node.step(Input::Retained(retained));
         self.memory.tick(&self.node);
         if buggify!("driver_loses_the_leader")
             && let Some(leader) = self.node.leader()
@@ -211,10 +211,10 @@ impl Consensus {
     }
 
     /// Tells the node that the writes identified by `tickets` are durable, and sends the messages
-    /// that waited for them. `marked` is true if the writes included the WAL's reset after a
+    /// that waited for them. `was_reset` is true if the writes included the WAL's reset after a
     /// snapshot.
-    pub(super) fn written(&mut self, tickets: Vec<Ticket>, marked: bool) {
-        if marked && let Some((meta, history)) = self.installing.take() {
+    pub(super) fn written(&mut self, tickets: Vec<Ticket>, was_reset: bool) {
+        if was_reset && let Some((meta, history)) = self.installing.take() {
             info!(index = meta.position.index.0, "installed a snapshot");
             self.metrics.snapshot_install.set(0);
             self.node.step(Input::SnapshotInstalled(meta));
@@ -317,36 +317,37 @@ impl Consensus {
         assert!(below <= applied, "the store's file has {below}, and only {applied} is applied");
         self.wal.trim(below, self.retention.first());
 
-        let all = buggify!("driver_trims_all");
-        if !all && applied.0.saturating_sub(self.trimmed_at.0) < settings.trim_every {
+        let trims_all = buggify!("driver_trims_all");
+        if !trims_all && applied.0.saturating_sub(self.trimmed_at.0) < settings.trim_every {
             return false;
         }
         self.trimmed_at = applied;
-        let memory = Index(applied.0.saturating_sub(settings.catchup_entries));
-        let memory = if all { applied } else { memory };
-        self.node.step(Input::Trim(memory.min(below)));
+        let kept_entries = if trims_all { 0 } else { settings.catchup_entries };
+        let upto = Index(applied.0.saturating_sub(kept_entries));
+        self.node.step(Input::Trim(upto.min(below)));
         true
     }
 
     /// Trims the log in memory until it fits its memory pool, of which `other_bytes` are used
     /// elsewhere. Returns whether it trimmed anything.
     pub(super) fn trim_excess(&mut self, other_bytes: usize) -> bool {
-        let excess = self.memory.excess(&self.node, other_bytes);
-        excess.map(|upto| self.node.step(Input::Trim(upto))).is_some()
+        let Some(upto) = self.memory.excess(&self.node, other_bytes) else { return false };
+        self.node.step(Input::Trim(upto));
+        true
     }
 
     pub(super) fn forget_entries(&mut self, upto: Index) {
         self.node.step(Input::Trim(upto.min(self.node.applied()).min(self.node.persisted())));
     }
 
-    /// Returns the match index of the member `of` (`None` if it is not a peer), and the commit
-    /// index. Fails unless this member is the leader.
-    pub(super) fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
+    /// Returns how far the member `of` has replicated the log. Fails unless this member leads.
+    pub(super) fn progress(&self, of: NodeId) -> Result<Replication, ServeError> {
         let status = self.node.status();
         if status.role != Role::Leader {
             return Err(ServeError::NotLeader);
         }
-        Ok((status.peers.get(&of).map(|peer| peer.matched), status.commit))
+        let matched = status.peers.get(&of).map(|peer| peer.matched);
+        Ok(Replication { matched, commit: status.commit })
     }
 
     /// Warns if this leader's heartbeats are more than one interval late. The message begins like

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstay_raft::Envelope;
 use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
@@ -51,46 +52,66 @@ impl PeerInbox {
 
     /// Returns the reason why a peer may not send messages to this member, if there is one.
     fn rejection(&self, hello: &Hello) -> Option<&'static str> {
-        let mismatch = if hello.cluster_id != self.cluster_id {
-            Some(OTHER_CLUSTER)
-        } else if hello.to != self.id {
-            Some("the stream was meant for another member")
-        } else {
-            let is_other = hello.to_store_id.is_some_and(|expected| expected != self.store_id);
-            is_other.then_some("the stream was meant for another data directory of this member")
-        };
-        if mismatch.is_some() {
-            self.repairs.note_caller(hello.peer_urls.iter().cloned());
-            return mismatch;
+        let note_caller = || self.repairs.note_caller(hello.peer_urls.iter().cloned());
+        if let Some(reason) = self.wrong_receiver(hello) {
+            note_caller();
+            return Some(reason);
         }
+
         let members = self.reader.members();
         if members.is_replaced(hello.member_id) {
             return Some(OTHER_STORE);
         }
-        let known = members.store_of(hello.member_id);
-        // Members that know each other's directories have met, so their origins no longer matter.
-        let origins = hello
-            .origin
-            .zip(self.repairs.origin())
-            .filter(|_| known.or(hello.to_store_id).is_none());
-        let has_forked = |history| self.repairs.lineage.has_forked_from(history);
-        let is_removed = members.is_removed(hello.member_id);
-        let rejection = if !is_removed && known.is_some_and(|known| known != hello.store_id) {
-            OTHER_STORE
-        } else if origins.is_some_and(|(theirs, own)| theirs != own) {
-            "the two members began with different data, such as different backups"
-        } else if hello.history.as_ref().is_some_and(has_forked) {
-            "the two members have different histories"
+        if let Some(reason) = self.conflicting_data(hello, &members) {
+            note_caller();
+            return Some(reason);
+        }
+
+        // NB: Last, because it stops the peer. A removal in another history does not count.
+        if members.is_removed(hello.member_id) {
+            return Some(REMOVED);
+        }
+        if members.member(hello.member_id).is_none() {
+            // This member lags or is an old copy, and would otherwise never ask that peer.
+            note_caller();
+        }
+        None
+    }
+
+    /// Returns a reason if the peer wants to reach another cluster, member or data directory.
+    fn wrong_receiver(&self, hello: &Hello) -> Option<&'static str> {
+        if hello.cluster_id != self.cluster_id {
+            Some(OTHER_CLUSTER)
+        } else if hello.to != self.id {
+            Some("the stream was meant for another member")
+        } else if hello.to_store_id.is_some_and(|expected| expected != self.store_id) {
+            Some("the stream was meant for another data directory of this member")
         } else {
-            if !is_removed && members.member(hello.member_id).is_none() {
-                // This member lags or is an old copy, and would otherwise never ask that peer.
-                self.repairs.note_caller(hello.peer_urls.iter().cloned());
-            }
-            // NB: Last, because it stops the peer. A removal in another history does not count.
-            return is_removed.then_some(REMOVED);
-        };
-        self.repairs.note_caller(hello.peer_urls.iter().cloned());
-        Some(rejection)
+            None
+        }
+    }
+
+    /// Returns a reason if the peer's data directory, origin or history contradicts ours.
+    fn conflicting_data(&self, hello: &Hello, members: &Membership) -> Option<&'static str> {
+        let known_store = members.store_of(hello.member_id);
+        let has_other_store = known_store.is_some_and(|known| known != hello.store_id);
+        if has_other_store && !members.is_removed(hello.member_id) {
+            return Some(OTHER_STORE);
+        }
+
+        // Members that know each other's directories have met, so their origins no longer matter.
+        let have_met = known_store.is_some() || hello.to_store_id.is_some();
+        if !have_met
+            && let Some(theirs) = hello.origin
+            && let Some(own) = self.repairs.origin()
+            && theirs != own
+        {
+            return Some("the two members began with different data, such as different backups");
+        }
+
+        let history = hello.history.as_ref()?;
+        let has_forked = self.repairs.lineage.has_forked_from(history);
+        has_forked.then_some("the two members have different histories")
     }
 }
 

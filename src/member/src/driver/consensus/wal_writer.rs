@@ -39,8 +39,8 @@ pub(crate) struct HandOver {
 pub(crate) type WalJob = Box<dyn FnOnce(&mut Wal) + Send>;
 
 pub enum WalReport {
-    /// These tickets are durable. The flag tells whether the WAL was reset after a snapshot.
-    Durable(Vec<Ticket>, bool),
+    /// These tickets are durable. `was_reset` is true if the WAL was reset after a snapshot.
+    Durable { tickets: Vec<Ticket>, was_reset: bool },
     /// These entries were read back for a peer.
     Read(LogRead, Vec<Entry>),
     /// A write failed. The WAL cannot be used until a restart.
@@ -131,13 +131,10 @@ impl WalWriter {
             let trimmed = shared.timed(|| {
                 let mut wal = lock(&shared.wal);
                 let space = &shared.disk_space;
-                let spare = space
-                    .free_bytes()
-                    .unwrap_or(u64::MAX)
-                    .saturating_sub(2 * space.reserve_bytes());
+                let free = space.free_bytes().unwrap_or(u64::MAX);
+                let spare = free.saturating_sub(2 * space.reserve_bytes());
                 let wal_bytes = wal.size_bytes();
-                let fits = wal_bytes < spare;
-                wal.retain(retained.filter(|_| fits));
+                wal.retain(if wal_bytes < spare { retained } else { None });
                 wal.trim(index)
             });
             if let Err(error) = trimmed {
@@ -226,43 +223,54 @@ fn fail(shared: &QueuedWal, error: WalError) {
 
 /// Schedules `write_queue` on the worker, unless the queue is empty or it is already scheduled.
 fn schedule(shared: &Arc<QueuedWal>, worker: &Worker, mut queue: MutexGuard<'_, Queue>) {
-    if !queue.waiting.is_empty() && !std::mem::replace(&mut queue.scheduled, true) {
-        drop(queue);
-        let shared = shared.clone();
-        let same = worker.clone();
-        worker.run(move || shared.timed(|| write_queue(&shared, same)));
+    if queue.waiting.is_empty() || queue.scheduled {
+        return;
     }
+    queue.scheduled = true;
+    drop(queue);
+
+    let shared = shared.clone();
+    let same_worker = worker.clone();
+    worker.run(move || shared.timed(|| write_queue(&shared, same_worker)));
+}
+
+/// Starts a timer that calls `schedule` after `pause`.
+fn schedule_after(shared: &Arc<QueuedWal>, worker: Worker, pause: Duration) {
+    // NB: The timer gets a weak reference, because the WAL's lock file must be released when the
+    // member stops.
+    let weak = Arc::downgrade(shared);
+    let runtime = shared.runtime.clone();
+    shared.runtime.spawn(Executor::Engine, "pace the log", async move {
+        runtime.sleep(pause).await;
+        let Some(shared) = weak.upgrade() else { return };
+        let mut queue = lock(&shared.queue);
+        queue.has_timer = false;
+        schedule(&shared, &worker, queue);
+    });
 }
 
 /// Writes and syncs everything in the queue, or sets a timer if the pacer asks for a pause.
 fn write_queue(shared: &Arc<QueuedWal>, worker: Worker) {
-    let batch = {
-        let mut queue = lock(&shared.queue);
-        let is_only = std::mem::take(&mut queue.scheduled);
-        assert!(is_only, "two jobs write the same hand-overs");
-        let pause = queue.pacer.pause(shared.runtime.now(), queue.entries);
-        let pause = buggify!("wal_pauses", Some(Duration::from_millis(3)), pause);
-        // Never delay the reset after a snapshot (`mark`), because a later trim job could overtake
-        // it.
-        if let Some(pause) = pause.filter(|_| queue.waiting.iter().all(|it| it.mark.is_none())) {
-            if !std::mem::replace(&mut queue.has_timer, true) {
-                // NB: The timer gets a weak reference, because the WAL's lock file must be released
-                // when the member stops.
-                let weak = Arc::downgrade(shared);
-                let runtime = shared.runtime.clone();
-                shared.runtime.spawn(Executor::Engine, "pace the log", async move {
-                    runtime.sleep(pause).await;
-                    let Some(shared) = weak.upgrade() else { return };
-                    let mut queue = lock(&shared.queue);
-                    queue.has_timer = false;
-                    schedule(&shared, &worker, queue);
-                });
-            }
-            return;
+    let mut queue = lock(&shared.queue);
+    assert!(queue.scheduled, "two jobs write the same hand-overs");
+    queue.scheduled = false;
+
+    let pause = queue.pacer.pause(shared.runtime.now(), queue.entries);
+    let pause = buggify!("wal_pauses", Some(Duration::from_millis(3)), pause);
+    // Never delay the reset after a snapshot (`mark`), because a later trim job could overtake it.
+    if let Some(pause) = pause
+        && queue.waiting.iter().all(|hand_over| hand_over.mark.is_none())
+    {
+        if !queue.has_timer {
+            queue.has_timer = true;
+            schedule_after(shared, worker, pause);
         }
-        queue.entries = 0;
-        std::mem::take(&mut queue.waiting)
-    };
+        return;
+    }
+
+    queue.entries = 0;
+    let batch = std::mem::take(&mut queue.waiting);
+    drop(queue);
     if buggify!("wal_syncs_each_hand_over") {
         batch.into_iter().for_each(|hand_over| write_batch(shared, &[hand_over]));
     } else {
@@ -284,8 +292,8 @@ fn write_batch(shared: &Arc<QueuedWal>, batch: &[HandOver]) {
             shared.disk_space.spend(bytes);
             shared.runtime.crash_point("log_synced");
             let tickets = batch.iter().filter_map(|hand_over| hand_over.ticket).collect();
-            let marked = batch.iter().any(|hand_over| hand_over.mark.is_some());
-            (shared.report)(WalReport::Durable(tickets, marked));
+            let was_reset = batch.iter().any(|hand_over| hand_over.mark.is_some());
+            (shared.report)(WalReport::Durable { tickets, was_reset });
             WalWriter::seal_if_idle(shared);
             WalWriter::preallocate(shared);
         }
@@ -310,13 +318,16 @@ fn write_all(shared: &QueuedWal, batch: &[HandOver]) -> Result<usize, WalError> 
             entries: &records,
         })?;
     }
+
     let written = shared.runtime.now();
     wal.sync()?;
     let synced = shared.runtime.now();
+
     let mut queue = lock(&shared.queue);
     let writers = queue.entries + batch.iter().map(|it| it.entries.len()).sum::<usize>();
     queue.pacer.synced(synced, synced - written, writers);
     drop(queue);
+
     shared.metrics.log_write.observe(written - began);
     shared.metrics.log_sync.observe(synced - written);
     shared.metrics.log_bytes.add_len(bytes);

@@ -46,7 +46,12 @@ struct Waiter {
 pub(crate) struct MembershipChanges {
     waiting: Vec<Waiter>,
     /// The responses that a removed leader holds back while it waits for a successor.
-    held: Vec<(MembersReply, MembersResult)>,
+    held: Vec<HeldResponse>,
+}
+
+struct HeldResponse {
+    reply: MembersReply,
+    result: MembersResult,
 }
 
 impl MembershipChanges {
@@ -116,7 +121,7 @@ impl MembershipChanges {
         };
         let reply = self.waiting.remove(at).reply;
         if hold {
-            self.held.push((reply, result));
+            self.held.push(HeldResponse { reply, result });
         } else {
             let _ = reply.send(result);
         }
@@ -144,7 +149,7 @@ impl MembershipChanges {
     }
 
     pub(crate) fn release(&mut self) {
-        for (reply, result) in self.held.drain(..) {
+        for HeldResponse { reply, result } in self.held.drain(..) {
             let _ = reply.send(result);
         }
     }
@@ -159,7 +164,7 @@ impl MembershipChanges {
     /// Responds to all waiters, because the member stops.
     pub(crate) fn stop(&mut self) {
         let waiting = self.waiting.drain(..).map(|waiter| waiter.reply);
-        for reply in waiting.chain(self.held.drain(..).map(|(reply, _)| reply)) {
+        for reply in waiting.chain(self.held.drain(..).map(|held| held.reply)) {
             let _ = reply.send(Err(ServeError::Stopped));
         }
     }

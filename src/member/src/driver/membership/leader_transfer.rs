@@ -6,6 +6,7 @@
 //! Invariant: a leader that stops waits until it knows the next leader, unless that takes too long.
 //! The next leader may need its vote.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use mainstay_raft::{Node, Role};
@@ -32,9 +33,16 @@ struct Transfer {
 
 /// The state of a member that has to stop.
 struct Stopping {
-    /// The start and the deadline of the transfer, if this member led.
-    transfer: Option<(Instant, Instant)>,
+    /// `None` unless this member led, and had a voter to hand over to.
+    transfer: Option<LastTransfer>,
     done: oneshot::Sender<()>,
+}
+
+/// The transfer with which a leader stops.
+#[derive(Clone, Copy)]
+struct LastTransfer {
+    began: Instant,
+    deadline: Instant,
 }
 
 /// The transfers that somebody waits for.
@@ -55,24 +63,27 @@ impl Transfers {
         consensus: &mut Consensus,
     ) {
         let node = consensus.node();
-        let result = if node.role() != Role::Leader {
-            Err(ServeError::NotLeader)
-        } else if to == node.id() {
-            Ok(())
-        } else if !node.conf_state().is_voter(to) {
-            Err(ServeError::BadTransferee)
-        } else {
-            log_start(node.id(), to);
-            consensus.transfer_to(to);
-            let time_limit =
-                buggify!("driver_gives_up_a_transfer", Duration::ZERO, settings.request_timeout);
-            let transfer = Transfer { to, began: now, deadline: now + time_limit, reply };
-            if let Some(earlier) = self.requested.replace(transfer) {
-                let _ = earlier.reply.send(Err(ServeError::TransferTimeout));
-            }
+        if node.role() != Role::Leader {
+            let _ = reply.send(Err(ServeError::NotLeader));
             return;
-        };
-        let _ = reply.send(result);
+        }
+        if to == node.id() {
+            let _ = reply.send(Ok(()));
+            return;
+        }
+        if !node.conf_state().is_voter(to) {
+            let _ = reply.send(Err(ServeError::BadTransferee));
+            return;
+        }
+
+        log_start(node.id(), to);
+        consensus.transfer_to(to);
+        if let Some(earlier) = self.requested.take() {
+            let _ = earlier.reply.send(Err(ServeError::TransferTimeout));
+        }
+        let time_limit =
+            buggify!("driver_gives_up_a_transfer", Duration::ZERO, settings.request_timeout);
+        self.requested = Some(Transfer { to, began: now, deadline: now + time_limit, reply });
     }
 
     /// Responds to the operator if the transfer takes too long.
@@ -83,45 +94,17 @@ impl Transfers {
     }
 
     /// Notes that this member must stop. If it leads, returns the voter to which the caller should
-    /// first transfer leadership. Connected voters are preferred, and then the longest log.
+    /// first transfer leadership.
     pub(in crate::driver) fn start_stop(
         &mut self,
         done: oneshot::Sender<()>,
         now: Instant,
         consensus: &Consensus,
     ) -> Option<NodeId> {
-        let node = consensus.node();
-        let connected = consensus.transport().connected();
-        let status = node.status();
-        let transferee = status
-            .peers
-            .iter()
-            .filter(|(id, _)| status.conf_state.is_voter(**id))
-            .max_by_key(|(id, peer)| {
-                (connected.contains_key(*id), peer.matched, std::cmp::Reverse(**id))
-            })
-            .map(|(id, _)| *id);
-        let mut to = None;
-        match (status.role, transferee) {
-            (Role::Leader, Some(_)) if buggify!("driver_stops_without_handing_over") => {}
-            (Role::Leader, Some(transferee)) => {
-                log_start(node.id(), transferee);
-                to = Some(transferee);
-            }
-            (Role::Leader, None) => info!(
-                local_member_id = hex(node.id()),
-                current_leader_member_id = hex(node.id()),
-                "skipped leadership transfer for single voting member cluster"
-            ),
-            _ => info!(
-                local_member_id = hex(node.id()),
-                current_leader_member_id = node.leader().map(hex),
-                "skipped leadership transfer; local server is not leader"
-            ),
-        }
-        let transfer = to.map(|_| (now, now + STOP_TRANSFER_MAX));
-        self.stopping = Some(Stopping { transfer, done });
-        to
+        let transferee = choose_transferee(consensus);
+        let transfer = LastTransfer { began: now, deadline: now + STOP_TRANSFER_MAX };
+        self.stopping = Some(Stopping { transfer: transferee.is_some().then_some(transfer), done });
+        transferee
     }
 
     pub(in crate::driver) fn is_stopping(&self) -> bool {
@@ -132,7 +115,7 @@ impl Transfers {
     /// out.
     pub(in crate::driver) fn may_stop(&self, now: Instant, node: &Node) -> bool {
         let Some(stopping) = &self.stopping else { return false };
-        let Some((began, deadline)) = stopping.transfer else { return true };
+        let Some(LastTransfer { began, deadline }) = stopping.transfer else { return true };
         if let Some(leader) = node.leader().filter(|leader| *leader != node.id()) {
             log_end(node.id(), leader, now - began);
             return true;
@@ -152,10 +135,10 @@ impl Transfers {
         now: Instant,
         settings: &Settings,
     ) {
-        if let Some(Stopping { transfer: Some((_, deadline)), .. }) = &mut self.stopping {
+        if let Some(Stopping { transfer: Some(transfer), .. }) = &mut self.stopping {
             // This member has stepped down, so wait at most one election timeout for the next
             // leader.
-            *deadline = (now + settings.election_timeout()).min(*deadline);
+            transfer.deadline = transfer.deadline.min(now + settings.election_timeout());
         }
         let Some(leader) = leader else { return };
         let Some(transfer) = self.requested.take() else { return };
@@ -187,6 +170,38 @@ impl Transfers {
         let knows_another = node.leader().is_some_and(|leader| leader != node.id());
         assert!(!knows_another, "the transfer to {} has ended, and its caller waits", transfer.to);
     }
+}
+
+/// Returns the voter to which this member hands over before it stops, and logs the decision.
+/// Connected voters are preferred, and then the longest log.
+fn choose_transferee(consensus: &Consensus) -> Option<NodeId> {
+    let node = consensus.node();
+    if node.role() != Role::Leader {
+        info!(
+            local_member_id = hex(node.id()),
+            current_leader_member_id = node.leader().map(hex),
+            "skipped leadership transfer; local server is not leader"
+        );
+        return None;
+    }
+
+    let connected = consensus.transport().connected();
+    let voters = node.matched().filter(|(id, _)| node.conf_state().is_voter(*id));
+    let best =
+        voters.max_by_key(|&(id, matched)| (connected.contains_key(&id), matched, Reverse(id)));
+    let Some((transferee, _)) = best else {
+        info!(
+            local_member_id = hex(node.id()),
+            current_leader_member_id = hex(node.id()),
+            "skipped leadership transfer for single voting member cluster"
+        );
+        return None;
+    };
+    if buggify!("driver_stops_without_handing_over") {
+        return None;
+    }
+    log_start(node.id(), transferee);
+    Some(transferee)
 }
 
 fn log_start(own: NodeId, to: NodeId) {

@@ -18,6 +18,12 @@ pub fn log_changes(before: &Membership, after: &Membership, own: NodeId) {
     }
     let cluster = hex(after.cluster_id().0);
     let own = hex(own.0);
+    log_removed(before, after, &cluster, &own);
+    log_added_and_updated(before, after, &cluster, &own);
+    log_version(before, after, &cluster, &own);
+}
+
+fn log_removed(before: &Membership, after: &Membership, cluster: &str, own: &str) {
     for member in before.members().filter(|member| after.member(member.id).is_none()) {
         info!(
             cluster_id = cluster,
@@ -28,6 +34,9 @@ pub fn log_changes(before: &Membership, after: &Membership, own: NodeId) {
             "removed member"
         );
     }
+}
+
+fn log_added_and_updated(before: &Membership, after: &Membership, cluster: &str, own: &str) {
     for member in after.members() {
         let id = hex(member.id.0);
         match before.member(member.id) {
@@ -61,6 +70,9 @@ pub fn log_changes(before: &Membership, after: &Membership, own: NodeId) {
             }
         }
     }
+}
+
+fn log_version(before: &Membership, after: &Membership, cluster: &str, own: &str) {
     match (before.version(), after.version()) {
         (None, Some(version)) => info!(
             cluster_id = cluster,

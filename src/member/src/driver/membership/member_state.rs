@@ -46,12 +46,18 @@ pub(in crate::driver) struct MemberState {
     failed: Option<StopReason>,
     /// The fault in this member's data that caused `failed`, if that was the cause.
     finding: Option<Finding>,
-    /// The term whose leader contradicts this member's committed entries, and since when.
-    contradicted: Option<(Term, Instant)>,
+    contradiction: Option<Contradiction>,
     /// Counts the ticks for which pending entries have not become committed and locally durable.
     log_stall: Stall,
     /// Whether `log_stall` had lasted longer than the request timeout at the last tick.
     is_stall_long: bool,
+}
+
+/// The leader of `term` contradicts entries that this member has committed.
+#[derive(Clone, Copy)]
+struct Contradiction {
+    term: Term,
+    since: Instant,
 }
 
 impl MemberState {
@@ -69,7 +75,7 @@ impl MemberState {
             removed: None,
             failed: None,
             finding: None,
-            contradicted: None,
+            contradiction: None,
             log_stall: Stall::default(),
             is_stall_long: false,
         }
@@ -158,10 +164,11 @@ impl MemberState {
     pub(in crate::driver) fn fail(&mut self, reason: &str, disk_space: &DiskSpace) {
         // If the disk is full, LMDB may report only an I/O error. So the message mentions the free
         // space.
-        let free = disk_space.free_bytes().filter(|_| disk_space.is_short());
-        let reason = match free {
-            Some(free) => format!("{reason} (the disk is full, or nearly: {free} bytes are free)"),
-            None => reason.to_owned(),
+        let reason = match disk_space.free_bytes() {
+            Some(free) if disk_space.is_short() => {
+                format!("{reason} (the disk is full, or nearly: {free} bytes are free)")
+            }
+            _ => reason.to_owned(),
         };
         error!(error = reason, "stopping: only a restart can tell what is on disk");
         self.failed.get_or_insert(StopReason::Failed(reason));
@@ -190,8 +197,12 @@ impl MemberState {
     /// Notes that the leader of `term` contradicts an entry that this member has committed. Returns
     /// the time since the first contradiction in that term.
     pub(in crate::driver) fn contradicted(&mut self, term: Term, now: Instant) -> Duration {
-        self.contradicted.take_if(|(known, _)| *known != term);
-        now - self.contradicted.get_or_insert((term, now)).1
+        let since = match self.contradiction {
+            Some(known) if known.term == term => known.since,
+            _ => now,
+        };
+        self.contradiction = Some(Contradiction { term, since });
+        now - since
     }
 
     pub(in crate::driver) fn failure(&self) -> Option<&StopReason> {
@@ -210,12 +221,15 @@ impl MemberState {
     pub(in crate::driver) fn publish(&self, node: &Node, applied: LogPosition) {
         self.status.send_if_modified(|published| {
             published.is_stalled = self.is_stall_long && self.log_stall.ticks(written(node)) > 0;
-            let was_corrupt = std::mem::replace(&mut published.is_corrupt, self.is_corrupt);
+
             let is_fenced = self.members.fence().is_some();
-            let was_fenced = std::mem::replace(&mut published.is_fenced, is_fenced);
-            published.update(node, applied, self.own)
-                | (was_fenced != is_fenced)
-                | (was_corrupt != self.is_corrupt)
+            let service_changed =
+                published.is_corrupt != self.is_corrupt || published.is_fenced != is_fenced;
+            published.is_corrupt = self.is_corrupt;
+            published.is_fenced = is_fenced;
+
+            let leadership_changed = published.update(node, applied, self.own);
+            service_changed || leadership_changed
         });
     }
 

@@ -176,12 +176,10 @@ impl Requests {
         if of == Origin::Internal || overtakes {
             return Some(proposed);
         }
+
         let is_first = lane.own.is_empty() && lane.forwarded.is_empty();
-        if is_first
-            && used < lane.window
-            && *load.room.of(bytes)
-            && self.passed < PROPOSALS_PER_TURN
-        {
+        let has_room = used < lane.window && *load.room.of(bytes);
+        if is_first && has_room && self.passed < PROPOSALS_PER_TURN {
             self.passed += 1;
             return Some(proposed);
         }
@@ -224,9 +222,15 @@ impl Requests {
         }
         // Try the large lane first. That cannot starve small proposals, because a few large ones
         // reach their lane's limit on bytes in flight.
-        let large = room.large.then(|| self.lanes.large.next(proposed.large)).flatten();
-        let next =
-            large.or_else(|| room.small.then(|| self.lanes.small.next(proposed.small))?)?;
+        let mut next = None;
+        if room.large {
+            next = self.lanes.large.next(proposed.large);
+        }
+        if next.is_none() && room.small {
+            next = self.lanes.small.next(proposed.small);
+        }
+        let next = next?;
+
         if let Admitted::Forwarded(message) = &next {
             self.forwarded_bytes -= command_bytes(message) + PROPOSAL_BYTES;
         }
@@ -244,7 +248,11 @@ impl Requests {
         let is_over = |proposed: &Proposed| proposed.deadline <= now || proposed.reply.is_closed();
         let mut over = self.lanes.small.own.remove(is_over);
         over.append(&mut self.lanes.large.own.remove(is_over));
-        over.into_iter().map(|proposed| proposed.reply.send(Err(ServeError::Deadline))).count()
+        let count = over.len();
+        for proposed in over {
+            proposed.reply.send(Err(ServeError::Deadline));
+        }
+        count
     }
 
     /// Forgets all proposals, because the member stops. The callers learn it from their closed

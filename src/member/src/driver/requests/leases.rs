@@ -29,7 +29,7 @@ use std::time::Duration;
 use mainstay_command::{AuthOp, Command, Op, RequestId, Sender};
 use mainstay_raft::{Entry, Node, Payload, ReadId};
 use mainstay_runtime::Instant;
-use mainstay_store::auth::Principal;
+use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::alarms;
 use mainstay_store::lease::{self, Clock, ClockOptions, Proposal, Renewal};
 use mainstay_store::machine::Reader;
@@ -57,9 +57,7 @@ pub(crate) type RenewReply = Reply<i64>;
 struct Ahead {
     /// The last entry that `look_ahead` has scanned.
     seen: Index,
-    /// For each affected lease: the index of the last entry that may grant or end it, and `true` if
-    /// the lease is certain to be gone after that entry.
-    leases: BTreeMap<LeaseId, (Index, bool)>,
+    leases: BTreeMap<LeaseId, Prediction>,
     /// Every entry recorded in `leases`, oldest first, so that the records can be dropped as the
     /// entries are applied.
     order: VecDeque<(Index, LeaseId)>,
@@ -71,18 +69,39 @@ struct Ahead {
     fence: Option<Index>,
 }
 
+/// What the unapplied entries will do to one lease.
+#[derive(Clone, Copy)]
+struct Prediction {
+    /// The last entry that may grant or end the lease.
+    last: Index,
+    /// Whether the lease is certain to be gone after that entry.
+    is_gone: bool,
+}
+
+/// The response to a renewal, which must wait until a quorum has confirmed this leader.
+struct Decided {
+    reply: RenewReply,
+    ttl: i64,
+}
+
 impl Ahead {
     /// Records that the entry at `index` may revoke or expire lease `id`. `is_certain` means that
     /// it is sure to succeed. A lease that an earlier entry is sure to end stays marked as gone.
     fn add_end(&mut self, index: Index, id: LeaseId, is_certain: bool) {
-        let was_gone = self.leases.get(&id).is_some_and(|(_, is_gone)| *is_gone);
+        let was_gone = self.leases.get(&id).is_some_and(|prediction| prediction.is_gone);
         self.add(index, id, was_gone || is_certain);
     }
 
     fn add(&mut self, index: Index, id: LeaseId, is_gone: bool) {
-        self.leases.insert(id, (index, is_gone));
+        self.leases.insert(id, Prediction { last: index, is_gone });
         self.order.push_back((index, id));
     }
+}
+
+fn is_admin(auth: &Auth, sender: Sender, user: String) -> bool {
+    let Sender::Client { credential } = sender else { return false };
+    let verified = auth.verify(&Principal { user, credential });
+    verified.is_ok_and(|who| auth.permits_admin(&who).is_ok())
 }
 
 /// The lease clock and the callers that wait for it. See the module docs.
@@ -95,10 +114,10 @@ pub(crate) struct LeaderLeases {
     /// The renewals that cannot be decided until a log entry about their lease is committed or
     /// applied.
     waiting: BTreeMap<LeaseId, Vec<RenewReply>>,
-    /// The renewal responses, with their TTLs, whose ReadIndex round has not begun yet.
-    decided: Vec<(RenewReply, i64)>,
+    /// The renewal responses whose ReadIndex round has not begun yet.
+    decided: Vec<Decided>,
     /// The renewal responses that wait for a ReadIndex round to confirm this leader.
-    unconfirmed: BTreeMap<ReadId, Vec<(RenewReply, i64)>>,
+    unconfirmed: BTreeMap<ReadId, Vec<Decided>>,
 }
 
 impl LeaderLeases {
@@ -191,10 +210,7 @@ impl LeaderLeases {
             Op::LeaseRevoke { id } => {
                 // Only an admin's revocation is sure to succeed. For other users, that depends on
                 // the keys that are attached to the lease when the entry is applied.
-                let auth = reader.auth();
-                let is_admin = matches!(command.sender, Sender::Client { credential }
-                    if auth.verify(&Principal { user: command.user, credential })
-                        .is_ok_and(|who| auth.permits_admin(&who).is_ok()));
+                let is_admin = is_admin(&reader.auth(), command.sender, command.user);
                 self.ahead.add_end(entry.index, id, may_end && is_admin);
                 self.ask_again(id, now);
             }
@@ -228,11 +244,11 @@ impl LeaderLeases {
     pub(crate) fn applied(&mut self, changes: &[lease::Change], applied: Index, now: Instant) {
         changes.iter().for_each(|change| self.clock.on(change, now.0));
         self.ahead.fence.take_if(|index| *index <= applied);
-        while let Some(&(index, id)) =
-            self.ahead.order.front().filter(|(index, _)| *index <= applied)
+        while let Some(&(index, id)) = self.ahead.order.front()
+            && index <= applied
         {
             self.ahead.order.pop_front();
-            if self.ahead.leases.get(&id).is_some_and(|(last, _)| *last == index) {
+            if self.ahead.leases.get(&id).is_some_and(|prediction| prediction.last == index) {
                 self.ahead.leases.remove(&id);
                 self.ask_again(id, now);
             }
@@ -264,8 +280,8 @@ impl LeaderLeases {
             // retry.
             _ if self.ahead.fence.is_some() => Renewal::NotLeader,
             None => self.clock.renew(id, arrived.0, now.0),
-            Some((_, true)) => Renewal::Gone,
-            Some((_, false)) => {
+            Some(prediction) if prediction.is_gone => Renewal::Gone,
+            Some(_) => {
                 self.clock.hold(id, arrived.0);
                 Renewal::Wait
             }
@@ -276,7 +292,7 @@ impl LeaderLeases {
             Renewal::Wait => return self.waiting.entry(id).or_default().push(reply),
             Renewal::NotLeader => return reply.send(Err(ServeError::NotPrimaryLessor)),
         };
-        if is_confirmed { reply.send(Ok(ttl)) } else { self.decided.push((reply, ttl)) }
+        if is_confirmed { reply.send(Ok(ttl)) } else { self.decided.push(Decided { reply, ttl }) }
     }
 
     /// Tells whether renewal responses are waiting for a ReadIndex round to begin.
@@ -294,14 +310,14 @@ impl LeaderLeases {
 
     /// Responds to the renewals that waited for the ReadIndex request `id`, which has succeeded.
     pub(crate) fn quorum_confirmed(&mut self, id: ReadId, replies: &mut Replies) {
-        for (reply, ttl) in self.unconfirmed.remove(&id).unwrap_or_default() {
+        for Decided { reply, ttl } in self.unconfirmed.remove(&id).unwrap_or_default() {
             replies.renewal(reply, ttl);
         }
     }
 
     /// Fails the renewals that waited for the ReadIndex request `id`. Their callers retry.
     pub(crate) fn quorum_failed(&mut self, id: ReadId) {
-        for (reply, _) in self.unconfirmed.remove(&id).unwrap_or_default() {
+        for Decided { reply, .. } in self.unconfirmed.remove(&id).unwrap_or_default() {
             reply.send(Err(ServeError::NotLeader));
         }
     }
@@ -341,7 +357,8 @@ impl LeaderLeases {
         }
         let proposals = self.clock.poll(now.0);
         let is_busy = self.clock.next_poll().is_some_and(|at| at <= now.0);
-        self.next_poll = now + if is_busy { BUSY_POLL_INTERVAL } else { POLL_INTERVAL };
+        let interval = if is_busy { BUSY_POLL_INTERVAL } else { POLL_INTERVAL };
+        self.next_poll = now + interval;
         proposals.into_iter().map(Op::from).collect()
     }
 
@@ -401,8 +418,9 @@ impl LeaderLeases {
 
     fn reject_all(&mut self, error: &ServeError) {
         let unconfirmed = std::mem::take(&mut self.unconfirmed).into_values().flatten();
-        let decided = unconfirmed.chain(self.decided.drain(..)).map(|(reply, _)| reply);
-        for reply in decided.chain(std::mem::take(&mut self.waiting).into_values().flatten()) {
+        let decided = unconfirmed.chain(self.decided.drain(..)).map(|decided| decided.reply);
+        let waiting = std::mem::take(&mut self.waiting).into_values().flatten();
+        for reply in decided.chain(waiting) {
             reply.send(Err(error.clone()));
         }
     }

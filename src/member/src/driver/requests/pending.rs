@@ -156,7 +156,8 @@ impl PendingRequests {
     /// Handles a proposal that the node did not accept.
     pub(in crate::driver) fn rejected(&mut self, rejected: RejectedProposal, now: Instant) {
         let Some(id) = self.ids.rejected(rejected.id) else { return };
-        if self.membership_changes.rejected(id, rejected.reason) {
+        let was_change = self.membership_changes.rejected(id, rejected.reason);
+        if was_change {
             return;
         }
         self.leases.rejected(id, now);
@@ -166,10 +167,11 @@ impl PendingRequests {
     /// Returns the id of one ReadIndex request for all new linearizable reads and lease renewals.
     /// The caller passes it to the Raft node. Returns `None` if nothing needs a request.
     pub(in crate::driver) fn ask_for_read(&mut self, now: Instant) -> Option<ReadId> {
-        let id = self
-            .reads
-            .ask(now)
-            .or_else(|| self.leases.needs_quorum().then(|| self.reads.next_id()))?;
+        let id = match self.reads.ask(now) {
+            Some(id) => id,
+            None if self.leases.needs_quorum() => self.reads.next_id(),
+            None => return None,
+        };
         self.leases.quorum_asked(id);
         Some(id)
     }
@@ -216,6 +218,7 @@ impl PendingRequests {
         if leads {
             self.leases.lead_if_first(reader, entries, node, now);
         }
+
         // A leader that has removed itself holds its response back while it waits for a successor.
         let hold = applied.membership_changed && leads && reader.members().is_removed(node.id());
         let outcomes = std::mem::take(&mut applied.outcomes).into_iter();
@@ -284,8 +287,10 @@ impl PendingRequests {
             let since = Instant(deadline.0.saturating_sub(self.request_timeout));
             timeout_cause.get_or_insert_with(&seen).reason(since)
         });
-        self.metrics.proposals_failed.add_len(late + self.requests.expire(now));
-        self.metrics.reads_late.add_len(self.reads.expire(now));
+        let late_in_queue = self.requests.expire(now);
+        self.metrics.proposals_failed.add_len(late + late_in_queue);
+        let late_reads = self.reads.expire(now);
+        self.metrics.reads_late.add_len(late_reads);
         self.membership_changes.expire(now);
     }
 

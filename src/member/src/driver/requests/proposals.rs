@@ -54,6 +54,13 @@ struct Waiter {
     window: u64,
 }
 
+/// When the waiter with the request id `sequence` times out.
+#[derive(Clone, Copy)]
+struct Deadline {
+    at: Instant,
+    sequence: u64,
+}
+
 /// What is known about a proposal without an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
@@ -77,7 +84,7 @@ pub(crate) struct Proposals {
     proposed: Lanes<usize>,
     /// A generation number, which `open_window` increments when it resets `proposed`.
     window: u64,
-    deadlines: VecDeque<(Instant, u64)>,
+    deadlines: VecDeque<Deadline>,
     /// The sequence numbers of the lost proposals, which `retry` proposes again.
     again: Vec<u64>,
 }
@@ -105,22 +112,20 @@ impl Proposals {
     pub(crate) fn add(&mut self, proposed: Proposed, deadline: Instant, term: Term) -> Proposal {
         let weight = proposed.weight();
         let Proposed { id, data, charge, reply, audited, .. } = proposed;
-        let fate = Fate::Taken(term);
-        let window = self.window;
         let waiter = Waiter {
             id,
             reply,
             audited,
             data: data.clone(),
-            fate,
+            fate: Fate::Taken(term),
             _charge: charge,
             weight,
-            window,
+            window: self.window,
         };
         let before = self.waiting.insert(id.sequence, waiter);
         assert!(before.is_none(), "two callers wait for {id}");
         *self.proposed.of(weight) += weight + PROPOSAL_BYTES;
-        self.deadlines.push_back((deadline, id.sequence));
+        self.deadlines.push_back(Deadline { at: deadline, sequence: id.sequence });
         Proposal { id: RequestIds::proposal(id), payload: Payload::Command(data) }
     }
 
@@ -185,11 +190,12 @@ impl Proposals {
                 self.remove(id);
                 continue;
             }
-            let fate = std::mem::replace(&mut waiter.fate, Fate::Taken(term));
+            let fate = waiter.fate;
             assert!(
                 fate == Fate::Lost,
                 "proposal {id} is repeated, and it may be applied: {fate:?}"
             );
+            waiter.fate = Fate::Taken(term);
             let payload = Payload::Command(waiter.data.clone());
             proposals.push(Proposal { id: RequestIds::proposal(waiter.id), payload });
         }
@@ -204,11 +210,13 @@ impl Proposals {
         mut late: impl FnMut(Instant) -> ServeError,
     ) -> usize {
         let mut expired = 0;
-        while self.deadlines.front().is_some_and(|(deadline, _)| *deadline <= now) {
-            let (deadline, id) = self.deadlines.pop_front().expect("it was just looked at");
-            if let Some(waiter) = self.remove(id) {
+        while let Some(&deadline) = self.deadlines.front()
+            && deadline.at <= now
+        {
+            self.deadlines.pop_front();
+            if let Some(waiter) = self.remove(deadline.sequence) {
                 let is_lost = waiter.fate == Fate::Lost;
-                let error = if is_lost { ServeError::Deadline } else { late(deadline) };
+                let error = if is_lost { ServeError::Deadline } else { late(deadline.at) };
                 waiter.reply.send(Err(error));
                 expired += 1;
             }
@@ -233,7 +241,7 @@ impl Proposals {
             "the window is counted wrongly"
         );
         assert!(
-            self.deadlines.iter().map(|(at, _)| at).is_sorted(),
+            self.deadlines.iter().map(|deadline| deadline.at).is_sorted(),
             "a late proposal waits behind another one"
         );
         assert!(self.deadlines.len() >= self.waiting.len(), "a proposal waits without a deadline");

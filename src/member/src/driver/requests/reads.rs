@@ -29,6 +29,13 @@ struct Waiter {
     deadline: Instant,
 }
 
+/// A read whose ReadIndex request has failed.
+struct Retry {
+    /// The time for the next request.
+    at: Instant,
+    waiter: Waiter,
+}
+
 /// The barriers of one member.
 #[derive(Default)]
 pub(crate) struct Reads {
@@ -39,8 +46,7 @@ pub(crate) struct Reads {
     asked: BTreeMap<ReadId, Vec<Waiter>>,
     /// The reads that wait until their read index is applied.
     confirmed: BTreeMap<Index, Vec<Waiter>>,
-    /// Waiters whose request failed, each with the time for the next request.
-    again: Vec<(Instant, Waiter)>,
+    again: Vec<Retry>,
 }
 
 impl Reads {
@@ -51,13 +57,8 @@ impl Reads {
     /// Groups the new reads and the due retries into one ReadIndex request, and returns its id.
     /// Returns `None` if there are no such reads.
     pub(crate) fn ask(&mut self, now: Instant) -> Option<ReadId> {
-        if !self.again.is_empty() {
-            let (due, later) =
-                std::mem::take(&mut self.again).into_iter().partition(|(at, _)| *at <= now);
-            self.again = later;
-            let due: Vec<(Instant, Waiter)> = due;
-            self.new.extend(due.into_iter().map(|(_, waiter)| waiter));
-        }
+        let due = self.again.extract_if(.., |retry| retry.at <= now);
+        self.new.extend(due.map(|retry| retry.waiter));
         if self.new.is_empty() {
             return None;
         }
@@ -88,17 +89,17 @@ impl Reads {
     /// `again`.
     pub(crate) fn failed(&mut self, id: ReadId, again: Instant) {
         let waiters = self.asked.remove(&id).unwrap_or_default();
-        self.again.extend(waiters.into_iter().map(|waiter| (again, waiter)));
+        self.again.extend(waiters.into_iter().map(|waiter| Retry { at: again, waiter }));
     }
 
     /// Lets the reads of failed requests ask again now, because there is another leader.
     pub(crate) fn leader_found(&mut self, now: Instant) {
-        self.again.iter_mut().for_each(|(at, _)| *at = now);
+        self.again.iter_mut().for_each(|retry| retry.at = now);
     }
 
     /// Returns the time of the next request for reads whose request failed.
     pub(crate) fn wake_at(&self) -> Option<Instant> {
-        self.again.iter().map(|(at, _)| *at).min()
+        self.again.iter().map(|retry| retry.at).min()
     }
 
     /// Releases the reads whose read index is at most `applied`.
@@ -117,7 +118,10 @@ impl Reads {
         let mut timed_out = 0;
         for waiters in self.asked.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
-            timed_out += usize::from(reject(late, &ServeError::Timeout));
+            let rejected = reject(late, &ServeError::Timeout);
+            if rejected > 0 {
+                timed_out += 1;
+            }
         }
         // These reads have their read index, but this member has not applied up to it yet.
         for waiters in self.confirmed.values_mut() {
@@ -126,8 +130,12 @@ impl Reads {
         }
         self.asked.retain(|_, waiters| !waiters.is_empty());
         self.confirmed.retain(|_, waiters| !waiters.is_empty());
-        let late = self.again.extract_if(.., |(_, waiter)| waiter.deadline <= now);
-        timed_out += usize::from(reject(late.map(|(_, waiter)| waiter), &ServeError::Timeout));
+
+        let late = self.again.extract_if(.., |retry| retry.waiter.deadline <= now);
+        let rejected = reject(late.map(|retry| retry.waiter), &ServeError::Timeout);
+        if rejected > 0 {
+            timed_out += 1;
+        }
         timed_out
     }
 
@@ -145,18 +153,20 @@ impl Reads {
         let waiters = all.new.into_iter();
         let waiters = waiters.chain(all.asked.into_values().flatten());
         let waiters = waiters.chain(all.confirmed.into_values().flatten());
-        for waiter in waiters.chain(all.again.into_iter().map(|(_, waiter)| waiter)) {
+        for waiter in waiters.chain(all.again.into_iter().map(|retry| retry.waiter)) {
             waiter.reply.send(Err(ServeError::Stopped));
         }
     }
 }
 
-/// Responds to waiters with an error. Returns whether there were any.
-fn reject(waiters: impl Iterator<Item = Waiter>, error: &ServeError) -> bool {
-    waiters.fold(false, |_, waiter| {
+/// Responds to waiters with an error. Returns their number.
+fn reject(waiters: impl Iterator<Item = Waiter>, error: &ServeError) -> usize {
+    let mut count = 0;
+    for waiter in waiters {
         waiter.reply.send(Err(error.clone()));
-        true
-    })
+        count += 1;
+    }
+    count
 }
 
 #[cfg(test)]

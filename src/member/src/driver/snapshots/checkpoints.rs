@@ -80,7 +80,11 @@ impl Checkpoints {
     }
 
     pub(in crate::driver) fn tick(&mut self, receiver: &mut Receiver) -> Result<(), IncomingError> {
-        if self.runtime.now() >= self.due && receiver.checkpoint()? {
+        if self.runtime.now() < self.due {
+            return Ok(());
+        }
+        let has_checkpoint = receiver.checkpoint()?;
+        if has_checkpoint {
             if let Some(label) = self.unwritten.take() {
                 generations::set_label(&*self.disk, &self.dir, &label.encode())?;
             }

@@ -88,14 +88,20 @@ pub(super) struct Snapshots {
     metrics: Arc<Metrics>,
     /// The running snapshot transfers, by receiver. Setting a value to `None` cancels the transfer.
     sending: BTreeMap<NodeId, Option<oneshot::Sender<()>>>,
-    /// The running state copies that peers have requested to rebuild their stores. Each has the
-    /// last index that it includes, and a channel that cancels the copy when dropped.
-    copies: BTreeMap<NodeId, (Index, oneshot::Sender<()>)>,
+    /// The running state copies that peers have requested to rebuild their stores.
+    copies: BTreeMap<NodeId, RunningCopy>,
     pause: TransferPause,
     /// The transfers and copies that are postponed while compacted rows are deleted.
     deferred: Vec<Task>,
     problems: Arc<LogLimit>,
     staged: Option<Staged>,
+}
+
+struct RunningCopy {
+    /// The last entry that the copy includes.
+    at: Index,
+    /// Dropping this cancels the copy.
+    cancel: oneshot::Sender<()>,
 }
 
 impl Snapshots {
@@ -141,8 +147,8 @@ impl Snapshots {
             self.sent(to, /* ok */ false, Index(0), consensus);
             return;
         }
-        let machine = applier.machine();
-        let sender = Sender::new(machine);
+
+        let sender = Sender::new(applier.machine());
         let header = sender.header();
         let at = header.position.index;
         consensus.keep_entries_for(to, at);
@@ -150,6 +156,7 @@ impl Snapshots {
             SnapshotMeta { position: header.position, conf_state: header.conf_state.clone() };
         let envelope = request.envelope(consensus.node().id(), meta);
         info!(to = format!("{:x}", to.0), index = at.0, "sending a snapshot");
+
         let transport = consensus.transport().clone();
         let reading = self.reading.clone();
         let runtime = self.runtime.clone();
@@ -166,6 +173,7 @@ impl Snapshots {
                     sent.map_err(|status| status.message().to_owned())
                 }
             };
+
             metrics.backup.observe(runtime.now() - began);
             let peer = format!("{:x}", to.0);
             match &sent {
@@ -185,26 +193,31 @@ impl Snapshots {
     /// copy for that peer.
     pub(super) fn copy(&mut self, to: NodeId, reply: CopyReply, applier: &mut Applier) {
         let (cancel, cancelled) = oneshot::channel();
-        if reply.send(Ok(StateCopy { sender: Sender::new(applier.machine()), cancelled })).is_ok() {
-            self.copies.insert(to, (applier.applied().index, cancel));
+        let copy = StateCopy { sender: Sender::new(applier.machine()), cancelled };
+        let is_wanted = reply.send(Ok(copy)).is_ok();
+        if is_wanted {
+            self.copies.insert(to, RunningCopy { at: applier.applied().index, cancel });
         }
     }
 
     /// Renews the retention of the WAL entries after each running state copy, so that its receiver
     /// can catch up afterwards.
     pub(super) fn keep_entries_for_copies(&self, consensus: &mut Consensus) {
-        for (to, (at, _)) in self.copies.iter().filter(|(to, _)| !self.sending.contains_key(to)) {
-            consensus.keep_entries_for_copy(*to, *at, self.runtime.now());
+        for (to, copy) in self.copies.iter().filter(|(to, _)| !self.sending.contains_key(to)) {
+            consensus.keep_entries_for_copy(*to, copy.at, self.runtime.now());
         }
     }
 
     /// Tells whether snapshot transfers and state copies must pause, so that compacted rows can be
     /// deleted. If so, also cancels the running ones.
     pub(super) fn yields(&mut self, applier: &Applier, settings: &Settings) -> bool {
-        self.copies.retain(|_, (_, cancel)| !cancel.is_closed());
+        self.copies.retain(|_, copy| !copy.cancel.is_closed());
         let is_sending = !self.copies.is_empty() || self.sending.values().any(Option::is_some);
-        let yields = (is_sending || self.pause.is_pending())
-            && self.pause.update(applier.backlog(settings), is_sending, self.runtime.now());
+        if !is_sending && !self.pause.is_pending() {
+            return false;
+        }
+
+        let yields = self.pause.update(applier.backlog(settings), is_sending, self.runtime.now());
         if yields && is_sending {
             warn!("cancelled the snapshots for peers, because compacted rows must be deleted");
             self.copies.clear();
@@ -239,10 +252,8 @@ impl Snapshots {
     }
 
     pub(super) fn sent(&mut self, to: NodeId, ok: bool, at: Index, consensus: &mut Consensus) {
-        assert!(
-            self.sending.remove(&to).is_some(),
-            "a transfer to {to} has ended that did not begin"
-        );
+        let transfer = self.sending.remove(&to);
+        assert!(transfer.is_some(), "a transfer to {to} has ended that did not begin");
         consensus.snapshot_sent(to, ok, at, self.runtime.now());
     }
 
@@ -315,8 +326,37 @@ pub struct Destination {
     pub cluster_id: ClusterId,
 }
 
-/// A partly received store, with its checkpoints if the transfer is resumable.
-type Unfinished = (Receiver, Option<Checkpoints>);
+/// A partly received store.
+struct Unfinished {
+    receiver: Receiver,
+    /// `None` unless the transfer is resumable.
+    checkpoints: Option<Checkpoints>,
+}
+
+impl Unfinished {
+    fn write(&mut self, decoded: Decoded) -> Result<(), IncomingError> {
+        self.receiver.take(decoded)?;
+        if let Some(checkpoints) = &mut self.checkpoints {
+            checkpoints.tick(&mut self.receiver)?;
+        }
+        Ok(())
+    }
+}
+
+/// The store with which a transfer begins or resumes.
+struct Beginning {
+    unfinished: Unfinished,
+    /// The number of chunks that the store already has.
+    taken: u64,
+    /// Must be declared after `unfinished`, because dropping it deletes the store's files.
+    directory: Directory,
+}
+
+/// A chunk that waits for the disk.
+struct QueuedChunk {
+    memory_bytes: usize,
+    written: oneshot::Receiver<Result<(), IncomingError>>,
+}
 
 /// Receives a snapshot chunk by chunk, on a worker of its own. If the transfer does not complete,
 /// nothing stays on disk, because repeated failures would fill it. The exception is a repair with
@@ -331,9 +371,8 @@ pub struct Incoming {
     receiver: Arc<Mutex<Option<Unfinished>>>,
     /// The number of chunks that are written or queued.
     taken: u64,
-    /// For each chunk queued on `worker`: its size in memory, and the channel for the result of its
-    /// write.
-    queue: VecDeque<(usize, oneshot::Receiver<Result<(), IncomingError>>)>,
+    /// The chunks that are queued on `worker`.
+    queue: VecDeque<QueuedChunk>,
     /// The limit on the total size of the chunks in `queue`. A chunk that exceeds it alone waits
     /// until the queue is empty.
     queue_bytes_max: usize,
@@ -375,7 +414,9 @@ impl Directory {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        self.0.take().into_iter().for_each(|remove| remove());
+        if let Some(remove) = self.0.take() {
+            remove();
+        }
     }
 }
 
@@ -410,7 +451,7 @@ impl Incoming {
             generations::remove_labelled(&*disk, &to.stores)?;
             let receiver = Receiver::create(&dir, options, to.cluster_id)?;
             let checkpoints = label.map(|label| Checkpoints::new(&to.runtime, dir, Some(label)));
-            Ok(((receiver, checkpoints), 0, directory))
+            Ok(Beginning { unfinished: Unfinished { receiver, checkpoints }, taken: 0, directory })
         })
         .await
     }
@@ -424,7 +465,12 @@ impl Incoming {
             info!(parts, "continuing an interrupted transfer");
             to.repairs.show_received(&Chunk::Header(label.header));
             let directory = Directory::new(to.runtime.disk(), dir.clone(), to.repairs);
-            Ok(((receiver, Some(Checkpoints::new(&to.runtime, dir, None))), parts, directory))
+            let checkpoints = Some(Checkpoints::new(&to.runtime, dir, None));
+            Ok(Beginning {
+                unfinished: Unfinished { receiver, checkpoints },
+                taken: parts,
+                directory,
+            })
         });
         opened.await.inspect_err(|error| warn!(%error, "a transfer cannot be continued")).ok()
     }
@@ -440,28 +486,28 @@ impl Incoming {
         worker.ask(|| ()).await;
     }
 
-    /// Starts the workers, and runs `open` on the writing one. `open` returns the store, the number
-    /// of chunks that it already has, and its directory.
+    /// Starts the workers, and runs `open` on the writing one.
     async fn open<F>(to: Destination, open: F) -> Result<Self, IncomingError>
     where
-        F: FnOnce(
-                Destination,
-                StorageOptions,
-            ) -> Result<(Unfinished, u64, Directory), IncomingError>
-            + Send
-            + 'static,
+        F: FnOnce(Destination, StorageOptions) -> Result<Beginning, IncomingError> + Send + 'static,
     {
         let runtime = to.runtime.clone();
         let worker = runtime.worker("receive snapshot");
-        let same_disk = runtime.disk();
-        let above = to.stores.clone();
+
+        let disk = runtime.disk();
+        let stores = to.stores.clone();
         // The snapshot may free space by replacing a larger store. So let it use half of the disk's
         // reserve, and keep the other half for the log.
         let kept = to.reserve_bytes / 2;
-        let check_space = Arc::new(move |bytes: u64| match same_disk.free_bytes(&above)? {
-            free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
-            _ => Ok(()),
+        let check_space = Arc::new(move |bytes: u64| {
+            let free = disk.free_bytes(&stores)?;
+            if free < bytes.saturating_add(kept) {
+                Err(IncomingError::NoSpace(free))
+            } else {
+                Ok(())
+            }
         });
+
         let dirty_bytes_max = to.budget_bytes / 12;
         let options = StorageOptions {
             dirty_bytes_max,
@@ -469,12 +515,13 @@ impl Incoming {
             ..StorageOptions::default()
         };
         let begun = worker.ask(move || open(to, options));
-        let (receiver, taken, directory) = begun.await.ok_or(IncomingError::Stopped)??;
+        let Beginning { unfinished, taken, directory } =
+            begun.await.ok_or(IncomingError::Stopped)??;
         Ok(Self {
             worker,
             decoder: runtime.worker("decode snapshot"),
             check_space,
-            receiver: Arc::new(Mutex::new(Some(receiver))),
+            receiver: Arc::new(Mutex::new(Some(unfinished))),
             taken,
             queue: VecDeque::new(),
             queue_bytes_max: QUEUE_BYTES_MAX.min(dirty_bytes_max / 4),
@@ -485,12 +532,14 @@ impl Incoming {
     /// Waits until the queued chunks take at most `bytes_max`, and collects the results of finished
     /// writes. Fails if one of those writes has failed.
     async fn drain_to(&mut self, bytes_max: usize) -> Result<(), IncomingError> {
-        let mut bytes: usize = self.queue.iter().map(|(bytes, _)| bytes).sum();
-        while let Some((own_bytes, written)) = self.queue.front_mut()
-            && (bytes > bytes_max || !written.is_empty())
-        {
-            bytes -= *own_bytes;
-            let result = written.await;
+        let mut bytes: usize = self.queue.iter().map(|chunk| chunk.memory_bytes).sum();
+        while let Some(chunk) = self.queue.front_mut() {
+            let is_written = !chunk.written.is_empty();
+            if bytes <= bytes_max && !is_written {
+                break;
+            }
+            bytes -= chunk.memory_bytes;
+            let result = (&mut chunk.written).await;
             self.queue.pop_front();
             result.map_err(|_| IncomingError::Stopped)??;
         }
@@ -499,29 +548,29 @@ impl Incoming {
 
     /// Queues the next chunk. If it cannot be written, a later call returns the error.
     pub async fn take(&mut self, chunk: Chunk) -> Result<(), IncomingError> {
-        let bytes = if let Chunk::Header(header) = &chunk { header.store_bytes } else { 0 };
+        let needed_bytes = if let Chunk::Header(header) = &chunk { header.store_bytes } else { 0 };
         let decoded = self.decoder.ask(move || Decoded::from(chunk)).await;
         let decoded = decoded.ok_or(IncomingError::Stopped)?;
         self.drain_to(self.queue_bytes_max.saturating_sub(decoded.memory())).await?;
+
         let check_space = self.check_space.clone();
         let (done, written) = oneshot::channel();
-        self.queue.push_back((decoded.memory(), written));
+        self.queue.push_back(QueuedChunk { memory_bytes: decoded.memory(), written });
         let slot = self.receiver.clone();
         self.worker.run(move || {
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(mut unfinished) = slot.take() else { return };
             // The rest of an abandoned transfer is not written, because that would delay its
             // deletion.
-            let unfinished = slot.take().filter(|_| !done.is_closed());
-            let Some((mut receiver, mut checkpoints)) = unfinished else { return };
-            let taken = check_space(bytes).and_then(|()| {
-                receiver.take(decoded)?;
-                checkpoints.as_mut().map_or(Ok(()), |it| it.tick(&mut receiver))
-            });
+            if done.is_closed() {
+                return;
+            }
+            let taken = check_space(needed_bytes).and_then(|()| unfinished.write(decoded));
             match taken {
-                Ok(()) => *slot = Some((receiver, checkpoints)),
+                Ok(()) => *slot = Some(unfinished),
                 // Mark the store as not resumable. If that fails too, the next transfer deletes the
                 // store.
-                Err(_) => drop(checkpoints.map(Checkpoints::end)),
+                Err(_) => drop(unfinished.checkpoints.map(Checkpoints::end)),
             }
             drop(done.send(taken));
         });
@@ -535,9 +584,11 @@ impl Incoming {
         let slot = self.receiver.clone();
         let finish = move || -> Result<_, IncomingError> {
             let unfinished = slot.lock().ok().and_then(|mut slot| slot.take());
-            let (receiver, checkpoints) = unfinished.ok_or(IncomingError::Stopped)?;
+            let Unfinished { receiver, checkpoints } = unfinished.ok_or(IncomingError::Stopped)?;
             let storage = receiver.finish();
-            checkpoints.map_or(Ok(()), Checkpoints::end)?;
+            if let Some(checkpoints) = checkpoints {
+                checkpoints.end()?;
+            }
             Ok(storage?)
         };
         let storage = self.worker.ask(finish).await.ok_or(IncomingError::Stopped)??;
@@ -582,11 +633,13 @@ mod tests {
                 counter.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             }),
-            receiver: Arc::new(Mutex::new(Some((receiver.unwrap(), None)))),
+            receiver: Arc::new(Mutex::new(Some(Unfinished {
+                receiver: receiver.unwrap(),
+                checkpoints: None,
+            }))),
             taken: 0,
             queue: VecDeque::new(),
             queue_bytes_max: QUEUE_BYTES_MAX,
-
             directory: Directory::default(),
         };
         incoming.take(Chunk::Tables(Vec::new())).await.unwrap();
