@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::stream::{self, TryStreamExt};
 use mainstay_member::common::ServeError;
+use mainstay_member::driver::event::Forwarder;
 use mainstay_member::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 use mainstay_member::transport::grpc::{Client, Transport};
 use mainstay_proto::internal as wire;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
 use mainstay_store::auth::Principal;
-use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision, Term};
+use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Code, Response, Status};
 
@@ -94,16 +95,16 @@ async fn relay_renewals(
 }
 
 impl PeerCalls for Forward {
-    fn renew_leases(&self, leader: NodeId, (member, term): (NodeId, Term), renewals: Vec<Renewal>) {
+    fn renew_leases(&self, leader: NodeId, via: Forwarder, renewals: Vec<Renewal>) {
         let transport = self.transport.clone();
         drop(self.transport.runtime().spawn(Executor::Serve, "renew leases", async move {
             let Some(mut client) = transport.client(leader) else { return };
             let (ids, mut callers): (_, Vec<_>) =
-                renewals.into_iter().map(|(id, caller)| (id.0, Some(caller))).unzip();
+                renewals.into_iter().map(|Renewal { id, reply }| (id.0, Some(reply))).unzip();
             let request = wire::RenewLeasesRequest {
                 cluster_id: transport.cluster_id().0,
-                member_id: member.0,
-                term: term.0,
+                member_id: via.member.0,
+                term: via.term.0,
                 ids,
             };
             let call = relay_renewals(&mut client, request, &mut callers);

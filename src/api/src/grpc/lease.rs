@@ -7,7 +7,7 @@ use std::task::{Poll, ready};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use mainstay_command::{KeyValue, Op, Outcome, Rejection};
 use mainstay_member::common::{NodeStatus, ServeError};
-use mainstay_member::frontend::Caller;
+use mainstay_member::frontend::{Caller, LiveLease};
 use mainstay_net::ConnectionInfo;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::lease_server::Lease;
@@ -125,7 +125,7 @@ impl Lease for Api {
             granted_ttl: 0,
             keys: Vec::new(),
         };
-        if let Some((lease, millis)) = found {
+        if let Some(LiveLease { lease, remaining_millis }) = found {
             let keys = if request.keys {
                 self.handle.lease_keys(&caller, &lease).await.map_err(fail)?
             } else {
@@ -134,7 +134,7 @@ impl Lease for Api {
             // `_charge` pays for the keys, but may be dropped here: `build_offloaded` below charges
             // for a large response again before it awaits anything.
             if let Some((keys, _charge)) = keys {
-                response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
+                response.ttl = i64::try_from(remaining_millis / 1000).unwrap_or(i64::MAX);
                 response.granted_ttl = lease.granted_seconds;
                 response.keys = keys;
             }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use futures_util::stream::{self, StreamExt};
 use mainstay_config::ETCD_VERSION;
 use mainstay_member::common::ServeError;
-use mainstay_member::driver::Event;
+use mainstay_member::driver::event::{Event, Forwarder};
 use mainstay_member::frontend::{HashOf, Levels, LocalMember, PeerHash};
 use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_member::transport::grpc::{Back, Transport, serve_exchange};
@@ -256,7 +256,7 @@ impl Peer for PeerApi {
         let wire::RenewLeasesRequest { cluster_id, member_id, term, ids } = request.into_inner();
         self.same_cluster(cluster_id)?;
         let local = self.local.clone();
-        let via = Some((NodeId(member_id), Term(term)));
+        let via = Some(Forwarder { member: NodeId(member_id), term: Term(term) });
         let renewals = stream::iter((0..).zip(ids)).map(move |(position, id)| {
             let local = local.clone();
             async move {

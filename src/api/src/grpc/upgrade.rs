@@ -34,10 +34,10 @@ impl Upgrade for Api {
         request: Request<pb::FinalizeUpgradeRequest>,
     ) -> Result<Response<pb::FinalizeUpgradeResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let (before, after) = self.admin(&caller)?.finalize_upgrade().await.map_err(fail)?;
+        let levels = self.admin(&caller)?.finalize_upgrade().await.map_err(fail)?;
         Ok(Response::new(pb::FinalizeUpgradeResponse {
-            previous_level: before.get(),
-            cluster_level: after.get(),
+            previous_level: levels.before.get(),
+            cluster_level: levels.after.get(),
         }))
     }
 }

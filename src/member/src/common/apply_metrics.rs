@@ -93,6 +93,13 @@ pub(crate) fn count_read_only(metrics: &Metrics, txn: &TxnOutcome) {
 /// There is one difference. etcd also counts a range when a put or a delete returns the previous
 /// value. Here, an outcome does not show that.
 pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
+    let deleted_keys = count_events(metrics, applied);
+    count_ops(metrics, applied, deleted_keys);
+    count_leases(metrics, applied);
+}
+
+/// Counts the bytes that were put. Returns the number of keys that were deleted.
+fn count_events(metrics: &Metrics, applied: &Applied) -> u64 {
     let mut deleted = 0;
     let mut put_bytes = 0;
     for (_, changes) in &applied.events {
@@ -112,6 +119,11 @@ pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
         }
     }
     metrics.put_bytes.add_len(put_bytes);
+    deleted
+}
+
+/// Counts operations and transactions. `deleted_keys` includes the keys that ended with a lease.
+fn count_ops(metrics: &Metrics, applied: &Applied, deleted_keys: u64) {
     let mut all = Ops::default();
     for (_, outcome) in &applied.outcomes {
         let ops = Ops::of(outcome);
@@ -125,9 +137,14 @@ pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
             }
         }
     }
+
     metrics.ranges.add(all.ranges);
     metrics.puts.add(all.puts);
-    metrics.deletes.add(all.deletes + deleted - all.deleted.min(deleted));
+    let deleted_with_leases = deleted_keys.saturating_sub(all.deleted);
+    metrics.deletes.add(all.deletes + deleted_with_leases);
+}
+
+fn count_leases(metrics: &Metrics, applied: &Applied) {
     for change in &applied.leases {
         match change {
             Change::Granted(_, lease) => {

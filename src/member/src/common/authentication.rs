@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mainstay_command::{Rejection, Secret};
 use mainstay_runtime::{Instant, Runtime};
-use mainstay_store::auth::jwt::{Jwt, JwtError};
+use mainstay_store::auth::jwt::{Jwt, JwtError, Verified};
 use mainstay_store::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
 use mainstay_types::{Index, Origin, Revision};
 
@@ -82,7 +82,9 @@ impl Authentication {
     pub(crate) fn token_bytes(&self, now: Option<Instant>) -> usize {
         let TokenKind::Simple(tokens) = &self.tokens else { return 0 };
         let mut tokens = lock(tokens);
-        now.into_iter().for_each(|now| tokens.sweep(now.0));
+        if let Some(now) = now {
+            tokens.sweep(now.0);
+        }
         tokens.bytes()
     }
 
@@ -112,8 +114,12 @@ impl Authentication {
         credentials: &Credentials,
         revision: impl FnOnce() -> u64,
     ) -> bool {
-        matches!((&self.tokens, credentials), (TokenKind::Signed(_), Credentials::Token(token))
-            if Jwt::issued_at(&token.0).is_some_and(|issued| issued > revision()))
+        match (&self.tokens, credentials) {
+            (TokenKind::Signed(_), Credentials::Token(token)) => {
+                Jwt::issued_at(&token.0).is_some_and(|issued| issued > revision())
+            }
+            _ => false,
+        }
     }
 
     /// Resolves `credentials` to a user and an auth revision. That is the current revision, except
@@ -128,22 +134,27 @@ impl Authentication {
         if !auth.is_enabled() {
             return Ok(Identity::default());
         }
-        let now = |user: String| Identity { user, revision: auth.revision() };
-        let known = match (credentials, &self.tokens) {
-            (Credentials::Nothing, _) => return Ok(Identity::default()),
-            (Credentials::Certificate(name), _) => return Ok(now(name.clone())),
-            (Credentials::Known(known), _) => return Ok(auth.renewed(known)),
-            (Credentials::Token(token), TokenKind::Simple(tokens)) => {
-                lock(tokens).user(&token.0, auth, runtime.now().0).map(|user| (now(user), None))
-            }
-            (Credentials::Token(token), TokenKind::Signed(jwt)) => {
-                let text = std::str::from_utf8(&token.0).ok();
-                let verified = text.and_then(|text| jwt.verify(text, runtime.wall()));
-                verified.map(|it| (it.who, it.credential))
-            }
-            (Credentials::Token(_), TokenKind::Disabled) => None,
+
+        let at_current_revision = |user: String| Identity { user, revision: auth.revision() };
+        let token = match credentials {
+            Credentials::Nothing => return Ok(Identity::default()),
+            Credentials::Certificate(name) => return Ok(at_current_revision(name.clone())),
+            Credentials::Known(known) => return Ok(auth.renewed(known)),
+            Credentials::Token(token) => token,
         };
-        let (who, credential) = known.ok_or(ServeError::InvalidToken)?;
+        let Verified { who, credential } = match &self.tokens {
+            TokenKind::Simple(tokens) => {
+                let user = lock(tokens).user(&token.0, auth, runtime.now().0);
+                let who = at_current_revision(user.ok_or(ServeError::InvalidToken)?);
+                Verified { who, credential: None }
+            }
+            TokenKind::Signed(jwt) => {
+                let text = std::str::from_utf8(&token.0).map_err(|_| ServeError::InvalidToken)?;
+                jwt.verify(text, runtime.wall()).ok_or(ServeError::InvalidToken)?
+            }
+            TokenKind::Disabled => return Err(ServeError::InvalidToken),
+        };
+
         // Also compare the credential that a signed token is bound to. A restore lowers the auth
         // revision, so the revision alone cannot reveal a password change.
         let has_changed = credential.is_some_and(|bound| bound != auth.credential(&who.user));

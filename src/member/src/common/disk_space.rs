@@ -225,7 +225,8 @@ impl DiskSpace {
         self.free.store(free, Ordering::Relaxed);
         let was = self.is_short();
         let Shares { reserve_bytes, again_bytes, .. } = self.current_shares();
-        let short = free < if was { again_bytes } else { reserve_bytes };
+        let threshold = if was { again_bytes } else { reserve_bytes };
+        let short = free < threshold;
         self.short.store(short, Ordering::Relaxed);
         // A short disk needs no early checks. The regular ones are enough.
         let left = if short { 0 } else { free - reserve_bytes };
@@ -241,19 +242,22 @@ pub fn is_alarm_raised<'a>(
     on: &[Alarm],
     ahead: impl IntoIterator<Item = &'a Payload>,
 ) -> bool {
-    let stored = on.iter().any(|alarm| (alarm.kind, alarm.member) == (NOSPACE, own.0));
-    ahead.into_iter().fold(stored, |on, payload| {
-        let Payload::Command(bytes) = payload else { return on };
-        match Command::decode(bytes).map(|command| command.op) {
-            Ok(Op::Alarm { action, member, alarm: NOSPACE }) if member == own.0 => match action {
-                AlarmAction::Activate | AlarmAction::ActivateAutomatic => true,
-                AlarmAction::Deactivate => false,
-                AlarmAction::Get | AlarmAction::Unknown(_) => on,
-            },
-            // A damaged entry is reported when it is applied.
-            Ok(_) | Err(_) => on,
+    let mut is_raised = on.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
+    for payload in ahead {
+        let Payload::Command(bytes) = payload else { continue };
+        // A damaged entry is reported when it is applied.
+        let Ok(command) = Command::decode(bytes) else { continue };
+        if let Op::Alarm { action, member, alarm: NOSPACE } = command.op
+            && member == own.0
+        {
+            match action {
+                AlarmAction::Activate | AlarmAction::ActivateAutomatic => is_raised = true,
+                AlarmAction::Deactivate => is_raised = false,
+                AlarmAction::Get | AlarmAction::Unknown(_) => {}
+            }
         }
-    })
+    }
+    is_raised
 }
 
 /// Tells whether `free` bytes are enough to flush `batch_bytes` of changes. The size is doubled,

@@ -43,7 +43,7 @@ impl Lineage {
     pub fn restore(&self, history: History) {
         let mut state = self.state();
         state.history = history;
-        state.version = state.version + 1;
+        state.version += 1;
     }
 
     /// Notes the new `entries` of `node`. Call it before any message about them is sent.
@@ -52,7 +52,10 @@ impl Lineage {
         let history = &mut state.history;
         let last = node.last();
         for entry in entries {
-            state.version += u64::from(history.push(terms::span(entry)));
+            let is_new_span = history.push(terms::span(entry));
+            if is_new_span {
+                state.version += 1;
+            }
             if matches!(entry.payload, Payload::ConfChange(_)) {
                 history.last_change = entry.index;
             }
@@ -62,7 +65,7 @@ impl Lineage {
         if history.position(last.index) != last {
             // A snapshot has replaced the log, so the terms before its end are not known here.
             history.spans = vec![Span::unnamed(last)];
-            state.version = state.version + 1;
+            state.version += 1;
         }
         state.watermark = state.watermark.max(node.commit().min(node.persisted()));
     }
@@ -96,7 +99,8 @@ impl Lineage {
         *known = index.max(*known);
         if watermarks.len() > WATERMARKS_MAX {
             // The lowest one belongs to a directory that was replaced long ago.
-            let lowest = watermarks.iter().min_by_key(|(_, index)| **index).map(|it| *it.0);
+            let lowest =
+                watermarks.iter().min_by_key(|(_, index)| **index).map(|(store, _)| *store);
             watermarks.retain(|store, _| Some(*store) != lowest);
         }
     }
@@ -118,7 +122,8 @@ impl Lineage {
     /// Notes what `peer` has committed. The position falls if that peer is reverted, so that a
     /// cluster whose members were all reverted can elect a leader. Returns whether it has changed.
     pub fn note_commit(&self, peer: NodeId, position: LogPosition) -> bool {
-        self.state().commits.insert(peer, position) != Some(position)
+        let before = self.state().commits.insert(peer, position);
+        before != Some(position)
     }
 
     /// Returns the last position that one of the `members` has committed.

@@ -152,10 +152,12 @@ impl Repairs {
 
     /// Decides whether this member may begin a repair by itself.
     pub fn permit(&self) -> Permit {
-        match self.state().record.is_exhausted(self.runtime.wall().as_secs()) {
-            _ if !self.is_automatic => Permit::Off,
-            true => Permit::Exhausted,
-            false => Permit::Allowed,
+        if !self.is_automatic {
+            Permit::Off
+        } else if self.state().record.is_exhausted(self.runtime.wall().as_secs()) {
+            Permit::Exhausted
+        } else {
+            Permit::Allowed
         }
     }
 
@@ -183,7 +185,7 @@ impl Repairs {
         let is_blank = report.holds.is_blank();
         Report {
             process: self.process,
-            origin: HistoryName::new(record.origin).filter(|_| !is_blank),
+            origin: if is_blank { None } else { HistoryName::new(record.origin) },
             has_served: record.has_served && !is_blank,
             order: record.order,
             obstacle: progress.as_ref().and_then(|it| it.obstacle.clone()).unwrap_or_default(),
@@ -233,7 +235,8 @@ impl Repairs {
     /// Returns the command that recovers this member together with the peers at `urls`.
     pub fn recover_command(&self, urls: impl IntoIterator<Item = String>) -> String {
         let own = self.state().report.peer_urls.first().cloned();
-        let urls = Vec::from_iter(BTreeSet::from_iter(urls.into_iter().chain(own))).join(",");
+        let distinct: BTreeSet<String> = urls.into_iter().chain(own).collect();
+        let urls = Vec::from_iter(distinct).join(",");
         format!("mainstayctl recover --peer-urls={urls}{}", self.recover_flags)
     }
 
@@ -329,8 +332,8 @@ impl Repairs {
                 progress.expected_bytes = header.store_bytes;
             }
             Chunk::Rows(rows) => {
-                progress.received_bytes +=
-                    rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>()
+                let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+                progress.received_bytes += bytes as u64;
             }
             Chunk::Tables(_) | Chunk::Trailer(_) => {}
         }

@@ -41,7 +41,7 @@ impl RequestIds {
     /// Tells whether this member created the id since its last start. Only then can a local caller
     /// be waiting for it.
     pub(crate) fn made(&self, id: RequestId) -> bool {
-        (id.member, id.boot) == (self.member, self.boot)
+        id.member == self.member && id.boot == self.boot
     }
 }
 

@@ -67,23 +67,27 @@ impl NodeStatus {
     /// change. Another leader or role wakes them, but a new entry does not. This runs in each turn
     /// of the driver, so it does not allocate memory.
     pub(crate) fn update(&mut self, node: &Node, applied: LogPosition, own: NodeId) -> bool {
-        let now = (node.term(), node.leader(), node.role(), node.commit(), applied);
-        let before = (self.term, self.leader, self.role, self.commit, self.applied);
-        assert!(now.0 >= self.term, "the term went back from {} to {}", self.term, now.0);
-        assert!(now.3 >= self.commit, "the commit went back from {} to {}", self.commit, now.3);
+        let term = node.term();
+        let commit = node.commit();
+        assert!(term >= self.term, "the term went back from {} to {term}", self.term);
+        assert!(commit >= self.commit, "the commit went back from {} to {commit}", self.commit);
         assert!(applied >= self.applied, "{applied} is applied after {}", self.applied);
-        let is_learner = node.conf_state().is_learner(own);
-        let is_current = node.applied() == node.commit() && applied.term == node.term();
+        self.term = term;
+        self.commit = commit;
+        self.applied = applied;
+
+        let is_current = node.applied() == commit && applied.term == term;
         self.barrier_is_open = node.leads_alone() && is_current;
-        if now == before && is_learner == self.is_learner {
-            return false;
-        }
-        if self.leader != node.leader() && node.leader().is_some() {
+
+        let leader = node.leader();
+        let role = node.role();
+        let is_learner = node.conf_state().is_learner(own);
+        let wake = leader != self.leader || role != self.role || is_learner != self.is_learner;
+        if leader != self.leader && leader.is_some() {
             self.leader_changes += 1;
         }
-        let wake =
-            (self.leader, self.role, self.is_learner) != (node.leader(), node.role(), is_learner);
-        (self.term, self.leader, self.role, self.commit, self.applied) = now;
+        self.leader = leader;
+        self.role = role;
         self.is_learner = is_learner;
         wake
     }

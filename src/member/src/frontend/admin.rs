@@ -35,6 +35,12 @@ pub struct Admin<'a> {
     of: Origin,
 }
 
+/// The cluster's format level before and after [`Admin::finalize_upgrade`].
+pub struct Finalized {
+    pub before: FormatLevel,
+    pub after: FormatLevel,
+}
+
 impl<'a> Admin<'a> {
     pub(super) fn new(handle: &'a Handle, caller: &'a Caller, by: Principal) -> Self {
         Self { handle, local: &handle.local, caller, by, of: caller.origin }
@@ -64,11 +70,12 @@ impl<'a> Admin<'a> {
             ServeError::Rejected(local.reader().store().read_failure(), local.reader().revision())
         };
         let began = local.runtime().now();
-        let hash =
-            local.resources().background().chunk(self.of, move || FullHash::begin(&reader)).await?;
-        let mut hash = Chunked::new(local, self.of, hash.map_err(damaged)?);
+        let background = local.resources().background();
+        let begun = background.chunk(self.of, move || FullHash::begin(&reader)).await?;
+        let mut hashing = Chunked::new(local, self.of, begun.map_err(damaged)?);
         loop {
-            if let Some(hash) = hash.next(FullHash::step).await?.map_err(damaged)? {
+            let step = hashing.next(FullHash::step).await?;
+            if let Some(hash) = step.map_err(damaged)? {
                 local.metrics().whole_hash.observe(local.runtime().now() - began);
                 return Ok(hash);
             }
@@ -182,17 +189,18 @@ impl<'a> Admin<'a> {
         let current = || self.local.reader().members().current_id(id);
         loop {
             let tried = current();
-            match request(tried).await {
-                Err(
-                    error @ (ServeError::Rejected(Rejection::MemberNotFound, _)
-                    | ServeError::UnsafeChange(UnsafeChange::Unknown)),
-                ) => {
-                    self.local.read_barrier().await?;
-                    if current() == tried {
-                        return Err(error);
-                    }
-                }
-                result => return result,
+            let result = request(tried).await;
+            let is_not_found = matches!(
+                result,
+                Err(ServeError::Rejected(Rejection::MemberNotFound, _)
+                    | ServeError::UnsafeChange(UnsafeChange::Unknown))
+            );
+            if !is_not_found {
+                return result;
+            }
+            self.local.read_barrier().await?;
+            if current() == tried {
+                return result;
             }
         }
     }
@@ -214,13 +222,12 @@ impl<'a> Admin<'a> {
         members.version().ok_or(ServeError::DowngradeError(DowngradeError::NoVersion))
     }
 
-    /// Raises the cluster to the highest format level that its members support. Returns the levels
-    /// before and after.
+    /// Raises the cluster to the highest format level that its members support.
     ///
     /// # Errors
     /// When a member does not respond or does not support that level, or no leader responds in
     /// time.
-    pub async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
+    pub async fn finalize_upgrade(&self) -> Result<Finalized, ServeError> {
         // Catch up first, so that `UpgradeStatus::ask` also queries recently added members.
         self.local.read_barrier().await?;
         self.handle.auth(self.caller, Auth::permits_admin).await?;
@@ -229,7 +236,7 @@ impl<'a> Admin<'a> {
         if level > status.level {
             self.handle.propose(self.caller, Op::FormatLevelSet { level }).await?;
         }
-        Ok((status.level, level))
+        Ok(Finalized { before: status.level, after: level })
     }
 
     /// Compares and swaps the cluster's fence, the replicated flag that stops all service before a

@@ -43,6 +43,7 @@ impl BackupStream {
             }
             local.runtime().sleep(PAUSE_MAX).await;
         }
+
         let reader = local.reader().clone();
         let began = local.runtime().now();
         let backup = local.resources().background().chunk(of, move || Backup::new(&reader)).await?;
@@ -116,10 +117,8 @@ impl StallCheck {
 
 /// Tells whether backups have blocked the deletion of compacted rows for too long.
 fn is_compaction_overdue(local: &LocalMember) -> bool {
-    local
-        .resources()
-        .compaction_backlog()
-        .is_overdue(&local.reader().store(), local.runtime().now())
+    let backlog = local.resources().compaction_backlog();
+    backlog.is_overdue(&local.reader().store(), local.runtime().now())
 }
 
 /// Converts a backup's failure into the error for the client, and logs it if the store has failed.

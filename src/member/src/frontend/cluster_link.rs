@@ -11,19 +11,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_command::Rejection;
-use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
+use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
-use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision, Term};
+use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision};
 use tokio::sync::oneshot;
 
 use super::context::MemberContext;
 use super::driver_link::DriverLink;
 use crate::common::error::ServeError;
+use crate::driver::event::{Forwarder, Replication};
 use crate::driver::{CHANGE_TIMEOUT, Event};
 
 /// The pause before a membership change is proposed again if Raft did not accept it.
 const CHANGE_RETRY: Duration = Duration::from_millis(100);
+
+/// The pause before a call for the leader is repeated after a leadership error.
+const LEADER_RETRY: Duration = Duration::from_millis(50);
+
+/// How long a peer must have been connected to count as `Reachable::settled`.
+const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// Selects which hash of its keys a member is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,9 +61,12 @@ pub struct Levels {
     pub store: FormatLevel,
 }
 
-/// A pending renewal: the lease, and a reply channel for its new TTL in seconds. The TTL is 0 if
-/// there is no such lease.
-pub type Renewal = (LeaseId, oneshot::Sender<Result<i64, ServeError>>);
+/// A renewal that waits to be forwarded to the leader.
+pub struct Renewal {
+    pub id: LeaseId,
+    /// Gets the new TTL in seconds, or 0 if there is no such lease.
+    pub reply: oneshot::Sender<Result<i64, ServeError>>,
+}
 
 /// The calls that a member makes to other members.
 pub trait PeerCalls: Send + Sync {
@@ -64,7 +74,7 @@ pub trait PeerCalls: Send + Sync {
     ///
     /// `via` is this member's id and term. The leader counts it as a confirmation of its
     /// leadership, so the term must be read after the last of these renewals arrived.
-    fn renew_leases(&self, leader: NodeId, via: (NodeId, Term), renewals: Vec<Renewal>);
+    fn renew_leases(&self, leader: NodeId, via: Forwarder, renewals: Vec<Renewal>);
     /// Asks all connected peers to report `revision` as progress to their watchers under the prefix
     /// `key`. The calls run in tasks on `runtime`, and are best effort.
     fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision);
@@ -146,7 +156,7 @@ impl ClusterLink {
         let (reply, ttl) = oneshot::channel();
         let mut waiting = self.renewals.lock().expect("nobody panics with this lock held");
         let batch = waiting.entry(leader).or_default();
-        batch.push((id, reply));
+        batch.push(Renewal { id, reply });
         if batch.len() == 1 {
             let waiting = self.renewals.clone();
             let context = self.context.clone();
@@ -157,7 +167,7 @@ impl ClusterLink {
                 // The leader counts `via` as proof that this member has not moved on to a newer
                 // term. The published status is fresh enough for that: the driver updates it before
                 // sending any vote or acknowledgement in a new term.
-                let via = (context.id, context.status.borrow().term);
+                let via = Forwarder { member: context.id, term: context.status.borrow().term };
                 peers.renew_leases(leader, via, batch.unwrap_or_default());
             }));
         }
@@ -169,7 +179,7 @@ impl ClusterLink {
     pub async fn lease_renew_here(
         &self,
         id: LeaseId,
-        via: Option<(NodeId, Term)>,
+        via: Option<Forwarder>,
     ) -> Result<i64, ServeError> {
         let arrived = self.runtime.now();
         let renew = || self.driver.renew(id, arrived, via);
@@ -218,9 +228,7 @@ impl ClusterLink {
         loop {
             let leader = self.context.status.borrow().leader;
             let outcome = match leader {
-                _ if mainstay_runtime::buggify!("handle_knows_no_leader") => {
-                    Err(ServeError::NoLeader)
-                }
+                _ if buggify!("handle_knows_no_leader") => Err(ServeError::NoLeader),
                 Some(leader) if leader == self.context.id => here().await,
                 Some(leader) => tokio::select! {
                     biased;
@@ -230,20 +238,19 @@ impl ClusterLink {
                 },
                 None => Err(ServeError::NoLeader),
             };
-            match outcome {
-                Err(_) if self.context.reader.is_fenced() => {
-                    return Err(ServeError::Rejected(
-                        Rejection::Fenced,
-                        self.context.reader.revision(),
-                    ));
-                }
-                Err(
-                    ServeError::NoLeader | ServeError::NotLeader | ServeError::NotPrimaryLessor,
-                ) if self.runtime.now() < deadline => {
-                    self.runtime.sleep(Duration::from_millis(50)).await;
-                }
-                outcome => return outcome,
+
+            let reader = &self.context.reader;
+            if outcome.is_err() && reader.is_fenced() {
+                return Err(ServeError::Rejected(Rejection::Fenced, reader.revision()));
             }
+            let lacks_leader = matches!(
+                outcome,
+                Err(ServeError::NoLeader | ServeError::NotLeader | ServeError::NotPrimaryLessor)
+            );
+            if !lacks_leader || self.runtime.now() >= deadline {
+                return outcome;
+            }
+            self.runtime.sleep(LEADER_RETRY).await;
         }
     }
 
@@ -272,14 +279,13 @@ impl ClusterLink {
         self.peers.levels(member)
     }
 
-    /// Returns the connected peers, for the quorum check of a membership change. A peer is
-    /// `settled` once it has been connected for five seconds.
+    /// Returns the connected peers, for the quorum check of a membership change.
     pub(crate) fn reachable(&self) -> Reachable {
         let now = self.runtime.now();
         let connected = self.peers.connected();
         let settled = connected
             .iter()
-            .filter(|(_, since)| now - **since >= Duration::from_secs(5))
+            .filter(|(_, since)| now - **since >= SETTLED_AFTER)
             .map(|(id, _)| *id)
             .collect();
         Reachable { own: self.context.id, settled, connected: connected.into_keys().collect() }
@@ -341,7 +347,7 @@ impl ClusterLink {
     /// Checks that the learner `id` has caught up with this leader's log, and proposes its
     /// promotion.
     async fn try_promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
-        let (matched, commit) = self.driver.progress(id).await?;
+        let Replication { matched, commit } = self.driver.progress(id).await?;
         let check = |members: &Membership| {
             // Raft has no match index for two kinds of member, so supply one. Otherwise, they would
             // be reported as unknown. A learner that was just added gets index 0, so it is not in

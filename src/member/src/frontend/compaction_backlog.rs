@@ -45,7 +45,8 @@ struct Waiting {
 impl CompactionBacklog {
     /// Tells whether the deletion of compacted rows has been blocked for at least `BACKLOG_MAX`.
     pub(super) fn is_overdue(&self, store: &Store, now: Instant) -> bool {
-        let held = store.compact_revision().filter(|_| store.compaction_is_held());
+        let newest = store.compact_revision();
+        let held = if store.compaction_is_held() { newest } else { None };
         self.update(held, store.finished_compaction(), now)
     }
 

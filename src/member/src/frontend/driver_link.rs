@@ -9,7 +9,7 @@ use mainstay_command::{Command, Op, Outcome, Sender};
 use mainstay_runtime::{Executor, Instant, Runtime};
 use mainstay_store::auth::Identity;
 use mainstay_store::datadir::findings::Finding;
-use mainstay_types::{Index, LeaseId, NodeId, Origin, Term};
+use mainstay_types::{Index, LeaseId, NodeId, Origin};
 use mainstay_wal::{Wal, WalError};
 use tokio::sync::{mpsc, oneshot};
 
@@ -17,7 +17,7 @@ use super::context::MemberContext;
 use crate::common::audit::Entry;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
-use crate::driver::event::StateCopy;
+use crate::driver::event::{Forwarder, Replication, StateCopy};
 use crate::driver::requests::replies::Reply;
 use crate::driver::{Event, Proposed};
 
@@ -61,8 +61,8 @@ impl DriverLink {
     /// Returns a copy of this link for one serving thread, which batches that thread's requests and
     /// lease renewals.
     pub(super) fn for_thread(&self, thread: usize, runtime: Runtime) -> Self {
-        let [requests, renewals] =
-            [&self.requests, &self.events].map(|to| batched(&runtime, to.clone()));
+        let requests = batched(&runtime, self.requests.clone());
+        let renewals = batched(&runtime, self.events.clone());
         Self { requests, renewals, runtime, thread, ..self.clone() }
     }
 
@@ -71,7 +71,7 @@ impl DriverLink {
         &self,
         id: LeaseId,
         arrived: Instant,
-        via: Option<(NodeId, Term)>,
+        via: Option<Forwarder>,
     ) -> Result<i64, ServeError> {
         // Forwarded renewals skip the batching queue, because they arrive on the driver's thread.
         let queue = if via.is_some() { &self.events } else { &self.renewals };
@@ -107,10 +107,11 @@ impl DriverLink {
     /// Proposes a command of the member itself.
     pub(super) async fn submit_own(&self, op: Op) -> Result<Outcome, ServeError> {
         let command = self.command(Sender::Member, Identity::default(), op);
-        let outcome = self
-            .submit(Origin::Internal, &command, command.encode(), Charge::default(), None)
-            .await;
-        outcome.inspect(|it| self.context.repairs.audit.note_command(&command.op, it))
+        let data = command.encode();
+        let outcome =
+            self.submit(Origin::Internal, &command, data, Charge::default(), None).await?;
+        self.context.repairs.audit.note_command(&command.op, &outcome);
+        Ok(outcome)
     }
 
     /// Hands a command to the driver and waits for its outcome. Does not check the quota or the
@@ -123,20 +124,18 @@ impl DriverLink {
         charge: Charge,
         audited: Option<Arc<Entry>>,
     ) -> Result<Outcome, ServeError> {
-        let id = command.id;
-        let op = &command.op;
-        // As in etcd, a revocation may overtake other proposals, because it can free many keys.
-        let urgent = matches!(op, Op::LeaseRevoke { .. });
-        let kind = op.kind();
-        // Alarms bypass the clients' queue, so that an operator can list and clear them in an
-        // overloaded cluster.
-        let is_alarm = matches!(op, Op::Alarm { .. });
         if data.len() > self.context.limits.request_bytes_max {
             return Err(ServeError::TooLarge);
         }
-        let began = self.runtime.now();
-        let of = if is_alarm { Origin::Internal } else { of };
+
+        // Alarms bypass the clients' queue, so that an operator can list and clear them in an
+        // overloaded cluster.
+        let of = if matches!(command.op, Op::Alarm { .. }) { Origin::Internal } else { of };
         let queue = if of == Origin::Internal { &self.events } else { &self.requests };
+        // As in etcd, a revocation may overtake other proposals, because it can free many keys.
+        let urgent = matches!(command.op, Op::LeaseRevoke { .. });
+        let id = command.id;
+        let began = self.runtime.now();
         let deadline = began + self.context.limits.request_timeout;
         let propose = |reply| {
             let proposed =
@@ -144,10 +143,11 @@ impl DriverLink {
             Event::Propose { of, proposed }
         };
         let outcome = call(queue, propose).await;
+
         let took = self.runtime.now() - began;
         // As in etcd, the metrics count a rejection by the state machine as a success.
         let has_result = matches!(outcome, Ok(_) | Err(ServeError::Rejected(..)));
-        self.context.metrics.requests.observe(kind, has_result, took);
+        self.context.metrics.requests.observe(command.op.kind(), has_result, took);
         outcome
     }
 
@@ -218,14 +218,15 @@ impl DriverLink {
             if wal.last() > last {
                 return Err("its log has just grown".to_owned());
             }
-            give_up().map(|()| drop(events.send(Event::Restart(reason.to_owned()))))
+            give_up()?;
+            let _ = events.send(Event::Restart(reason.to_owned()));
+            Ok(())
         });
         job.await.map_err(|error| error.to_string())?
     }
 
-    /// Returns Raft's match index for the peer `of`, if it has one, and the commit index. This
-    /// member must be the leader.
-    pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
+    /// Returns how far the member `of` has replicated the log. This member must be the leader.
+    pub(crate) async fn progress(&self, of: NodeId) -> Result<Replication, ServeError> {
         self.ask(|reply| Event::Progress { of, reply }).await
     }
 
@@ -234,7 +235,14 @@ impl DriverLink {
         &self,
         work: impl FnOnce(&mut Wal) -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.ask(|reply| Event::WalJob(Box::new(move |wal| drop(reply.send(Ok(work(wal))))))).await
+        self.ask(|reply| {
+            Event::WalJob(Box::new(move |wal| {
+                let output = work(wal);
+                // An error means that the caller has given up.
+                let _ = reply.send(Ok(output));
+            }))
+        })
+        .await
     }
 
     /// Like [`Self::on_wal`], for a step of a defragmentation.

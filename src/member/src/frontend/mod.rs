@@ -22,14 +22,14 @@ mod stream_waker;
 mod upgrade;
 mod watch_stream;
 
-pub use admin::Admin;
+pub use admin::{Admin, Finalized};
 pub use backup_stream::{BackupStream, StallCheck};
 pub use chunked::Chunked;
 pub use client_resources::ClientResources;
 pub use cluster_link::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 pub use context::{Limits, MemberContext};
 pub use driver_link::DriverLink;
-pub use handle::{Admission, CHUNK_BYTES, Caller, Handle, StreamGuard};
+pub use handle::{Admission, CHUNK_BYTES, Caller, Handle, LiveLease, StreamGuard};
 pub use local_member::LocalMember;
 pub(crate) use local_member::WeakMember;
 pub use upgrade::MemberLevels;

@@ -62,6 +62,7 @@ pub(super) async fn encode(
         let background = local.resources().background();
         Box::pin(background.job(caller.origin, move || prepare(&command))).await?
     };
+
     let cost = if walk.is_done() {
         Cost::default()
     } else {
@@ -71,6 +72,7 @@ pub(super) async fn encode(
     if data.len() + cost <= FREE_BYTES {
         return Ok((data, Charge::default()));
     }
+
     // Cap the charge. It need not cover the whole cost, because a large entry is applied with
     // memory outside the budget. It only limits how many such entries a client has in flight, and
     // tells the driver how heavy the proposal is.
@@ -99,28 +101,45 @@ async fn afford(
     let store = local.reader().store();
     let most = local.budget().entry_bytes_max();
     walk.begin(&store);
-    let mut cost = walk.cost();
-    let mut is_done = walk.is_done();
-    let mut walk = Chunked::new(local, caller.origin, (walk, store.clone()));
+    let mut measured = Measured::of(&walk);
+    let mut walk = Chunked::new(local, caller.origin, walk);
     loop {
+        let Measured { cost, is_done } = measured;
         // Tombstones need space twice: in their temporary files, and in the store.
         let needed = swap::RESERVE_BYTES + 2 * cost.tombstone_bytes as u64;
         let fits_disk = local.context().disk_space.free_bytes().is_none_or(|free| free >= needed);
-        if cost.memory_bytes + if fits_disk { 0 } else { cost.tombstone_bytes } > most {
+        let tombstones_in_memory = if fits_disk { 0 } else { cost.tombstone_bytes };
+        if cost.memory_bytes + tombstones_in_memory > most {
             caller.claim.note_rejection("one request deletes or copies too many keys");
             return Err(ServeError::EntryTooLarge(most));
-        } else if cost.reads_too_much(&store) {
+        }
+        if cost.reads_too_much(&store) {
             caller.claim.note_rejection("one transaction passes the same keys too often");
             return Err(ServeError::Rejected(Rejection::TooManyOps, store.revision()));
-        } else if is_done {
+        }
+        if is_done {
             return Ok(cost);
         }
-        let chunk = |(walk, store): &mut (CostWalk, _)| {
-            walk.advance(store);
-            (walk.cost(), walk.is_done())
+
+        let store = store.clone();
+        let advance = move |walk: &mut CostWalk| {
+            walk.advance(&store);
+            Measured::of(walk)
         };
-        (cost, is_done) = walk.next(chunk).await?;
+        measured = walk.next(advance).await?;
         caller.claim.note_progress();
+    }
+}
+
+/// What a [`CostWalk`] has found so far.
+struct Measured {
+    cost: Cost,
+    is_done: bool,
+}
+
+impl Measured {
+    fn of(walk: &CostWalk) -> Self {
+        Self { cost: walk.cost(), is_done: walk.is_done() }
     }
 }
 
@@ -128,41 +147,71 @@ async fn afford(
 /// the tables' pool is full. Each table is guaranteed an eighth of the pool, so that a flood of
 /// leases cannot keep users from authenticating.
 pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Result<(), ServeError> {
-    // `kind` is the table's index in `used` below.
-    let (kind, name) = match op {
-        Op::LeaseGrant { .. } => (0, "leases"),
-        Op::Auth(
-            AuthOp::UserAdd { .. }
-            | AuthOp::UserGrantRole { .. }
-            | AuthOp::RoleAdd { .. }
-            | AuthOp::RoleGrantPermission { .. },
-        ) => (1, "users, roles and permissions"),
-        Op::Auth(AuthOp::Authenticate { .. }) => (2, "tokens"),
-        _ => return Ok(()),
+    let Some(table) = Table::grown_by(op) else { return Ok(()) };
+    let lease_bytes = local.reader().lease_bytes();
+    let auth_bytes = local.reader().auth_bytes();
+    let token_bytes = local.resources().authentication().token_bytes(Some(local.runtime().now()));
+    let all_bytes = lease_bytes + auth_bytes + token_bytes;
+    let table_bytes = match table {
+        Table::Leases => lease_bytes,
+        Table::Auth => auth_bytes,
+        Table::Tokens => token_bytes,
     };
-    let reader = local.reader();
-    let authentication = local.resources().authentication();
-    let used = [
-        reader.lease_bytes(),
-        reader.auth_bytes(),
-        authentication.token_bytes(Some(local.runtime().now())),
-    ];
+
     let limit = local.context().budget.limit(Pool::Tables);
-    let fills = |level| used.iter().sum::<usize>() >= level && used[kind] >= limit / 8;
-    if fills(limit) {
-        claim.note_rejection("too many leases, users, roles or tokens");
-        return Err(ServeError::TablesFull(name));
+    if table_bytes < limit / 8 {
+        return Ok(());
     }
+    if all_bytes >= limit {
+        claim.note_rejection("too many leases, users, roles or tokens");
+        return Err(ServeError::TablesFull(table.name()));
+    }
+
     // Once the pool is seven eighths full, limit the new leases of each client.
     if let Op::LeaseGrant { id, .. } = op
-        && fills(limit - limit / 8)
+        && all_bytes >= limit - limit / 8
         && let Some(identity) = claim.identity_name()
-        && !local.resources().last_leases().admit(local, identity, *id, limit / LAST_LEASE_BYTES)
     {
-        claim.note_rejection("too many leases");
-        return Err(ServeError::TablesFull("leases of this client"));
+        let leases_max = limit / LAST_LEASE_BYTES;
+        let is_admitted = local.resources().last_leases().admit(local, identity, *id, leases_max);
+        if !is_admitted {
+            claim.note_rejection("too many leases");
+            return Err(ServeError::TablesFull("leases of this client"));
+        }
     }
     Ok(())
+}
+
+/// One of the in-memory tables that share `Pool::Tables`.
+#[derive(Clone, Copy)]
+enum Table {
+    Leases,
+    Auth,
+    Tokens,
+}
+
+impl Table {
+    fn grown_by(op: &Op) -> Option<Self> {
+        match op {
+            Op::LeaseGrant { .. } => Some(Self::Leases),
+            Op::Auth(
+                AuthOp::UserAdd { .. }
+                | AuthOp::UserGrantRole { .. }
+                | AuthOp::RoleAdd { .. }
+                | AuthOp::RoleGrantPermission { .. },
+            ) => Some(Self::Auth),
+            Op::Auth(AuthOp::Authenticate { .. }) => Some(Self::Tokens),
+            _ => None,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Leases => "leases",
+            Self::Auth => "users, roles and permissions",
+            Self::Tokens => "tokens",
+        }
+    }
 }
 
 /// The leases that this member has granted while `Pool::Tables` was at least seven eighths full.
@@ -172,10 +221,16 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
 /// So one client's flood of grants leaves room for the others.
 #[derive(Default)]
 pub(super) struct LastLeases {
-    /// Each lease with the identity that requested it and the time of its proposal. `admit` rotates
-    /// through this queue to find leases that have ended.
-    leases: VecDeque<(LeaseId, Arc<str>, Instant)>,
+    /// `admit` rotates through this queue to find leases that have ended.
+    leases: VecDeque<LastLease>,
     counts: BTreeMap<Arc<str>, usize>,
+}
+
+struct LastLease {
+    id: LeaseId,
+    /// The client identity that has requested the lease.
+    owner: Arc<str>,
+    proposed_at: Instant,
 }
 
 impl LastLeases {
@@ -184,20 +239,21 @@ impl LastLeases {
     fn admit(&mut self, local: &LocalMember, identity: Arc<str>, id: LeaseId, most: usize) -> bool {
         let now = local.runtime().now();
         for _ in 0..self.leases.len().min(LAST_LEASES_CHECKED) {
-            let Some((lease, owner, proposed)) = self.leases.pop_front() else { break };
-            if now - proposed < GRANT_TIME || local.reader().lease(lease).is_some() {
-                self.leases.push_back((lease, owner, proposed));
-            } else if let Some(count @ 2..) = self.counts.get_mut(&owner) {
+            let Some(lease) = self.leases.pop_front() else { break };
+            if now - lease.proposed_at < GRANT_TIME || local.reader().lease(lease.id).is_some() {
+                self.leases.push_back(lease);
+            } else if let Some(count @ 2..) = self.counts.get_mut(&lease.owner) {
                 *count -= 1;
             } else {
-                self.counts.remove(&owner);
+                self.counts.remove(&lease.owner);
             }
         }
+
         if self.counts.get(&identity).is_some_and(|count| *count >= most) {
             return false;
         }
         *self.counts.entry(identity.clone()).or_default() += 1;
-        self.leases.push_back((id, identity, now));
+        self.leases.push_back(LastLease { id, owner: identity, proposed_at: now });
         true
     }
 }

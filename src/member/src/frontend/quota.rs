@@ -67,15 +67,17 @@ pub(super) async fn check_write(
     if bytes == 0 {
         return Ok(());
     }
+
     let quota = quota(context);
     let used = context.reader.store().storage().quota_bytes();
     let over = used + bytes >= quota;
     if !over && !disk_space.rejects() {
         return Ok(());
     }
+
     let own = context.id.0;
     // NB: The alarm is raised once. Raising it with each rejected write would fill the log.
-    if context.reader.alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
+    if context.reader.alarms().iter().any(|on| on.kind == NOSPACE && on.member == own) {
         return rejected;
     }
     if over {

@@ -56,6 +56,29 @@ struct Wait {
     granted: oneshot::Receiver<Result<Charge, Shortage>>,
 }
 
+impl Wait {
+    /// Returns the result of the reservation, or `None` if it is still pending.
+    fn outcome(&mut self) -> Option<Result<Charge, Refusal>> {
+        let result = self.granted.try_recv().ok()?;
+        Some(result.map_err(|shortage| Refusal { need: self.need, shortage }))
+    }
+}
+
+/// A reservation that has failed.
+struct Refusal {
+    need: Need,
+    shortage: Shortage,
+}
+
+/// What a stream has got from the hub in one step.
+struct Harvest {
+    taken: Taken,
+    /// The watcher whose next events cannot get memory. The caller must cancel it.
+    too_large: Option<Refusal>,
+    /// The id of a watcher that the hub has cancelled because its history is damaged.
+    unreadable: Option<i64>,
+}
+
 /// Reserves memory without a time limit. If `bytes` plus what the stream already holds exceeds the
 /// claim's limit, retries for as long as the stream keeps freeing memory.
 async fn reserve_patiently(
@@ -118,16 +141,21 @@ impl WatchStream {
     /// Like [`WatchStream::register`], with a line in the audit log.
     pub async fn create(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
         let entry = self.caller.trail.open(|| Subject::Watch(spec.range.clone()));
-        let permitted = entry.as_ref().filter(|_| self.may_watch(&spec).is_ok());
-        let (result, revision) = match announce(permitted).await {
+        let announced = match &entry {
+            Some(entry) if self.may_watch(&spec).is_ok() => Some(entry),
+            _ => None,
+        };
+        let (result, revision) = match announce(announced).await {
             Ok(()) => self.register(spec),
             Err(error) => (Err(WatchError::Denied(error)), self.handle.revision()),
         };
-        entry.inspect(|entry| match &result {
-            Ok(_) => entry.served(revision, None),
-            Err(WatchError::Denied(error)) => entry.failed(error),
-            Err(WatchError::Unusable(error)) => entry.ended(Verdict::Failed, error.to_string()),
-        });
+        if let Some(entry) = entry {
+            match &result {
+                Ok(_) => entry.served(revision, None),
+                Err(WatchError::Denied(error)) => entry.failed(error),
+                Err(WatchError::Unusable(error)) => entry.ended(Verdict::Failed, error.to_string()),
+            }
+        }
         (result, revision)
     }
 
@@ -179,7 +207,8 @@ impl WatchStream {
     /// watcher.
     pub fn cancel(&self, watch_id: i64) -> Option<Revision> {
         let mut hub = self.hub_for_request();
-        hub.cancel(self.id, watch_id).then(|| hub.newest())
+        let existed = hub.cancel(self.id, watch_id);
+        existed.then(|| hub.newest())
     }
 
     pub(crate) fn claim(&self) -> &Claim {
@@ -202,21 +231,24 @@ impl WatchStream {
     /// If memory is short, the stream is woken once some is available. This is not cancel-safe:
     /// dropping the future loses events.
     pub async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
-        let (mut taken, too_large, unreadable) = self.take_with_memory(bytes_max);
+        let Harvest { mut taken, too_large, unreadable } = self.take_with_memory(bytes_max);
         // `ended` stays sorted by watcher id, for the binary search below.
         let mut ended = self.recheck_permissions().await;
-        if let Some((id, shortage)) = too_large
-            && self.cancel(id).is_some()
-        {
-            ended.insert(ended.partition_point(|(other, _)| *other < id), (id, shortage.into()));
+        let mut add_ended = |id: i64, error: ServeError| {
+            let position = ended.partition_point(|(other, _)| *other < id);
+            ended.insert(position, (id, error));
+        };
+        if let Some(Refusal { need, shortage }) = too_large {
+            let existed = self.cancel(need.watch_id).is_some();
+            if existed {
+                add_ended(need.watch_id, shortage.into());
+            }
         }
         if let Some(id) = unreadable {
-            let damaged = ServeError::Rejected(
-                self.handle.local.reader().store().read_failure(),
-                Revision(0),
-            );
-            ended.insert(ended.partition_point(|(other, _)| *other < id), (id, damaged));
+            let failure = self.handle.local.reader().store().read_failure();
+            add_ended(id, ServeError::Rejected(failure, Revision(0)));
         }
+
         if !ended.is_empty() {
             let has_ended = |id: i64| ended.binary_search_by_key(&id, |(id, _)| *id).is_ok();
             taken.deliveries.retain(|delivery| !delivery.watch_id().is_some_and(has_ended));
@@ -226,31 +258,31 @@ impl WatchStream {
 
     /// Takes deliveries from the hub. Beforehand, gives the hub the memory of a completed
     /// reservation. Afterwards, starts a new reservation if the hub needs more.
-    ///
-    /// The second result is a watcher whose next events cannot get memory, which the caller must
-    /// cancel. The third is a watcher that the hub has cancelled because its history is damaged.
-    fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>, Option<i64>) {
+    fn take_with_memory(&self, bytes_max: usize) -> Harvest {
         let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
-        let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));
-        wait.take_if(|_| outcome.is_some());
+        let outcome = wait.as_mut().and_then(Wait::outcome);
+        if outcome.is_some() {
+            *wait = None;
+        }
+
         let mut hub = self.hub();
         let mut refused = None;
         match outcome {
-            Some((_, Ok(charge))) => hub.grant(self.id, charge),
-            Some((need, Err(shortage))) => refused = Some((need, shortage)),
+            Some(Ok(charge)) => hub.grant(self.id, charge),
+            Some(Err(refusal)) => refused = Some(refusal),
             None => {}
         }
         let taken = hub.take(self.id, bytes_max);
         let unreadable = hub.cancel_unreadable(self.id);
         drop(hub);
+
         // A failed reservation matters only if the hub still needs the same memory.
-        if let Some((need, shortage)) = refused.filter(|(need, _)| taken.need == Some(*need)) {
-            return (taken, Some((need.watch_id, shortage)), unreadable);
-        }
-        if taken.need != wait.as_ref().map(|it| it.need) {
+        let too_large = refused.filter(|refusal| taken.need == Some(refusal.need));
+        let awaited = wait.as_ref().map(|wait| wait.need);
+        if too_large.is_none() && taken.need != awaited {
             *wait = taken.need.map(|need| self.start_waiting(need));
         }
-        (taken, None, unreadable)
+        Harvest { taken, too_large, unreadable }
     }
 
     /// Spawns a task that reserves the memory for `need` and then wakes the stream.
@@ -289,6 +321,7 @@ impl WatchStream {
                 None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
             }
         };
+
         // Go through the watchers in batches. `next` is the first watcher id of the next batch.
         let mut user = None;
         let mut ended = Vec::new();

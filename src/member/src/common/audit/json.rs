@@ -36,7 +36,9 @@ impl Fields {
     /// Adds a string, unless it is empty.
     #[must_use]
     pub fn text(self, name: &str, value: &str) -> Self {
-        match (1..=value.len().min(TEXT_BYTES_MAX)).rev().find_map(|end| value.get(..end)) {
+        // Cut at the last character boundary within the limit.
+        let mut ends = (1..=value.len().min(TEXT_BYTES_MAX)).rev();
+        match ends.find_map(|end| value.get(..end)) {
             Some(value) => self.whole_text(name, value),
             None => self,
         }
@@ -62,21 +64,27 @@ impl Fields {
     }
 
     /// Adds the array `keys`, unless it is empty.
-    pub(super) fn keys(mut self, keys: &[(&str, KeyRange)]) -> Self {
-        for (count, (op, range)) in keys.iter().enumerate() {
-            let (key, end) = match range {
-                KeyRange::One(key) => (&key[..], None),
-                KeyRange::Span { start, end: RangeEnd::Open } => (&start[..], Some(&[][..])),
+    pub(super) fn keys(mut self, keys: &[Access]) -> Self {
+        if keys.is_empty() {
+            return self;
+        }
+
+        let mut before = ",\"keys\":[";
+        for Access { op, range } in keys {
+            self = self.raw(&[before, "{\"op\":\"", op, "\""]);
+            self = match range {
+                KeyRange::One(key) => self.key("key", key),
+                KeyRange::Span { start, end: RangeEnd::Open } => {
+                    self.key("key", start).key("end", b"")
+                }
                 KeyRange::Span { start, end: RangeEnd::Before(end) } => {
-                    (&start[..], Some(&end[..]))
+                    self.key("key", start).key("end", end)
                 }
             };
-            self =
-                self.raw(&[if count == 0 { ",\"keys\":[" } else { "," }, "{\"op\":\"", op, "\""]);
-            self = self.key("key", key);
-            self = end.into_iter().fold(self, |it, end| it.key("end", end)).raw(&["}"]);
+            self = self.raw(&["}"]);
+            before = ",";
         }
-        if keys.is_empty() { self } else { self.raw(&["]"]) }
+        self.raw(&["]"])
     }
 
     /// Unlike base64, Latin-1 keeps the order, so a query can still compare a key with a range.
@@ -84,11 +92,25 @@ impl Fields {
         if key.len() > KEY_BYTES_MAX {
             let cut = self.key(name, &key[..KEY_BYTES_MAX]);
             return cut.number(&format!("{name}_bytes"), key.len());
-        } else if let Ok(text) = std::str::from_utf8(key) {
+        }
+        if let Ok(text) = std::str::from_utf8(key) {
             return self.whole_text(name, text);
         }
         let text = String::from_iter(key.iter().copied().map(char::from));
         self.whole_text(name, &text).number(&format!("{name}_latin1"), true)
+    }
+}
+
+/// One element of the array `keys`.
+pub(super) struct Access {
+    /// What the request does with the keys, such as `put` or `compare`.
+    pub(super) op: &'static str,
+    pub(super) range: KeyRange,
+}
+
+impl Access {
+    pub(super) fn new(op: &'static str, range: KeyRange) -> Self {
+        Self { op, range }
     }
 }
 
@@ -102,23 +124,27 @@ pub(super) struct Clock {
 impl Clock {
     /// Returns the same text as [`timestamp`].
     pub(super) fn show(&mut self, now: Duration) -> &[u8] {
-        if self.second.replace(now.as_secs()) != Some(now.as_secs()) {
+        if self.second != Some(now.as_secs()) {
+            self.second = Some(now.as_secs());
             self.text = timestamp(now).into();
         }
         let mut micros = now.subsec_micros();
         for digit in self.text.iter_mut().rev().skip("Z".len()).take(6) {
             *digit = b'0' + (micros % 10) as u8;
-            micros = micros / 10;
+            micros /= 10;
         }
         &self.text
     }
 }
 
 /// Appends a whole line to `text`.
-pub(super) fn line(text: &mut Vec<u8>, time: &[u8], number: u64, [common, own]: [&Fields; 2]) {
-    [b"{\"time\":\"", time, b"\",\"line\":"].iter().for_each(|it| text.extend_from_slice(it));
-    write!(text, "{number}").expect("it is a vector");
-    [&common.0[..], &own.0, b"}\n"].iter().for_each(|it| text.extend_from_slice(it));
+pub(super) fn line(text: &mut Vec<u8>, time: &[u8], number: u64, common: &Fields, own: &Fields) {
+    text.extend_from_slice(b"{\"time\":\"");
+    text.extend_from_slice(time);
+    write!(text, "\",\"line\":{number}").expect("it is a vector");
+    text.extend_from_slice(&common.0);
+    text.extend_from_slice(&own.0);
+    text.extend_from_slice(b"}\n");
 }
 
 #[cfg(test)]

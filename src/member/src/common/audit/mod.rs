@@ -132,12 +132,10 @@ impl Audit {
 
     /// Records the expiry of leases, which has deleted `keys`.
     pub(crate) fn note_expiry(&self, outcome: &Outcome, keys: Vec<Bytes>) {
-        if let Outcome::LeaseExpire { revoked, .. } = outcome
-            && let Some(&id) = revoked.first()
-            && let Some(entry) = self
-                .trail(|| own("LeaseExpire"), /* is_routine */ false)
-                .open(|| Subject::Command(Op::LeaseRevoke { id }))
-        {
+        let Outcome::LeaseExpire { revoked, .. } = outcome else { return };
+        let Some(&id) = revoked.first() else { return };
+        let trail = self.trail(|| own("LeaseExpire"), /* is_routine */ false);
+        if let Some(entry) = trail.open(|| Subject::Command(Op::LeaseRevoke { id })) {
             entry.applied(outcome, keys);
         }
     }
@@ -178,7 +176,7 @@ impl Log {
             *lost += 1;
             return;
         }
-        json::line(&mut batch.text, clock.show(now), *last_number, [&self.common, fields]);
+        json::line(&mut batch.text, clock.show(now), *last_number, &self.common, fields);
         batch.waiters.extend(waiter);
         batch.lines += 1;
         if batch.lines == 1 {
@@ -193,8 +191,10 @@ impl Log {
     async fn write(&self, fields: &Fields) -> Result<(), ServeError> {
         let (waiter, written) = oneshot::channel();
         self.push(fields, Some(waiter));
-        let written = timeout(&self.runtime, WAIT_MAX, written).await;
-        written.ok().and_then(Result::ok).ok_or(ServeError::NotAudited)
+        match timeout(&self.runtime, WAIT_MAX, written).await {
+            Ok(Ok(())) => Ok(()),
+            _ => Err(ServeError::NotAudited),
+        }
     }
 
     async fn write_batches(self: Arc<Self>, mut output: Output) {
@@ -208,7 +208,11 @@ impl Log {
             let Some((result, returned)) = written.await else { return };
             output = returned;
             match result {
-                Ok(()) => waiters.into_iter().for_each(|it| _ = it.send(())),
+                Ok(()) => {
+                    for waiter in waiters {
+                        let _ = waiter.send(());
+                    }
+                }
                 Err(error) => {
                     lock(&self.queue).lost += lines;
                     problems.log("", "", |since, _| {

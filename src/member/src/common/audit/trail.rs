@@ -1,5 +1,6 @@
 //! Follows one request, and decides which lines it gets.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -12,12 +13,19 @@ use mainstay_command::{
 use mainstay_store::machine::RELEASED_KEYS_MAX;
 use mainstay_types::Revision;
 
+use super::json::Access;
 use super::{Fields, Log, lock};
 use crate::common::error::ServeError;
 
 /// About how many bytes of keys a line lists one by one. Without a limit, a few transactions could
 /// push the lines of other clients out of the queue.
 const LISTED_BYTES_MAX: usize = 16 << 10;
+
+/// What a listed key counts against `LISTED_BYTES_MAX` beyond its own bytes.
+const KEY_OVERHEAD_BYTES: usize = 16;
+
+/// The initial capacity of a line. Most lines need no more.
+const LINE_BYTES: usize = 320;
 
 /// The field `outcome`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -83,10 +91,12 @@ struct Request {
 
 impl Request {
     fn fields(&self) -> Fields {
-        let fields = Fields::with_capacity(320)
-            .and(&self.origin)
-            .text("user", self.user.get().map_or("", |it| it));
-        self.details.get().into_iter().fold(fields, Fields::and)
+        let user = self.user.get().map_or("", String::as_str);
+        let fields = Fields::with_capacity(LINE_BYTES).and(&self.origin).text("user", user);
+        match self.details.get() {
+            Some(details) => fields.and(details),
+            None => fields,
+        }
     }
 }
 
@@ -98,22 +108,22 @@ impl std::fmt::Debug for Trail {
 
 impl Trail {
     pub(super) fn new(log: &Arc<Log>, origin: Fields, is_routine: bool) -> Self {
-        let (user, details, has_entry) = Default::default();
-        let is_strict = log.is_strict.into();
         Self(Some(Arc::new(Request {
-            is_strict,
             log: log.clone(),
             origin,
             is_routine,
-            user,
-            details,
-            has_entry,
+            user: OnceLock::new(),
+            details: OnceLock::new(),
+            has_entry: AtomicBool::new(false),
+            is_strict: AtomicBool::new(log.is_strict),
         })))
     }
 
     /// Adds the user to all later lines. A member that lags may only recognise it on a retry.
     pub fn identify(&self, user: &str) {
-        if let Some(request) = self.0.as_ref().filter(|_| !user.is_empty()) {
+        if let Some(request) = &self.0
+            && !user.is_empty()
+        {
             request.user.get_or_init(|| user.to_owned());
         }
     }
@@ -130,25 +140,32 @@ impl Trail {
     /// # Errors
     /// If the output does not take the line. The request must not run then.
     pub async fn announce(&self) -> Result<(), ServeError> {
-        match self.0.as_ref().filter(|it| it.log.is_strict && !it.is_routine) {
-            Some(it) => it.log.write(&it.fields().text("outcome", Verdict::Started.name())).await,
-            None => Ok(()),
+        let Some(request) = &self.0 else { return Ok(()) };
+        if !request.log.is_strict || request.is_routine {
+            return Ok(());
         }
+        let line = request.fields().text("outcome", Verdict::Started.name());
+        request.log.write(&line).await
     }
 
     /// Records that the request begins to follow the changes of `range`.
     pub fn watches(&self, range: KeyRange, revision: Revision) {
-        self.open(|| Subject::Watch(range)).inspect(|it| it.served(revision, None));
+        if let Some(entry) = self.open(|| Subject::Watch(range)) {
+            entry.served(revision, None);
+        }
     }
 
     /// Lets the member clean up after the request even while a strict log cannot be written.
     pub fn stop_waiting(&self) {
-        self.0.iter().for_each(|it| it.is_strict.store(false, Relaxed));
+        if let Some(request) = &self.0 {
+            request.is_strict.store(false, Relaxed);
+        }
     }
 
     /// Records the end of the request, unless its entries speak for it.
     pub fn end(&self, verdict: Verdict, error: &str, revision: impl FnOnce() -> Revision) {
-        if let Some(request) = self.0.as_ref().filter(|it| !it.has_entry.load(Relaxed))
+        if let Some(request) = &self.0
+            && !request.has_entry.load(Relaxed)
             && (!request.is_routine || verdict == Verdict::Denied)
         {
             let fields = request.fields().text("outcome", verdict.name()).text("error", error);
@@ -169,6 +186,34 @@ pub(crate) enum Subject {
     Command(Op),
     Read(KeyRange),
     Watch(KeyRange),
+}
+
+impl Subject {
+    /// Returns the keys that it reads or writes. `branches` is [`Ending::branches`].
+    fn keys(&self, branches: &[bool]) -> Vec<Access> {
+        match self {
+            Self::Command(Op::Put(put)) => vec![Access::new("put", KeyRange::One(put.key.clone()))],
+            Self::Command(Op::DeleteRange(delete)) => {
+                vec![Access::new("delete", delete.range.clone())]
+            }
+            Self::Command(Op::Txn(txn)) => {
+                let mut keys = Vec::new();
+                add_keys(&mut keys, txn, &mut branches.iter());
+                keys
+            }
+            Self::Command(_) => Vec::new(),
+            Self::Read(range) => vec![Access::new("read", range.clone())],
+            Self::Watch(range) => vec![Access::new("watch", range.clone())],
+        }
+    }
+
+    fn is_read(&self) -> bool {
+        match self {
+            Self::Command(op) => !has_effect(op),
+            Self::Read(_) => true,
+            Self::Watch(_) => false,
+        }
+    }
 }
 
 /// Writes its line when it is dropped.
@@ -218,7 +263,9 @@ impl Entry {
     pub(crate) fn served(&self, revision: Revision, txn: Option<&TxnOutcome>) {
         let mut ending = lock(&self.ending);
         *ending = Ending { verdict: Verdict::Ok, revision: Some(revision), ..Ending::default() };
-        txn.into_iter().for_each(|it| ending.follow(it));
+        if let Some(txn) = txn {
+            ending.follow(txn);
+        }
     }
 
     pub(crate) fn applied(&self, outcome: &Outcome, released: Vec<Bytes>) {
@@ -246,39 +293,22 @@ impl Entry {
 
     /// Returns `None` if the settings leave this line out.
     fn line(&self, ending: &Ending) -> Option<Fields> {
-        let log = &self.request.log;
-        let mut keys = Vec::new();
-        let mut is_read = false;
-        match &self.subject {
-            Subject::Command(Op::Put(put)) => keys.push(("put", KeyRange::One(put.key.clone()))),
-            Subject::Command(Op::DeleteRange(it)) => keys.push(("delete", it.range.clone())),
-            Subject::Command(op) => {
-                is_read = !has_effect(op);
-                if let Op::Txn(txn) = op {
-                    add_keys(&mut keys, txn, &mut ending.branches.iter());
-                }
-            }
-            Subject::Read(range) => {
-                is_read = true;
-                keys = vec![("read", range.clone())];
-            }
-            Subject::Watch(range) => keys.push(("watch", range.clone())),
-        }
-        keys.extend(ending.released.iter().map(|key| ("delete", KeyRange::One(key.clone()))));
+        let mut keys = self.subject.keys(&ending.branches);
+        keys.extend(
+            ending.released.iter().map(|key| Access::new("delete", KeyRange::One(key.clone()))),
+        );
         // The keys of a lease are sorted, so any further ones follow the last.
         let unlisted = ending.released.get(RELEASED_KEYS_MAX - 1);
-        keys.extend(
-            unlisted
-                .map(|it| ("delete", KeyRange::Span { start: it.clone(), end: RangeEnd::Open })),
-        );
-        let is_wanted = |(_, range): &(_, KeyRange)| {
-            (!is_read || log.reads.iter().any(|it| it.meets(range)))
-                && !log.ignored.iter().any(|it| it.covers(range))
-        };
-        let matters = keys.iter().any(is_wanted) || (keys.is_empty() && !is_read);
-        if !matters && ending.verdict != Verdict::Denied {
+        if let Some(last) = unlisted {
+            keys.push(Access::new(
+                "delete",
+                KeyRange::Span { start: last.clone(), end: RangeEnd::Open },
+            ));
+        }
+        if !self.is_wanted(&keys) && ending.verdict != Verdict::Denied {
             return None;
         }
+
         let mut fields = self.request.fields();
         if let Subject::Command(op) = &self.subject {
             fields = describe(fields, op);
@@ -291,8 +321,24 @@ impl Entry {
         if ending.deleted > 0 {
             fields = fields.number("deleted", ending.deleted);
         }
-        let fields = fields.text("outcome", ending.verdict.name()).text("error", &ending.error);
-        Some(ending.revision.into_iter().fold(fields, |it, at| it.number("revision", at.0)))
+        fields = fields.text("outcome", ending.verdict.name()).text("error", &ending.error);
+        if let Some(revision) = ending.revision {
+            fields = fields.number("revision", revision.0);
+        }
+        Some(fields)
+    }
+
+    /// Returns `true` if the settings ask for a line about this access to `keys`.
+    fn is_wanted(&self, keys: &[Access]) -> bool {
+        let is_read = self.subject.is_read();
+        if keys.is_empty() {
+            return !is_read;
+        }
+        let log = &self.request.log;
+        keys.iter().any(|Access { range, .. }| {
+            let is_selected = !is_read || log.reads.iter().any(|prefix| prefix.meets(range));
+            is_selected && !log.ignored.iter().any(|prefix| prefix.covers(range))
+        })
     }
 }
 
@@ -306,47 +352,76 @@ impl Drop for Entry {
 
 /// Replaces the keys beyond [`LISTED_BYTES_MAX`] with one range for each kind of access that covers
 /// them, so that a client cannot hide a key among many. Returns `true` if it has replaced any.
-fn summarise(keys: &mut Vec<(&'static str, KeyRange)>) -> bool {
-    let mut bytes = 0;
-    let is_beyond = |(_, range): &(_, KeyRange)| {
-        let (start, end) = range.to_wire();
-        bytes += 16 + start.len() + end.len();
-        bytes > LISTED_BYTES_MAX
-    };
-    let Some(listed) = keys.iter().position(is_beyond) else { return false };
-    let mut hulls = std::collections::BTreeMap::new();
-    for (op, range) in keys.split_off(listed) {
-        let (start, end) = match range {
-            KeyRange::One(key) => (key.clone(), Some([&key[..], &[0]].concat().into())),
-            KeyRange::Span { start, end: RangeEnd::Before(end) } => (start, Some(end)),
-            KeyRange::Span { start, end: RangeEnd::Open } => (start, None),
-        };
-        let (first, last) = hulls.remove(op).unwrap_or((start.clone(), end.clone()));
-        hulls.insert(op, (start.min(first), end.zip(last).map(|(a, b)| a.max(b))));
+fn summarise(keys: &mut Vec<Access>) -> bool {
+    let listed = count_listable(keys);
+    if listed == keys.len() {
+        return false;
     }
-    for (op, (start, end)) in hulls {
-        keys.push((
-            op,
-            KeyRange::Span { start, end: end.map_or(RangeEnd::Open, RangeEnd::Before) },
-        ));
+
+    let mut hulls: BTreeMap<&str, Hull> = BTreeMap::new();
+    for Access { op, range } in keys.split_off(listed) {
+        let mut hull = Hull::of(range);
+        if let Some(earlier) = hulls.remove(op) {
+            hull = hull.union(earlier);
+        }
+        hulls.insert(op, hull);
+    }
+    for (op, Hull { start, end }) in hulls {
+        keys.push(Access::new(op, KeyRange::Span { start, end }));
     }
     true
 }
 
+/// Returns how many of the first `keys` fit into [`LISTED_BYTES_MAX`].
+fn count_listable(keys: &[Access]) -> usize {
+    let mut bytes = 0;
+    for (count, access) in keys.iter().enumerate() {
+        let (start, end) = access.range.to_wire();
+        bytes += KEY_OVERHEAD_BYTES + start.len() + end.len();
+        if bytes > LISTED_BYTES_MAX {
+            return count;
+        }
+    }
+    keys.len()
+}
+
+/// The smallest span that covers some ranges.
+struct Hull {
+    start: Bytes,
+    end: RangeEnd,
+}
+
+impl Hull {
+    fn of(range: KeyRange) -> Self {
+        match range {
+            KeyRange::One(key) => {
+                let next_key = [&key[..], &[0]].concat();
+                Self { start: key, end: RangeEnd::Before(next_key.into()) }
+            }
+            KeyRange::Span { start, end } => Self { start, end },
+        }
+    }
+
+    fn union(self, other: Self) -> Self {
+        let end = match (self.end, other.end) {
+            (RangeEnd::Before(own), RangeEnd::Before(other)) => RangeEnd::Before(own.max(other)),
+            _ => RangeEnd::Open,
+        };
+        Self { start: self.start.min(other.start), end }
+    }
+}
+
 /// Adds the keys of the branches that have run, or of all branches if that is not known.
-fn add_keys(
-    keys: &mut Vec<(&'static str, KeyRange)>,
-    txn: &Txn,
-    branches: &mut std::slice::Iter<'_, bool>,
-) {
-    keys.extend(txn.compares.iter().map(|it| ("compare", it.range.clone())));
-    let taken = branches.next();
-    let both = [(true, &txn.success), (false, &txn.failure)].into_iter();
-    for op in both.filter(|(it, _)| taken.is_none_or(|taken| taken == it)).flat_map(|it| it.1) {
+fn add_keys(keys: &mut Vec<Access>, txn: &Txn, branches: &mut std::slice::Iter<'_, bool>) {
+    keys.extend(txn.compares.iter().map(|it| Access::new("compare", it.range.clone())));
+    let succeeded = branches.next().copied();
+    let success: &[TxnOp] = if succeeded == Some(false) { &[] } else { &txn.success };
+    let failure: &[TxnOp] = if succeeded == Some(true) { &[] } else { &txn.failure };
+    for op in success.iter().chain(failure) {
         match op {
-            TxnOp::Range(it) => keys.push(("read", it.range.clone())),
-            TxnOp::Put(it) => keys.push(("put", KeyRange::One(it.key.clone()))),
-            TxnOp::DeleteRange(it) => keys.push(("delete", it.range.clone())),
+            TxnOp::Range(it) => keys.push(Access::new("read", it.range.clone())),
+            TxnOp::Put(it) => keys.push(Access::new("put", KeyRange::One(it.key.clone()))),
+            TxnOp::DeleteRange(it) => keys.push(Access::new("delete", it.range.clone())),
             TxnOp::Txn(inner) => add_keys(keys, inner, branches),
         }
     }
@@ -362,7 +437,6 @@ pub(super) fn has_effect(op: &Op) -> bool {
 
 /// Adds the arguments of a command, except for the keys that it reads or writes.
 pub(super) fn describe(fields: Fields, op: &Op) -> Fields {
-    let with_range = |it: Fields, op, range: &KeyRange| it.keys(&[(op, range.clone())]);
     match op {
         Op::Put(put) => fields.id("lease", put.lease.0.cast_unsigned()),
         Op::Compact { revision, .. } => fields.number("before", revision),
@@ -376,23 +450,28 @@ pub(super) fn describe(fields: Fields, op: &Op) -> Fields {
         }
         Op::DowngradeSet { target } => fields.text("target", target.as_deref().unwrap_or_default()),
         Op::FenceChange(change) => fields.number("fenced", change.new.is_some()),
-        Op::Auth(op) => match op {
-            AuthOp::UserAdd { user, .. }
-            | AuthOp::UserDelete { user }
-            | AuthOp::UserChangePassword { user, .. } => fields.text("target", user),
-            AuthOp::UserGrantRole { user, role } | AuthOp::UserRevokeRole { user, role } => {
-                fields.text("target", user).text("role", role)
-            }
-            AuthOp::RoleGrantPermission { role, permission: Some(it) } => {
-                let fields = fields.text("role", role).text("access", &format!("{:?}", it.access));
-                with_range(fields, "grant", &it.range)
-            }
-            AuthOp::RoleRevokePermission { role, range } => {
-                with_range(fields.text("role", role), "revoke", range)
-            }
-            AuthOp::RoleAdd { role } | AuthOp::RoleDelete { role } => fields.text("role", role),
-            _ => fields,
-        },
+        Op::Auth(op) => describe_auth(fields, op),
+        _ => fields,
+    }
+}
+
+fn describe_auth(fields: Fields, op: &AuthOp) -> Fields {
+    match op {
+        AuthOp::UserAdd { user, .. }
+        | AuthOp::UserDelete { user }
+        | AuthOp::UserChangePassword { user, .. } => fields.text("target", user),
+        AuthOp::UserGrantRole { user, role } | AuthOp::UserRevokeRole { user, role } => {
+            fields.text("target", user).text("role", role)
+        }
+        AuthOp::RoleGrantPermission { role, permission: Some(permission) } => {
+            let access = format!("{:?}", permission.access);
+            let fields = fields.text("role", role).text("access", &access);
+            fields.keys(&[Access::new("grant", permission.range.clone())])
+        }
+        AuthOp::RoleRevokePermission { role, range } => {
+            fields.text("role", role).keys(&[Access::new("revoke", range.clone())])
+        }
+        AuthOp::RoleAdd { role } | AuthOp::RoleDelete { role } => fields.text("role", role),
         _ => fields,
     }
 }

@@ -82,16 +82,7 @@ impl Handle {
         if request.wants_leader && !has_leader && !self.election_succeeds().await {
             return Err(ServeError::NoLeader);
         }
-        let authentication = self.local.resources().authentication();
-        let credentials = &request.credentials;
-        let auth = || self.local.reader().auth();
-        // Check whether the token is newer than this member's state. Compare with the driver's
-        // applied index, not the store's: the store may be ahead, but a token is known only once
-        // the driver has processed its entry.
-        let finished = || self.local.context().status.borrow().applied.index;
-        let is_new = authentication.made_at(credentials).is_some_and(|at| at > finished())
-            || authentication.is_ahead(credentials, || auth().revision());
-        if is_new && auth().is_enabled() {
+        if self.is_token_ahead(&request.credentials) && self.local.reader().auth().is_enabled() {
             // Another member issued this token a moment ago, and the driver here has not caught up
             // yet.
             self.local.read_barrier().await?;
@@ -102,6 +93,17 @@ impl Handle {
             claim: request.claim,
             trail: request.trail,
         })
+    }
+
+    /// Returns `true` if `credentials` is a token that is newer than this member's state.
+    fn is_token_ahead(&self, credentials: &Credentials) -> bool {
+        let authentication = self.local.resources().authentication();
+        // Compare with the driver's applied index, not the store's: the store may be ahead, but a
+        // token is known only once the driver has processed its entry.
+        if let Some(made_at) = authentication.made_at(credentials) {
+            return made_at > self.local.context().status.borrow().applied.index;
+        }
+        authentication.is_ahead(credentials, || self.local.reader().auth().revision())
     }
 
     /// Waits for a running election, and returns whether it has produced a leader. Gives up one
@@ -134,8 +136,9 @@ impl Handle {
         auth: &Auth,
     ) -> Result<Identity, ServeError> {
         let authentication = self.local.resources().authentication();
-        let who = authentication.identify(&caller.credentials, auth, self.local.runtime());
-        who.inspect(|it| caller.trail.identify(&it.user))
+        let who = authentication.identify(&caller.credentials, auth, self.local.runtime())?;
+        caller.trail.identify(&who.user);
+        Ok(who)
     }
 
     /// Returns a caller that is bound to its current user, so that a long call on `range` survives
@@ -149,8 +152,11 @@ impl Handle {
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
         // Keep certificate credentials as they are. `Credentials::Known` becomes invalid when the
         // user's password changes, which must not affect a client with a certificate.
-        let known = known.filter(|_| !matches!(caller.credentials, Credentials::Certificate(_)));
-        let credentials = known.map_or_else(|| caller.credentials.clone(), Credentials::Known);
+        let has_certificate = matches!(caller.credentials, Credentials::Certificate(_));
+        let credentials = match known {
+            Some(known) if !has_certificate => Credentials::Known(known),
+            _ => caller.credentials.clone(),
+        };
         Ok(Caller { credentials, ..caller.clone() })
     }
 
@@ -294,7 +300,8 @@ impl Handle {
         let auth = self.local.reader().auth();
         let authentication = self.local.resources().authentication();
         let who = authentication.identify(credentials, &auth, self.local.runtime()).ok()?;
-        auth.user(&who.user).map(|_| who.user)
+        let exists = auth.user(&who.user).is_some();
+        exists.then_some(who.user)
     }
 
     /// Rejects a caller who has not authenticated, before costly work. This member may lag, so it

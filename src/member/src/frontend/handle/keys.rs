@@ -42,11 +42,13 @@ impl Handle {
     ) -> Result<(Read, Charge), ServeError> {
         let entry = caller.trail.open(|| Subject::Read(range.range.clone()));
         let result = self.read_range(caller, range, linearizable, entry.as_ref()).await;
-        entry.inspect(|entry| match &result {
-            Ok((Read::Done(it), _)) => entry.served(it.revision, None),
-            Ok((Read::Long(it), _)) => entry.served(it.revision(), None),
-            Err(error) => entry.failed(error),
-        });
+        if let Some(entry) = entry {
+            match &result {
+                Ok((Read::Done(outcome), _)) => entry.served(outcome.revision, None),
+                Ok((Read::Long(read), _)) => entry.served(read.revision(), None),
+                Err(error) => entry.failed(error),
+            }
+        }
         result
     }
 
@@ -127,10 +129,12 @@ impl Handle {
         }
         let entry = caller.trail.open(|| Subject::Command(Op::Txn(txn.clone())));
         let result = self.read_txn(caller, txn, linearizable, entry.as_ref()).await;
-        entry.inspect(|entry| match &result {
-            Ok((outcome, _)) => entry.served(outcome.revision, Some(outcome)),
-            Err(error) => entry.failed(error),
-        });
+        if let Some(entry) = entry {
+            match &result {
+                Ok((outcome, _)) => entry.served(outcome.revision, Some(outcome)),
+                Err(error) => entry.failed(error),
+            }
+        }
         result
     }
 
@@ -211,7 +215,12 @@ impl Handle {
     pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Outcome, ServeError> {
         let entry = caller.trail.open(|| Subject::Command(op.clone()));
         let result = self.submit(caller, op, entry.as_ref()).await;
-        result.inspect_err(|error| entry.iter().for_each(|it| it.failed(error)))
+        if let Some(entry) = entry
+            && let Err(error) = &result
+        {
+            entry.failed(error);
+        }
+        result
     }
 
     async fn submit(
@@ -220,35 +229,36 @@ impl Handle {
         mut op: Op,
         entry: Option<&Arc<Entry>>,
     ) -> Result<Outcome, ServeError> {
-        let identify = |auth: &Auth| -> Result<_, ServeError> {
-            let who = self.identify(caller, auth)?;
-            Ok((auth.credential(&who.user), who))
-        };
+        let driver = self.local.driver();
         let mut auth = self.local.reader().auth();
-        let (mut credential, mut who) = identify(&auth)?;
+        let mut who = self.identify(caller, &auth)?;
+        let mut credential = auth.credential(&who.user);
         loop {
             // Reject anonymous compactions and alarms before they cost a log entry.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
-            let of = caller.origin;
             let sender = Sender::Client { credential };
-            let driver = self.local.driver();
             let command = Arc::new(driver.command(sender, who.clone(), op));
             let permitted = self.permit_write(caller, &command).await?;
             announce(entry).await?;
             driver.check_space(&command.op).await?;
             let (data, charge) = proposing::encode(&self.local, caller, permitted).await?;
-            let outdated = match driver.submit(of, &command, data, charge, entry.cloned()).await {
-                Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
-                result => return result,
-            };
+            let result = driver.submit(caller.origin, &command, data, charge, entry.cloned()).await;
+            if !matches!(&result, Err(ServeError::Rejected(why, _)) if is_about_identity(why)) {
+                return result;
+            }
+
             // Retry only if identifying the caller again gives a different result.
             auth = self.local.reader().auth();
-            let now = identify(&auth)?;
-            if now == (credential, who) {
-                return Err(ServeError::Rejected(outdated.0, outdated.1));
+            let new_who = self.identify(caller, &auth)?;
+            let new_credential = auth.credential(&new_who.user);
+            if new_who == who && new_credential == credential {
+                return result;
             }
-            (credential, who) = now;
-            entry.inspect(|it| it.ended(Verdict::Unknown, String::new()));
+            who = new_who;
+            credential = new_credential;
+            if let Some(entry) = entry {
+                entry.ended(Verdict::Unknown, String::new());
+            }
             op = Arc::unwrap_or_clone(command).op;
         }
     }

@@ -1,13 +1,14 @@
 //! Reads, renews and revokes leases for clients. A lease has no owner, so a user's permission for
 //! it follows from the keys that are attached to it.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use mainstay_budget::Charge;
 use mainstay_command::KeyValue;
 use mainstay_command::{Op, Outcome, Rejection};
 use mainstay_store::auth::{Auth, Identity, LeaseKeys, Permissions};
-use mainstay_store::machine::LeaseInfo;
+use mainstay_store::machine::{LeaseInfo, Reader};
 use mainstay_types::LeaseId;
 
 use super::Handle;
@@ -20,11 +21,20 @@ const LEASE_BYTES: usize = 64;
 /// A permission check that looks up more attached keys than this runs on a background thread.
 const LEASE_KEYS_MAX: usize = 100;
 
+/// About how many keys such a check looks up in one chunk.
+const LOOKUPS_PER_CHUNK: usize = 10 * LEASE_KEYS_MAX;
+
 /// The keys of a lease are read on another thread if they need more memory than this.
 const INLINE_LEASE_BYTES: usize = 32 << 10;
 
 /// Checks that a user may do something with all keys of a lease.
 type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rejection>;
+
+/// A lease with its remaining time by the leader's clock.
+pub struct LiveLease {
+    pub lease: LeaseInfo,
+    pub remaining_millis: u64,
+}
 
 impl Handle {
     /// Ends a lease and deletes its keys.
@@ -71,28 +81,24 @@ impl Handle {
         if auth.permits_admin(&who).is_ok() {
             return Ok(auth);
         }
-        let keys = 1 + auth.permissions_of(&who.user).map_or(0, Permissions::count);
-        let is_short = leases.len().saturating_mul(keys) <= LEASE_KEYS_MAX;
-        for leases in leases.chunks((10 * LEASE_KEYS_MAX / keys).max(1)) {
+
+        let lookups_each = 1 + auth.permissions_of(&who.user).map_or(0, Permissions::count);
+        let is_short = leases.len().saturating_mul(lookups_each) <= LEASE_KEYS_MAX;
+        let leases_per_chunk = (LOOKUPS_PER_CHUNK / lookups_each).max(1);
+        for leases in leases.chunks(leases_per_chunk) {
             let auth = auth.clone();
             let who = who.clone();
             let leases = leases.to_vec();
             let reader = self.local.reader().clone();
-            let check = move || {
-                let is_damaged = std::cell::Cell::new(false);
-                let key_from = |id, from: &[u8]| {
-                    reader.lease_key_from(id, from).map_err(|_| is_damaged.set(true)).ok()?
-                };
-                leases.into_iter().try_for_each(|id| check(&auth, &who, id, &key_from))?;
-                if is_damaged.get() { Err(reader.store().read_failure()) } else { Ok(()) }
-            };
+            let check =
+                move || check_leases(&reader, &leases, |id, keys| check(&auth, &who, id, keys));
             let checked = if is_short { check() } else { self.chunk(caller, check).await? };
             checked.map_err(|rejection| self.rejected(rejection))?;
         }
         Ok(auth)
     }
 
-    /// Returns a lease and the milliseconds that it has left, or `None` if there is no such lease.
+    /// Returns a lease with its remaining time, or `None` if there is no such lease.
     ///
     /// # Errors
     /// When no leader responds in time, or the caller has not authenticated.
@@ -100,7 +106,7 @@ impl Handle {
         &self,
         caller: &Caller,
         id: LeaseId,
-    ) -> Result<Option<(LeaseInfo, u64)>, ServeError> {
+    ) -> Result<Option<LiveLease>, ServeError> {
         self.require_user(caller)?;
         let left = self.local.cluster().lease_remaining(id).await?;
         // The remaining time came from the leader, but the lease's other data is read locally. So
@@ -108,7 +114,8 @@ impl Handle {
         self.read_barrier(caller).await?;
         self.require_user(caller)?;
         self.check_not_fenced()?;
-        Ok(left.and_then(|millis| Some((self.local.reader().lease(id)?, millis))))
+        let Some(remaining_millis) = left else { return Ok(None) };
+        Ok(self.local.reader().lease(id).map(|lease| LiveLease { lease, remaining_millis }))
     }
 
     /// Returns the keys attached to `lease`, in byte order, and a charge that covers them and their
@@ -133,6 +140,7 @@ impl Handle {
             bytes = self.job(caller, move || reader.weigh_lease(id, usize::MAX, weight)).await?;
         }
         let charge = caller.claim.reserve(bytes).await?;
+
         let who = self.identify(caller, &auth)?;
         let version = auth.version();
         let read = move || {
@@ -141,10 +149,12 @@ impl Handle {
             let keys = reader.lease_keys(id).map_err(|_| reader.store().read_failure())?;
             let key_from =
                 |_, from: &[u8]| keys.get(keys.partition_point(|key| key < from)).cloned();
-            auth.permits_lease_read(&who, id, &key_from).map(|()| (keys, charge))
+            auth.permits_lease_read(&who, id, &key_from)?;
+            Ok((keys, charge))
         };
         let found = if is_short { read() } else { self.job(caller, read).await? };
         let found = found.map_err(|rejection| self.rejected(rejection))?;
+
         if self.local.reader().auth().version() != version {
             // Permissions changed during the read, so the check above used outdated ones. The
             // result may include a key that was attached after the change, so check again.
@@ -152,7 +162,8 @@ impl Handle {
         }
         // The keys are valid only if the lease still exists. Comparing `mark`, the log index of the
         // grant, detects a lease that was revoked and granted again under the same id.
-        Ok(self.local.reader().lease(id).filter(|now| now.mark == lease.mark).map(|_| found))
+        let still_exists = self.local.reader().lease(id).is_some_and(|now| now.mark == lease.mark);
+        Ok(still_exists.then_some(found))
     }
 
     /// Returns the ids of all leases, ordered by their remaining time as this member knows it.
@@ -164,13 +175,31 @@ impl Handle {
         self.read_barrier(caller).await?;
         self.require_user(caller)?;
         self.check_not_fenced()?;
-        caller
-            .claim
-            .reserve(LEASE_BYTES * self.local.reader().with_leases(|leases| leases.len()))
-            .await?
-            .keep();
+        let count = self.local.reader().with_leases(|leases| leases.len());
+        caller.claim.reserve(LEASE_BYTES * count).await?.keep();
         let leases = self.local.leases(caller.origin).await?;
         self.permit_leases(caller, &leases, Auth::permits_lease_read).await?;
         Ok(leases)
     }
+}
+
+/// Runs `check` on each of `leases`, with a way to look up its keys. Fails if a lookup meets
+/// damage, because the key that it has missed could be a forbidden one.
+fn check_leases(
+    reader: &Reader,
+    leases: &[LeaseId],
+    check: impl Fn(LeaseId, LeaseKeys<'_>) -> Result<(), Rejection>,
+) -> Result<(), Rejection> {
+    let is_damaged = Cell::new(false);
+    let key_from = |id, from: &[u8]| match reader.lease_key_from(id, from) {
+        Ok(key) => key,
+        Err(_) => {
+            is_damaged.set(true);
+            None
+        }
+    };
+    for &id in leases {
+        check(id, &key_from)?;
+    }
+    if is_damaged.get() { Err(reader.store().read_failure()) } else { Ok(()) }
 }

@@ -1,12 +1,13 @@
 //! Checks passwords and issues tokens.
 
 use mainstay_command::{AuthOp, Op, Outcome, Rejection, Secret};
-use mainstay_store::auth::Identity;
+use mainstay_store::auth::{Auth, Identity};
 
 use super::Handle;
 use super::access::Caller;
 use crate::common::authentication::Authentication;
 use crate::common::error::ServeError;
+use crate::frontend::proposing::check_tables;
 
 impl Handle {
     /// Authenticates a user and returns a token.
@@ -26,38 +27,39 @@ impl Handle {
         self.local.read_barrier().await?;
         loop {
             let auth = reader.auth();
-            let known = match auth.user(&user) {
-                _ if !auth.is_enabled() => Err(Rejection::AuthNotEnabled),
-                None => Err(Rejection::AuthFailed),
-                Some(known) if known.no_password => Err(Rejection::NoPasswordUser),
-                Some(known) => Ok(known.password.clone()),
-            };
-            let hashed = known.map_err(|rejection| self.rejected(rejection))?;
+            let hashed =
+                password_hash(&auth, &user).map_err(|rejection| self.rejected(rejection))?;
             if !authentication.matches(caller.origin, password.clone(), hashed).await? {
                 return Err(self.rejected(Rejection::AuthFailed));
             }
+
             let who = Identity { user: user.clone(), revision: auth.revision() };
             // A JWT is signed locally. A simple token goes through the log, so that all members
             // learn it.
             let (token, revision) = match authentication.signed(&who, &auth, runtime) {
                 Some(token) => (token?, reader.auth().revision()),
-                None => {
-                    let letters = Authentication::letters(runtime);
-                    let op = Op::Auth(AuthOp::Authenticate { user: user.clone(), token: letters });
-                    crate::frontend::proposing::check_tables(&self.local, &caller.claim, &op)?;
-                    match self.local.propose(op).await? {
-                        Outcome::Authenticated { token, auth_revision, .. } => {
-                            (token, auth_revision)
-                        }
-                        other => unreachable!("an authentication came to {other:?}"),
-                    }
-                }
+                None => self.issue_simple_token(caller, &user).await?,
             };
             // Start over if the auth revision has moved, because the password may have changed
             // during the comparison.
             if revision == auth.revision() {
                 return Ok(token);
             }
+        }
+    }
+
+    /// Proposes a simple token for `user`. Returns it with the auth revision at which it was made.
+    async fn issue_simple_token(
+        &self,
+        caller: &Caller,
+        user: &str,
+    ) -> Result<(Secret, u64), ServeError> {
+        let letters = Authentication::letters(self.local.runtime());
+        let op = Op::Auth(AuthOp::Authenticate { user: user.to_owned(), token: letters });
+        check_tables(&self.local, &caller.claim, &op)?;
+        match self.local.propose(op).await? {
+            Outcome::Authenticated { token, auth_revision, .. } => Ok((token, auth_revision)),
+            other => unreachable!("an authentication came to {other:?}"),
         }
     }
 
@@ -74,4 +76,16 @@ impl Handle {
         let runtime = self.local.runtime();
         self.local.resources().authentication().hash(caller.origin, password, runtime).await
     }
+}
+
+/// Returns the hash that the password of `user` must match.
+fn password_hash(auth: &Auth, user: &str) -> Result<Secret, Rejection> {
+    if !auth.is_enabled() {
+        return Err(Rejection::AuthNotEnabled);
+    }
+    let known = auth.user(user).ok_or(Rejection::AuthFailed)?;
+    if known.no_password {
+        return Err(Rejection::NoPasswordUser);
+    }
+    Ok(known.password.clone())
 }

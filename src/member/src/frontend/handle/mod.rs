@@ -23,6 +23,7 @@ use tokio::sync::Notify;
 
 pub(super) use self::access::Permitted;
 pub use self::access::{Admission, Caller, StreamGuard};
+pub use self::leases::LiveLease;
 use super::backup_stream::BackupStream;
 use super::chunked::Chunked;
 use super::context::Limits;
