@@ -65,52 +65,30 @@ pub fn saved(disk: &dyn Disk, dir: &Path, member: &str) -> io::Result<Vec<Saved>
 
 /// Saves each backup when it is due, for as long as the member `name` runs.
 pub async fn run(mut member: Periodic, settings: Backups, name: String) {
-    let Some(store) = member.now().map(|it| it.repairs().report().store) else { return };
-    let store = store.map_or(0, |it| it.0);
+    let Some(local) = member.now() else { return };
+    let store = local.repairs().report().store.map_or(0, |store| store.0);
     let runtime = member.runtime().clone();
     // A member of another cluster may have the same name, and must not write into our file.
     let part = settings.dir.join(format!("{}{:016x}.part", prefix(&name), runtime.random_u64()));
     let interval = settings.interval;
-    let usual_pause = PAUSE.min(settings.interval);
     let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
-    let saver = Saver { worker: runtime.worker("backup"), folder };
-    let folder = saver.folder.clone();
+    let mut saver = Saver {
+        worker: runtime.worker("backup"),
+        folder: folder.clone(),
+        first_due: runtime.wall(),
+    };
     // If this fails, so does the first backup, which reports the reason.
     saver.worker.run(move || drop(folder.remove_old_parts()));
-    let mut pause = Duration::ZERO;
-    let mut first_due = runtime.wall();
     // Set `backup_due` now, so that the backup shows as late even if the first listing hangs.
-    member.now().inspect(|it| show(it, Duration::ZERO, first_due));
+    show(&local, Duration::ZERO, saver.first_due);
+    drop(local);
+
+    let mut pause = Duration::ZERO;
     while let Some(local) = member.after(pause).await {
-        let round = async {
-            let now = runtime.wall();
-            let revision = local.reader().revision().0;
-            // An unreadable directory fails the backup, which must then show as late.
-            let old = saver.ask(move |it| it.replaceable(revision)).await.unwrap_or_default();
-            // A file from the future must not put off the backups.
-            let last =
-                old.iter().filter(|it| it.store == store && it.time <= now).map(|it| it.time).max();
-            if revision == 1 {
-                // Nothing was ever written.
-                first_due = now + usual_pause;
-            }
-            let due = last.map_or(first_due, |it| it + interval);
-            show(&local, last.unwrap_or_default(), due);
-            if old.len() > 1 {
-                // The store may have grown. If old backups cannot help, the disk monitor warns.
-                let spare = saver.spare_bytes(&local).await?;
-                let _ = saver.ask(move |it| it.make_room(spare, revision)).await;
-            }
-            if due <= now && !pause.is_zero() {
-                let path = saver.save(&local, now).await?;
-                show(&local, now, now + interval);
-                info!(path = %path.display(), "saved and verified a backup");
-            }
-            io::Result::Ok(())
-        };
+        let round = saver.round(&local, /* may_save */ !pause.is_zero());
         let Some(outcome) = member.unless_stopped(round).await else { return };
         drop(local);
-        pause = usual_pause;
+        pause = PAUSE.min(interval);
         if let Err(error) = outcome {
             warn!(dir = %saver.folder.settings.dir.display(), %error, "a backup has failed");
             // The next attempt overwrites the file anyway.
@@ -130,9 +108,42 @@ fn show(local: &LocalMember, last: Duration, due: Duration) {
 struct Saver {
     worker: Worker,
     folder: Arc<Folder>,
+    /// When a backup is due if the directory has none of this store, by the wall clock.
+    first_due: Duration,
 }
 
 impl Saver {
+    /// Looks at the directory, publishes when the next backup is due, and saves it if it is.
+    async fn round(&mut self, local: &LocalMember, may_save: bool) -> io::Result<()> {
+        let interval = self.folder.settings.interval;
+        let now = local.runtime().wall();
+        let revision = local.reader().revision().0;
+        if revision == 1 {
+            // Nothing was ever written.
+            self.first_due = now + PAUSE.min(interval);
+        }
+
+        // An unreadable directory fails the backup, which must then show as late.
+        let old = self.ask(move |folder| folder.replaceable(revision)).await.unwrap_or_default();
+        // A file from the future must not put off the backups.
+        let own = old.iter().filter(|saved| saved.store == self.folder.store && saved.time <= now);
+        let last = own.map(|saved| saved.time).max();
+        let due = last.map_or(self.first_due, |last| last + interval);
+        show(local, last.unwrap_or_default(), due);
+
+        if old.len() > 1 {
+            // The store may have grown. If old backups cannot help, the disk monitor warns.
+            let spare = self.spare_bytes(local).await?;
+            let _ = self.ask(move |folder| folder.make_room(spare, revision)).await;
+        }
+        if due <= now && may_save {
+            let path = self.save(local, now).await?;
+            show(local, now, now + interval);
+            info!(path = %path.display(), "saved and verified a backup");
+        }
+        Ok(())
+    }
+
     async fn ask<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Folder) -> io::Result<T> + Send + 'static,
@@ -149,9 +160,9 @@ impl Saver {
         let is_shared = self.ask(move |Folder { disk, settings, .. }| {
             // Device numbers would differ between the subvolumes of one file system.
             let size = disk.size_bytes(&settings.dir)?;
-            Ok(own.iter().any(|it| disk.size_bytes(it).unwrap_or(size) == size))
+            Ok(own.iter().any(|dir| disk.size_bytes(dir).unwrap_or(size) == size))
         });
-        Ok(u64::from(is_shared.await?) * (store + 2 * local.disk_space().reserve_bytes()))
+        if is_shared.await? { Ok(store + 2 * local.disk_space().reserve_bytes()) } else { Ok(0) }
     }
 
     async fn save(&self, local: &LocalMember, time: Duration) -> io::Result<PathBuf> {
@@ -160,12 +171,14 @@ impl Saver {
         if local.status().is_corrupt {
             return Err(Error::other("this member has the alarm CORRUPT"));
         }
+
         let file: Arc<dyn DiskFile> = self.ask(Folder::begin).await?.into();
         let spare = self.spare_bytes(local).await?;
         let backup = BackupStream::open(local.clone(), Origin::Internal).await;
         let mut backup = backup.map_err(Error::other)?;
         let revision = backup.revision().0;
         let stall_check = backup.stall_check();
+
         let mut at = 0;
         loop {
             let (bytes, is_last) = match backup.next().await.map_err(Error::other)? {
@@ -179,7 +192,8 @@ impl Saver {
             let write = self.ask(move |folder| {
                 folder.make_room(needed, revision)?;
                 file.write_at(&bytes, at)?;
-                if is_last || at / SYNC_BYTES < end / SYNC_BYTES {
+                let ends_a_step = at / SYNC_BYTES < end / SYNC_BYTES;
+                if is_last || ends_a_step {
                     file.sync_data()?;
                     file.evict(0..end);
                 }
@@ -213,9 +227,13 @@ impl Folder {
     fn replaceable(&self, revision: i64) -> io::Result<Vec<Saved>> {
         let all = saved(&*self.disk, &self.settings.dir, &self.name)?;
         let mut stores = BTreeSet::from([self.store]);
-        let newest_first =
-            all.into_iter().rev().filter(|it| !stores.insert(it.store) && it.revision <= revision);
-        let mut found = Vec::from_iter(newest_first);
+        let mut found = Vec::new();
+        for backup in all.into_iter().rev() {
+            let is_newest_of_other_store = stores.insert(backup.store);
+            if !is_newest_of_other_store && backup.revision <= revision {
+                found.push(backup);
+            }
+        }
         // The clock may have jumped.
         found.sort_by_key(|it| (it.store == self.store, it.revision, it.time));
         Ok(found)
@@ -248,9 +266,10 @@ impl Folder {
             return Ok(());
         }
         let mut old = self.replaceable(revision)?;
+        // The newest backup stays.
         old.pop();
-        for (last, it) in old.iter().enumerate() {
-            free += self.disk.open(&it.path, OpenMode::Read)?.len()?;
+        for (last, backup) in old.iter().enumerate() {
+            free += self.disk.open(&backup.path, OpenMode::Read)?.len()?;
             if free >= bytes {
                 warn!(count = last + 1, "deleting old backups early, for lack of space");
                 return old[..=last].iter().try_for_each(|it| self.disk.remove_file(&it.path));
@@ -268,16 +287,18 @@ impl Folder {
         if !image.has_hash() {
             return Err(Error::other("the file is incomplete"));
         }
-        let path = dir.join(format!(
-            "{}r{revision}-{}-{:x}.db",
-            prefix(&self.name),
-            time.as_secs(),
-            self.store
-        ));
+
+        let name =
+            format!("{}r{revision}-{}-{:x}.db", prefix(&self.name), time.as_secs(), self.store);
+        let path = dir.join(name);
         disk.rename(&self.part, &path)?;
         disk.sync_dir(dir)?;
-        let others = self.replaceable(revision)?.into_iter().rev().filter(|it| it.path != path);
-        others.skip(count - 1).try_for_each(|it| disk.remove_file(&it.path))?;
+
+        let newest_first = self.replaceable(revision)?.into_iter().rev();
+        let others = newest_first.filter(|backup| backup.path != path);
+        for backup in others.skip(count - 1) {
+            disk.remove_file(&backup.path)?;
+        }
         Ok(path)
     }
 }

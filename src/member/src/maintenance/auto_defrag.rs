@@ -31,11 +31,13 @@ pub async fn run(mut member: Periodic) {
         let hurries = buggify!("auto_defrag_hurries");
         let pause = if hurries { Duration::from_secs(2) } else { INTERVAL };
         let Some(local) = member.after(pause).await else { return };
-        let (file_bytes, used_bytes) = {
-            let store = local.reader().store();
-            (store.storage().file_bytes(), store.storage().used_bytes())
-        };
-        if schedule.is_due(file_bytes, used_bytes) || hurries {
+        let store = local.reader().store();
+        let file_bytes = store.storage().file_bytes();
+        let used_bytes = store.storage().used_bytes();
+        drop(store);
+
+        let is_due = schedule.is_due(file_bytes, used_bytes);
+        if is_due || hurries {
             info!(file_bytes, used_bytes, "starting auto defragmentation");
             // The defragmentation logs its own result. After a failure, the whole wait begins
             // again.

@@ -125,6 +125,7 @@ impl LocalMember {
             // The peer is ahead of this member, so catch up first.
             self.read_barrier().await?;
         }
+
         let store = self.reader().store();
         let job = match of {
             HashOf::Revision(revision) => store.keyspace_hash_job(revision),
@@ -162,7 +163,8 @@ pub async fn run(runtime: Runtime, local: LocalMember, check: Check, interval: D
     let mut hashing = Duration::ZERO;
     let cycle = async {
         loop {
-            runtime.sleep(pause(interval, std::mem::take(&mut hashing))).await;
+            runtime.sleep(pause(interval, hashing)).await;
+            hashing = Duration::ZERO;
             let Some(local) = weak.upgrade() else {
                 return;
             };
@@ -190,12 +192,9 @@ pub async fn run(runtime: Runtime, local: LocalMember, check: Check, interval: D
 /// Publishes whether all voters have the same keys, or `None` while that is not known. A member
 /// that reconnects may have come back with other data, so it causes a new comparison.
 pub async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
-    // `compared` has the connections at the last verdict, and `ends` is when that verdict expires.
-    // `hash_at` is the earliest time for the next hash.
-    let start = member.runtime().now();
-    let mut compared = None;
-    let mut ends = start;
-    let mut hash_at = start;
+    let mut connected_at_verdict = None;
+    let mut verdict_expires = member.runtime().now();
+    let mut next_hash_at = verdict_expires;
     while let Some(local) = member.after(POLL_INTERVAL).await {
         let connected = local.cluster().connected();
         let now = local.runtime().now();
@@ -204,26 +203,26 @@ pub async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
             publish(Some(Verdict::Equal));
             continue;
         }
-        if compared.as_ref() != Some(&connected) {
+        if connected_at_verdict.as_ref() != Some(&connected) {
             publish(None);
-            ends = now;
+            verdict_expires = now;
         }
         let are_connected = voters.iter().all(|id| *id == local.id() || connected.contains_key(id));
-        if !are_connected || now < ends.max(hash_at) {
+        if !are_connected || now < verdict_expires || now < next_hash_at {
             continue;
         }
+
         let mut hashing = Duration::ZERO;
         let Some(hashed) = member.unless_stopped(hash_keys(&local, &mut hashing)).await else {
             return;
         };
-        // A difference always counts, but `Equal` needs the hashes of all voters.
-        let verdict = hashed.ok().flatten().and_then(|(responses, _)| {
-            let is_complete = responses.have_all_voters();
-            Some(responses.verdict()).filter(|it| is_complete || *it != Verdict::Equal)
-        });
-        hash_at = local.runtime().now() + pause(POLL_INTERVAL, hashing);
-        compared = verdict.is_some().then_some(connected);
-        ends = now + OBSERVE_INTERVAL;
+        let verdict = match hashed {
+            Ok(Some((responses, _))) => responses.conclusive_verdict(),
+            Ok(None) | Err(_) => None,
+        };
+        next_hash_at = local.runtime().now() + pause(POLL_INTERVAL, hashing);
+        connected_at_verdict = verdict.is_some().then_some(connected);
+        verdict_expires = now + OBSERVE_INTERVAL;
         publish(verdict);
     }
 }
@@ -289,6 +288,14 @@ impl Responses {
         Verdict::of(&self.hashes, &self.voters)
     }
 
+    /// Like [`Self::verdict`], but `Equal` counts only with the hashes of all voters.
+    fn conclusive_verdict(&self) -> Option<Verdict> {
+        match self.verdict() {
+            Verdict::Equal if !self.have_all_voters() => None,
+            verdict => Some(verdict),
+        }
+    }
+
     /// Tells whether a majority of the voters proves the hash of this member (`own`) wrong. Only
     /// the hashes of `witnesses` count against it.
     pub(crate) fn refute(&self, own: NodeId) -> bool {
@@ -322,34 +329,41 @@ pub async fn ask(local: &LocalMember, of: HashOf, own: HashKv, limit: Duration) 
         voters: members.voters().collect(),
         witnesses: Vec::new(),
     };
+
     // All members compute their hashes at the same time.
     let calls = peers
         .iter()
         .map(|peer| timeout(local.runtime(), limit, local.cluster().keyspace_hash(*peer, of)));
     let results = join_all(calls).await;
     for (peer, response) in peers.into_iter().zip(results) {
-        let remote_peer_id = hex(peer);
-        match response.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())) {
-            Ok(it) if it.hash != expected && !shares_history(local, peer).await => warn!(
-                "remote-peer-id" = remote_peer_id,
-                "skipped a hash, because the peer may have another history"
-            ),
-            Ok(it) if it.hash.is_none() || it.compact_revision == own.compact_revision => {
-                responses.hashes.insert(peer, it.hash);
-                if it.is_independent && local.release_of(peer) == local.release_of(local.id()) {
-                    responses.witnesses.push(peer);
-                }
-            }
-            Ok(PeerHash { compact_revision, .. }) => warn!(
-                "remote-peer-id" = remote_peer_id,
-                "leader-compact-revision" = own.compact_revision,
-                "remote-peer-compact-revision" = compact_revision,
-                "skipped a hash, because the compactions differ"
-            ),
-
+        let response = response.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
+        let theirs = match response {
+            Ok(theirs) => theirs,
             Err(error) => {
-                warn!("remote-peer-id" = remote_peer_id, error, "failed hash kv request");
+                warn!("remote-peer-id" = hex(peer), error, "failed hash kv request");
+                continue;
             }
+        };
+        if theirs.hash != expected && !shares_history(local, peer).await {
+            warn!(
+                "remote-peer-id" = hex(peer),
+                "skipped a hash, because the peer may have another history"
+            );
+            continue;
+        }
+        if theirs.hash.is_some() && theirs.compact_revision != own.compact_revision {
+            warn!(
+                "remote-peer-id" = hex(peer),
+                "leader-compact-revision" = own.compact_revision,
+                "remote-peer-compact-revision" = theirs.compact_revision,
+                "skipped a hash, because the compactions differ"
+            );
+            continue;
+        }
+
+        responses.hashes.insert(peer, theirs.hash);
+        if theirs.is_independent && local.release_of(peer) == local.release_of(local.id()) {
+            responses.witnesses.push(peer);
         }
     }
     responses
@@ -382,26 +396,40 @@ pub(super) async fn hash_keys(
         let began = local.runtime().now();
         let own = local.hash(Origin::Internal, job).await?.map_err(rejected)?;
         *hashing += local.runtime().now() - began;
+
         let responses = ask(local, HashOf::Revision(own.hash_revision), own, HASH_TIMEOUT).await;
         let compact = store.compact_revision().map_or(-1, |compact| compact.0);
         if !responses.are_complete() && compact != own.compact_revision {
             continue;
         }
-        // NB: If this member has lost the last writes of an idle cluster, all hashes at its
-        // revision are still equal. So also ask for the next revision, which no peer should have.
-        let is_idle = || local.reader().revision().0 == own.hash_revision;
-        if responses.asked > 0 && responses.verdict() == Verdict::Equal && is_idle() {
-            let next = ask(local, HashOf::Revision(own.hash_revision + 1), own, HASH_TIMEOUT).await;
-            if next.verdict() != Verdict::Equal {
-                local.read_barrier().await?;
-                if is_idle() {
-                    return Ok(Some((next, own)));
-                }
-            }
+        if responses.asked > 0
+            && responses.verdict() == Verdict::Equal
+            && let Some(proof) = find_lost_writes(local, own).await?
+        {
+            return Ok(Some((proof, own)));
         }
         return Ok(Some((responses, own)));
     }
     Ok(None)
+}
+
+/// If this member has lost the last writes of an idle cluster, all hashes at its revision (`own`)
+/// are still equal. So this asks for the next revision, which no peer should have, and returns the
+/// responses if one does.
+async fn find_lost_writes(
+    local: &LocalMember,
+    own: HashKv,
+) -> Result<Option<Responses>, ServeError> {
+    let is_idle = || local.reader().revision().0 == own.hash_revision;
+    if !is_idle() {
+        return Ok(None);
+    }
+    let next = ask(local, HashOf::Revision(own.hash_revision + 1), own, HASH_TIMEOUT).await;
+    if next.verdict() == Verdict::Equal {
+        return Ok(None);
+    }
+    local.read_barrier().await?;
+    Ok(is_idle().then_some(next))
 }
 
 /// Compares the hashes of the compactions after revision `verified`, newest first. Once all members
@@ -449,8 +477,7 @@ async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<
     for member in wrong {
         if !local.reader().is_corrupt(member) {
             let action = AlarmAction::Activate;
-            let member = member.0;
-            local.propose(Op::Alarm { action, member, alarm: CORRUPT }).await?;
+            local.propose(Op::Alarm { action, member: member.0, alarm: CORRUPT }).await?;
         }
     }
     Ok(false)

@@ -62,7 +62,10 @@ pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], cle
             Some(Err(_)) => {}
             None => return,
         }
-        has_warned = has_warned || member.warn_of_backups();
+        if !has_warned {
+            has_warned = member.warn_of_backups();
+        }
+
         let pause = runtime.sleep(INTERVAL);
         tokio::select! {
             biased;
@@ -81,9 +84,11 @@ async fn ask(
     dirs: [PathBuf; 2],
 ) -> Option<std::io::Result<u64>> {
     let free = move || {
-        dirs.iter()
-            .map(|dir| disk.free_bytes(dir))
-            .try_fold(u64::MAX, |least, free| free.map(|free| least.min(free)))
+        let mut least = u64::MAX;
+        for dir in &dirs {
+            least = least.min(disk.free_bytes(dir)?);
+        }
+        Ok(least)
     };
     worker.ask(free).await
 }
@@ -136,11 +141,8 @@ impl Watched {
     /// `is_short` has just changed, which is logged. Returns `None` once the member is gone.
     async fn act(&mut self, disk_space: &DiskSpace, has_changed: bool) -> Option<()> {
         let local = self.member.upgrade()?;
-        let own = local.id();
         let alarms = local.reader().alarms();
-        let on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
         let need = self.need(&local);
-        let free = disk_space.free_bytes();
         let rejects = match need {
             Need::Needed => disk_space.is_short(),
             Need::Spare => false,
@@ -149,47 +151,26 @@ impl Watched {
             Need::Unknown => disk_space.is_exhausted(),
         };
         disk_space.set_rejects(rejects);
-        match (has_changed, disk_space.is_short()) {
-            (true, true) if rejects => {
-                error!(free, "the disk is nearly full; writes are rejected until there is room");
-            }
-            (true, true) => error!(
-                free,
-                "the disk is nearly full; the cluster goes on, and without this member once it is \
-                 full"
-            ),
-            (true, false) => info!(free, "there is room on the disk again"),
-            (false, _) => {}
+        if has_changed {
+            log_change(disk_space);
         }
         if disk_space.is_out() {
             return Some(());
         }
-        let is_automatic = || local.reader().is_automatic(Alarm { kind: NOSPACE, member: own.0 });
+
+        let own = local.id();
+        let is_on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
         let is_harmless = !disk_space.is_short() || need == Need::Spare;
-        if rejects && !on {
+        if rejects && !is_on {
             // Catch up first. After a restart, this member may not know all voters.
             if local.read_barrier().await.is_ok() && self.need(&local) == Need::Needed {
                 set(&local, AlarmAction::ActivateAutomatic, own.0).await;
             }
-        } else if is_harmless && self.clears && is_automatic() {
-            let used = local.reader().store().storage().quota_bytes();
-            // Check `is_automatic` again behind a read barrier. After a restart, unapplied entries
-            // may contain an operator's alarm, which must stay.
-            if used < clear_below(quota(local.context()))
-                && local.read_barrier().await.is_ok()
-                && is_automatic()
-                && set(&local, AlarmAction::Deactivate, own.0).await
-            {
-                info!(used, free, "there is room again: the alarm is taken back");
-            }
+        } else if is_harmless && self.clears {
+            clear_own_alarm(&local).await;
         }
         if self.clears && local.status().role == Role::Leader {
-            let members = local.reader().members();
-            for alarm in alarms.iter().filter(|alarm| alarm.kind == NOSPACE) {
-                if members.is_removed(NodeId(alarm.member)) {
-                    set(&local, AlarmAction::Deactivate, alarm.member).await;
-                }
-            }
+            clear_alarms_of_removed(&local, &alarms).await;
         }
         Some(())
     }
@@ -211,6 +192,54 @@ impl Watched {
             Need::Needed
         } else {
             Need::Unknown
+        }
+    }
+}
+
+/// Logs that the disk has become short of space, or has recovered.
+fn log_change(disk_space: &DiskSpace) {
+    let free = disk_space.free_bytes();
+    if !disk_space.is_short() {
+        info!(free, "there is room on the disk again");
+    } else if disk_space.rejects() {
+        error!(free, "the disk is nearly full; writes are rejected until there is room");
+    } else {
+        error!(
+            free,
+            "the disk is nearly full; the cluster goes on, and without this member once it is full"
+        );
+    }
+}
+
+/// Clears the alarm that this member has raised by itself, if the store is well below its quota.
+async fn clear_own_alarm(local: &LocalMember) {
+    let own = local.id().0;
+    let is_automatic = || local.reader().is_automatic(Alarm { kind: NOSPACE, member: own });
+    if !is_automatic() {
+        return;
+    }
+    let used = local.reader().store().storage().quota_bytes();
+    if used >= clear_below(quota(local.context())) {
+        return;
+    }
+    // Check `is_automatic` again behind a read barrier. After a restart, unapplied entries may
+    // contain an operator's alarm, which must stay.
+    if local.read_barrier().await.is_err() || !is_automatic() {
+        return;
+    }
+
+    let is_cleared = set(local, AlarmAction::Deactivate, own).await;
+    if is_cleared {
+        let free = local.disk_space().free_bytes();
+        info!(used, free, "there is room again: the alarm is taken back");
+    }
+}
+
+async fn clear_alarms_of_removed(local: &LocalMember, alarms: &[Alarm]) {
+    let members = local.reader().members();
+    for alarm in alarms {
+        if alarm.kind == NOSPACE && members.is_removed(NodeId(alarm.member)) {
+            set(local, AlarmAction::Deactivate, alarm.member).await;
         }
     }
 }

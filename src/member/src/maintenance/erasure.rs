@@ -42,18 +42,28 @@ async fn erase(member: &mut Periodic) -> Result<(), ServeError> {
         // The WAL is only trimmed up to the store's second-last commit, so an idle cluster needs
         // further entries. A new segment also needs space.
         let nothing = Op::Alarm { action: AlarmAction::Get, member: 0, alarm: 0 };
-        if !local.disk_space().is_short()
-            && local.propose(nothing).await.is_ok()
-            && local.driver().try_on_wal(Wal::continue_erasure).await?
-        {
+        if local.disk_space().is_short() {
+            continue;
+        }
+        let proposed = local.propose(nothing).await;
+        if proposed.is_err() {
+            continue;
+        }
+        let is_erased = local.driver().try_on_wal(Wal::continue_erasure).await?;
+        if is_erased {
             // Otherwise, a new member would get the entries from memory and write them to its WAL.
             local.driver().forget_entries(applied);
             break;
         }
     }
+
     // The store's old file stays until its last reader, such as a backup, has ended.
-    while has_old_store(&member.after(PAUSE).await.ok_or(ServeError::Stopped)?) {}
-    Ok(())
+    loop {
+        let local = member.after(PAUSE).await.ok_or(ServeError::Stopped)?;
+        if !has_old_store(&local) {
+            return Ok(());
+        }
+    }
 }
 
 /// The directories of stores are numbered, with names of equal length.

@@ -44,6 +44,12 @@ struct Found {
     grace: Duration,
 }
 
+/// The value of `NodeStatus::leader_changes` at one check.
+struct LeaderSample {
+    at: Instant,
+    changes: u64,
+}
+
 /// Logs problems for as long as the member runs.
 pub async fn run(mut member: Periodic) {
     let mut known = Known::default();
@@ -51,11 +57,14 @@ pub async fn run(mut member: Periodic) {
     while let Some(local) = member.after(INTERVAL).await {
         let now = member.runtime().now();
         let wall = member.runtime().wall();
-        leaders.push_back((now, local.status().leader_changes));
-        while let Some((_, old)) = leaders.front().filter(|(at, _)| now - *at >= ELECTIONS_WINDOW) {
-            local.metrics().old_leaders.set(usize::try_from(*old).unwrap_or(usize::MAX));
+        leaders.push_back(LeaderSample { at: now, changes: local.status().leader_changes });
+        while let Some(oldest) = leaders.front()
+            && now - oldest.at >= ELECTIONS_WINDOW
+        {
+            local.metrics().old_leaders.set(usize::try_from(oldest.changes).unwrap_or(usize::MAX));
             leaders.pop_front();
         }
+
         for found in find_problems(&local, now) {
             if let Some(began) = known.note(&found, now, wall) {
                 let Found { problem, reason, waited, .. } = found;
@@ -105,9 +114,10 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
          hang"
             .to_owned()
     };
+
     let members = local.reader().members();
-    let command =
-        local.repairs().recover_command(members.members().flat_map(|it| it.peer_urls.clone()));
+    let urls = members.members().flat_map(|member| member.peer_urls.clone());
+    let command = local.repairs().recover_command(urls);
     let reason = format!("{reason}. If a majority is lost for good, run `{command}`");
     // An ordinary election takes up to two timeouts.
     let grace = local.limits().election_timeout * 2;
@@ -178,35 +188,42 @@ struct Lasting {
     last_found: Instant,
     /// The problem counts as over unless a check finds it again by this time.
     ends: Instant,
-    /// The time and the reason of the last warning.
-    logged: Option<(Instant, String)>,
+    last_warning: Option<Warning>,
+}
+
+struct Warning {
+    at: Instant,
+    reason: String,
 }
 
 impl Known {
     /// Notes a problem. Returns the wall time of its beginning if a warning is due.
     fn note(&mut self, found: &Found, now: Instant, wall: Duration) -> Option<Duration> {
         let since = wall.saturating_sub(found.waited.unwrap_or_default());
-        let new = Lasting { since, first_found: now, last_found: now, ends: now, logged: None };
+        let new =
+            Lasting { since, first_found: now, last_found: now, ends: now, last_warning: None };
         let known = self.0.entry(found.problem).or_insert(new);
         assert!(known.last_found <= now, "the clock went back from {:?}", known.last_found);
         known.last_found = now;
         // A slow disk is only visible during writes, so keep that problem open between them.
         known.ends = if found.waited.is_some() { now + REPEAT_INTERVAL } else { now };
-        let is_due = match &known.logged {
+
+        let is_due = match &known.last_warning {
             None => now - known.first_found >= found.grace,
-            Some((at, reason)) => *reason != found.reason || now - *at >= REPEAT_INTERVAL,
+            Some(last) => last.reason != found.reason || now - last.at >= REPEAT_INTERVAL,
         };
-        is_due.then(|| {
-            known.logged = Some((now, found.reason.clone()));
-            known.since
-        })
+        if !is_due {
+            return None;
+        }
+        known.last_warning = Some(Warning { at: now, reason: found.reason.clone() });
+        Some(known.since)
     }
 
     /// Forgets the problems that have ended. Returns those that had a warning, with their duration.
     fn take_ended(&mut self, now: Instant) -> Vec<(&'static str, Duration)> {
         let mut ended = Vec::new();
         self.0.retain(|problem, known| {
-            if known.ends < now && known.logged.is_some() {
+            if known.ends < now && known.last_warning.is_some() {
                 ended.push((*problem, known.last_found - known.first_found + INTERVAL));
             }
             known.ends >= now

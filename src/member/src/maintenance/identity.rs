@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use mainstay_command::Op;
-use mainstay_identity::{Clock, Holds, Report, Settings, Step, decide};
+use mainstay_identity::{Clock, History, Holds, Report, Settings, Step, decide};
+use mainstay_runtime::Runtime;
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::report::of_state;
 use mainstay_types::{Index, NodeId};
 
 use super::Periodic;
+use crate::common::Repairs;
 use crate::frontend::{Levels, LocalMember};
 use crate::transport::grpc::survey;
 
@@ -26,13 +28,8 @@ pub fn report(local: &LocalMember) -> Report {
     let repairs = local.repairs();
     let mut state = of_state(local.reader());
     let stored = state.history.unwrap_or_default();
-    let mut history = repairs.lineage.history();
-    // Only the store counts writes, and only the log has the newest terms.
-    history.writes = stored.writes;
-    history.last_write = history.last;
-    if history.last_change <= stored.last {
-        history.last_change = Index(0);
-    }
+    let mut history = merge_histories(repairs.lineage.history(), &stored);
+
     // Until the member has applied the log that it started with, that log knows more than the
     // store.
     let at_start = repairs.report();
@@ -42,10 +39,7 @@ pub fn report(local: &LocalMember) -> Report {
             seat.has_served |= at_start.seat(seat.id).is_some_and(|it| it.has_served);
         }
     }
-    for span in &mut history.spans {
-        let applied = stored.spans.iter().find(|it| (it.first, it.name) == (span.first, span.name));
-        span.writes_before = applied.and_then(|it| it.writes_before);
-    }
+
     let leader = local.status().leader;
     let members = local.reader().members();
     let has_seat =
@@ -65,6 +59,21 @@ pub fn report(local: &LocalMember) -> Report {
         store_level: Levels::of(local).store,
         ..at_start
     }
+}
+
+/// Completes the log's `history` with what the store knows. Only the store counts writes, and only
+/// the log has the newest terms.
+fn merge_histories(mut history: History, stored: &History) -> History {
+    history.writes = stored.writes;
+    history.last_write = history.last;
+    if history.last_change <= stored.last {
+        history.last_change = Index(0);
+    }
+    for span in &mut history.spans {
+        let applied = stored.spans.iter().find(|it| it.first == span.first && it.name == span.name);
+        span.writes_before = applied.and_then(|it| it.writes_before);
+    }
+    history
 }
 
 /// Returns `true` if the process at the URLs of `peer` is that member, and has not forked from this
@@ -93,42 +102,22 @@ pub async fn check(mut member: Periodic, settings: Settings) {
     while let Some(local) = member.after(INTERVAL).await {
         let runtime = local.runtime().clone();
         let repairs = local.repairs().clone();
-        let mut urls = repairs.take_callers();
-        if !urls.is_empty() {
-            let members = local.reader().members();
-            let others = members.members().filter(|it| it.id != local.id());
-            urls.extend(others.flat_map(|it| it.peer_urls.clone()));
-            urls.extend(heard.iter().filter(|_| local.status().leader.is_none()).cloned());
-        }
+        let urls = urls_to_ask(&local, &heard);
         drop(local);
-        let spans = repairs.lineage.history().spans;
-        let named = spans.iter().rev().find_map(|it| Some([it.first.term.0, it.name?.0]));
-        if let Some(named) = named.filter(|it| *it != repairs.record().named) {
-            // Ignore a write error: at worst, a repair then keeps the old files.
-            let _ = member.unless_stopped(repairs.update(|it| it.named = named)).await;
-        }
-        let asked = survey(&runtime, &repairs, urls, &[]).filter_map(|(_, it)| ready(it.ok()));
-        let asked = async {
-            tokio::select! {
-                biased;
-                () = repairs.ordered() => Vec::new(),
-                peers = asked.collect() => peers,
-            }
-        };
-        let Some((peers, local)) = member.unless_stopped(asked).await.zip(member.now()) else {
-            return;
-        };
+        record_newest_name(&mut member, &repairs).await;
+
+        let asking = reports_unless_ordered(&runtime, &repairs, urls);
+        let Some(peers) = member.unless_stopped(asking).await else { return };
+        let Some(local) = member.now() else { return };
         if repairs.record().order.is_some() {
             return local.driver().restart("`mainstayctl recover` has stopped this member");
         }
         if peers.is_empty() {
             continue;
         }
+
         let own = report(&local);
-        let listed = peers.iter().flat_map(|it| &it.seats).flat_map(|it| &it.peer_urls);
-        let found = peers.iter().map(|it| &it.url).chain(listed);
-        let unknown = found.filter(|url| own.seat_at(std::slice::from_ref(url)).is_none());
-        heard.extend(unknown.take(HEARD_MAX - heard.len()).cloned());
+        remember_unlisted(&mut heard, &own, &peers);
         clock.now = runtime.now().0;
         let decision = decide(&own, &settings, &peers, &mut clock);
         let urls: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();
@@ -136,9 +125,12 @@ pub async fn check(mut member: Periodic, settings: Settings) {
         match decision.case.step {
             Step::Retire => return local.driver().stop_for(Finding::LostPromises, decision.detail),
             Step::Halt => return local.driver().stop_for(Finding::Forked, decision.detail),
-            // After a write error, the next check tries again.
-            Step::Lead if repairs.take_the_lead(&peers, &own).await.is_ok() => {
-                return local.driver().restart("this member goes on with the longest log");
+            Step::Lead => {
+                // After a write error, the next check tries again.
+                let order = repairs.take_the_lead(&peers, &own).await;
+                if order.is_ok() {
+                    return local.driver().restart("this member goes on with the longest log");
+                }
             }
             _ => {}
         }
@@ -146,6 +138,58 @@ pub async fn check(mut member: Periodic, settings: Settings) {
             local.driver().told_removed(peer.member);
         }
     }
+}
+
+/// Returns no URL unless a peer has called. Otherwise, returns those of the callers and of all
+/// other members, and also the `heard` ones if there is no leader.
+fn urls_to_ask(local: &LocalMember, heard: &BTreeSet<String>) -> BTreeSet<String> {
+    let mut urls = local.repairs().take_callers();
+    if urls.is_empty() {
+        return urls;
+    }
+
+    let members = local.reader().members();
+    let others = members.members().filter(|member| member.id != local.id());
+    urls.extend(others.flat_map(|member| member.peer_urls.clone()));
+    if local.status().leader.is_none() {
+        urls.extend(heard.iter().cloned());
+    }
+    urls
+}
+
+/// Writes the log's newest history name and its term to the repair record, if they have changed.
+async fn record_newest_name(member: &mut Periodic, repairs: &Repairs) {
+    let spans = repairs.lineage.history().spans;
+    let newest = spans.iter().rev().find_map(|span| Some([span.first.term.0, span.name?.0]));
+    if let Some(named) = newest
+        && named != repairs.record().named
+    {
+        // Ignore a write error: at worst, a repair then keeps the old files.
+        let _ = member.unless_stopped(repairs.update(|record| record.named = named)).await;
+    }
+}
+
+/// Returns the reports of the peers that respond at `urls`, or none as soon as an order arrives.
+async fn reports_unless_ordered(
+    runtime: &Runtime,
+    repairs: &Repairs,
+    urls: BTreeSet<String>,
+) -> Vec<Report> {
+    let reports = survey(runtime, repairs, urls, &[]).filter_map(|(_, report)| ready(report.ok()));
+    tokio::select! {
+        biased;
+        () = repairs.ordered() => Vec::new(),
+        peers = reports.collect() => peers,
+    }
+}
+
+/// Adds to `heard` the URLs of `peers`, and of the members that they list, which `own` lacks.
+fn remember_unlisted(heard: &mut BTreeSet<String>, own: &Report, peers: &[Report]) {
+    let listed = peers.iter().flat_map(|peer| &peer.seats).flat_map(|seat| &seat.peer_urls);
+    let found = peers.iter().map(|peer| &peer.url).chain(listed);
+    let unknown = found.filter(|url| own.seat_at(std::slice::from_ref(url)).is_none());
+    let room = HEARD_MAX - heard.len();
+    heard.extend(unknown.take(room).cloned());
 }
 
 /// Tells the cluster where this member's data lies, once it has a format level. Returns `true` if

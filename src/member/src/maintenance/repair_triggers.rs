@@ -19,6 +19,7 @@ use tracing::{info, warn};
 use super::Periodic;
 use super::corruption::{Responses, hash_keys, pause};
 use crate::common::hex;
+use crate::driver::event::Replication;
 use crate::frontend::LocalMember;
 use crate::transport::grpc::describe;
 
@@ -34,6 +35,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(600);
 /// The shortest pause between two comparisons of the keys that a repair causes.
 const COMPARE_AFTER: Duration = Duration::from_secs(10);
 
+/// A member that cannot leave yet adds a random time below this to its pause, so that two damaged
+/// members don't keep seeing each other's `is_leaving`.
+const JITTER_MILLIS: u64 = 2_000;
+
 /// Records damage in the store, and stops this member for its rebuild as soon as that is safe.
 pub async fn watch_damage(mut member: Periodic) {
     let runtime = member.runtime().clone();
@@ -44,32 +49,39 @@ pub async fn watch_damage(mut member: Periodic) {
     let mut is_noted = false;
     while let Some(local) = member.after(pause).await {
         let repairs = local.repairs();
-        let Some(damage) = local.reader().store().storage().damage().map(|it| it.to_string())
-        else {
-            if std::mem::take(&mut is_noted) {
+        let damage = local.reader().store().storage().damage().map(|it| it.to_string());
+        let Some(damage) = damage else {
+            if is_noted {
+                is_noted = false;
                 info!("a snapshot has replaced the damaged store");
                 repairs.clear_store_finding().await;
                 repairs.show(None);
             }
             continue;
         };
+
         let reason = format!("the store is damaged: {damage}");
         is_noted = true;
         if repairs.finding() < Some(Finding::Damaged) {
             // Ignore a write error: the driver records the finding again when it stops.
             let _ = repairs.update(|record| record.note(Finding::Damaged, &reason)).await;
         }
-        let failure = "the last attempt has failed, and the next one follows within ten minutes";
-        let refusal = repairs.refusal().or((runtime.now() < earliest).then_some(failure));
+
+        let mut refusal = repairs.refusal();
+        if refusal.is_none() && runtime.now() < earliest {
+            refusal =
+                Some("the last attempt has failed, and the next one follows within ten minutes");
+        }
         // NB: Set the flag before querying the peers. If two members want to leave at once, at
         // least one then sees the other's flag.
         repairs.is_leaving.store(refusal.is_none(), Ordering::SeqCst);
-        let Some(obstacle) = prepare_to_leave(&local).await.err().or(refusal) else {
+        let prepared = prepare_to_leave(&local).await;
+        let Some(obstacle) = prepared.err().or(refusal) else {
             return local.driver().stop_for(Finding::Damaged, reason);
         };
         repairs.is_leaving.store(false, Ordering::SeqCst);
         repairs.show_obstacle(Repair::Rebuild, obstacle, &reason);
-        pause = INTERVAL + Duration::from_millis(runtime.random_u64() % 2_000);
+        pause = INTERVAL + Duration::from_millis(runtime.random_u64() % JITTER_MILLIS);
     }
 }
 
@@ -82,6 +94,7 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
     let source = staying.iter().filter(|it| !it.is_damaged).max_by_key(|it| it.applied_index);
     let source =
         source.ok_or("no other voter has an undamaged store; if none returns, restore a backup")?;
+
     // A peer that responds may still be unable to write. So ask again after a pause, and count only
     // the peers that have reached this member's applied index.
     let applied = local.status().applied.index.0;
@@ -91,6 +104,7 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
     let following =
         later.iter().flatten().filter(|it| it.leader_id != 0 && it.applied_index >= applied);
     let following: Vec<u64> = following.map(|it| it.member_id).collect();
+
     if local.status().leader == Some(local.id()) && following.contains(&source.member_id) {
         let transfer = local.driver().transfer_leader(NodeId(source.member_id)).await;
         transfer.map_err(|_| "no other voter has taken the leadership over")?;
@@ -104,8 +118,9 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
 /// Asks a member about itself, at each of its URLs until it responds.
 async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
     for url in &member.peer_urls {
-        if let Ok(found) = describe(local.runtime(), url, local.repairs().tls.as_ref()).await {
-            return Some(found).filter(|found| found.member_id == member.id.0);
+        let described = describe(local.runtime(), url, local.repairs().tls.as_ref()).await;
+        if let Ok(found) = described {
+            return (found.member_id == member.id.0).then_some(found);
         }
     }
     None
@@ -118,35 +133,33 @@ pub async fn watch_divergence(mut member: Periodic) {
     let mut next = INTERVAL;
     let mut was_named = false;
     let mut backoff = COMPARE_AFTER;
-    while let Some(local) = member.after(std::mem::replace(&mut next, INTERVAL)).await {
+    while let Some(local) = member.after(next).await {
+        next = INTERVAL;
         let is_named = local.status().is_corrupt;
-        let copy = local.unconfirmed_copy();
-        if std::mem::replace(&mut was_named, is_named) && !is_named {
+        if was_named && !is_named {
             local.repairs().show(None);
         }
-        let is_complete = || {
-            let connected = local.cluster().connected();
-            local
-                .reader()
-                .members()
-                .voters()
-                .all(|id| id == local.id() || connected.contains_key(&id))
-        };
+        was_named = is_named;
+
+        let copy = local.unconfirmed_copy();
+        let has_reason = is_named || (copy.is_some() && are_all_voters_connected(&local));
         // Do not compare during an unfinished repair. The alarm then refers to the old store, and
         // the startup code clears it.
-        if local.repairs().record().unfinished.is_some()
-            || !(is_named || copy.is_some() && is_complete())
-        {
+        if !has_reason || local.repairs().record().unfinished.is_some() {
             backoff = COMPARE_AFTER;
             continue;
         }
+
         let mut hashing = Duration::ZERO;
         let Some(hashed) = member.unless_stopped(hash_keys(&local, &mut hashing)).await else {
             return;
         };
         if let Ok(Some((responses, _))) = hashed {
-            if is_named && leave_if_refuted(&local, &responses) {
-                return;
+            if is_named {
+                let is_leaving = leave_if_refuted(&local, &responses);
+                if is_leaving {
+                    return;
+                }
             }
             if let Some(copy) = copy
                 && responses.have_all_voters()
@@ -162,35 +175,51 @@ pub async fn watch_divergence(mut member: Periodic) {
     }
 }
 
+fn are_all_voters_connected(local: &LocalMember) -> bool {
+    let connected = local.cluster().connected();
+    let members = local.reader().members();
+    members.voters().all(|id| id == local.id() || connected.contains_key(&id))
+}
+
 /// Stops this member for its rebuild if the responses prove its keys wrong. Returns whether it did.
 pub fn leave_if_refuted(local: &LocalMember, responses: &Responses) -> bool {
-    let reason = "the keys of this member differ from those of the majority";
-    let doubt = "no majority of independent voters with this release proves this member wrong";
-    let obstacle = local.repairs().refusal().or((!responses.refute(local.id())).then_some(doubt));
-    match obstacle {
-        Some(obstacle) => {
-            local.repairs().show_obstacle(Repair::Rebuild, obstacle, "its keys are in doubt")
+    let obstacle = match local.repairs().refusal() {
+        Some(refusal) => refusal,
+        None if responses.refute(local.id()) => {
+            let reason = "the keys of this member differ from those of the majority";
+            local.driver().stop_for(Finding::Diverged, reason.to_owned());
+            return true;
         }
-        None => local.driver().stop_for(Finding::Diverged, reason.to_owned()),
-    }
-    obstacle.is_none()
+        None => "no majority of independent voters with this release proves this member wrong",
+    };
+    local.repairs().show_obstacle(Repair::Rebuild, obstacle, "its keys are in doubt");
+    false
+}
+
+/// How well a rejoining learner follows the log.
+struct Pace {
+    /// The commit index that it must reach by the next check.
+    goal: Index,
+    /// For how long it has reached each goal.
+    kept_up: Duration,
 }
 
 /// While this member leads, promotes each rejoining learner that keeps up with the commit index.
 pub async fn promote_rejoined(mut member: Periodic) {
-    // For each learner: the commit index that it must reach by the next check, and for how long it
-    // has met these targets.
-    let mut learners: BTreeMap<NodeId, (Index, Duration)> = BTreeMap::new();
+    let mut learners: BTreeMap<NodeId, Pace> = BTreeMap::new();
     let interval = 2 * INTERVAL;
     while let Some(local) = member.after(interval).await {
         let members = local.reader().members();
         let before = std::mem::take(&mut learners);
         for &id in members.rejoining() {
-            let Ok((Some(matched), commit)) = local.driver().progress(id).await else { continue };
+            let progress = local.driver().progress(id).await;
+            let Ok(Replication { matched: Some(matched), commit }) = progress else { continue };
             let is_connected = local.cluster().connected().contains_key(&id);
-            let kept_up = before.get(&id).filter(|(goal, _)| is_connected && matched >= *goal);
-            let kept_up = kept_up.map_or(Duration::ZERO, |(_, time)| *time + interval);
-            learners.insert(id, (commit, kept_up));
+            let kept_up = match before.get(&id) {
+                Some(pace) if is_connected && matched >= pace.goal => pace.kept_up + interval,
+                _ => Duration::ZERO,
+            };
+            learners.insert(id, Pace { goal: commit, kept_up });
             if kept_up >= PROMOTE_AFTER {
                 match local.cluster().change_members(&Change::Promote(id), None, |_| Ok(())).await {
                     Ok(_) => info!(member_id = hex(id), "promoted a member that has rejoined"),
@@ -206,7 +235,8 @@ pub async fn promote_rejoined(mut member: Periodic) {
 pub async fn release_quarantine(mut member: Periodic) {
     let worker = member.runtime().worker("quarantine");
     let mut pause = Duration::ZERO;
-    while let Some(local) = member.after(std::mem::replace(&mut pause, 10 * INTERVAL)).await {
+    while let Some(local) = member.after(pause).await {
+        pause = 10 * INTERVAL;
         let disk = local.runtime().disk();
         let repairs = local.repairs().clone();
         let paths = repairs.paths.clone();

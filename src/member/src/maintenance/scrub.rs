@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mainstay_command::{AlarmAction, Op};
-use mainstay_runtime::{Disk, OpenMode, Worker, is_media_error};
+use mainstay_runtime::{Disk, DiskFile, OpenMode, Worker, is_media_error};
 use mainstay_storage::{Damage, Storage};
 use mainstay_store::datadir::findings::Repair;
 use mainstay_store::machine::verify::Verification;
@@ -24,6 +24,7 @@ use mainstay_wal::{Wal, WalError};
 use tracing::{error, info, warn};
 
 use super::Periodic;
+use crate::frontend::LocalMember;
 
 /// The part of the store's file that one step compares. Cloud volumes count it as one operation.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -67,6 +68,13 @@ pub struct Scrubber {
     has_gaps: bool,
 }
 
+/// The result of verifying one WAL segment.
+enum Segment {
+    /// No damage was found. The segment may also be gone, or unreadable for another reason.
+    Passed,
+    Damaged(WalError),
+}
+
 impl Scrubber {
     /// Makes the scrubber of the directory `dir`. Without an interval, it only verifies once.
     pub fn new(member: Periodic, dir: &Path, interval: Option<Duration>) -> Self {
@@ -95,25 +103,25 @@ impl Scrubber {
         }
         loop {
             metrics.scrubs.completed.set_seconds(Duration::from_secs(progress.completed));
-            let slot = {
-                let local = self.member.after((interval / 4).min(PAUSE_MAX)).await?;
-                let members = local.reader().members();
-                let before = members.members().filter(|member| member.id < local.id()).count();
-                (before as u64, members.members().count() as u64)
-            };
+            let local = self.member.after((interval / 4).min(PAUSE_MAX)).await?;
+            let slot = Slot::of(&local);
+            drop(local);
             if !progress.is_due(self.seconds(), interval.as_secs(), slot) {
                 continue;
             }
+
             // Compare the file with the page cache before verifying the tables. The verification
             // may evict cached pages that are the only good copy.
             self.scrub_wal().await?;
             self.scrub_store(progress).await?;
             self.verify(PAUSE_FACTOR).await?;
+
             progress.ended = self.seconds();
             progress.offset = 0;
-            if !std::mem::take(&mut self.has_gaps) {
+            if !self.has_gaps {
                 progress.completed = progress.ended;
             }
+            self.has_gaps = false;
             metrics.scrubs.remaining_bytes.set(0);
             self.save(progress).await?;
         }
@@ -122,19 +130,21 @@ impl Scrubber {
     /// Verifies each WAL segment, and replaces those that fail repeatedly.
     async fn scrub_wal(&mut self) -> Option<()> {
         'segments: for number in self.on_wal(|wal| wal.segment_numbers()).await? {
-            let Some(damage) = self.read_segment(number).await? else { continue };
+            let Segment::Damaged(damage) = self.read_segment(number).await? else { continue };
             for _ in 1..CONFIRMING_READS {
                 self.member.after(REREAD_PAUSE).await?;
-                if self.read_segment(number).await?.is_none() {
+                if let Segment::Passed = self.read_segment(number).await? {
                     continue 'segments;
                 }
             }
-            self.member.now()?.metrics().scrubs.wal_findings.inc();
+
+            let local = self.member.now()?;
+            local.metrics().scrubs.wal_findings.inc();
             // Do not repair on a nearly full disk: the member would stop if the new segment did not
             // fit.
-            if self.member.now()?.repairs().is_automatic
-                && !self.member.now()?.disk_space().is_short()
-            {
+            let may_repair = local.repairs().is_automatic && !local.disk_space().is_short();
+            drop(local);
+            if may_repair {
                 warn!(%damage, "the scrub found damage in the log, and replaces the segment");
                 self.replace_segment(number).await?;
                 self.count_repair(&damage.to_string()).await?;
@@ -145,12 +155,10 @@ impl Scrubber {
         Some(())
     }
 
-    /// Verifies a WAL segment. Returns `Some(Some(damage))` if it is corrupt, `Some(None)` if no
-    /// damage was found, and `None` if the member stops. Errors are ignored if the segment was
-    /// trimmed meanwhile.
-    async fn read_segment(&mut self, number: u64) -> Option<Option<WalError>> {
+    /// Verifies a WAL segment. Errors are ignored if the segment was trimmed meanwhile.
+    async fn read_segment(&mut self, number: u64) -> Option<Segment> {
         let Some(mut job) = self.on_wal(move |wal| wal.scrub_job(number)).await? else {
-            return Some(None);
+            return Some(Segment::Passed);
         };
         loop {
             let step;
@@ -160,10 +168,10 @@ impl Scrubber {
                 Ok(false) => continue,
                 Ok(true) => {}
                 Err(_) if !self.has_segment(number).await? => {}
-                Err(damage @ WalError::Corruption { .. }) => return Some(Some(damage)),
+                Err(damage @ WalError::Corruption { .. }) => return Some(Segment::Damaged(damage)),
                 Err(error) => self.note_gap(&error),
             }
-            return Some(None);
+            return Some(Segment::Passed);
         }
     }
 
@@ -310,7 +318,8 @@ impl Scrubber {
         let runtime = self.member.runtime().clone();
         let timed = move || {
             let began = runtime.now();
-            (step(), runtime.now() - began)
+            let output = step();
+            (output, runtime.now() - began)
         };
         let (output, took) = self.worker.ask(timed).await?;
         let pause = pause(took * pause_factor, reads, self.interval.unwrap_or(DAY));
@@ -320,7 +329,8 @@ impl Scrubber {
 
     /// Marks the current scrub as incomplete. Logs only its first error.
     fn note_gap(&mut self, error: &dyn std::error::Error) {
-        if !std::mem::replace(&mut self.has_gaps, true) {
+        if !self.has_gaps {
+            self.has_gaps = true;
             warn!(%error, "the scrub could not read all files");
         }
     }
@@ -366,24 +376,52 @@ struct Flaw {
 
 /// Returns the blocks of one chunk of a file that differ between the page cache and the disk.
 fn compare(disk: &dyn Disk, path: &Path, offset: u64) -> io::Result<Vec<Flaw>> {
-    let files = [disk.open(path, OpenMode::Read)?, disk.open_uncached(path)?];
-    let [cached, stored] = files.map(|file| {
-        let mut bytes = vec![0; CHUNK_BYTES];
-        match file.read_at(&mut bytes, offset) {
-            Err(error) if is_media_error(&error) => Ok(None),
-            read => read.map(|_| Some(bytes)),
+    let cached_file = disk.open(path, OpenMode::Read)?;
+    let stored_file = disk.open_uncached(path)?;
+    let cached_chunk = read_unless_damaged(&*cached_file, offset);
+    let stored_chunk = read_unless_damaged(&*stored_file, offset);
+    let cached_chunk = cached_chunk?;
+    let stored_chunk = stored_chunk?;
+
+    let mut flaws = Vec::new();
+    for at in (0..CHUNK_BYTES).step_by(BLOCK_BYTES) {
+        let cached = cached_chunk.as_ref().map(|chunk| &chunk[at..at + BLOCK_BYTES]);
+        let stored = stored_chunk.as_ref().map(|chunk| &chunk[at..at + BLOCK_BYTES]);
+        if stored.is_none() || cached != stored {
+            flaws.push(Flaw {
+                offset: offset + at as u64,
+                cached: cached.map(Vec::from),
+                stored: stored.map(Vec::from),
+            });
         }
-    });
-    let chunks = [cached?, stored?];
-    let flaws = (0..CHUNK_BYTES).step_by(BLOCK_BYTES).filter_map(|at| {
-        let [cached, stored] = chunks.each_ref().map(|it| Some(&it.as_ref()?[at..][..BLOCK_BYTES]));
-        (stored.is_none() || cached != stored).then(|| Flaw {
-            offset: offset + at as u64,
-            cached: cached.map(Vec::from),
-            stored: stored.map(Vec::from),
-        })
-    });
-    Ok(flaws.collect())
+    }
+    Ok(flaws)
+}
+
+/// Reads the chunk at `offset`. Returns `None` after a media error.
+fn read_unless_damaged(file: &dyn DiskFile, offset: u64) -> io::Result<Option<Vec<u8>>> {
+    let mut bytes = vec![0; CHUNK_BYTES];
+    match file.read_at(&mut bytes, offset) {
+        Ok(_) => Ok(Some(bytes)),
+        Err(error) if is_media_error(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// A member's place in the schedule, which staggers the members evenly over the scrub interval.
+#[derive(Clone, Copy)]
+struct Slot {
+    /// The number of members with a lower id.
+    rank: u64,
+    members: u64,
+}
+
+impl Slot {
+    fn of(local: &LocalMember) -> Self {
+        let members = local.reader().members();
+        let rank = members.members().filter(|member| member.id < local.id()).count();
+        Self { rank: rank as u64, members: members.members().count() as u64 }
+    }
 }
 
 /// The state that survives a restart. It is only a hint, so its file has no checksum and no sync.
@@ -399,12 +437,12 @@ struct Progress {
 }
 
 impl Progress {
-    /// Tells whether this member's scheduled time has passed since the last scrub. The `count`
-    /// members are staggered evenly over the interval, by `rank`. A clock that jumps causes at most
-    /// one more scrub.
-    fn is_due(self, now: u64, interval: u64, (rank, count): (u64, u64)) -> bool {
+    /// Tells whether this member's scheduled time has passed since the last scrub. A clock that
+    /// jumps causes at most one more scrub.
+    fn is_due(self, now: u64, interval: u64, slot: Slot) -> bool {
         let interval = interval.max(1);
-        let round = |time: u64| time.saturating_add(interval * rank / count.max(1)) / interval;
+        let shift = interval * slot.rank / slot.members.max(1);
+        let round = |time: u64| time.saturating_add(shift) / interval;
         round(now) != round(self.ended)
     }
 
@@ -438,7 +476,7 @@ mod tests {
             let scrubs = |hour: &u64| {
                 let saved = Progress::load(&Files, &path).expect("saved");
                 let ended = hour * 3600;
-                saved.is_due(ended, DAY.as_secs(), (rank, 3))
+                saved.is_due(ended, DAY.as_secs(), Slot { rank, members: 3 })
                     && Progress { ended, ..saved }.save(&Files, &path).is_ok()
             };
             (0..50).filter(scrubs).collect::<Vec<_>>()
