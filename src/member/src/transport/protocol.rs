@@ -24,9 +24,8 @@ pub(super) fn version_min(cluster: FormatLevel) -> String {
 /// Returns the cluster's format level according to the sender of `hello`. It is the patch number of
 /// `min_version`.
 pub(super) fn cluster_level(hello: &PeerHello) -> FormatLevel {
-    FormatLevel::new(
-        hello.min_version.strip_prefix("3.7.").and_then(|level| level.parse().ok()).unwrap_or(0),
-    )
+    let patch = hello.min_version.strip_prefix("3.7.");
+    FormatLevel::new(patch.and_then(|level| level.parse().ok()).unwrap_or(0))
 }
 
 /// Checks that each of the two members has the version that the other one needs.
@@ -40,7 +39,6 @@ pub(super) fn check(
 ) -> Result<(), String> {
     let own = version(supported);
     let own_min = version(cluster.max(FormatLevel::OLDEST));
-    let reaches = |version, least| parse(version).zip(parse(least)).is_some_and(|(a, b)| a >= b);
     if reaches(&hello.version, &own_min) && reaches(&own, &hello.min_version) {
         return Ok(());
     }
@@ -50,6 +48,14 @@ pub(super) fn check(
          member",
         hello.member_id, hello.version, hello.min_version, hello.to_member_id
     ))
+}
+
+/// Returns `true` if both versions are well-formed, and `version` is at least `least`.
+fn reaches(version: &str, least: &str) -> bool {
+    match (parse(version), parse(least)) {
+        (Some(version), Some(least)) => version >= least,
+        _ => false,
+    }
 }
 
 fn parse(version: &str) -> Option<[u64; 3]> {

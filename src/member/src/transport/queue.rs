@@ -13,6 +13,7 @@ use mainstay_budget::{Budget, Pool};
 use mainstay_raft::{Envelope, Message, Payload};
 use mainstay_runtime::buggify;
 use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::SendError;
 
 /// The maximum size of a batch, unless it is a single message.
 const BATCH_BYTES: usize = 256 << 10;
@@ -113,9 +114,14 @@ impl Drop for Held {
     }
 }
 
+struct Queued {
+    envelope: Envelope,
+    held: Held,
+}
+
 /// The end of a queue that the driver fills.
 pub(super) struct Sender {
-    messages: mpsc::UnboundedSender<(Envelope, Held)>,
+    messages: mpsc::UnboundedSender<Queued>,
     level: Arc<Level>,
     limit: usize,
 }
@@ -136,40 +142,44 @@ impl Sender {
             }
             return;
         }
+
         let limit = if bytes > SMALL_BYTES { self.limit } else { 2 * self.limit };
         if self.level.bytes.load(Ordering::Relaxed) >= limit || buggify!("transport_queue_is_full")
         {
             refused.push(envelope);
-        } else if let Err(closed) = self.messages.send((envelope, Held::new(&self.level, bytes))) {
-            refused.push(closed.0.0);
+            return;
+        }
+        let queued = Queued { envelope, held: Held::new(&self.level, bytes) };
+        if let Err(SendError(unsent)) = self.messages.send(queued) {
+            refused.push(unsent.envelope);
         }
     }
 }
 
 /// The end of a queue that the connection empties.
 pub(super) struct Receiver {
-    waiting: mpsc::UnboundedReceiver<(Envelope, Held)>,
+    waiting: mpsc::UnboundedReceiver<Queued>,
     /// The message that did not fit into the last batch.
-    next: Option<(Envelope, Held)>,
+    next: Option<Queued>,
 }
 
 impl Receiver {
     /// Waits for a message, and batches it with further queued ones, up to `BATCH_BYTES`. Returns
     /// `None` when the queue is closed. Cancel-safe.
     pub(super) async fn batch(&mut self) -> Option<Vec<Envelope>> {
-        let (first, held) = match self.next.take() {
+        let first = match self.next.take() {
             Some(next) => next,
             None => self.waiting.recv().await?,
         };
-        let mut batch = vec![first];
-        let mut bytes = held.bytes;
-        while let Ok((message, held)) = self.waiting.try_recv() {
-            bytes += held.bytes;
+        let mut batch = vec![first.envelope];
+        let mut bytes = first.held.bytes;
+        while let Ok(queued) = self.waiting.try_recv() {
+            bytes += queued.held.bytes;
             if bytes > BATCH_BYTES || buggify!("transport_sends_one_by_one") {
-                self.next = Some((message, held));
+                self.next = Some(queued);
                 break;
             }
-            batch.push(message);
+            batch.push(queued.envelope);
         }
         Some(batch)
     }
@@ -184,12 +194,12 @@ fn bytes(message: &Message) -> usize {
     let of = |payload: &Payload| {
         OVERHEAD_BYTES + usize::try_from(payload.bytes()).expect("it is in memory")
     };
-    OVERHEAD_BYTES
-        + match message {
-            Message::Append { entries, .. } => entries.iter().map(|entry| of(&entry.payload)).sum(),
-            Message::Propose { proposals } => proposals.iter().map(|one| of(&one.payload)).sum(),
-            _ => 0,
-        }
+    let payloads: usize = match message {
+        Message::Append { entries, .. } => entries.iter().map(|entry| of(&entry.payload)).sum(),
+        Message::Propose { proposals } => proposals.iter().map(|one| of(&one.payload)).sum(),
+        _ => 0,
+    };
+    OVERHEAD_BYTES + payloads
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use mainstay_runtime::{Instant, Worker, buggify, timeout};
 use mainstay_store::codec::chunks::encode_chunk;
 use mainstay_store::machine::snapshot::Sender;
 use tokio::sync::{Notify, mpsc};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::grpc::{Batches, Transport, lock};
 use super::{
@@ -86,8 +86,8 @@ impl Outgoing<'_> {
             // Progress extends the deadline. The receiver's first report counts even if it says 0
             // parts, because the connection may have broken before the second report.
             if arrived != before {
-                gives_up_at =
-                    runtime.now() + if has_checkpoints { RESTART_WITHIN } else { RESUME_WITHIN };
+                let patience = if has_checkpoints { RESTART_WITHIN } else { RESUME_WITHIN };
+                gives_up_at = runtime.now() + patience;
             }
             if has_checkpoints {
                 self.moved.notify_one();
@@ -115,33 +115,42 @@ impl Outgoing<'_> {
         }
         let (headers, mut reports, _) = client.transfer_snapshot(request).await?.into_parts();
         self.has_checkpoints.store(headers.contains_key(CHECKPOINTS_HEADER), Ordering::Relaxed);
-        let ended = || Status::unavailable("the receiver has ended the transfer");
+
         let from = reports.message().await?.ok_or_else(ended)?.chunks;
-        let sender = self.sender.clone();
-        // Rewind to the receiver's position. If the receiver has lost all parts, fail instead,
-        // because a fresh snapshot is better than resending this one.
-        if (from == 0 && *arrived > Some(0))
-            || self.reading.ask(move || lock(&sender).rewind(from)).await != Some(true)
-        {
-            return Err(Status::failed_precondition("the transfer cannot be continued"));
+        // If the receiver has lost all parts, fail, because a fresh snapshot is better than
+        // resending this one.
+        if from == 0 && *arrived > Some(0) {
+            return Err(not_continued());
         }
-        let arrived = arrived.insert(from);
-        let staged = async {
-            loop {
-                let report = reports.message().await?.ok_or_else(ended)?;
-                if report.staged {
-                    return Ok(());
-                }
-                if report.chunks > *arrived {
-                    *arrived = report.chunks;
-                    self.moved.notify_one();
-                    if buggify!("snapshot_is_interrupted") {
-                        return Err(ended());
-                    }
+        let sender = self.sender.clone();
+        let is_rewound = self.reading.ask(move || lock(&sender).rewind(from)).await;
+        if is_rewound != Some(true) {
+            return Err(not_continued());
+        }
+
+        let staged = self.follow_reports(&mut reports, arrived.insert(from));
+        self.feed_until(parts, staged).await
+    }
+
+    /// Updates `arrived` from the receiver's reports, until it has staged the snapshot.
+    async fn follow_reports(
+        &self,
+        reports: &mut Streaming<wire::SnapshotProgress>,
+        arrived: &mut u64,
+    ) -> Result<(), Status> {
+        loop {
+            let report = reports.message().await?.ok_or_else(ended)?;
+            if report.staged {
+                return Ok(());
+            }
+            if report.chunks > *arrived {
+                *arrived = report.chunks;
+                self.moved.notify_one();
+                if buggify!("snapshot_is_interrupted") {
+                    return Err(ended());
                 }
             }
-        };
-        self.feed_until(parts, staged).await
+        }
     }
 
     /// Sends the remaining parts, and waits for the outcome.
@@ -169,4 +178,12 @@ impl Outgoing<'_> {
             never = feed => never,
         }
     }
+}
+
+fn ended() -> Status {
+    Status::unavailable("the receiver has ended the transfer")
+}
+
+fn not_continued() -> Status {
+    Status::failed_precondition("the transfer cannot be continued")
 }

@@ -29,26 +29,31 @@ impl Speaker {
         let certificate = connection.identity.as_ref();
         let name = certificate.map_or("", |it| it.common_name());
         let is_at = |url: &String| {
-            certificate
-                .zip(Url::parse(url).ok())
-                .is_some_and(|(it, url)| it.is_valid_for(url.host()))
+            let Some(certificate) = certificate else { return false };
+            Url::parse(url).is_ok_and(|url| certificate.is_valid_for(url.host()))
         };
-        let fits = |it: &Seat| match it.name.as_str() {
-            "" => it.peer_urls.iter().any(is_at),
+        let fits = |seat: &Seat| match seat.name.as_str() {
+            "" => seat.peer_urls.iter().any(is_at),
             known => known == name,
         };
-        seats.iter().any(fits).then_some(()).ok_or_else(|| {
-            Status::unauthenticated(format!(
-                "the certificate is for {name:?}, which is not this member; see \
-                 --peer-cert-names-member"
-            ))
-        })
+        if seats.iter().any(fits) {
+            return Ok(());
+        }
+        Err(Status::unauthenticated(format!(
+            "the certificate is for {name:?}, which is not this member; see \
+             --peer-cert-names-member"
+        )))
     }
 
     /// Fails if `id` is another member than the caller. An unknown id passes, because a member that
     /// lags must hear its new leader. The caller must not send any data to such an id.
     pub fn check(&self, members: &Membership, id: NodeId) -> Result<(), Status> {
-        let seat = self.0.as_ref().and_then(|_| seats(members).into_iter().find(|it| it.id == id));
-        seat.map_or(Ok(()), |it| self.check_among(&[it]))
+        if self.0.is_none() {
+            return Ok(());
+        }
+        match seats(members).into_iter().find(|seat| seat.id == id) {
+            Some(seat) => self.check_among(&[seat]),
+            None => Ok(()),
+        }
     }
 }

@@ -9,7 +9,7 @@ use mainstay_metrics::PeerMetrics;
 use mainstay_net::Channel;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
-use mainstay_runtime::{BoxFuture, Executor, Instant, LogLimit, Runtime, buggify, timeout};
+use mainstay_runtime::{Executor, Instant, LogLimit, Runtime, buggify, timeout};
 use mainstay_types::{ClusterId, Index, NodeId, StoreId};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::{
-    BackLink, CALL_TIMEOUT, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial, encode_batch,
-    limited, lock,
+    BackLink, CALL_TIMEOUT, Client, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial,
+    encode_batch, limited, lock,
 };
 use crate::common::hex;
 use crate::transport::queue::{self, Lane};
@@ -78,51 +78,61 @@ impl Dialer {
         while !self.urls.is_empty() {
             let url = self.urls[attempt % self.urls.len()].clone();
             attempt += 1;
-            let is_control = self.lane == Lane::Control;
             let ended = self.exchange(&url).await;
-            if is_control {
+            if self.lane == Lane::Control {
                 *lock(&self.link) = None;
                 self.peer_metrics.dialled.set(0);
             }
             match &ended {
                 Ok(()) => {
                     pause = REDIAL_MIN;
-                    if is_control {
-                        self.peer_metrics.disconnected.inc();
-                        self.control_lost.notify_waiters();
-                    }
-                    self.inner.broken(self.id, self.lane);
+                    self.report_broken();
                 }
-                Err(status) => {
-                    // The bulk lane logs only while the control lane is up, so that a failure of
-                    // both lanes is reported once.
-                    if is_control || lock(&self.link).is_some() {
-                        self.warn(&url, status);
-                    }
-                    match (status.code(), status.message()) {
-                        (tonic::Code::FailedPrecondition, REMOVED)
-                            if self.inner.inbox.store_of(self.id).is_some() =>
-                        {
-                            self.inner.inbox.removed(self.id)
-                        }
-                        // A peer that this member has never met may have another history, so its
-                        // removal counts only after `maintenance/identity.rs` has compared the two.
-                        (tonic::Code::FailedPrecondition, REMOVED | OTHER_STORE) => {
-                            self.inner.inbox.disputed(&url)
-                        }
-                        _ => {}
-                    }
-                }
+                Err(status) => self.report_not_opened(&url, status),
             }
+
             // Drop the queued messages, which are outdated by now. Keep them only if the dial
             // failed and they can still go out on a stream that the peer has opened.
             let is_outdated = ended.is_ok() || self.inner.back(self.id, self.lane).is_none();
-            while is_outdated && self.messages.discard() {
-                self.peer_metrics.sent_failures.inc();
+            if is_outdated {
+                while self.messages.discard() {
+                    self.peer_metrics.sent_failures.inc();
+                }
             }
+
             let wait = self.inner.runtime.sleep(pause);
             self.meanwhile(wait).await;
             pause = buggify!("transport_dials_late", REDIAL_MAX, (pause * 2).min(REDIAL_MAX));
+        }
+    }
+
+    /// Reports that a working stream has ended.
+    fn report_broken(&self) {
+        if self.lane == Lane::Control {
+            self.peer_metrics.disconnected.inc();
+            self.control_lost.notify_waiters();
+        }
+        self.inner.broken(self.id, self.lane);
+    }
+
+    /// Logs a failed dial, and tells the inbox if the peer has rejected this member's identity.
+    fn report_not_opened(&self, url: &str, status: &Status) {
+        // The bulk lane logs only while the control lane is up, so that a failure of both lanes is
+        // reported once.
+        if self.lane == Lane::Control || lock(&self.link).is_some() {
+            self.warn(url, status);
+        }
+        if status.code() != tonic::Code::FailedPrecondition {
+            return;
+        }
+
+        let inbox = &self.inner.inbox;
+        match status.message() {
+            REMOVED if inbox.store_of(self.id).is_some() => inbox.removed(self.id),
+            // A peer that this member has never met may have another history, so its removal counts
+            // only after `maintenance/identity.rs` has compared the two.
+            REMOVED | OTHER_STORE => inbox.disputed(url),
+            _ => {}
         }
     }
 
@@ -147,7 +157,8 @@ impl Dialer {
         let lineage = &self.inner.repairs.lineage;
         let now = self.inner.runtime.now();
         let version = lineage.version();
-        if std::mem::replace(&mut self.told.version, version) != version {
+        if version != self.told.version {
+            self.told.version = version;
             batch.hello = Some(self.inner.hello(self.id));
         }
         batch.durable_index = lineage.watermark().0;
@@ -155,8 +166,10 @@ impl Dialer {
             self.told.next_look = now + WATERMARKS_INTERVAL;
             let known = lineage.watermarks();
             let news = known.iter().filter(|it| !self.told.watermarks.contains(it));
-            let watermark =
-                |it: &(StoreId, Index)| wire::Watermark { store_id: it.0.0, index: it.1.0 };
+            let watermark = |(store, index): &(StoreId, Index)| wire::Watermark {
+                store_id: store.0,
+                index: index.0,
+            };
             batch.watermarks = news.map(watermark).collect();
             self.told.watermarks = known;
         }
@@ -202,25 +215,27 @@ impl Dialer {
             self.inner.silence,
             self.inner.queues.window_bytes(),
         )?;
+
         let room = buggify!("transport_waits_for_each_batch", 1, CONNECTION_BATCHES_MAX);
         let (batches, stream) = mpsc::channel(room);
         let version = self.inner.repairs.lineage.version();
         let hello =
             wire::PeerBatch { hello: Some(self.inner.hello(self.id)), ..Default::default() };
         batches.try_send(hello).expect("the channel is new");
+
         let client = limited(PeerClient::new(channel.clone()));
         let mut opener = client.clone();
         let mut request = Request::new(Batches(stream));
         request.metadata_mut().insert(LANE_HEADER, MetadataValue::from_static(self.lane.name()));
         let open = timeout(&runtime, CALL_TIMEOUT, opener.exchange(request));
-        let opened = self.meanwhile(open).await;
-        let mut back = opened
-            .map_err(|_| Status::unavailable("the stream was not opened in time"))??
-            .into_inner();
+        let Ok(opened) = self.meanwhile(open).await else {
+            return Err(Status::unavailable("the stream was not opened in time"));
+        };
+        let back = opened?.into_inner();
+
         self.problems.clear();
         self.told = Told { version, ..Told::default() };
-        let is_control = self.lane == Lane::Control;
-        if is_control {
+        if self.lane == Lane::Control {
             self.peer_metrics.dialled.set(1);
             // The message is etcd's, because Bitnami's start script waits for it.
             info!(
@@ -229,6 +244,21 @@ impl Dialer {
             );
             *lock(&self.link) = Some(Link { since: runtime.now(), url: url.to_owned(), channel });
         }
+        self.use_stream(url, &client, &batches, back).await;
+        Ok(())
+    }
+
+    /// Sends queued messages to `batches` and receives from `back`, until the stream breaks. The
+    /// bulk lane also sends keepalives, and the control lane measures the round-trip time.
+    async fn use_stream(
+        &mut self,
+        url: &str,
+        client: &Client,
+        batches: &mpsc::Sender<wire::PeerBatch>,
+        mut back: Streaming<wire::PeerBatch>,
+    ) {
+        let runtime = self.inner.runtime.clone();
+        let is_control = self.lane == Lane::Control;
         let mut sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
         let control_lost = self.control_lost.clone();
         let mut control_lost = std::pin::pin!(control_lost.notified());
@@ -245,13 +275,15 @@ impl Dialer {
                         let peer = hex(self.id);
                         let lane = self.lane.name();
                         info!(peer, url, lane, error = reason, "lost the stream to a peer");
-                        return Ok(());
+                        return;
                     }
                 },
-                () = &mut control_lost => return Ok(()),
-                next = next_batch(&mut self.messages, &batches) => {
-                    let next = next.filter(|_| !buggify!("transport_hangs_up"));
-                    let Some((place, mut batch)) = next else { return Ok(()) };
+                () = &mut control_lost => return,
+                next = next_batch(&mut self.messages, batches) => {
+                    let Some((place, mut batch)) = next else { return };
+                    if buggify!("transport_hangs_up") {
+                        return;
+                    }
                     self.complete(&mut batch);
                     place.send(batch);
                 }
@@ -348,61 +380,90 @@ pub async fn serve_exchange(
     let lane = lane.ok_or_else(|| Status::invalid_argument("the stream names no lane"))?;
     let mut batches = request.into_inner();
     let first = batches.message().await?;
-    let hello = first.and_then(|batch| batch.hello);
-    let mut hello =
-        hello.ok_or_else(|| Status::invalid_argument("the stream begins without a hello"))?;
+    let Some(hello) = first.and_then(|batch| batch.hello) else {
+        return Err(Status::invalid_argument("the stream begins without a hello"));
+    };
+
     check_speaker(NodeId(hello.member_id))?;
     let from = transport.inner.admit(&hello)?;
     transport.introduce(from, hello.peer_urls.clone());
+
     let peer_metrics = transport.inner.metrics.peer(from);
     let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);
     let inner = transport.inner.clone();
     let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
     lock(&inner.backs).insert((from, lane), link);
-    let reader: BoxFuture<'static, ()> = Box::pin(async move {
-        let mut changes = inner.changes.load(Ordering::Acquire);
-        let mut sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+    let acceptor = Acceptor { inner, lane, hello, peer_metrics, batches, alive };
+    drop(transport.runtime().spawn(Executor::Serve, "peer stream", acceptor.run()));
+    Ok(Response::new(Box::pin(Batches(back))))
+}
+
+/// Reads one stream that a peer has opened.
+struct Acceptor {
+    inner: Arc<Inner>,
+    lane: Lane,
+    /// The peer's latest hello on this stream.
+    hello: wire::PeerHello,
+    peer_metrics: Arc<PeerMetrics>,
+    batches: Streaming<wire::PeerBatch>,
+    /// The stream's other direction.
+    alive: mpsc::Sender<Result<wire::PeerBatch, Status>>,
+}
+
+impl Acceptor {
+    async fn run(mut self) {
+        self.deliver_batches().await;
+        // Unregister only this stream, because the peer may have opened a newer one meanwhile.
+        lock(&self.inner.backs).retain(|_, back| !back.batches.same_channel(&self.alive));
+        self.inner.broken(NodeId(self.hello.member_id), self.lane);
+        drop(self.alive);
+    }
+
+    /// Passes batches to the inbox, until the stream breaks or the peer is no longer admitted.
+    async fn deliver_batches(&mut self) {
+        let mut checked_changes = self.inner.changes.load(Ordering::Acquire);
+        let mut sign_of_life = self.inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
         loop {
-            let batch = tokio::select! {
+            let received = tokio::select! {
                 biased;
-                () = alive.closed() => break,
-                () = &mut sign_of_life, if lane == Lane::Bulk => {
+                () = self.alive.closed() => return,
+                () = &mut sign_of_life, if self.lane == Lane::Bulk => {
                     // Send an empty batch as a keepalive. If the stream is full, its data serves
                     // that purpose.
-                    let _ = alive.try_send(Ok(wire::PeerBatch::default()));
-                    sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+                    let _ = self.alive.try_send(Ok(wire::PeerBatch::default()));
+                    sign_of_life = self.inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
                     continue;
                 }
-                batch = batches.message() => batch,
+                received = self.batches.message() => received,
             };
-            let mut batch = match batch {
+            let mut batch = match received {
                 Ok(Some(batch)) => batch,
-                Ok(None) => break,
+                Ok(None) => return,
                 Err(_) => {
-                    peer_metrics.received_failures.inc();
-                    break;
+                    self.peer_metrics.received_failures.inc();
+                    return;
                 }
             };
             if buggify!("transport_stops_listening") {
-                break;
+                return;
             }
+
             // NB: A removed member that does not know of its removal continues to send on its
             // existing stream. End this stream, because the member is only told about its removal
             // when it dials again (scenario removed-while-away).
-            let now = inner.changes.load(Ordering::Acquire);
-            let renewed = batch.hello.take().filter(|it| it.member_id == hello.member_id);
-            let is_due = std::mem::replace(&mut changes, now) != now || renewed.is_some();
-            hello = renewed.unwrap_or(hello);
-            if is_due && inner.admit(&hello).is_err() {
-                break;
+            let changes = self.inner.changes.load(Ordering::Acquire);
+            let mut needs_check = changes != checked_changes;
+            checked_changes = changes;
+            if let Some(renewed) = batch.hello.take()
+                && renewed.member_id == self.hello.member_id
+            {
+                self.hello = renewed;
+                needs_check = true;
             }
-            inner.deliver(&hello, &peer_metrics, batch);
+            if needs_check && self.inner.admit(&self.hello).is_err() {
+                return;
+            }
+            self.inner.deliver(&self.hello, &self.peer_metrics, batch);
         }
-        // Unregister only this stream, because the peer may have opened a newer one meanwhile.
-        lock(&inner.backs).retain(|_, back| !back.batches.same_channel(&alive));
-        inner.broken(from, lane);
-        drop(alive);
-    });
-    drop(transport.runtime().spawn(Executor::Serve, "peer stream", reader));
-    Ok(Response::new(Box::pin(Batches(back))))
+    }
 }

@@ -144,10 +144,9 @@ impl Inner {
         id: NodeId,
         lane: Lane,
     ) -> Option<mpsc::Sender<Result<wire::PeerBatch, Status>>> {
-        lock(&self.backs)
-            .get(&(id, lane))
-            .map(|back| back.batches.clone())
-            .filter(|back| !back.is_closed())
+        let backs = lock(&self.backs);
+        let batches = &backs.get(&(id, lane))?.batches;
+        if batches.is_closed() { None } else { Some(batches.clone()) }
     }
 
     /// Builds the handshake message that identifies this member to the peer `to`.
@@ -179,21 +178,24 @@ impl Inner {
         let hello = read_hello(wire);
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
         self.check_watermark(wire.to_durable_index).map_err(Status::failed_precondition)?;
+
         let supported = self.inbox.supported_level();
         // A peer that lags may still name an older level.
         if let Err(error) = level::check_not_newer(protocol::cluster_level(wire), supported) {
             self.inbox.unreadable(error.to_string());
         }
-        protocol::check(wire, supported, self.inbox.cluster_level()).map_err(|error| {
+        if let Err(error) = protocol::check(wire, supported, self.inbox.cluster_level()) {
             let remote_peer_id = hex(hello.member_id);
             self.problems.log(&remote_peer_id, "version", |since, left_out| {
                 warn!(remote_peer_id, error, since, left_out, "rejected stream from remote peer");
             });
-            Status::failed_precondition(error)
-        })?;
+            return Err(Status::failed_precondition(error));
+        }
+
         self.metrics.peer(hello.member_id).set_release(&wire.release);
         let committed = hello.history.map(|it| it.position(it.committed)).unwrap_or_default();
-        if self.repairs.lineage.note_commit(hello.member_id, committed) {
+        let has_changed = self.repairs.lineage.note_commit(hello.member_id, committed);
+        if has_changed {
             self.inbox.committed_elsewhere();
         }
         Ok(hello.member_id)
@@ -238,7 +240,21 @@ impl Inner {
                 return;
             }
         }
+
         peer_metrics.received_bytes.add_len(batch.encoded_len());
+        let messages = self.decode(from, peer_metrics, batch);
+        if !messages.is_empty() && !buggify!("transport_loses_a_batch") {
+            self.inbox.messages(messages);
+        }
+    }
+
+    /// Returns the valid messages of a batch from the peer `from`, and reports the others.
+    fn decode(
+        &self,
+        from: NodeId,
+        peer_metrics: &PeerMetrics,
+        batch: wire::PeerBatch,
+    ) -> Vec<Envelope> {
         let mut messages = Vec::with_capacity(batch.messages.len());
         for message in batch.messages {
             match messages::decode(message) {
@@ -270,9 +286,7 @@ impl Inner {
                 }
             }
         }
-        if !messages.is_empty() && !buggify!("transport_loses_a_batch") {
-            self.inbox.messages(messages);
-        }
+        messages
     }
 }
 
@@ -298,15 +312,31 @@ fn encode_batch(messages: &[Envelope]) -> wire::PeerBatch {
 
 struct Peer {
     address: PeerAddress,
-    /// The queue and the task of each lane.
-    lanes: [(queue::Sender, TaskHandle); 2],
+    control: Outlet,
+    bulk: Outlet,
     link: Arc<Mutex<Option<Link>>>,
     peer_metrics: Arc<PeerMetrics>,
 }
 
+/// The queue of one lane to a peer, and the task that empties it.
+struct Outlet {
+    queue: queue::Sender,
+    task: TaskHandle,
+}
+
+impl Peer {
+    fn queue(&self, lane: Lane) -> &queue::Sender {
+        match lane {
+            Lane::Control => &self.control.queue,
+            Lane::Bulk => &self.bulk.queue,
+        }
+    }
+}
+
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.lanes.iter().for_each(|(_, task)| task.abort());
+        self.control.task.abort();
+        self.bulk.task.abort();
     }
 }
 
@@ -332,9 +362,6 @@ impl Transport {
         budget: Budget,
         inbox: Arc<dyn Inbox>,
     ) -> Self {
-        let peers = Mutex::new(BTreeMap::new());
-        let introduced = Mutex::new(BTreeMap::new());
-        let backs = Mutex::new(BTreeMap::new());
         Self {
             inner: Arc::new(Inner {
                 problems: LogLimit::new(&runtime, WARN_INTERVAL),
@@ -346,9 +373,9 @@ impl Transport {
                 changes: AtomicU64::new(0),
                 inbox,
                 queues: Queues::new(budget),
-                peers,
-                introduced,
-                backs,
+                peers: Mutex::default(),
+                introduced: Mutex::default(),
+                backs: Mutex::default(),
             }),
         }
     }
@@ -369,7 +396,7 @@ impl Transport {
         let link = Arc::new(Mutex::new(None));
         let peer_metrics = self.inner.metrics.peer(id);
         let control_lost = Arc::new(Notify::new());
-        let lanes = Lane::BOTH.map(|lane| {
+        let start_lane = |lane| {
             let (queue, messages) = self.inner.queues.open(lane);
             let dialer = Dialer {
                 inner: self.inner.clone(),
@@ -383,9 +410,12 @@ impl Transport {
                 told: Told::default(),
                 problems: LogLimit::new(&self.inner.runtime, WARN_INTERVAL),
             };
-            (queue, self.inner.runtime.spawn(Executor::Serve, "peer", dialer.run()))
-        });
-        Peer { address, lanes, link, peer_metrics }
+            let task = self.inner.runtime.spawn(Executor::Serve, "peer", dialer.run());
+            Outlet { queue, task }
+        };
+        let control = start_lane(Lane::Control);
+        let bulk = start_lane(Lane::Bulk);
+        Peer { address, control, bulk, link, peer_metrics }
     }
 
     /// Returns a client for calls to a peer, if there is a connection at the moment.
@@ -407,13 +437,8 @@ impl Transport {
         });
         let url = url.ok_or_else(|| Status::failed_precondition("the peer has no address"))?;
 
-        Ok(limited(PeerClient::new(dial(
-            runtime,
-            &url,
-            repairs.tls.as_ref(),
-            *silence,
-            self.window_bytes(),
-        )?)))
+        let channel = dial(runtime, &url, repairs.tls.as_ref(), *silence, self.window_bytes())?;
+        Ok(limited(PeerClient::new(channel)))
     }
 
     /// Returns how many bytes of appends may be in flight to one peer.
@@ -549,9 +574,8 @@ pub async fn show_life<T>(runtime: &Runtime, client: Client) -> T {
         // Spawn each call instead of awaiting it, because its response queues behind the stream's
         // data.
         drop(runtime.spawn(Executor::Serve, "sign of life", async move {
-            drop(
-                timeout(&clock, STALL_MAX, client.describe(wire::DescribeRequest::default())).await,
-            );
+            let call = client.describe(wire::DescribeRequest::default());
+            let _ = timeout(&clock, STALL_MAX, call).await;
         }));
     }
 }
@@ -567,7 +591,7 @@ impl Transport {
                 self.inner.inbox.unreachable(envelope.to);
                 continue;
             };
-            peer.lanes[Lane::of(&envelope.message) as usize].0.push(envelope, &mut refused);
+            peer.queue(Lane::of(&envelope.message)).push(envelope, &mut refused);
             for envelope in refused.drain(..) {
                 peer.peer_metrics.sent_failures.inc();
                 self.inner.refused(envelope);
@@ -599,7 +623,8 @@ impl Transport {
         let backs = lock(&self.inner.backs);
         let since = |id: &NodeId, peer: &Peer| {
             let dialled = lock(&peer.link).as_ref().map(|link| link.since);
-            dialled.into_iter().chain(backs.get(&(*id, Lane::Control)).map(|back| back.since)).min()
+            let accepted = backs.get(&(*id, Lane::Control)).map(|back| back.since);
+            dialled.into_iter().chain(accepted).min()
         };
         peers.iter().filter_map(|(id, peer)| Some((*id, since(id, peer)?))).collect()
     }
