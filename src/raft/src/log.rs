@@ -184,9 +184,10 @@ impl Log {
     ) -> (Vec<Entry>, u64) {
         let Some(start) = self.slot(from) else { return (Vec::new(), 0) };
         let end = self.slot(upto).map_or(0, |slot| slot + 1).min(self.entries.len());
+        let start = start.min(end);
         let mut bytes = 0;
         let mut count = 0;
-        for entry in self.entries.range(start.min(end)..end) {
+        for entry in self.entries.range(start..end) {
             let more = bytes + entry.bytes();
             if count > 0 && (more > bytes_max || count >= entries_max) {
                 break;
@@ -194,7 +195,6 @@ impl Log {
             bytes = more;
             count += 1;
         }
-        let start = start.min(end);
         (self.entries.range(start..start + count).cloned().collect(), bytes)
     }
 
@@ -226,11 +226,10 @@ impl Log {
     /// entries to append.
     pub(crate) fn hand_over(&mut self) -> (Option<Index>, Vec<Entry>) {
         let last = self.last().index;
-        let entries = if self.handed < last {
-            self.page(self.handed.next(), last, u64::MAX, usize::MAX).0
-        } else {
-            Vec::new()
-        };
+        let mut entries = Vec::new();
+        if self.handed < last {
+            (entries, _) = self.slice(self.handed.next(), u64::MAX);
+        }
         self.handed = last;
         (self.truncate_from.take(), entries)
     }

@@ -121,11 +121,17 @@ impl ConfState {
         next.voters.remove(&id);
         next.learners.remove(&id);
         match item {
-            ConfChangeItem::AddVoter(_) => next.voters.insert(id),
-            ConfChangeItem::AddLearner(_) => next.learners.insert(id),
-            ConfChangeItem::Remove(_) => false,
-            ConfChangeItem::Replace { new, .. } => !next.is_voter(new) && next.learners.insert(new),
-        };
+            ConfChangeItem::AddVoter(_) => {
+                next.voters.insert(id);
+            }
+            ConfChangeItem::AddLearner(_) => {
+                next.learners.insert(id);
+            }
+            ConfChangeItem::Replace { new, .. } if !next.is_voter(new) => {
+                next.learners.insert(new);
+            }
+            ConfChangeItem::Replace { .. } | ConfChangeItem::Remove(_) => {}
+        }
         if next.voters.is_empty() { Err(NoVoters) } else { Ok(next) }
     }
 

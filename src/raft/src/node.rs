@@ -29,7 +29,7 @@ use super::input::Input;
 use super::log::Log;
 use super::membership::ConfState;
 use super::message::{AppendResponse, Envelope, Message};
-use super::persist::Persist;
+use super::persist::{Ballot, Persist};
 use super::progress::{PeerState, Progress};
 use super::reads::Reads;
 use super::ready::{Ready, Role, SoftState};
@@ -67,8 +67,8 @@ pub struct Node {
     log: Log,
     persist: Persist,
     commit: Index,
-    /// The term and the matched index of the last `Accept` that this node has queued for a leader.
-    accepted: (Term, Index),
+    /// The last `Accept` that this node has queued for a leader.
+    accepted: Accepted,
     /// The last committed entry given to the driver.
     delivered: Index,
     applied: Index,
@@ -102,10 +102,17 @@ pub struct Node {
 
     out: Ready,
     /// The term and vote that were last passed to the disk.
-    handed_vote: (Term, Option<NodeId>),
+    handed_ballot: Ballot,
     handed_commit: Index,
     /// The soft state that was last reported to the driver.
     told: SoftState,
+}
+
+/// An acknowledgement of the entries up to `matched`, for the leader of `term`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Accepted {
+    term: Term,
+    matched: Index,
 }
 
 impl Node {
@@ -122,10 +129,10 @@ impl Node {
         // configuration. See the invariants of `Node`.
         let proven = log.last_conf_but_one().unwrap_or_default();
         let commit = hard_state.commit.max(applied).max(proven);
-        let vote = (hard_state.term, hard_state.vote);
+        let ballot = Ballot { term: hard_state.term, vote: hard_state.vote };
         let told = SoftState { term: hard_state.term, leader: None, role: Role::Follower };
         let mut node = Self {
-            persist: Persist::new(log.last().index, vote),
+            persist: Persist::new(log.last().index, ballot),
             config,
             rng,
             term: hard_state.term,
@@ -134,7 +141,7 @@ impl Node {
             leader: None,
             log,
             commit,
-            accepted: (Term(0), Index(0)),
+            accepted: Accepted::default(),
             delivered: applied,
             applied,
             conf: conf_state,
@@ -154,7 +161,7 @@ impl Node {
             reads,
             installing: None,
             out: Ready::default(),
-            handed_vote: vote,
+            handed_ballot: ballot,
             handed_commit: hard_state.commit,
             told,
         };
@@ -173,7 +180,8 @@ impl Node {
             Input::Propose(proposal) => self.on_propose(proposal),
             Input::ReadIndex(id) => self.on_read(id),
             Input::Persisted(ticket) => {
-                if self.persist.on_persisted(ticket) {
+                let has_advanced = self.persist.on_persisted(ticket);
+                if has_advanced {
                     self.on_durable();
                 }
             }
@@ -217,24 +225,25 @@ impl Node {
     /// a ticket that `messages_after_persist` must wait for.
     fn hand_over(&mut self) {
         let (truncate_from, entries) = self.log.hand_over();
-        let vote = (self.term, self.vote);
+        let ballot = Ballot { term: self.term, vote: self.vote };
         // Limit the stored commit index to the durable part of the log. Otherwise, a crash during
         // this hand-over could leave a commit index beyond the end of the log.
         let commit = self.commit.min(self.persist.durable()).max(self.handed_commit);
         // A new commit index is not worth a write of its own, so it goes along with entries.
         let rides_along = !entries.is_empty() && commit > self.handed_commit;
-        if vote != self.handed_vote || rides_along {
-            self.out.hard_state = Some(HardState { term: vote.0, vote: vote.1, commit });
-            self.handed_vote = vote;
+        if ballot != self.handed_ballot || rides_along {
+            self.out.hard_state = Some(HardState { term: self.term, vote: self.vote, commit });
+            self.handed_ballot = ballot;
             self.handed_commit = commit;
         }
+
         let writes = self.out.hard_state.is_some() || !entries.is_empty();
         assert!(truncate_from.is_none() || !entries.is_empty(), "a truncation without new entries");
         self.out.truncate_from = truncate_from;
         self.out.entries = entries;
         let promises = !self.out.messages_after_persist.is_empty();
         if writes || (promises && self.persist.is_busy()) {
-            self.out.ticket = Some(self.persist.hand_over(self.log.last(), vote));
+            self.out.ticket = Some(self.persist.hand_over(self.log.last(), ballot));
         } else {
             // Everything that these messages depend on is already durable, so send them now.
             self.out.messages_now.append(&mut self.out.messages_after_persist);
@@ -304,6 +313,10 @@ impl Node {
             },
             Ordering::Equal => {}
         }
+        self.dispatch(from, message);
+    }
+
+    fn dispatch(&mut self, from: NodeId, message: Message) {
         match message {
             Message::PreVote { next_term, last, commit } => {
                 self.learn_commit(commit);

@@ -17,13 +17,20 @@ use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::input::Ticket;
 
+/// A term, and the candidate for which this node has voted in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Ballot {
+    pub(crate) term: Term,
+    pub(crate) vote: Option<NodeId>,
+}
+
 /// Tracks the durable index and vote, and the writes that are still in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Persist {
     pending: VecDeque<Pending>,
     next: u64,
     durable: Index,
-    vote: (Term, Option<NodeId>),
+    ballot: Ballot,
     stalled_ticks: u32,
 }
 
@@ -33,7 +40,7 @@ struct Pending {
     ticket: Ticket,
     /// The last index that these writes make durable. A later truncation lowers it.
     upto: Index,
-    vote: (Term, Option<NodeId>),
+    ballot: Ballot,
     /// Whether the driver has reported these writes. They count once all earlier ones are reported
     /// too.
     done: bool,
@@ -41,8 +48,8 @@ struct Pending {
 
 impl Persist {
     /// Starts with the state that was read from disk.
-    pub(crate) fn new(durable: Index, vote: (Term, Option<NodeId>)) -> Self {
-        Self { pending: VecDeque::new(), next: 1, durable, vote, stalled_ticks: 0 }
+    pub(crate) fn new(durable: Index, ballot: Ballot) -> Self {
+        Self { pending: VecDeque::new(), next: 1, durable, ballot, stalled_ticks: 0 }
     }
 
     /// Returns the last index durable here.
@@ -51,8 +58,8 @@ impl Persist {
     }
 
     /// Returns the term and vote that are durable.
-    pub(crate) fn vote(&self) -> (Term, Option<NodeId>) {
-        self.vote
+    pub(crate) fn ballot(&self) -> Ballot {
+        self.ballot
     }
 
     /// Tells whether any write is not durable yet.
@@ -61,10 +68,10 @@ impl Persist {
     }
 
     /// Registers a new batch of writes, and returns its ticket.
-    pub(crate) fn hand_over(&mut self, last: LogPosition, vote: (Term, Option<NodeId>)) -> Ticket {
+    pub(crate) fn hand_over(&mut self, last: LogPosition, ballot: Ballot) -> Ticket {
         let ticket = Ticket { number: self.next, last };
         self.next += 1;
-        self.pending.push_back(Pending { ticket, upto: last.index, vote, done: false });
+        self.pending.push_back(Pending { ticket, upto: last.index, ballot, done: false });
         ticket
     }
 
@@ -79,7 +86,7 @@ impl Persist {
         while self.pending.front().is_some_and(|first| first.done) {
             let first = self.pending.pop_front().expect("there is a first one");
             self.durable = self.durable.max(first.upto);
-            self.vote = first.vote;
+            self.ballot = first.ballot;
             self.stalled_ticks = 0;
             news = true;
         }
@@ -134,7 +141,7 @@ mod tests {
         LogPosition::new(Index(index), Term(term))
     }
 
-    const NO_VOTE: (Term, Option<NodeId>) = (Term(1), None);
+    const NO_VOTE: Ballot = Ballot { term: Term(1), vote: None };
 
     #[test]
     fn reports_out_of_order_count_in_order() {

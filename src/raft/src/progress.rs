@@ -258,9 +258,10 @@ impl Progress {
     pub(crate) fn check(&self) {
         assert!(self.matched < self.next, "{:?} matched but {:?} next", self.matched, self.next);
         let sent = &self.window.sent;
-        let bytes: u64 = sent.iter().map(|(_, bytes)| bytes).sum();
+        let bytes: u64 = sent.iter().map(|append| append.bytes).sum();
         assert_eq!(bytes, self.window.bytes, "the window's bytes do not add up");
-        let outside = sent.iter().any(|(i, _)| *i <= self.matched || *i >= self.next);
+        let outside =
+            sent.iter().any(|append| append.last <= self.matched || append.last >= self.next);
         assert!(!outside, "the window {sent:?} leaves {:?}..{:?}", self.matched, self.next);
         assert!(
             sent.is_empty() || self.state == PeerState::Replicate,
@@ -270,14 +271,21 @@ impl Progress {
     }
 }
 
-/// The appends that are in flight, oldest first. Each has its last index and its size.
+/// The appends that are in flight, oldest first.
 #[derive(Clone, Debug)]
 struct Window {
-    sent: VecDeque<(Index, u64)>,
+    sent: VecDeque<InFlight>,
     bytes: u64,
     /// How many appends may be in flight. As in TCP's slow start, it begins at 1 after each probe,
     /// and grows with each acknowledgement.
     earned: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    /// The last entry of the append.
+    last: Index,
+    bytes: u64,
 }
 
 impl Default for Window {
@@ -288,14 +296,14 @@ impl Default for Window {
 
 impl Window {
     fn push(&mut self, last: Index, bytes: u64) {
-        self.sent.push_back((last, bytes));
+        self.sent.push_back(InFlight { last, bytes });
         self.bytes += bytes;
     }
 
     /// Removes the appends that have arrived and returns their number.
     fn free_to(&mut self, matched: Index) -> usize {
         let before = self.sent.len();
-        while self.sent.front().is_some_and(|(last, _)| *last <= matched) {
+        while self.sent.front().is_some_and(|append| append.last <= matched) {
             self.free_one();
         }
         before - self.sent.len()
@@ -310,8 +318,8 @@ impl Window {
     }
 
     fn free_one(&mut self) {
-        if let Some((_, bytes)) = self.sent.pop_front() {
-            self.bytes -= bytes;
+        if let Some(append) = self.sent.pop_front() {
+            self.bytes -= append.bytes;
         }
     }
 

@@ -310,9 +310,42 @@ impl Stage {
         let proposal = Proposal { id: ProposalId { boot: 1, sequence: self.next }, payload };
         self.step(id, Input::Propose(proposal));
     }
+
+    fn show_status(&mut self, node: NodeId) {
+        let status = self.node(node).status();
+        let leader = status.leader.map_or("nobody".to_owned(), |id| id.to_string());
+        let mut line = format!(
+            "{node} {:?} {} follows {leader}; commit {} applied {} durable {} last {}; {}",
+            status.role,
+            status.term,
+            status.commit,
+            status.applied,
+            status.durable,
+            status.last,
+            show_conf(&status.conf_state)
+        );
+        for (peer, p) in &status.peers {
+            let _ = write!(line, "\n  {peer} {:?} matched {} next {}", p.state, p.matched, p.next);
+            if p.inflight > 0 {
+                let _ = write!(line, " inflight {}", p.inflight);
+            }
+        }
+        self.say(line);
+    }
+
+    fn show_log(&mut self, node: NodeId) {
+        let host = &self.hosts[&node];
+        let core = host.node.as_ref().expect("it lives");
+        let first = core.base().index.get() + 1;
+        let entries: Vec<Entry> = (first..=core.last().index.get())
+            .filter_map(|index| core.entry_at(Index(index)).cloned())
+            .collect();
+        self.say(format!("{node} {}", show_entries(&entries)));
+    }
 }
 
 impl Interpreter for Stage {
+    #[expect(clippy::too_many_lines, reason = "a flat match with one arm for each command")]
     fn run(&mut self, line: &Line) -> String {
         let words: Vec<&str> = line.text.split_whitespace().collect();
         let (verb, rest) = words.split_first().expect("a command has a verb");
@@ -457,42 +490,8 @@ impl Interpreter for Stage {
                 host.delivered.clear();
                 self.step(id(node), Input::SnapshotInstalled(meta));
             }
-            ("status", [node]) => {
-                let node = id(node);
-                let status = self.node(node).status();
-                let leader = status.leader.map_or("nobody".to_owned(), |id| id.to_string());
-                let mut line = format!(
-                    "{node} {:?} {} follows {leader}; commit {} applied {} durable {} last {}; {}",
-                    status.role,
-                    status.term,
-                    status.commit,
-                    status.applied,
-                    status.durable,
-                    status.last,
-                    show_conf(&status.conf_state)
-                );
-                for (peer, p) in &status.peers {
-                    let _ = write!(
-                        line,
-                        "\n  {peer} {:?} matched {} next {}",
-                        p.state, p.matched, p.next
-                    );
-                    if p.inflight > 0 {
-                        let _ = write!(line, " inflight {}", p.inflight);
-                    }
-                }
-                self.say(line);
-            }
-            ("log", [node]) => {
-                let node = id(node);
-                let host = &self.hosts[&node];
-                let core = host.node.as_ref().expect("it lives");
-                let first = core.base().index.get() + 1;
-                let entries: Vec<Entry> = (first..=core.last().index.get())
-                    .filter_map(|index| core.entry_at(Index(index)).cloned())
-                    .collect();
-                self.say(format!("{node} {}", show_entries(&entries)));
-            }
+            ("status", [node]) => self.show_status(id(node)),
+            ("log", [node]) => self.show_log(id(node)),
             _ => panic!("{:?} is not a command", line.text),
         }
         std::mem::take(&mut self.out)

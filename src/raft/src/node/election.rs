@@ -38,6 +38,7 @@ use mainstay_types::{LogPosition, NodeId, Term};
 
 use super::Node;
 use crate::message::Message;
+use crate::persist::Ballot;
 use crate::progress::Progress;
 use crate::quorum::{self, Tally};
 use crate::ready::{ReadFailure, Role, Violation};
@@ -103,7 +104,8 @@ impl Node {
         }
         self.elapsed = 0;
         self.draw_timeout();
-        if !self.campaign_if_able() && self.leader.is_some() {
+        let campaigns = self.campaign_if_able();
+        if !campaigns && self.leader.is_some() {
             // This node cannot campaign. Forget the silent leader anyway, so that no more requests
             // are forwarded to it.
             self.become_follower(self.term, None);
@@ -280,7 +282,8 @@ impl Node {
         if self.role != Role::Follower || self.leader.is_none() {
             self.become_follower(self.term, Some(from));
         }
-        if self.early.take().is_some() {
+        if self.early.is_some() {
+            self.early = None;
             self.draw_timeout();
         }
         self.elapsed = 0;
@@ -389,8 +392,9 @@ impl Node {
     /// Handles a completed disk write. A candidate may now count its own vote, and a leader may be
     /// able to commit more entries.
     pub(super) fn on_durable(&mut self) {
+        let own_vote = Ballot { term: self.term, vote: Some(self.config.id) };
         match self.role {
-            Role::Candidate if self.persist.vote() == (self.term, Some(self.config.id)) => {
+            Role::Candidate if self.persist.ballot() == own_vote => {
                 self.votes.insert(self.config.id, true);
                 self.tally_votes();
             }

@@ -12,7 +12,7 @@
 
 use mainstay_types::{Index, LogPosition, NodeId};
 
-use super::Node;
+use super::{Accepted, Node};
 use crate::config::Config;
 use crate::entry::{Entry, Payload};
 use crate::input::{Proposal, ProposalId};
@@ -109,16 +109,13 @@ impl Node {
             return;
         }
         let Self { peers, log, config, term, commit, retained, out, .. } = self;
-        for (to, peer) in peers {
-            let mut sender =
-                Sender { to: *to, log, config, commit: *commit, retained: *retained, peer };
+        for (&to, peer) in peers {
+            let mut sender = Sender { to, log, config, commit: *commit, retained: *retained, peer };
             while let Some(sent) = sender.next() {
-                let to = *to;
                 match sent {
                     Sent::Append(message) => {
-                        let from = config.id;
-                        let term = *term;
-                        out.messages_now.push(Envelope { from, to, term, message });
+                        let envelope = Envelope { from: config.id, to, term: *term, message };
+                        out.messages_now.push(envelope);
                     }
                     Sent::ReadNeeded(from) => out.log_reads.push(LogRead { to, term: *term, from }),
                     Sent::SnapshotNeeded => {
@@ -135,9 +132,11 @@ impl Node {
     /// appends. The first entry only supplies the `prev` position. Falls back to a snapshot if
     /// there is no further entry, or if there is a gap.
     pub(super) fn on_log_read(&mut self, read: LogRead, mut entries: Vec<Entry>) {
-        let is_current = read.term == self.term;
+        if read.term != self.term {
+            return;
+        }
         let base = self.log.base().index;
-        let Some(peer) = self.peers.get_mut(&read.to).filter(|_| is_current) else { return };
+        let Some(peer) = self.peers.get_mut(&read.to) else { return };
         peer.reading = false;
         entries.retain(|entry| entry.index <= base);
         let follows = (read.from.get()..).zip(&entries).all(|(at, entry)| entry.index.get() == at);
@@ -170,6 +169,7 @@ impl Node {
             }
             last_new = entry.position();
         }
+
         if prev.index < self.commit && prev.index < self.log.base().index {
             // The append begins before the log in memory, so `prev` cannot be checked. Committed
             // entries always match the leader's, so acknowledge up to the commit index.
@@ -188,14 +188,17 @@ impl Node {
             self.say(from, Message::AppendResponse(response));
             return;
         }
-        if !self.take_entries(from, entries) {
+
+        let is_taken = self.take_entries(from, entries);
+        if !is_taken {
             return;
         }
+
         // An append that only brings the commit index needs no response: this node has already
         // accepted the leader's entry at `prev`. If that response was lost, the leader asks again.
         let commit = commit.min(last_new.index);
-        let is_only_commit =
-            last_new == prev && self.accepted == (self.term, prev.index) && commit > self.commit;
+        let has_accepted_prev = self.accepted == Accepted { term: self.term, matched: prev.index };
+        let is_only_commit = last_new == prev && has_accepted_prev && commit > self.commit;
         self.commit_to(commit);
         if !is_only_commit {
             self.accept(from, last_new.index);
@@ -223,7 +226,7 @@ impl Node {
 
     /// Acknowledges the entries up to `matched` to the leader, once they are durable.
     pub(super) fn accept(&mut self, to: NodeId, matched: Index) {
-        self.accepted = (self.term, matched);
+        self.accepted = Accepted { term: self.term, matched };
         let message = Message::AppendResponse(AppendResponse::Accept { matched });
         self.promise(to, message);
     }
@@ -241,7 +244,11 @@ impl Node {
         match response {
             AppendResponse::Accept { matched } => {
                 // A correct peer never acknowledges more than it was sent.
-                if matched <= last.index && peer.on_accept(matched, base.index) {
+                if matched > last.index {
+                    return;
+                }
+                let has_advanced = peer.on_accept(matched, base.index);
+                if has_advanced {
                     self.maybe_commit();
                     self.continue_transfer(from);
                 }
@@ -323,7 +330,8 @@ impl Node {
         // Probe the peer at most once per periodic heartbeat. Reads can cause thousands of
         // heartbeats per second, and probing after each would repeat appends that are still in
         // flight.
-        if std::mem::take(&mut peer.asked) {
+        if peer.asked {
+            peer.asked = false;
             peer.on_heartbeat();
             // An append may have been lost. Send another one, so that the peer reports its
             // position.
@@ -375,6 +383,7 @@ impl Sender<'_> {
         if !sends_entries && !sends_empty {
             return None;
         }
+
         let in_memory = before >= self.log.base().index;
         let fits = |page: &mut Log| {
             page.term_at(before).is_some() && (!sends_entries || before < page.last().index)
@@ -383,13 +392,9 @@ impl Sender<'_> {
         self.peer.backlog.take_if(|page| in_memory || !fits(page));
         let log = self.peer.backlog.as_ref().unwrap_or(self.log);
         let Some(term) = log.term_at(before) else {
-            if self.retained.is_some_and(|retained| retained <= before) {
-                let is_asked = std::mem::replace(&mut self.peer.reading, true);
-                return (!is_asked).then_some(Sent::ReadNeeded(before));
-            }
-            self.peer.become_snapshot();
-            return Some(Sent::SnapshotNeeded);
+            return self.ask_for_trimmed(before);
         };
+
         let (entries, bytes) = if sends_entries {
             log.slice(next, self.config.append_bytes_max)
         } else {
@@ -402,5 +407,20 @@ impl Sender<'_> {
         let prev = LogPosition::new(before, term);
         debug_assert_ne!(self.to, self.config.id, "a node appends to itself");
         Some(Sent::Append(Message::Append { prev, entries, commit: self.commit }))
+    }
+
+    /// Asks for the entries from `first` on, which have left the memory, or else for a snapshot.
+    /// Returns `None` if the driver is reading them already.
+    fn ask_for_trimmed(&mut self, first: Index) -> Option<Sent> {
+        let is_on_disk = self.retained.is_some_and(|retained| retained <= first);
+        if !is_on_disk {
+            self.peer.become_snapshot();
+            return Some(Sent::SnapshotNeeded);
+        }
+        if self.peer.reading {
+            return None;
+        }
+        self.peer.reading = true;
+        Some(Sent::ReadNeeded(first))
     }
 }
