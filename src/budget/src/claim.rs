@@ -10,7 +10,7 @@ use mainstay_runtime::timeout;
 use mainstay_types::IdentityId;
 use tokio::sync::oneshot;
 
-use crate::ledger::{AccountId, ClaimId, Ledger, PREPAID, Signals, Ticket, Waiter};
+use crate::ledger::{AccountId, ClaimId, Ledger, PREPAID, Place, Signals, Waiter};
 use crate::rules::{REVIEW_INTERVAL, TOO_MUCH_HELD};
 use crate::{Budget, Pool, Shortage};
 
@@ -147,24 +147,35 @@ impl OpenClaim {
 
     /// Charges `bytes` if that is possible without waiting. Returns whether it did.
     fn try_add(&self, bytes: usize) -> bool {
-        let charged = &self.signals.charged;
-        let prepaid = |before: usize| before.checked_add(bytes).filter(|sum| *sum <= PREPAID);
-        bytes == 0
-            || charged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, prepaid).is_ok()
-            || self.budget().ledger().try_reserve(self.id, bytes)
+        if bytes == 0 {
+            return true;
+        }
+        let within_prepaid =
+            |before: usize| before.checked_add(bytes).filter(|sum| *sum <= PREPAID);
+        let prepaid =
+            self.signals.charged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, within_prepaid);
+        if prepaid.is_ok() {
+            return true;
+        }
+        self.budget().ledger().try_reserve(self.id, bytes)
     }
 
     /// Charges `bytes` unconditionally. The ledger already counts the first `PREPAID` bytes of each
     /// claim, so it needs an update only when the total exceeds them.
     fn add(&self, bytes: usize) {
-        if bytes > 0 && self.signals.charged.fetch_add(bytes, Ordering::Relaxed) + bytes > PREPAID {
+        if bytes == 0 {
+            return;
+        }
+        let before = self.signals.charged.fetch_add(bytes, Ordering::Relaxed);
+        if before + bytes > PREPAID {
             self.budget().ledger().update(self.id, |_| ());
         }
     }
 
     /// Frees `bytes`. Updates the ledger only if the total exceeded the `PREPAID` bytes.
     fn remove(&self, bytes: usize) {
-        if self.signals.charged.fetch_sub(bytes, Ordering::Relaxed) > PREPAID {
+        let before = self.signals.charged.fetch_sub(bytes, Ordering::Relaxed);
+        if before > PREPAID {
             self.budget().ledger().update(self.id, |_| ());
         }
     }
@@ -190,14 +201,14 @@ impl OpenClaim {
 struct Waiting<'a> {
     claim: &'a OpenClaim,
     bytes: usize,
-    place: (IdentityId, Ticket),
+    place: Place,
     result: oneshot::Receiver<Result<(), Shortage>>,
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let mut ledger = self.claim.budget().ledger();
-        ledger.dequeue(self.place.0, self.place.1);
+        ledger.dequeue(self.place);
         if self.result.try_recv() == Ok(Ok(())) {
             self.claim.signals.charged.fetch_sub(self.bytes, Ordering::Relaxed);
         }
@@ -250,7 +261,9 @@ impl Claim {
     /// Charges memory that cannot be refused, such as data that has arrived. A full pool sheds its
     /// heaviest users.
     pub fn charge(&self, bytes: usize) -> Charge {
-        self.0.iter().for_each(|open| open.add(bytes));
+        if let Some(open) = &self.0 {
+            open.add(bytes);
+        }
         self.added(bytes)
     }
 
@@ -304,7 +317,10 @@ impl Claim {
     }
 
     fn note_renewals(&self, kind: RequestKind) {
-        if let Some(open) = self.0.as_ref().filter(|_| kind.is_vital && kind.is_long_lived) {
+        if let Some(open) = &self.0
+            && kind.is_vital
+            && kind.is_long_lived
+        {
             open.signals.renews.store(true, Ordering::Relaxed);
         }
     }
@@ -316,9 +332,8 @@ impl Claim {
         };
         let mut ledger = open.budget().ledger();
         let held = ledger.claims[open.id].held;
-        if (held == 0 || ledger.make_room_to_hold(to.0.id, held, kind.is_vital))
-            && open.transferred.set(to.clone()).is_ok()
-        {
+        let has_room = held == 0 || ledger.make_room_to_hold(to.0.id, held, kind.is_vital);
+        if has_room && open.transferred.set(to.clone()).is_ok() {
             ledger.refile(open.id, |row| row.account = to.0.id);
         }
         ledger.serve_waiters();
@@ -369,13 +384,15 @@ impl Charge {
     /// Grows the charge to at least `bytes` if that is possible without waiting. Returns whether it
     /// now covers `bytes`.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
-        if bytes > self.bytes
-            && self.claim.0.as_ref().is_none_or(|open| open.try_add(bytes - self.bytes))
-        {
+        if bytes <= self.bytes {
+            return true;
+        }
+        let is_added = self.claim.0.as_ref().is_none_or(|open| open.try_add(bytes - self.bytes));
+        if is_added {
             self.bytes = bytes;
             self.claim.note_progress();
         }
-        bytes <= self.bytes
+        is_added
     }
 
     /// Grows the charge to at least `bytes`. Waits for the memory, like [`Claim::reserve`].
@@ -392,11 +409,13 @@ impl Charge {
 
     /// Sets the charge to exactly `bytes`. Like [`Claim::charge`], it never waits or fails.
     pub fn set(&mut self, bytes: usize) {
-        if bytes > self.bytes {
-            self.claim.0.iter().for_each(|open| open.add(bytes - self.bytes));
-            self.claim.note_progress();
-        } else if let Some(open) = self.claim.0.as_ref().filter(|_| bytes < self.bytes) {
-            open.remove(self.bytes - bytes);
+        if let Some(open) = &self.claim.0 {
+            if bytes > self.bytes {
+                open.add(bytes - self.bytes);
+                self.claim.note_progress();
+            } else if bytes < self.bytes {
+                open.remove(self.bytes - bytes);
+            }
         }
         self.bytes = bytes;
     }
@@ -441,7 +460,9 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        if let Some(open) = self.claim.0.as_ref().filter(|_| self.bytes > 0) {
+        if let Some(open) = &self.claim.0
+            && self.bytes > 0
+        {
             open.remove(self.bytes);
         }
     }

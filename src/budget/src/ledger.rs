@@ -101,13 +101,30 @@ impl Sums {
     }
 }
 
-/// The sort key of a waiter in its identity's queue: its virtual finish time, the serial number of
-/// its claim, and a serial number of its own.
-pub(crate) type Ticket = (u64, u64, u64);
+/// The sort key of a waiter in its identity's queue. The order of the fields matters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ticket {
+    /// The virtual finish time, or 0 for a waiter that goes first.
+    pub finish: u64,
+    pub claim_serial: u64,
+    pub serial: u64,
+}
 
-/// The sort key of an identity that has waiters: its `Sums::running`, the ticket of its first
-/// waiter, and its id. So the identity whose running requests use the least memory is served first.
-type QueuePosition = (usize, Ticket, IdentityId);
+/// Where a waiter is queued.
+#[derive(Clone, Copy)]
+pub(crate) struct Place {
+    pub identity: IdentityId,
+    pub ticket: Ticket,
+}
+
+/// The sort key of an identity that has waiters. The order of the fields matters: the identity
+/// whose running requests use the least memory is served first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    running: usize,
+    first_waiter: Ticket,
+    identity: IdentityId,
+}
 
 pub(crate) struct Waiter {
     pub claim: ClaimId,
@@ -174,9 +191,15 @@ pub(crate) struct ClaimRow {
     pub is_leaving: bool,
     pub serial: u64,
     pub signals: Arc<Signals>,
-    /// The value of `signals.progress` at the last `Ledger::review`, and the time when a review
-    /// first saw that value. A value that stays the same for long reveals a stalled request.
-    pub seen: Option<(usize, Instant)>,
+    /// What the last `Ledger::review` saw. If it stays the same for long, the request is stalled.
+    pub seen: Option<Seen>,
+}
+
+/// A value of `Signals::progress`, and when a review first saw it.
+#[derive(Clone, Copy)]
+pub(crate) struct Seen {
+    pub progress: usize,
+    pub since: Instant,
 }
 
 pub(crate) struct Ledger {
@@ -191,8 +214,14 @@ pub(crate) struct Ledger {
     pub accounts: Table<AccountId, AccountRow>,
     pub claims: Table<ClaimId, ClaimRow>,
     pub serial: u64,
-    /// The last rejection that has not been logged yet: the identity's name, and the reason.
-    pub unlogged: Option<(Arc<str>, &'static str)>,
+    /// The last rejection that has not been logged yet.
+    pub unlogged: Option<Rejected>,
+}
+
+pub(crate) struct Rejected {
+    /// The name of the identity.
+    pub client: Arc<str>,
+    pub reason: &'static str,
 }
 
 impl Index<Pool> for Ledger {
@@ -234,11 +263,14 @@ impl Ledger {
 
     /// Returns the demand of all pools since the last call, and starts a new measuring period.
     pub(crate) fn take_demand(&mut self) -> Demand {
-        self.pools.iter_mut().fold(Demand::default(), |sum, pool| {
+        let mut sum = Demand::default();
+        for pool in &mut self.pools {
             pool.baseline = pool.sums.total();
-            let Demand { peak, charged } = std::mem::take(&mut pool.demand);
-            Demand { peak: sum.peak + peak, charged: sum.charged.saturating_add(charged) }
-        })
+            let demand = std::mem::take(&mut pool.demand);
+            sum.peak += demand.peak;
+            sum.charged = sum.charged.saturating_add(demand.charged);
+        }
+        sum
     }
 
     /// Opens an account for the identity `name`, and creates that identity if it is new.
@@ -290,7 +322,8 @@ impl Ledger {
 
     pub(crate) fn close_claim(&mut self, claim: ClaimId) {
         self.count(claim, Sums::default());
-        assert_eq!(self.claims.0.remove(claim.0).waiters, 0, "a waiter has outlived its claim");
+        let row = self.claims.0.remove(claim.0);
+        assert_eq!(row.waiters, 0, "a waiter has outlived its claim");
         self.serve_waiters();
     }
 
@@ -325,12 +358,16 @@ impl Ledger {
         let id = account.identity;
         let identity = &mut self.identities[id];
         let pool = &mut self.pools[identity.pool as usize];
-        identity.active = identity.active.wrapping_add_signed(account.sums.replace(old, new));
-        pool.active = pool.active.wrapping_add_signed(identity.sums.replace(old, new));
+
+        let activated_accounts = account.sums.replace(old, new);
+        identity.active = identity.active.wrapping_add_signed(activated_accounts);
+        let activated_identities = identity.sums.replace(old, new);
+        pool.active = pool.active.wrapping_add_signed(activated_identities);
         pool.sums.replace(old, new);
         if row.is_leaving {
             pool.leaving.replace(old, new);
         }
+
         if new.held > old.held && identity.sums.held > self.sizes.margin {
             pool.large.insert(id);
         } else if new.held < old.held && identity.sums.held <= self.sizes.margin {
@@ -346,35 +383,49 @@ impl Ledger {
     /// changed.
     pub(crate) fn file_turn(&mut self, id: IdentityId) {
         let identity = &mut self.identities[id];
-        let turn = identity.queue.keys().next().map(|first| (identity.sums.running, *first, id));
         let turns = &mut self.pools[identity.pool as usize].turns;
-        if let Some(old) = std::mem::replace(&mut identity.turn, turn) {
-            turns.remove(&old);
+        if let Some(old) = &identity.turn {
+            turns.remove(old);
         }
-        turns.extend(turn);
+        let running = identity.sums.running;
+        let first = identity.queue.keys().next();
+        identity.turn =
+            first.map(|&first_waiter| QueuePosition { running, first_waiter, identity: id });
+        turns.extend(identity.turn);
     }
 
     /// Returns the waiter of a pool that is served next.
-    pub(crate) fn next_waiter(&self, pool: Pool) -> Option<(IdentityId, Ticket, &Waiter)> {
-        let &(_, ticket, identity) = self[pool].turns.first()?;
-        Some((identity, ticket, &self.identities[identity].queue[&ticket]))
+    pub(crate) fn next_waiter(&self, pool: Pool) -> Option<(Place, &Waiter)> {
+        let &QueuePosition { first_waiter: ticket, identity, .. } = self[pool].turns.first()?;
+        Some((Place { identity, ticket }, &self.identities[identity].queue[&ticket]))
     }
 
     /// Takes a waiter from its queue, if it is still there.
-    pub(crate) fn dequeue(&mut self, identity: IdentityId, ticket: Ticket) -> Option<Waiter> {
-        let waiter = self.identities[identity].queue.remove(&ticket)?;
+    pub(crate) fn dequeue(&mut self, place: Place) -> Option<Waiter> {
+        let waiter = self.identities[place.identity].queue.remove(&place.ticket)?;
         self.edit(waiter.claim, |row| row.waiters -= 1);
-        self.file_turn(identity);
+        self.file_turn(place.identity);
         Some(waiter)
     }
 
     pub(crate) fn check(&self) {
-        fn add<K: Ord>(to: &mut BTreeMap<K, (Sums, usize)>, key: K, sums: Sums) {
-            let (total, active) = to.entry(key).or_default();
-            total.replace(Sums::default(), sums);
-            *active += usize::from(sums.transient > 0);
+        /// What the rows of one owner add up to.
+        #[derive(Default)]
+        struct Total {
+            sums: Sums,
+            /// The number of rows with transient memory.
+            active: usize,
         }
-        let (mut accounts, mut identities, mut pools, mut leaving) = Default::default();
+        fn add<K: Ord>(totals: &mut BTreeMap<K, Total>, owner: K, sums: Sums) {
+            let total = totals.entry(owner).or_default();
+            total.sums.replace(Sums::default(), sums);
+            total.active += usize::from(sums.transient > 0);
+        }
+
+        let mut accounts = BTreeMap::new();
+        let mut identities = BTreeMap::new();
+        let mut pools = BTreeMap::new();
+        let mut leaving = BTreeMap::new();
         for (_, claim) in self.claims.iter() {
             add(&mut accounts, claim.account, claim.sums);
             if claim.is_leaving {
@@ -382,12 +433,13 @@ impl Ledger {
             }
         }
         for (id, account) in self.accounts.iter() {
-            assert_eq!(account.sums, accounts.remove(&id).unwrap_or_default().0, "{id:?}");
+            assert_eq!(account.sums, accounts.remove(&id).unwrap_or_default().sums, "{id:?}");
             add(&mut identities, account.identity, account.sums);
         }
         for (id, identity) in self.identities.iter() {
             let pool = &self[identity.pool];
-            assert_eq!((identity.sums, identity.active), identities[&id], "{id:?}");
+            assert_eq!(identity.sums, identities[&id].sums, "{id:?}");
+            assert_eq!(identity.active, identities[&id].active, "{id:?}");
             assert_eq!(pool.large.contains(&id), identity.sums.held > self.sizes.margin, "{id:?}");
             let has_turn = identity.turn.is_some_and(|turn| pool.turns.contains(&turn));
             assert_eq!(has_turn, !identity.queue.is_empty(), "{id:?}");
@@ -395,9 +447,11 @@ impl Ledger {
         }
         for pool in Pool::SHARED {
             let row = &self[pool];
-            assert_eq!((row.sums, row.active), pools.remove(&pool).unwrap_or_default(), "{pool:?}");
-            assert_eq!(row.leaving, leaving.remove(&pool).unwrap_or_default().0, "{pool:?}");
-            if let Some((.., &Waiter { claim, bytes, .. })) = self.next_waiter(pool) {
+            let total = pools.remove(&pool).unwrap_or_default();
+            assert_eq!(row.sums, total.sums, "{pool:?}");
+            assert_eq!(row.active, total.active, "{pool:?}");
+            assert_eq!(row.leaving, leaving.remove(&pool).unwrap_or_default().sums, "{pool:?}");
+            if let Some((_, &Waiter { claim, bytes, .. })) = self.next_waiter(pool) {
                 assert!(!self.fits(claim, bytes), "{bytes} bytes wait although they fit");
             }
         }

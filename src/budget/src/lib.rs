@@ -43,11 +43,14 @@ use std::time::Duration;
 use mainstay_runtime::{Instant, LogLimit, Memory, Runtime};
 
 pub use claim::{Account, Charge, Claim, Hold, RequestKind};
-use ledger::Ledger;
 pub use ledger::PREPAID;
+use ledger::{Ledger, Rejected};
 
 /// The smallest budget with which a member works, in bytes.
 const BYTES_MIN: usize = 32 << 20;
+
+/// Larger sizes count as this one, so that their multiples cannot overflow.
+const SIZE_MAX: usize = usize::MAX / 64;
 
 /// The default budget leaves at least this much of a cgroup's limit for the rest of the process.
 const OUTSIDE_BYTES_MIN: usize = 40 << 20;
@@ -119,7 +122,8 @@ struct Sizes {
 
 impl Sizes {
     fn new(bytes: usize, request_bytes_max: usize) -> Self {
-        let [budget, request] = [bytes, request_bytes_max].map(|it| it.min(usize::MAX / 64));
+        let budget = bytes.min(SIZE_MAX);
+        let request = request_bytes_max.min(SIZE_MAX);
         Self {
             budget,
             clients: budget / 8 * 7,
@@ -289,7 +293,7 @@ impl Budget {
         // Treat only 7/8 of the usable memory as available. The kernel and the program's code need
         // the rest.
         self.ledger().fit((self.usable() / 8 * 7).cast_signed() - real.cast_signed());
-        let Some((client, reason)) = self.ledger().unlogged.take() else { return };
+        let Some(Rejected { client, reason }) = self.ledger().unlogged.take() else { return };
         *lock(&self.0.last_rejection) = Some(self.0.runtime.now());
         self.0.log.log(&client, reason, |since, _| {
             tracing::warn!(

@@ -9,7 +9,9 @@ use std::time::Duration;
 use mainstay_runtime::Instant;
 use mainstay_types::IdentityId;
 
-use crate::ledger::{AccountId, ClaimId, ClaimRow, Ledger, PREPAID, Sums, Ticket, Waiter};
+use crate::ledger::{
+    AccountId, ClaimId, ClaimRow, Ledger, PREPAID, Place, Rejected, Seen, Sums, Ticket, Waiter,
+};
 use crate::{Pool, ROOM_MIN, Shortage, Sizes};
 
 /// The interval between checks for a stuck queue (`Ledger::review`). Each check visits all claims.
@@ -28,22 +30,65 @@ const TOO_MANY_REQUESTS: &str = "too many requests at once";
 const TOO_LARGE: &str = "a request needs too much memory";
 const STALLED: &str = "the client has stopped reading or sending";
 
-fn renews(claim: &ClaimRow) -> bool {
-    claim.signals.renews.load(Ordering::Relaxed)
+/// The current limits of a shared pool.
+struct PoolSize {
+    bytes: usize,
+    /// The limit for long-lived memory.
+    held_max: usize,
+}
+
+/// The fair shares of an identity and of one of its accounts, in bytes.
+struct Shares {
+    identity: usize,
+    account: usize,
+}
+
+/// A claim that may be shed. The greatest one goes first, so the order of the fields matters.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Victim {
+    renews_no_lease: bool,
+    /// Whether it waits for its first reservation.
+    is_queued: bool,
+    account_bytes: usize,
+    bytes: usize,
+    progress: Reverse<usize>,
+    serial: Reverse<u64>,
+    claim: ClaimId,
+}
+
+/// The claims of one identity that `Ledger::shed` considers.
+#[derive(Default)]
+struct Candidates {
+    /// The weight of all its claims that are not leaving, including those that must be spared.
+    bytes: usize,
+    victims: BinaryHeap<Victim>,
+}
+
+/// An identity with its next victim. The greatest one goes first, so the order of the fields
+/// matters.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Offender {
+    bytes: usize,
+    victim: Option<Victim>,
+    identity: IdentityId,
+}
+
+fn is_stalled(claim: &ClaimRow, now: Instant) -> bool {
+    claim.seen.is_some_and(|seen| now - seen.since >= STALL)
 }
 
 impl Ledger {
-    /// Returns the current size of a shared pool, and its limit for long-lived memory.
-    fn size(&self, pool: Pool) -> (usize, usize) {
-        let sizes = &self.sizes;
-        // `kept` is the part of the pool that long-lived memory must leave free for requests.
-        let (size, tables, kept) = match pool {
-            Pool::Clients => (self.clients, self.tables, ROOM_MIN),
-            Pool::Unauthenticated => (self.unused().max(2 * sizes.margin), 0, 0),
-            _ => (sizes.peers, 0, 0),
+    fn size(&self, pool: Pool) -> PoolSize {
+        let size = match pool {
+            Pool::Clients => self.clients,
+            Pool::Unauthenticated => self.unused().max(2 * self.sizes.margin),
+            _ => self.sizes.peers,
         };
-        let size_held = size - kept.clamp(size / 8, size / 2);
-        (size.saturating_sub(tables), size_held.saturating_sub(tables))
+        let tables = if pool == Pool::Clients { self.tables } else { 0 };
+        // Long-lived memory must leave this part of the pool free for requests.
+        let room_min = if pool == Pool::Clients { ROOM_MIN } else { 0 };
+        let held_max = size - room_min.clamp(size / 8, size / 2);
+        PoolSize { bytes: size.saturating_sub(tables), held_max: held_max.saturating_sub(tables) }
     }
 
     /// Returns the bytes that known clients need, with the overhead of their transient memory.
@@ -93,7 +138,7 @@ impl Ledger {
 
     /// Returns a pool's *room*: the bytes available for the transient memory of requests.
     pub(crate) fn room(&self, pool: Pool) -> usize {
-        let left = self.size(pool).0.saturating_sub(self[pool].sums.held);
+        let left = self.size(pool).bytes.saturating_sub(self[pool].sums.held);
         match pool {
             Pool::Clients => (left / TRANSIENT_COST).max(self.sizes.room_min),
             Pool::Unauthenticated => left.clamp(self.sizes.margin, self.sizes.budget / 4),
@@ -109,28 +154,28 @@ impl Ledger {
     }
 
     /// Splits half of `bytes` evenly among the active identities, and then among the active
-    /// accounts of `account`'s identity. Returns the identity's share and the account's share,
-    /// counting both as active.
-    fn shares(&self, account: AccountId, bytes: usize) -> (usize, usize) {
+    /// accounts of `account`'s identity. That identity and `account` count as active.
+    fn shares(&self, account: AccountId, bytes: usize) -> Shares {
         let own = self.accounts[account].sums;
         let identity = self.owner(account);
         let identities = self[identity.pool].active + usize::from(identity.sums.transient == 0);
+        let accounts = identity.active + usize::from(own.transient == 0);
         let of_identity = bytes / 2 / identities;
-        (of_identity, of_identity / (identity.active + usize::from(own.transient == 0)))
+        Shares { identity: of_identity, account: of_identity / accounts }
     }
 
     /// Tells whether `account` would stay within its fair share with `more` extra transient bytes.
     fn is_within_share(&self, account: AccountId, more: usize) -> bool {
-        let (_, share) = self.shares(account, self.room(self.owner(account).pool));
-        self.accounts[account].sums.transient.saturating_add(more) <= share
+        let shares = self.shares(account, self.room(self.owner(account).pool));
+        self.accounts[account].sums.transient.saturating_add(more) <= shares.account
     }
 
     pub(crate) fn note_rejection(&mut self, account: AccountId, reason: &'static str) {
         let owner = self.owner(account);
         let pool = owner.pool;
-        let name = owner.name.clone();
+        let client = owner.name.clone();
         self[pool].rejections += 1;
-        self.unlogged = Some((name, reason));
+        self.unlogged = Some(Rejected { client, reason });
     }
 
     /// Admits or rejects a new request that needs `bytes`. An account within its fair share is
@@ -143,7 +188,8 @@ impl Ledger {
         is_vital: bool,
     ) -> Result<(), Shortage> {
         let pool = self.owner(account).pool;
-        let most = self.room(pool) / 8 * if is_vital { 8 } else { 7 };
+        let eighths = if is_vital { 8 } else { 7 };
+        let most = self.room(pool) / 8 * eighths;
         if self[pool].sums.transient + bytes <= most || self.is_within_share(account, bytes) {
             return Ok(());
         }
@@ -158,7 +204,8 @@ impl Ledger {
         bytes: usize,
         is_vital: bool,
     ) -> Result<(), Shortage> {
-        if self.make_room_to_hold(account, bytes, is_vital) {
+        let has_room = self.make_room_to_hold(account, bytes, is_vital);
+        if has_room {
             return Ok(());
         }
         self.note_rejection(account, TOO_MUCH_HELD);
@@ -176,11 +223,13 @@ impl Ledger {
     ) -> bool {
         let pool = self.owner(account).pool;
         let own = self.owner(account).sums.held + bytes;
-        let most = self.size(pool).1;
+        let most = self.size(pool).held_max;
         let margin = self.sizes.margin;
-        if self[pool].sums.held + bytes <= most + if is_vital { margin } else { 0 } {
+        let limit = if is_vital { most + margin } else { most };
+        if self[pool].sums.held + bytes <= limit {
             return true;
         }
+
         // The factor of 2 keeps two similar identities from displacing each other back and forth.
         let hoards = |sums: Sums| sums.held > margin.max(2 * own);
         if !self[pool].large.iter().any(|id| hoards(self.identities[*id].sums)) {
@@ -203,16 +252,17 @@ impl Ledger {
         let after = self[identity.pool].sums.transient.saturating_add(bytes);
         if after <= room / 2 {
             return true;
-        } else if after > room / 8 * 9 || self.check_size(claim, bytes).is_err() {
+        }
+        if after > room / 8 * 9 || self.check_size(claim, bytes).is_err() {
             return false;
         }
         // Compute the fair shares from the memory that is still free, not from all of `room`.
         // Otherwise, the first clients of a burst would keep large shares, and later clients would
         // overflow the pool.
         let free = room.saturating_sub(after);
-        let (_, account_share) = self.shares(account, free.max(room / 8));
+        let account_share = self.shares(account, free.max(room / 8)).account;
         self.accounts[account].sums.transient + bytes <= account_share
-            || identity.sums.running + bytes <= self.shares(account, free).0
+            || identity.sums.running + bytes <= self.shares(account, free).identity
             || (after <= room && self.runs_alone(claim))
     }
 
@@ -269,11 +319,15 @@ impl Ledger {
     /// The accounts share that queue by self-clocked fair queuing (Golestani, 1994). But a request
     /// that already holds a reservation goes first. Otherwise, more and more half-finished requests
     /// would tie up memory.
-    pub(crate) fn enqueue(&mut self, waiter: Waiter) -> Result<(IdentityId, Ticket), Shortage> {
+    pub(crate) fn enqueue(&mut self, waiter: Waiter) -> Result<Place, Shortage> {
         let Waiter { claim, bytes, .. } = waiter;
         let ClaimRow { account, serial, has_begun, ref signals, .. } = self.claims[claim];
         let goes_first = has_begun && signals.charged.load(Ordering::Relaxed) > PREPAID;
-        self.check_size(claim, bytes).inspect_err(|_| self.note_rejection(account, TOO_LARGE))?;
+        if let Err(shortage) = self.check_size(claim, bytes) {
+            self.note_rejection(account, TOO_LARGE);
+            return Err(shortage);
+        }
+
         let pool = self.owner(account).pool;
         let identity = self.accounts[account].identity;
         let finish = self[pool].clock.max(self.accounts[account].finish) + bytes as u64;
@@ -281,31 +335,31 @@ impl Ledger {
             self.accounts[account].finish = finish;
         }
         self.serial += 1;
-        let ticket = (if goes_first { 0 } else { finish }, serial, self.serial);
+        let finish = if goes_first { 0 } else { finish };
+        let ticket = Ticket { finish, claim_serial: serial, serial: self.serial };
+
         self.identities[identity].queue.insert(ticket, waiter);
         self.edit(claim, |row| row.waiters += 1);
         self[pool].waits += 1;
         self.serve_waiters();
-        Ok((identity, ticket))
+        Ok(Place { identity, ticket })
     }
 
     /// Grants queued reservations in order, in each pool, until one does not fit. Rejects those
     /// that exceed the limit for a single request.
     pub(crate) fn serve_waiters(&mut self) {
         for pool in Pool::SHARED {
-            while let Some((identity, ticket, &Waiter { claim, bytes, .. })) =
-                self.next_waiter(pool)
-            {
+            while let Some((place, &Waiter { claim, bytes, .. })) = self.next_waiter(pool) {
                 let result = self.check_size(claim, bytes);
                 if result.is_ok() && !self.fits(claim, bytes) {
                     break;
                 }
-                let waiter = self.dequeue(identity, ticket).expect("it is in the queue");
+                let waiter = self.dequeue(place).expect("it is in the queue");
                 match result {
                     Ok(()) => self.grant(claim, bytes),
                     Err(_) => self.note_rejection(self.claims[claim].account, TOO_LARGE),
                 }
-                self[pool].clock = self[pool].clock.max(ticket.0);
+                self[pool].clock = self[pool].clock.max(place.ticket.finish);
                 self[pool].has_moved = true;
                 waiter.reply.send(result).expect("a waiter leaves its queue before it ends");
             }
@@ -340,7 +394,7 @@ impl Ledger {
         let sums = self[pool].sums;
         let leaving = self[pool].leaving;
         let room = self.room(pool);
-        let held_max = self.size(pool).1;
+        let held_max = self.size(pool).held_max;
         if sums.transient - leaving.transient > room {
             let is_eligible = |it: &Self, claim: &ClaimRow| !it.is_within_share(claim.account, 0);
             self.shed(pool, |it| it.transient, room / 8 * 7, TOO_MANY_REQUESTS, is_eligible);
@@ -359,53 +413,66 @@ impl Ledger {
             return;
         }
         self[pool].next_review = now + REVIEW_INTERVAL;
-        let is_stalled = |it: &ClaimRow| it.seen.is_some_and(|(_, since)| now - since >= STALL);
+        self.record_progress(now);
+
+        let has_moved = self[pool].has_moved;
+        self[pool].has_moved = false;
+        if !has_moved && let Some((_, &Waiter { claim, bytes, .. })) = self.next_waiter(pool) {
+            if self.runs_alone(claim) {
+                self.shed_other_waiters(pool, claim, bytes);
+            } else {
+                self.shed_hoarders(pool, claim, bytes);
+                self.shed_stalled(pool, now);
+            }
+        }
+        self.serve_waiters();
+    }
+
+    fn record_progress(&mut self, now: Instant) {
         let busy = self.claims.iter().filter(|(_, claim)| claim.sums.transient > 0);
         for id in Vec::from_iter(busy.map(|(id, _)| id)) {
             let claim = &mut self.claims[id];
             let progress = claim.signals.progress.load(Ordering::Relaxed);
-            claim.seen = claim.seen.filter(|(seen, _)| *seen == progress).or(Some((progress, now)));
-            if claim.is_leaving && is_stalled(claim) {
+            if claim.seen.is_none_or(|seen| seen.progress != progress) {
+                claim.seen = Some(Seen { progress, since: now });
+            }
+            if claim.is_leaving && is_stalled(claim, now) {
                 // The claim was shed, but something still holds its memory, such as a blocked
                 // connection. Stop expecting that memory to be freed.
                 self.refile(id, |row| row.is_leaving = false);
             }
         }
-        if !std::mem::take(&mut self[pool].has_moved)
-            && let Some((.., &Waiter { claim, bytes, .. })) = self.next_waiter(pool)
-        {
-            if self.runs_alone(claim) {
-                // Running requests hold almost no memory, so the waiters are blocking each other.
-                // Shed other waiters to let the first one proceed.
-                let serial = self.claims[claim].serial;
-                let target = self.room(pool).saturating_sub(bytes);
-                let is_eligible = |_: &Self, it: &ClaimRow| it.waiters > 0 && it.serial != serial;
-                self.shed(pool, |it| it.transient, target, TOO_MANY_REQUESTS, is_eligible);
-            } else {
-                let own = self.owner(self.claims[claim].account).sums;
-                let half = self.room(pool) / 2;
-                // Slow readers never count as stalled, but they must not starve another identity.
-                // So shed the claims of any identity that hoards the room.
-                let hoards = |sums: Sums| sums.transient > half.max(2 * (own.transient + bytes));
-                let is_hoarded = |it: &Self, claim: &ClaimRow| hoards(it.owner(claim.account).sums);
-                let target = (2 * half)
-                    .saturating_sub(2 * self[pool].active * (own.running + bytes) + bytes);
-                self.shed(
-                    pool,
-                    |it| it.transient,
-                    target.max(half.saturating_sub(bytes)),
-                    TOO_MANY_REQUESTS,
-                    is_hoarded,
-                );
-                // Shed stalled requests too, but spare small ones. They may just be waiting for a
-                // long job, and shedding them would free little.
-                let is_eligible = |it: &Self, claim: &ClaimRow| {
-                    is_stalled(claim) && (claim.has_begun || !it.is_within_share(claim.account, 0))
-                };
-                self.shed(pool, |it| it.running, self.room(pool) / 16, STALLED, is_eligible);
-            }
-        }
-        self.serve_waiters();
+    }
+
+    /// Makes room for the `bytes` that `first` waits for. If running requests hold almost no
+    /// memory, it is the other waiters that block it.
+    fn shed_other_waiters(&mut self, pool: Pool, first: ClaimId, bytes: usize) {
+        let serial = self.claims[first].serial;
+        let target = self.room(pool).saturating_sub(bytes);
+        let is_eligible = |_: &Self, it: &ClaimRow| it.waiters > 0 && it.serial != serial;
+        self.shed(pool, |it| it.transient, target, TOO_MANY_REQUESTS, is_eligible);
+    }
+
+    /// Makes room for the `bytes` that `first` waits for, at the cost of any identity that hoards
+    /// the room. Slow readers never count as stalled, but they must not starve another identity.
+    fn shed_hoarders(&mut self, pool: Pool, first: ClaimId, bytes: usize) {
+        let own = self.owner(self.claims[first].account).sums;
+        let half = self.room(pool) / 2;
+        let hoards = |sums: Sums| sums.transient > half.max(2 * (own.transient + bytes));
+        let is_hoarded = |it: &Self, claim: &ClaimRow| hoards(it.owner(claim.account).sums);
+        // With this much free room, the waiter is within its identity's share (see `fits`).
+        let needed_free = 2 * self[pool].active * (own.running + bytes) + bytes;
+        let target = (2 * half).saturating_sub(needed_free).max(half.saturating_sub(bytes));
+        self.shed(pool, |it| it.transient, target, TOO_MANY_REQUESTS, is_hoarded);
+    }
+
+    /// Sheds stalled requests, but spares small ones. They may just be waiting for a long job, and
+    /// shedding them would free little.
+    fn shed_stalled(&mut self, pool: Pool, now: Instant) {
+        let is_eligible = |it: &Self, claim: &ClaimRow| {
+            is_stalled(claim, now) && (claim.has_begun || !it.is_within_share(claim.account, 0))
+        };
+        self.shed(pool, |it| it.running, self.room(pool) / 16, STALLED, is_eligible);
     }
 
     /// Sheds one claim: signals its task to abort, and counts its bytes as about to be freed.
@@ -415,7 +482,8 @@ impl Ledger {
             row.seen = None;
         });
         let ClaimRow { account, ref signals, .. } = self.claims[claim];
-        if !signals.is_shed.swap(true, Ordering::Release) {
+        let was_shed = signals.is_shed.swap(true, Ordering::Release);
+        if !was_shed {
             signals.on_shed.wake();
             self.note_rejection(account, reason);
         }
@@ -434,37 +502,51 @@ impl Ledger {
         reason: &'static str,
         is_eligible: impl Fn(&Self, &ClaimRow) -> bool,
     ) {
-        let mut identities = BTreeMap::<_, (usize, BinaryHeap<_>)>::new();
+        let mut identities = self.candidates(pool, weight, is_eligible);
+        let mut heaviest = BinaryHeap::new();
+        for (&identity, candidates) in &mut identities {
+            let victim = candidates.victims.pop();
+            heaviest.push(Offender { bytes: candidates.bytes, victim, identity });
+        }
+
+        while weight(self[pool].sums) - weight(self[pool].leaving) > target
+            && let Some(Offender { bytes, victim, identity }) = heaviest.pop()
+        {
+            let Some(victim) = victim else { continue };
+            self.mark_shed(victim.claim, reason);
+            let next = identities.get_mut(&identity).and_then(|it| it.victims.pop());
+            heaviest.push(Offender { bytes: bytes - victim.bytes, victim: next, identity });
+        }
+    }
+
+    /// Weighs the claims of each identity in `pool`, and ranks the eligible ones.
+    fn candidates(
+        &self,
+        pool: Pool,
+        weight: fn(Sums) -> usize,
+        is_eligible: impl Fn(&Self, &ClaimRow) -> bool,
+    ) -> BTreeMap<IdentityId, Candidates> {
+        let mut identities: BTreeMap<IdentityId, Candidates> = BTreeMap::new();
         for (id, claim) in self.claims.iter() {
             let bytes = weight(claim.sums);
             let account = &self.accounts[claim.account];
             if bytes == 0 || claim.is_leaving || self.owner(claim.account).pool != pool {
                 continue;
             }
-            let (sum, victims) = identities.entry(account.identity).or_default();
-            *sum += bytes;
+            let candidates = identities.entry(account.identity).or_default();
+            candidates.bytes += bytes;
             if !claim.signals.is_shed.load(Ordering::Relaxed) && is_eligible(self, claim) {
-                let is_queued = claim.waiters > 0 && !claim.has_begun;
-                let merit = (claim.signals.progress.load(Ordering::Relaxed), claim.serial);
-                victims.push((
-                    (!renews(claim), is_queued),
-                    weight(account.sums),
+                candidates.victims.push(Victim {
+                    renews_no_lease: !claim.signals.renews.load(Ordering::Relaxed),
+                    is_queued: claim.waiters > 0 && !claim.has_begun,
+                    account_bytes: weight(account.sums),
                     bytes,
-                    Reverse(merit),
-                    id,
-                ));
+                    progress: Reverse(claim.signals.progress.load(Ordering::Relaxed)),
+                    serial: Reverse(claim.serial),
+                    claim: id,
+                });
             }
         }
-        let mut heaviest: BinaryHeap<_> =
-            identities.iter_mut().map(|(id, (sum, victims))| (*sum, victims.pop(), *id)).collect();
-        while weight(self[pool].sums) - weight(self[pool].leaving) > target
-            && let Some((sum, victim, identity)) = heaviest.pop()
-        {
-            if let Some((.., bytes, _, claim)) = victim {
-                self.mark_shed(claim, reason);
-                let next = identities.get_mut(&identity).and_then(|(_, victims)| victims.pop());
-                heaviest.push((sum - bytes, next, identity));
-            }
-        }
+        identities
     }
 }

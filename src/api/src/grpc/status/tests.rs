@@ -9,16 +9,13 @@ use super::*;
 /// Makes a list of errors with etcd's codes and messages, and checks that the list is complete.
 macro_rules! table {
     ($all:ident,
-        $error:ident: $(
-            $variant:ident $(($argument:expr))? $({ $($fields:tt)* })?
-                => $code:ident, $text:literal;
-        )*) => {
+        $error:ident: $($variant:ident $(($argument:expr))? => $code:ident, $text:literal;)*) => {
         fn $all() -> Vec<($error, Code, &'static str)> {
             #[allow(dead_code)]
             fn is_complete(error: &$error) {
                 match error { $($error::$variant { .. } => {})* }
             }
-            vec![$(($error::$variant $(($argument))? $({ $($fields)* })?, Code::$code, $text)),*]
+            vec![$(($error::$variant $(($argument))?, Code::$code, $text)),*]
         }
     };
 }
@@ -96,13 +93,18 @@ fn example() -> (Rejection, Revision) {
 }
 
 macro_rules! serve_errors {
-    ($($variant:ident $(($($argument:expr),+))? => $code:ident, $text:literal;)*) => {
+    ($(
+        $variant:ident $(($($argument:expr),+))? $({ $($fields:tt)* })?
+            => $code:ident, $text:literal;
+    )*) => {
         fn serve_errors() -> Vec<(ServeError, Code, &'static str)> {
             #[allow(dead_code)]
             fn is_complete(error: &ServeError) {
                 match error { $(ServeError::$variant { .. } => {})* }
             }
-            vec![$((ServeError::$variant $(($($argument),+))?, Code::$code, $text)),*]
+            vec![$(
+                (ServeError::$variant $(($($argument),+))? $({ $($fields)* })?, Code::$code, $text)
+            ),*]
         }
     };
 }

@@ -71,14 +71,14 @@ mod tests {
 
     const MILLISECOND: Duration = Duration::from_millis(1);
 
-    /// Returns the writes of closed-loop clients in ten seconds, and their total pause. Each client
-    /// needs 40 µs of a shared CPU between two writes. `sync` returns the end of a sync that begins
-    /// at some time.
-    fn run(
-        clients: usize,
-        is_paced: bool,
-        mut sync: impl FnMut(Duration) -> Duration,
-    ) -> (usize, Duration) {
+    struct Totals {
+        writes: usize,
+        paused: Duration,
+    }
+
+    /// Runs closed-loop clients for ten seconds. Each client needs 40 µs of a shared CPU between
+    /// two writes. `sync` returns the end of a sync that begins at some time.
+    fn run(clients: usize, is_paced: bool, mut sync: impl FnMut(Duration) -> Duration) -> Totals {
         const CPU: Duration = Duration::from_micros(40);
         let mut pacer = SyncPacer::default();
         let mut now = Duration::ZERO;
@@ -89,8 +89,8 @@ mod tests {
             now = now.max(arrivals[0]);
             let entries = arrivals.partition_point(|at| *at <= now);
             if is_paced && pacer.pause(Instant(now), entries).is_some() {
-                now = now + CPU;
-                paused = paused + CPU;
+                now += CPU;
+                paused += CPU;
                 continue;
             }
             let began = now;
@@ -102,7 +102,7 @@ mod tests {
             }
             writes += entries;
         }
-        (writes, paused)
+        Totals { writes, paused }
     }
 
     /// Returns a disk that allows 25 syncs in each tenth of a second.
@@ -122,19 +122,19 @@ mod tests {
 
     #[test]
     fn many_writers_get_more_out_of_a_limited_disk() {
-        let [eager, paced] = [false, true].map(|is_paced| run(200, is_paced, limited()).0);
+        let [eager, paced] = [false, true].map(|is_paced| run(200, is_paced, limited()).writes);
         assert!(paced > 2 * eager, "{paced} writes instead of {eager}");
     }
 
     #[test]
     fn a_single_writer_never_waits() {
-        assert_eq!(run(1, true, limited()).1, Duration::ZERO);
+        assert_eq!(run(1, true, limited()).paused, Duration::ZERO);
     }
 
     #[test]
     fn a_disk_without_stalls_causes_no_pause() {
         for took in [MILLISECOND / 3, 20 * MILLISECOND] {
-            assert_eq!(run(200, true, |now| now + took).1, Duration::ZERO);
+            assert_eq!(run(200, true, |now| now + took).paused, Duration::ZERO);
         }
     }
 }
