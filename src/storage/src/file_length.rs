@@ -28,6 +28,19 @@ use super::error::StorageError;
 /// The length of a page's header.
 pub(super) const HEADER: usize = 16;
 
+// The offsets of the fields in a page's header. The nodes' offsets end at the second field's value,
+// and the nodes begin at the third's.
+pub(super) const PAGE_FLAGS_AT: usize = 10;
+pub(super) const OFFSETS_END_AT: usize = 12;
+pub(super) const NODES_START_AT: usize = 14;
+
+/// The length of a node's header.
+pub(super) const NODE_HEADER: usize = 8;
+
+// The offsets of the fields in a node's header.
+pub(super) const NODE_FLAGS_AT: usize = 4;
+pub(super) const KEY_LEN_AT: usize = 6;
+
 /// The length of a page's header and of the content of a meta page.
 pub(super) const META_BYTES: usize = HEADER + 136;
 
@@ -59,6 +72,7 @@ pub(super) fn check_length(path: &Path) -> Result<(), StorageError> {
     if usize::BITS != 64 {
         return Ok(());
     }
+
     let Some(first) = read(&file, 0, META_BYTES) else {
         return Err(cut_off(2 * PAGE_BYTES.start()));
     };
@@ -71,6 +85,7 @@ pub(super) fn check_length(path: &Path) -> Result<(), StorageError> {
         return Err(cut_off(first.end()));
     };
     let Some(second) = Meta::decode(&second) else { return Ok(()) };
+
     // NB: Like LMDB, take the page size from the first meta page, even if the second is newer.
     let page_bytes = first.page_bytes;
     let newer = if second.transaction > first.transaction { second } else { first };
@@ -100,7 +115,10 @@ impl Meta {
     /// Returns `None` if the page is not from LMDB.
     pub(super) fn decode(page: &[u8]) -> Option<Self> {
         let content = &page[HEADER..];
-        (u32_at(content, 0)? == MAGIC).then_some(Self {
+        if u32_at(content, 0)? != MAGIC {
+            return None;
+        }
+        Some(Self {
             page_bytes: u64::from(u32_at(content, 24)?),
             pages: u64_at(content, 120)?.saturating_add(1),
             transaction: u64_at(content, 128)?,
@@ -118,32 +136,33 @@ impl Meta {
     fn free_pages(&self, file: &File, first: u64) -> Option<u64> {
         let mut found = 0;
         let mut unread = self.pages;
-        let mut next = Vec::from_iter(Some(self.free_root).filter(|&root| root != NO_PAGE));
+        let mut next = if self.free_root == NO_PAGE { Vec::new() } else { vec![self.free_root] };
         while let Some(number) = next.pop() {
             // A damaged tree may have a cycle, so visit at most as many pages as the file has.
             unread = unread.checked_sub(1)?;
             let page = self.page(file, number, 0, usize::try_from(self.page_bytes).ok()?)?;
-            let is_branch = u16_at(&page, 10)? & BRANCH != 0;
-            for offset in (HEADER..usize::from(u16_at(&page, 12)?)).step_by(2) {
+            let is_branch = u16_at(&page, PAGE_FLAGS_AT)? & BRANCH != 0;
+            let offsets_end = usize::from(u16_at(&page, OFFSETS_END_AT)?);
+            for offset in (HEADER..offsets_end).step_by(2) {
                 let node = page.get(usize::from(u16_at(&page, offset)?)..)?;
                 // In a leaf, `low` is the value's length. In a branch, `low` and `flags` together
                 // are the child's page number.
                 let low = u64::from(u16_at(node, 0)?) | u64::from(u16_at(node, 2)?) << 16;
-                let flags = u16_at(node, 4)?;
+                let flags = u16_at(node, NODE_FLAGS_AT)?;
                 if is_branch {
                     next.push(low | u64::from(flags) << 32);
                     continue;
                 }
-                let value = node.get(8 + usize::from(u16_at(node, 6)?)..)?;
+
+                let key_len = usize::from(u16_at(node, KEY_LEN_AT)?);
+                let value = node.get(NODE_HEADER + key_len..)?;
                 let len = usize::try_from(low).ok()?;
                 let list = if flags & LARGE == 0 {
                     value.get(..len)?.to_vec()
                 } else {
                     self.page(file, u64_at(value, 0)?, HEADER, len)?
                 };
-                let count = usize::try_from(u64_at(&list, 0)?).ok()?;
-                let numbers = list.chunks_exact(8).skip(1).take(count);
-                found += numbers.filter(|number| u64_at(number, 0) >= Some(first)).count() as u64;
+                found += count_pages_from(&list, first)?;
             }
         }
         Some(found)
@@ -160,6 +179,13 @@ impl Meta {
         let begin = number.checked_mul(self.page_bytes)?;
         read(file, begin.checked_add(offset as u64)?, len)
     }
+}
+
+/// Counts the pages numbered `first` or higher in one value of the free list.
+fn count_pages_from(list: &[u8], first: u64) -> Option<u64> {
+    let count = usize::try_from(u64_at(list, 0)?).ok()?;
+    let numbers = list.chunks_exact(8).skip(1).take(count);
+    Some(numbers.filter(|number| u64_at(number, 0) >= Some(first)).count() as u64)
 }
 
 /// Reads `len` bytes at `offset`. Returns `None` if the file is too short or the read fails.

@@ -90,6 +90,9 @@ const READ_AHEAD_BYTES: usize = 128 << 10;
 /// The most idle read transactions in the pool. Further ones are ended after use.
 const POOL_MAX: usize = 64;
 
+/// The pages at the start of the file, which belong to no tree.
+const META_PAGES: usize = 2;
+
 pub(super) type Db = Database<'static, Raw, Raw>;
 pub(super) type Entry<'t> = (&'t [u8], &'t [u8]);
 
@@ -153,7 +156,9 @@ impl Map {
     /// prefetched address range.
     fn read_ahead(self, value: &[u8], bytes_min: usize) -> Range<usize> {
         let start = value.as_ptr().addr();
-        let ahead = start - start % machine_page_bytes()..start + value.len().max(bytes_min);
+        let page_start = start - start % machine_page_bytes();
+        let end = start + value.len().max(bytes_min);
+        let ahead = page_start..end;
         // The kernel caps the read-ahead of one `madvise` call, so split the range.
         for at in ahead.clone().step_by(READ_AHEAD_BYTES) {
             self.advise(at, READ_AHEAD_BYTES.min(ahead.end - at), libc::MADV_WILLNEED);
@@ -249,31 +254,11 @@ pub(super) struct Blank {
 impl Lmdb {
     /// Opens the environment of a directory, creating LMDB's files if there are none.
     pub(super) fn open(dir: &Path, asked: &StorageOptions) -> Result<Found, StorageError> {
-        let mut options = EnvOpenOptions::new().read_txn_without_tls();
-        let file_bytes = std::fs::metadata(super::data_file(dir)).map_or(0, |data| data.len());
-        let map_bytes = map_bytes(asked.map_bytes, file_bytes.max(asked.data_bytes))?;
-        options.map_size(map_bytes).max_readers(asked.max_readers);
-        options.max_dbs(u32::try_from(Table::COUNT).expect("a handful of tables") + 1);
-        if asked.unsynced {
-            // SAFETY: the flag only weakens durability. It does not affect any other memory or
-            // file.
-            unsafe { options.flags(EnvFlags::NO_SYNC) };
-        }
-        // SAFETY: only LMDB changes the files of the environment, because the caller holds the lock
-        // on the data directory, and heed refuses to open a path twice in one process.
-        let env = unsafe { options.open(dir) }.map_err(|e| open_error(dir, map_bytes, e))?;
-        if env.max_key_size() != ROW_KEY_MAX {
-            return Err(StorageError::Engine(format!(
-                "built for keys of {} bytes, not {ROW_KEY_MAX}",
-                env.max_key_size()
-            )));
-        }
-        // A reader whose process was killed keeps its slot and its pages in use until they are
-        // released here.
-        env.clear_stale_readers()?;
+        let env = open_env(dir, asked)?;
         if env.unnamed_database_stat().entries == 0 {
             return Ok(Found::Empty(Blank { env, opaque_rows: asked.opaque_rows }));
         }
+
         let reader = env.read_txn()?;
         let found = env.open_databases_and_commit(reader, |opener, reader| {
             let mut tables = [None; Table::COUNT];
@@ -285,13 +270,17 @@ impl Lmdb {
             Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((tables, layers)))
         })?;
         let (tables, layers) = found.unwrap_commit();
-        let most_exist = tables.iter().flatten().count() > Table::COUNT / 2;
-        match tables.into_iter().collect::<Option<Vec<Db>>>().zip(layers) {
-            Some((tables, layers)) => {
-                Ok(Found::Tables(Box::new(Self::new(env, tables, layers, asked.opaque_rows)?)))
+
+        let tables: Vec<Db> = tables.into_iter().flatten().collect();
+        match layers {
+            Some(layers) if tables.len() == Table::COUNT => {
+                let lmdb = Self::new(env, tables, layers, asked.opaque_rows)?;
+                Ok(Found::Tables(Box::new(lmdb)))
             }
-            None if most_exist => Err(StorageError::Corruption("a table is missing".into())),
-            None => Ok(Found::Foreign),
+            _ if tables.len() > Table::COUNT / 2 => {
+                Err(StorageError::Corruption("a table is missing".into()))
+            }
+            _ => Ok(Found::Foreign),
         }
     }
 
@@ -329,13 +318,8 @@ impl Lmdb {
     /// Returns the LMDB tree of `table`. `None` selects the database that holds the nested rows of
     /// all tables' long keys.
     fn tree<'t>(&'t self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Tree<'t> {
-        Tree::new(
-            table.map_or(self.layers, |table| self.db(table)),
-            txn,
-            table,
-            self.map,
-            &self.known,
-        )
+        let db = table.map_or(self.layers, |table| self.db(table));
+        Tree::new(db, txn, table, self.map, &self.known)
     }
 
     fn db(&self, table: Table) -> Db {
@@ -503,18 +487,25 @@ impl Lmdb {
     /// not count.
     pub(super) fn used_bytes(&self) -> Result<u64, StorageError> {
         let txn = self.env.read_txn()?;
-        let mut pages = 2; // LMDB's own two meta pages.
-        let main = self.env.unnamed_database_stat();
-        pages += main.branch_pages + main.leaf_pages + main.overflow_pages;
-        let mut index_pages = 0;
-        for (slot, db) in self.tables.iter().chain([&self.layers]).enumerate() {
+        let pages_of = |db: Db| -> Result<usize, StorageError> {
             let stat = db.stat(&txn)?;
-            let own = stat.branch_pages + stat.leaf_pages + stat.overflow_pages;
-            pages += own;
-            if slot == Table::COUNT || INDEXES.iter().any(|table| table.slot() == slot) {
-                index_pages += own;
+            Ok(stat.branch_pages + stat.leaf_pages + stat.overflow_pages)
+        };
+
+        let main = self.env.unnamed_database_stat();
+        let mut pages = META_PAGES + main.branch_pages + main.leaf_pages + main.overflow_pages;
+        let mut index_pages = 0;
+        for table in Table::ALL {
+            let table_pages = pages_of(self.db(table))?;
+            pages += table_pages;
+            if INDEXES.contains(&table) {
+                index_pages += table_pages;
             }
         }
+        let layer_pages = pages_of(self.layers)?;
+        pages += layer_pages;
+        index_pages += layer_pages;
+
         self.index_bytes.store(index_pages * main.page_size as usize, Ordering::Relaxed);
         Ok(u64::try_from(pages).expect("page counts fit") * u64::from(main.page_size))
     }
@@ -526,7 +517,8 @@ impl Lmdb {
 
     /// Turns the kernel's read-ahead for the map off (`is_random`) or on.
     pub(super) fn advise(&self, is_random: bool) {
-        if self.is_random.swap(is_random, Ordering::Relaxed) != is_random {
+        let was_random = self.is_random.swap(is_random, Ordering::Relaxed);
+        if was_random != is_random {
             let advice = if is_random { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
             self.map.advise(self.map.start, self.map.len, advice);
         }
@@ -676,6 +668,26 @@ pub(super) enum Order {
     Descending,
 }
 
+impl Order {
+    /// Takes the item from the end of the ascending `items` at which a scan in this order begins.
+    #[inline]
+    pub(super) fn take_next<I: DoubleEndedIterator>(self, items: &mut I) -> Option<I::Item> {
+        match self {
+            Self::Ascending => items.next(),
+            Self::Descending => items.next_back(),
+        }
+    }
+
+    /// Returns `true` if a scan in this order reaches the key `a` strictly before `b`.
+    #[inline]
+    pub(super) fn is_before(self, a: &[u8], b: &[u8]) -> bool {
+        match self {
+            Self::Ascending => a < b,
+            Self::Descending => a > b,
+        }
+    }
+}
+
 #[cold]
 pub(super) fn corruption_in(table: &str, what: &str) -> StorageError {
     StorageError::Corruption(format!("table {table} {what}"))
@@ -686,6 +698,33 @@ pub(super) fn corruption_in(table: &str, what: &str) -> StorageError {
 #[inline]
 pub(super) fn has_checksum(table: Table, key: &[u8]) -> bool {
     key.len() > PLAIN_KEY_MAX || !matches!(table, Table::Rows | Table::Keys | Table::Counts)
+}
+
+fn open_env(dir: &Path, asked: &StorageOptions) -> Result<Env<WithoutTls>, StorageError> {
+    let file_bytes = std::fs::metadata(super::data_file(dir)).map_or(0, |data| data.len());
+    let map_bytes = map_bytes(asked.map_bytes, file_bytes.max(asked.data_bytes))?;
+    let mut options = EnvOpenOptions::new().read_txn_without_tls();
+    options.map_size(map_bytes).max_readers(asked.max_readers);
+    options.max_dbs(u32::try_from(Table::COUNT).expect("a handful of tables") + 1);
+    if asked.unsynced {
+        // SAFETY: the flag only weakens durability. It does not affect any other memory or file.
+        unsafe { options.flags(EnvFlags::NO_SYNC) };
+    }
+
+    // SAFETY: only LMDB changes the files of the environment, because the caller holds the lock on
+    // the data directory, and heed refuses to open a path twice in one process.
+    let env = unsafe { options.open(dir) }.map_err(|e| open_error(dir, map_bytes, e))?;
+    if env.max_key_size() != ROW_KEY_MAX {
+        return Err(StorageError::Engine(format!(
+            "built for keys of {} bytes, not {ROW_KEY_MAX}",
+            env.max_key_size()
+        )));
+    }
+
+    // A reader whose process was killed keeps its slot and its pages in use until they are released
+    // here.
+    env.clear_stale_readers()?;
+    Ok(env)
 }
 
 fn open_error(dir: &Path, map_bytes: usize, error: heed::Error) -> StorageError {

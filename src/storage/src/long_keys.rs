@@ -157,38 +157,48 @@ pub(super) fn set(
     // and not recursive, because a key can lead through thousands of layers.
     let mut above = Vec::new();
     let mut place = Place::top(key);
-    let (existed, list) = loop {
+    let old = loop {
         let node = rows.get(&place)?.map(Node::parse).transpose()?;
         match node {
-            None => break (false, long_key_list::merge(LongKeyList::EMPTY, key, value)?),
-            Some(Node::List(list)) => break (true, long_key_list::merge(list, key, value)?),
+            None => break None,
+            Some(Node::List(list)) => break Some(list),
             Some(Node::Layer(layer)) => {
                 let below = place.below(layer, key)?;
-                above.push((std::mem::replace(&mut place, below), layer));
+                above.push((place, layer));
+                place = below;
             }
         }
     };
-    let change = match &list {
+
+    let row_existed = old.is_some();
+    let new = long_key_list::merge(old.unwrap_or(LongKeyList::EMPTY), key, value)?;
+    match new {
+        Some(list) if row_existed => put_list(rows, place, &list),
         Some(list) => {
-            put_list(rows, place, list)?;
-            i64::from(!existed)
+            put_list(rows, place, &list)?;
+            recount(rows, &above, 1)
         }
-        None if existed => {
+        None if row_existed => {
             rows.delete(&place)?;
-            -1
+            recount(rows, &above, -1)
         }
-        None => 0,
-    };
-    // If a row was added or removed, update its layer's row count. An emptied layer is deleted,
-    // which in turn removes a row from the layer above.
-    while change != 0
-        && let Some((place, layer)) = above.pop()
-    {
+        None => Ok(()),
+    }
+}
+
+/// Adds `change` to the row count of the last, innermost of the nested `layers`. An emptied layer
+/// is deleted, which in turn removes a row from the layer above.
+fn recount(
+    rows: &mut impl Rows,
+    layers: &[(Place, Layer)],
+    change: i64,
+) -> Result<(), StorageError> {
+    for (place, layer) in layers.iter().rev() {
         let count = layer.rows.checked_add_signed(change).ok_or_else(corruption)?;
         if count > 0 {
-            return rows.put(&place, &Layer { rows: count, ..layer }.store());
+            return rows.put(place, &Layer { rows: count, ..*layer }.store());
         }
-        rows.delete(&place)?;
+        rows.delete(place)?;
     }
     Ok(())
 }
@@ -198,6 +208,7 @@ fn put_list(rows: &mut impl Rows, place: Place, stored: &[u8]) -> Result<(), Sto
     if stored.len() <= LIST_BYTES_MAX {
         return rows.put(&place, stored);
     }
+
     let list = LongKeyList::parse(stored)?;
     let mut last_layer = rows.last_layer()?;
     // The index ranges of the list that are still to be written, each with its target row.
@@ -207,10 +218,12 @@ fn put_list(rows: &mut impl Rows, place: Place, stored: &[u8]) -> Result<(), Sto
             rows.put(&place, &long_key_list::part(list, part)?)?;
             continue;
         }
+
         last_layer += 1;
         let mut layer = Layer { number: last_layer, rows: 0 };
         for at in part {
-            let below = place.below(layer, list.entry(at)?.0)?;
+            let (key, _) = list.entry(at)?;
+            let below = place.below(layer, key)?;
             match work.last_mut() {
                 Some((last, part)) if *last == below => part.end = at + 1,
                 _ => {

@@ -64,12 +64,12 @@ impl<'t> Tree<'t> {
             // If a damaged branch page leads to the wrong leaf, the range search above may still
             // find the key by moving on to the next leaf. Exact lookups and writes would miss it,
             // so check an exact lookup too.
-            return self
-                .db
-                .get(self.txn, key)?
-                .map(drop)
-                .ok_or_else(|| self.corruption("is out of order"));
+            return match self.db.get(self.txn, key)? {
+                Some(_) => Ok(()),
+                None => Err(self.corruption("is out of order")),
+            };
         }
+
         let previous = match next {
             Some(_) => self.db.get_lower_than(self.txn, key)?,
             None => self.last()?,
@@ -109,14 +109,20 @@ impl<'t> Tree<'t> {
         done: &mut BTreeSet<u64>,
     ) -> Result<(), StorageError> {
         let row = self.db.get_greater_than_or_equal_to(self.txn, key)?;
-        let page = row.and_then(|(key, _)| self.map.page_of(key));
-        let page = page.filter(|(number, _)| done.insert(*number));
-        let Some((first, last)) = page.and_then(|(_, page)| Page(page).ends()) else {
+        let Some((found, _)) = row else { return Ok(()) };
+        let Some((number, page)) = self.map.page_of(found) else { return Ok(()) };
+        let is_new = done.insert(number);
+        if !is_new {
             return Ok(());
-        };
-        let sides =
-            [self.db.get_lower_than(self.txn, first)?, self.db.get_greater_than(self.txn, last)?];
-        sides.into_iter().flatten().try_for_each(|(key, _)| self.check_page(key))
+        }
+
+        let Some((first, last)) = Page(page).ends() else { return Ok(()) };
+        let before = self.db.get_lower_than(self.txn, first)?;
+        let after = self.db.get_greater_than(self.txn, last)?;
+        for (neighbour, _) in before.into_iter().chain(after) {
+            self.check_page(neighbour)?;
+        }
+        Ok(())
     }
 
     /// Verifies the page, the checksum and the key order of a row, if there is one.
@@ -154,11 +160,11 @@ impl<'t> Tree<'t> {
         }
         // The checksum is at one of the two ends.
         let ends = crc32c::crc32c_append(crc32c::crc32c(&stored[..4]), &stored[stored.len() - 4..]);
-        let print = u64::from(crc32c::crc32c(key)) << 32 | u64::from(ends);
+        let fingerprint = u64::from(crc32c::crc32c(key)) << 32 | u64::from(ends);
         let slot = &self.known.0[ends as usize % self.known.0.len()];
-        if slot.load(Relaxed) != print {
+        if slot.load(Relaxed) != fingerprint {
             self.check_row(key, stored)?;
-            slot.store(print, Relaxed);
+            slot.store(fingerprint, Relaxed);
         }
         Ok(())
     }

@@ -19,7 +19,8 @@ use std::path::{Path, PathBuf};
 
 use super::error::StorageError;
 use super::file_length::{
-    BRANCH, HEADER, LARGE, META_BYTES, Meta, NO_PAGE, read, u16_at, u32_at, u64_at,
+    BRANCH, HEADER, KEY_LEN_AT, LARGE, META_BYTES, Meta, NO_PAGE, NODE_FLAGS_AT, NODE_HEADER,
+    NODES_START_AT, OFFSETS_END_AT, PAGE_FLAGS_AT, read, u16_at, u32_at, u64_at,
 };
 use super::schema::{DIGESTS, Table};
 
@@ -28,12 +29,17 @@ const LEAF: u16 = 2;
 /// The flag of a node whose value describes a tree.
 const TREE: u16 = 2;
 
-const NODE_HEADER: usize = 8;
-
 /// The offset in a meta page of the tree descriptor (`MDB_db`) of the free list.
 const FREE_LIST_AT: usize = HEADER + 24;
 /// The offset in a meta page of the tree descriptor of the list of tables.
 const TABLES_AT: usize = HEADER + 72;
+
+// The offsets of the fields in a tree descriptor.
+const TREE_FLAGS_AT: usize = 4;
+const DEPTH_AT: usize = 6;
+const LEAVES_AT: usize = 16;
+const ROWS_AT: usize = 32;
+const ROOT_AT: usize = 40;
 
 /// The mask of the flags that set a tree's key order and value type. Of these, the free list has
 /// only `INTEGER_KEYS`.
@@ -75,7 +81,7 @@ impl<'a> Page<'a> {
     /// fill their part of the page exactly. `node_flags` are the flags allowed on a leaf's nodes.
     /// `None` also means damage: an offset is out of bounds.
     fn is_intact(self, number: u64, kind: u16, node_flags: u16) -> Option<bool> {
-        let upper = usize::from(u16_at(self.0, 14)?);
+        let upper = usize::from(u16_at(self.0, NODES_START_AT)?);
         // XOR the start and end offsets of all nodes. If the nodes tile the range from `upper` to
         // the end of the page, each offset occurs twice and the result is 0.
         let mut filled = upper;
@@ -83,31 +89,42 @@ impl<'a> Page<'a> {
         let mut flags = 0;
         for offset in self.offsets()? {
             let header: &[u8; NODE_HEADER] = self.0.get(offset..)?.first_chunk()?;
-            let mut len = NODE_HEADER + usize::from(u16_at(header, 6)?);
+            let mut len = NODE_HEADER + usize::from(u16_at(header, KEY_LEN_AT)?);
             if kind == LEAF {
-                let own = u16_at(header, 4)?;
+                let own = u16_at(header, NODE_FLAGS_AT)?;
                 flags |= own;
-                len +=
-                    if own & LARGE == 0 { usize::try_from(u32_at(header, 0)?).ok()? } else { 8 };
+                // A large value is replaced by the number of its first overflow page.
+                len += if own & LARGE == 0 {
+                    usize::try_from(u32_at(header, 0)?).ok()?
+                } else {
+                    size_of::<u64>()
+                };
             }
+            // Nodes are padded to an even length.
             len += len & 1;
             filled += len;
             boundaries ^= offset ^ (offset + len);
         }
-        let is_expected = u64_at(self.0, 0)? == number && u16_at(self.0, 10)? == kind;
-        Some(is_expected && filled == self.0.len() && boundaries == 0 && flags & !node_flags == 0)
+
+        let is_expected = u64_at(self.0, 0)? == number && u16_at(self.0, PAGE_FLAGS_AT)? == kind;
+        let is_tiled = filled == self.0.len() && boundaries == 0;
+        Some(is_expected && is_tiled && flags & !node_flags == 0)
     }
 
     /// Returns the offsets of the nodes in key order, or `None` if the header is invalid.
     fn offsets(self) -> Option<impl DoubleEndedIterator<Item = usize> + use<'a>> {
-        let (offsets, odd) = self.0.get(HEADER..usize::from(u16_at(self.0, 12)?))?.as_chunks();
-        odd.is_empty().then(|| offsets.iter().map(|at| usize::from(u16::from_ne_bytes(*at))))
+        let end = usize::from(u16_at(self.0, OFFSETS_END_AT)?);
+        let (offsets, odd) = self.0.get(HEADER..end)?.as_chunks::<2>();
+        if !odd.is_empty() {
+            return None;
+        }
+        Some(offsets.iter().map(|at| usize::from(u16::from_ne_bytes(*at))))
     }
 
     fn node(self, offset: usize) -> Option<Node<'a>> {
         let (header, after) = self.0.get(offset..)?.split_at_checked(NODE_HEADER)?;
-        let (key, rest) = after.split_at_checked(usize::from(u16_at(header, 6)?))?;
-        Some(Node { low: u32_at(header, 0)?, flags: u16_at(header, 4)?, key, rest })
+        let (key, rest) = after.split_at_checked(usize::from(u16_at(header, KEY_LEN_AT)?))?;
+        Some(Node { low: u32_at(header, 0)?, flags: u16_at(header, NODE_FLAGS_AT)?, key, rest })
     }
 }
 
@@ -174,12 +191,10 @@ impl Trees {
         // bytes is safe, because even a missing page takes eight bytes in the free list.
         let pages = usize::try_from(meta.pages.min(file.metadata()?.len())).expect("64 bits");
         let mut walk = Walk { file, meta, uses: vec![PageUse::Unknown; pages], at: 0, freed_by: 0 };
-        let intact = walk.claim(0, 2, PageUse::Other).and_then(|()| {
-            walk.tree(&meta_page[FREE_LIST_AT..], Content::FreeList)?;
-            walk.tree(&meta_page[TABLES_AT..], Content::Tables)
-        });
-        let damaged = || format!("page {} of {} does not fit its tree", walk.at, path.display());
-        intact.ok_or_else(|| StorageError::Corruption(damaged()))?;
+        if walk.all_trees(&meta_page).is_none() {
+            let what = format!("page {} of {} does not fit its tree", walk.at, path.display());
+            return Err(StorageError::Corruption(what));
+        }
         Ok(walk.uses)
     }
 
@@ -190,7 +205,8 @@ impl Trees {
 
     /// Returns the number of rows in the descriptor (`MDB_db`) of the tree of `table`.
     fn rows_of(&self, table: Table) -> Option<u64> {
-        u64_at(&self.listed(self.meta.transaction, table.name().as_bytes())?, 32)
+        let descriptor = self.listed(self.meta.transaction, table.name().as_bytes())?;
+        u64_at(&descriptor, ROWS_AT)
     }
 
     /// Returns the bytes from the value of `key` in the list of tables to the end of its page, as
@@ -198,7 +214,7 @@ impl Trees {
     /// its root is read.
     fn listed(&self, commit: u64, key: &[u8]) -> Option<Vec<u8>> {
         let (meta, page) = meta_of(&self.file, Some(commit))?;
-        let root = u64_at(&page, TABLES_AT + 40)?;
+        let root = u64_at(&page, TABLES_AT + ROOT_AT)?;
         let len = usize::try_from(meta.page_bytes).ok()?;
         let bytes = meta.page(&self.file, root, 0, len)?;
         let mut nodes = Page(&bytes).offsets()?.filter_map(|offset| Page(&bytes).node(offset));
@@ -240,52 +256,82 @@ struct Walk {
 }
 
 impl Walk {
+    /// Verifies the free list, the list of tables, and the tree of each table.
+    fn all_trees(&mut self, meta_page: &[u8]) -> Option<()> {
+        // The file begins with the two meta pages.
+        self.claim(0, 2, PageUse::Other)?;
+        self.tree(&meta_page[FREE_LIST_AT..], Content::FreeList)?;
+        self.tree(&meta_page[TABLES_AT..], Content::Tables)
+    }
+
     /// Records the `owner` of `count` pages from `first`. Returns `None` (damage) if one of them is
     /// out of range or already has an owner.
     fn claim(&mut self, first: u64, count: u64, owner: PageUse) -> Option<()> {
         self.at = first;
         let pages = self.uses.get_mut(usize::try_from(first).ok()?..)?;
         let pages = pages.get_mut(..usize::try_from(count).ok()?)?;
-        pages.iter().all(|page| *page == PageUse::Unknown).then(|| pages.fill(owner))
+        if pages.iter().any(|page| *page != PageUse::Unknown) {
+            return None;
+        }
+        pages.fill(owner);
+        Some(())
     }
 
-    /// Verifies a tree level by level, and returns `None` if it is damaged. `description` is LMDB's
-    /// `MDB_db`, with the flags, the depth, the numbers of pages and rows, and the root.
-    fn tree(&mut self, description: &[u8], content: Content) -> Option<()> {
-        let flags = u16_at(description, 4)?;
-        let depth = u16_at(description, 6)?;
-        let leaves = u64_at(description, 16)?;
-        let rows = u64_at(description, 32)?;
-        let is_plain = match content {
+    /// Verifies a tree level by level, and returns `None` if it is damaged. `descriptor` is LMDB's
+    /// `MDB_db`.
+    fn tree(&mut self, descriptor: &[u8], content: Content) -> Option<()> {
+        let flags = u16_at(descriptor, TREE_FLAGS_AT)?;
+        let depth = u16_at(descriptor, DEPTH_AT)?;
+        let stated_leaves = u64_at(descriptor, LEAVES_AT)?;
+        let stated_rows = u64_at(descriptor, ROWS_AT)?;
+        let root = u64_at(descriptor, ROOT_AT).filter(|root| *root != NO_PAGE);
+        let has_expected_flags = match content {
             Content::FreeList => flags & TREE_FLAGS == INTEGER_KEYS,
             Content::Tables | Content::Rows => flags == 0,
         };
-        let mut level = Vec::from_iter(u64_at(description, 40).filter(|root| *root != NO_PAGE));
-        (is_plain && level.is_empty() == (depth == 0)).then_some(())?;
-        for _ in 1..depth {
-            for number in std::mem::take(&mut level) {
-                self.claim(number, 1, PageUse::Other)?;
-                self.each_node(number, BRANCH, 0, |_, node| {
-                    level.push(u64::from(node.low) | u64::from(node.flags) << 32);
-                    Some(())
-                })?;
-            }
+        if !has_expected_flags || root.is_none() != (depth == 0) {
+            return None;
         }
-        (level.len() as u64 == leaves).then_some(())?;
+
+        let mut level = Vec::from_iter(root);
+        for _ in 1..depth {
+            level = self.children(&level)?;
+        }
+        let leaves = level;
+        if leaves.len() as u64 != stated_leaves {
+            return None;
+        }
+
         let owner = if content == Content::Rows { PageUse::Leaf } else { PageUse::Other };
-        level.iter().try_for_each(|number| self.claim(*number, 1, owner))?;
-        if content == Content::Rows && leaves > SMALL_LEAVES_MAX {
+        for &number in &leaves {
+            self.claim(number, 1, owner)?;
+        }
+        if content == Content::Rows && stated_leaves > SMALL_LEAVES_MAX {
             return Some(());
         }
+
         let node_flags = if content == Content::Tables { LARGE | TREE } else { LARGE };
-        let mut found = 0;
-        for number in level {
+        let mut rows = 0;
+        for number in leaves {
             self.each_node(number, LEAF, node_flags, |walk, node| {
-                found += 1;
+                rows += 1;
                 walk.row(&node, content)
             })?;
         }
-        (found == rows).then_some(())
+        if rows == stated_rows { Some(()) } else { None }
+    }
+
+    /// Claims and verifies the pages `branches`, and returns the numbers of their children.
+    fn children(&mut self, branches: &[u64]) -> Option<Vec<u64>> {
+        let mut children = Vec::new();
+        for &number in branches {
+            self.claim(number, 1, PageUse::Other)?;
+            self.each_node(number, BRANCH, 0, |_, node| {
+                children.push(u64::from(node.low) | u64::from(node.flags) << 32);
+                Some(())
+            })?;
+        }
+        Some(children)
     }
 
     /// Reads and verifies a page, and calls `each` for its nodes.
@@ -300,7 +346,9 @@ impl Walk {
         let len = usize::try_from(self.meta.page_bytes).ok()?;
         let bytes = self.meta.page(&self.file, number, 0, len)?;
         let page = Page(&bytes);
-        page.is_intact(number, kind, node_flags)?.then_some(())?;
+        if !page.is_intact(number, kind, node_flags)? {
+            return None;
+        }
         page.offsets()?.try_for_each(|offset| each(self, page.node(offset)?))
     }
 
@@ -313,23 +361,32 @@ impl Walk {
             let count = ((HEADER + len) as u64).div_ceil(self.meta.page_bytes);
             self.claim(first, count, PageUse::Other)?;
         }
+
         match content {
             Content::Tables if node.flags == TREE => self.tree(node.rest, Content::Rows),
             Content::Tables | Content::Rows => Some(()),
             Content::FreeList => {
                 let freed_by = u64_at(node.key, 0)?;
-                (self.freed_by < freed_by && freed_by <= self.meta.transaction).then_some(())?;
+                if freed_by <= self.freed_by || freed_by > self.meta.transaction {
+                    return None;
+                }
                 self.freed_by = freed_by;
                 let list = match large {
                     Some(first) => self.meta.page(&self.file, first, HEADER, len)?,
                     None => node.rest.get(..len)?.to_vec(),
                 };
-                let count = usize::try_from(u64_at(&list, 0)?).ok()?;
-                let numbers = list.as_chunks().0.get(1..=count)?.iter();
-                numbers
-                    .copied()
-                    .try_for_each(|n| self.claim(u64::from_ne_bytes(n), 1, PageUse::Free))
+                self.claim_free(&list)
             }
         }
+    }
+
+    /// Claims the pages in one value of the free list, which begins with their count.
+    fn claim_free(&mut self, list: &[u8]) -> Option<()> {
+        let count = usize::try_from(u64_at(list, 0)?).ok()?;
+        let (words, _) = list.as_chunks::<8>();
+        for number in words.get(1..=count)? {
+            self.claim(u64::from_ne_bytes(*number), 1, PageUse::Free)?;
+        }
+        Some(())
     }
 }

@@ -41,7 +41,11 @@ pub(super) fn in_steps<T>(file: &Path, commit: impl FnOnce() -> T) -> T {
 /// If this thread is inside `in_steps`, writes the commit's dirty pages in small steps. The
 /// server's replacement of `fdatasync` calls this before the real sync.
 pub fn before_sync() {
-    CHANGED.with_borrow(|file| file.iter().for_each(writeback));
+    CHANGED.with_borrow(|file| {
+        if let Some(file) = file {
+            writeback(file);
+        }
+    });
 }
 
 /// Writes the changed pages of a file in small steps. Other users of the disk then wait for one
@@ -58,7 +62,9 @@ pub(super) fn writeback(file: &File) {
     let end = i64::try_from(len).unwrap_or(i64::MAX);
     for from in (0..end).step_by(STEP_BYTES as usize) {
         // SAFETY: The call gets no pointers, and the file is open.
-        if unsafe { libc::sync_file_range(file.as_raw_fd(), from, STEP_BYTES.into(), FLAGS) } != 0 {
+        let status =
+            unsafe { libc::sync_file_range(file.as_raw_fd(), from, STEP_BYTES.into(), FLAGS) };
+        if status != 0 {
             return;
         }
     }

@@ -1,7 +1,7 @@
 //! Scans the logical keys of a table. The cursor descends into the rows of long keys and verifies
 //! what it passes.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::atomic::Ordering;
 
 use heed::types::Bytes as Raw;
@@ -28,12 +28,18 @@ pub(crate) struct Cursor<'t> {
     map: Map,
     /// The address range that was last prefetched, or `None` if this scan does not prefetch. It
     /// pays off for `Table::Rows`, which is mostly sequential in the file.
-    ahead: Option<std::ops::Range<usize>>,
-    /// The list of long keys that is being scanned, and the indexes of its remaining entries.
-    open: Option<(LongKeyList<'t>, std::ops::Range<usize>)>,
+    ahead: Option<Range<usize>>,
+    open: Option<OpenList<'t>>,
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
     order: Order,
+}
+
+/// The list of long keys that is being scanned.
+struct OpenList<'t> {
+    list: LongKeyList<'t>,
+    /// The indexes of the remaining entries.
+    left: Range<usize>,
 }
 
 /// A scan of the physical rows of a table or of one layer.
@@ -51,9 +57,15 @@ struct Level<'t> {
     /// The number of rows that are still expected, to detect lost rows. `None` in a partial scan,
     /// whose count is unknown.
     missing: Option<u64>,
-    /// The rows of this level in which the scan's lower and upper bound fall. `None` unless the
-    /// bound is a long key within this level.
-    ends: [Option<Place>; 2],
+    ends: Ends,
+}
+
+/// The rows of one level in which the scan's bounds fall. Each is `None` unless its bound is a long
+/// key within this level.
+#[derive(Default)]
+struct Ends {
+    from: Option<Place>,
+    to: Option<Place>,
 }
 
 enum Rows<'t> {
@@ -82,21 +94,21 @@ impl<'t> Cursor<'t> {
             (Bound::Unbounded, Bound::Unbounded) => Some(tree.db.len(txn)?),
             _ => None,
         };
-        let bounds = (physical(from), physical(to));
+        let mut top = Level::new(tree, physical(from), physical(to), order, missing)?;
+
         let from = long_bound(from);
         let to = long_bound(to);
-        let ends = [&from, &to].map(|bound| key_of(bound).map(Place::top));
-        let top = Level::new(tree, bounds, order, missing, ends)?;
-        let layers_db = lmdb.layers;
-        let map = lmdb.map;
+        top.ends = Ends { from: key_of(&from).map(Place::top), to: key_of(&to).map(Place::top) };
+
+        let reads_ahead = table == Table::Rows && lmdb.is_random.load(Ordering::Relaxed);
         Ok(Self {
             table,
             txn,
             top,
             layers: Vec::new(),
-            layers_db,
-            map,
-            ahead: (table == Table::Rows && lmdb.is_random.load(Ordering::Relaxed)).then_some(0..0),
+            layers_db: lmdb.layers,
+            map: lmdb.map,
+            ahead: reads_ahead.then_some(0..0),
             open: None,
             from,
             to,
@@ -113,10 +125,8 @@ impl<'t> Cursor<'t> {
     /// it decodes the entry, so call this if the entry will not reach `mvcc`.
     #[inline]
     pub(crate) fn check_current(&mut self) -> Result<(), StorageError> {
-        self.top
-            .unchecked
-            .take()
-            .map_or(Ok(()), |(key, stored)| self.top.tree.check_row(key, stored))
+        let Some((key, stored)) = self.top.unchecked.take() else { return Ok(()) };
+        self.top.tree.check_row(key, stored)
     }
 
     /// Returns the next logical entry.
@@ -133,16 +143,17 @@ impl<'t> Cursor<'t> {
                 self.next_in_layer()?;
                 continue;
             }
+
             let Some((key, stored)) = self.top.next(self.order)? else {
                 return Ok(None);
             };
             // Prefetch again once the scan leaves the range that was last prefetched.
             if let Some(ahead) = &mut self.ahead
-                && !(ahead.contains(&stored.as_ptr().addr())
-                    && stored.as_ptr_range().end.addr() <= ahead.end)
+                && !covers(ahead, stored)
             {
                 *ahead = self.map.read_ahead(stored, super::READ_AHEAD_BYTES);
             }
+
             if key.len() > PLAIN_KEY_MAX {
                 self.open_row(key, stored)?;
             } else if has_checksum(self.table, key) {
@@ -171,42 +182,46 @@ impl<'t> Cursor<'t> {
     fn open_row(&mut self, key: &'t [u8], stored: &'t [u8]) -> Result<(), StorageError> {
         let layer = match Node::parse(strip_checksum(self.table, key, stored)?)? {
             Node::List(list) => {
-                self.open = Some((list, 0..list.len()));
+                self.open = Some(OpenList { list, left: 0..list.len() });
                 return Ok(());
             }
             Node::Layer(layer) => layer,
         };
+
         // Only a bound that falls within this row restricts the nested layer. Any other bound is
         // before or after all of the layer's keys.
         let outer = &self.layers.last().unwrap_or(&self.top).ends;
-        let end = |place: &Option<Place>, bound| match (place, key_of(bound)) {
+        let descend = |place: &Option<Place>, bound| match (place, key_of(bound)) {
             (Some(place), Some(bound)) if place.key == key => place.below(layer, bound).map(Some),
             _ => Ok(None),
         };
-        let ends = [end(&outer[0], &self.from)?, end(&outer[1], &self.to)?];
-        let first = layer.number.to_be_bytes();
-        let behind = (layer.number + 1).to_be_bytes();
-        let low = Bound::Included(ends[0].as_ref().map_or(&first[..], |place| &place.key));
-        let high = match &ends[1] {
+        let ends =
+            Ends { from: descend(&outer.from, &self.from)?, to: descend(&outer.to, &self.to)? };
+
+        let layer_start = layer.number.to_be_bytes();
+        let layer_end = (layer.number + 1).to_be_bytes();
+        let from = match &ends.from {
             Some(place) => Bound::Included(&place.key[..]),
-            None => Bound::Excluded(&behind[..]),
+            None => Bound::Included(&layer_start[..]),
         };
+        let to = match &ends.to {
+            Some(place) => Bound::Included(&place.key[..]),
+            None => Bound::Excluded(&layer_end[..]),
+        };
+        let is_whole_layer = ends.from.is_none() && ends.to.is_none();
+        let missing = is_whole_layer.then_some(layer.rows);
+
         let tree = Tree::new(self.layers_db, self.txn, None, self.map, self.top.tree.known);
-        let missing = ends.iter().all(Option::is_none).then_some(layer.rows);
-        let level = Level::new(tree, (low, high), self.order, missing, [None, None])?;
-        self.layers.push(Level { ends, ..level });
+        let mut level = Level::new(tree, from, to, self.order, missing)?;
+        level.ends = ends;
+        self.layers.push(level);
         Ok(())
     }
 
     /// Returns the next entry of the open list of long keys that is within the bounds.
     fn next_in_list(&mut self) -> Result<Option<Entry<'t>>, StorageError> {
-        let Some((list, left)) = &mut self.open else { return Ok(None) };
-        loop {
-            let at = match self.order {
-                Order::Ascending => left.next(),
-                Order::Descending => left.next_back(),
-            };
-            let Some(at) = at else { return Ok(None) };
+        let Some(OpenList { list, left }) = &mut self.open else { return Ok(None) };
+        while let Some(at) = self.order.take_next(left) {
             let (key, value) = list.entry(at)?;
             let above = match &self.from {
                 Bound::Included(from) => key >= &from[..],
@@ -222,16 +237,17 @@ impl<'t> Cursor<'t> {
                 return Ok(Some((key, value)));
             }
         }
+        Ok(None)
     }
 }
 
 impl<'t> Level<'t> {
     fn new(
         tree: Tree<'t>,
-        (from, to): (Bound<&[u8]>, Bound<&[u8]>),
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
         order: Order,
         missing: Option<u64>,
-        ends: [Option<Place>; 2],
     ) -> Result<Self, StorageError> {
         let (start, end) = if order == Order::Ascending { (from, to) } else { (to, from) };
         let rows = if matches!(to, Bound::Included([]) | Bound::Excluded([])) {
@@ -246,7 +262,7 @@ impl<'t> Level<'t> {
             }
         };
         let end = end.map(<[u8]>::to_vec);
-        Ok(Self { tree, rows, end, unchecked: None, before: None, missing, ends })
+        Ok(Self { tree, rows, end, unchecked: None, before: None, missing, ends: Ends::default() })
     }
 
     /// Returns the next physical row.
@@ -286,11 +302,8 @@ impl<'t> Level<'t> {
     /// the expected number of rows.
     #[inline]
     fn check_place(&mut self, key: &'t [u8], order: Order) -> Result<(), StorageError> {
-        let ordered = self.before.is_none_or(|before| match order {
-            Order::Ascending => before < key,
-            Order::Descending => before > key,
-        });
-        if !ordered {
+        let is_in_order = self.before.is_none_or(|before| order.is_before(before, key));
+        if !is_in_order {
             return Err(self.tree.corruption("is out of order"));
         }
         self.before = Some(key);
@@ -302,6 +315,13 @@ impl<'t> Level<'t> {
         }
         Ok(())
     }
+}
+
+/// Returns `true` if all of `bytes` lie within the range of `addresses`.
+#[inline]
+fn covers(addresses: &Range<usize>, bytes: &[u8]) -> bool {
+    let Range { start, end } = bytes.as_ptr_range();
+    addresses.contains(&start.addr()) && end.addr() <= addresses.end
 }
 
 /// Converts a scan bound to one that LMDB accepts. A long key is cut to the prefix under which its

@@ -55,9 +55,11 @@ impl Digests {
     /// Reads the stored digests. Returns `None` unless transaction `commit` wrote them.
     fn stored(lmdb: &Lmdb, txn: &RoTxn<'_>, commit: usize) -> Result<Option<Self>, StorageError> {
         let record = lmdb.main.get(txn, DIGESTS)?.unwrap_or_default();
-        let digests = record.strip_prefix(&(commit as u64).to_le_bytes()).unwrap_or_default();
-        let digests = <[[u8; 8]; Table::COUNT]>::try_from(digests.as_chunks().0);
-        Ok(digests.ok().map(|digests| Self(digests.map(u64::from_le_bytes))))
+        let commit = (commit as u64).to_le_bytes();
+        let Some(rest) = record.strip_prefix(&commit) else { return Ok(None) };
+        let (words, _) = rest.as_chunks::<8>();
+        let Ok(digests) = <[[u8; 8]; Table::COUNT]>::try_from(words) else { return Ok(None) };
+        Ok(Some(Self(digests.map(u64::from_le_bytes))))
     }
 
     /// Updates a table's digest for a row that changes from `old` to `new`.
@@ -75,7 +77,8 @@ impl Digests {
     /// Stores the digests with the id of `txn`. Call it after all other writes of `txn`.
     pub(crate) fn store(&self, lmdb: &Lmdb, txn: &mut RwTxn<'_>) -> Result<(), StorageError> {
         let numbers = [txn.id() as u64].into_iter().chain(self.0);
-        Ok(lmdb.main.put(txn, DIGESTS, &Vec::from_iter(numbers.flat_map(u64::to_le_bytes)))?)
+        let record = Vec::from_iter(numbers.flat_map(u64::to_le_bytes));
+        Ok(lmdb.main.put(txn, DIGESTS, &record)?)
     }
 }
 
@@ -99,28 +102,39 @@ impl Lmdb {
 }
 
 fn compute(lmdb: &Lmdb, txn: &RoTxn<'_>, table: Table) -> Result<u64, StorageError> {
-    let add = |mut sum: u64, table, from, to| {
-        let mut rows = Cursor::new(lmdb, table, txn, from, to, Order::Ascending)?;
-        while let Some((key, value)) = rows.next()? {
-            sum = sum.wrapping_add(share(key, Some(value)));
-        }
-        Ok::<_, StorageError>(sum)
-    };
-    let packed = match table {
-        Table::Rows => return Ok(share(SUMMARY, lmdb.db(table).get(txn, SUMMARY)?)),
-        Table::Keys => return Ok(0),
+    match table {
+        Table::Rows => Ok(share(SUMMARY, lmdb.db(table).get(txn, SUMMARY)?)),
+        Table::Keys => Ok(0),
         Table::LeaseKeys if lmdb.db(Table::Rows).get(txn, LEASE_BLOCKS)?.is_some() => {
-            add(0, Table::Rows, Bound::Included(LEASE_BLOCKS), Bound::Unbounded)?
+            let packed = sum_shares(lmdb, txn, Table::Rows, Bound::Included(LEASE_BLOCKS))?;
+            let plain = sum_shares(lmdb, txn, table, Bound::Unbounded)?;
+            Ok(packed.wrapping_add(plain))
         }
-        _ => 0,
-    };
-    add(packed, table, Bound::Unbounded, Bound::Unbounded)
+        _ => sum_shares(lmdb, txn, table, Bound::Unbounded),
+    }
+}
+
+/// Sums the [`share`] of each row between `from` and the end of the tree of `table`.
+fn sum_shares(
+    lmdb: &Lmdb,
+    txn: &RoTxn<'_>,
+    table: Table,
+    from: Bound<&[u8]>,
+) -> Result<u64, StorageError> {
+    let mut rows = Cursor::new(lmdb, table, txn, from, Bound::Unbounded, Order::Ascending)?;
+    let mut sum: u64 = 0;
+    while let Some((key, value)) = rows.next()? {
+        sum = sum.wrapping_add(share(key, Some(value)));
+    }
+    Ok(sum)
 }
 
 /// Returns what a row adds to its table's digest: the square of its CRC, or 0 if it is absent. CRCs
 /// are linear, so without the square, equal changes of two rows would cancel out too often.
 fn share(key: &[u8], value: Option<&[u8]>) -> u64 {
-    value.map_or(0, |value| u64::from(crc32c::crc32c_append(crc32c::crc32c(key), value)).pow(2))
+    let Some(value) = value else { return 0 };
+    let crc = crc32c::crc32c_append(crc32c::crc32c(key), value);
+    u64::from(crc).pow(2)
 }
 
 #[cfg(test)]

@@ -50,15 +50,14 @@ pub(crate) struct RawTxn<'e> {
 impl<'e> RawTxn<'e> {
     pub(super) fn new(lmdb: &'e Lmdb, txn: RwTxn<'e>) -> Result<Self, StorageError> {
         let digests = Digests::begin(lmdb, &txn)?;
-        let (failed, checksummed, changes, deleted_in, written_bytes) = Default::default();
         Ok(Self {
             lmdb,
             txn,
-            failed,
-            checksummed,
-            changes,
-            deleted_in,
-            written_bytes,
+            failed: OnceCell::new(),
+            checksummed: Vec::new(),
+            changes: None,
+            deleted_in: BTreeSet::new(),
+            written_bytes: 0,
             digests,
             dirty_bytes: 0,
             dirty_bytes_max: usize::MAX,
@@ -131,8 +130,9 @@ impl<'e> RawTxn<'e> {
 
     /// Takes the writes recorded since `remember_changes`.
     pub(crate) fn changes(&mut self) -> Option<Spilled> {
-        self.changes.iter_mut().for_each(Spilled::seal);
-        self.changes.take()
+        let mut changes = self.changes.take()?;
+        changes.seal();
+        Some(changes)
     }
 
     /// Updates the byte count, the digest and the recorded changes. Call it before the write,
@@ -158,8 +158,11 @@ impl<'e> RawTxn<'e> {
         entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
     ) {
         // Keys must be unique too, because a duplicate would count twice in the digest.
-        assert!(entries.clone().is_sorted_by(|a, b| a.0 < b.0), "{table:?} gets unsorted keys");
-        entries.clone().for_each(|(key, value)| self.remember(table, key, value));
+        let keys = entries.clone().map(|(key, _)| key);
+        assert!(keys.is_sorted_by(|a, b| a < b), "{table:?} gets unsorted keys");
+        for (key, value) in entries.clone() {
+            self.remember(table, key, value);
+        }
         self.attempt(|txn| txn.set_sorted(table, entries));
     }
 
@@ -211,6 +214,7 @@ impl<'e> RawTxn<'e> {
             self.spill_pages()?;
         }
         self.dirty_bytes += machine_page_bytes() + key.len() + value.map_or(0, <[u8]>::len);
+
         if key.len() > PLAIN_KEY_MAX {
             return long_keys::set(&mut LongRows { txn: self, table }, key, value);
         }
@@ -255,6 +259,7 @@ impl<'e> RawTxn<'e> {
                 && key.len() <= PLAIN_KEY_MAX
                 && last.as_ref().is_none_or(|last| key[..] > last[..])
         };
+
         let mut entries = entries.peekable();
         while entries.peek().is_some() {
             while let Some((key, value)) = entries.next_if(|entry| !appends(entry)) {
