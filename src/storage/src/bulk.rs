@@ -90,14 +90,12 @@ impl BulkLoader {
         // page cache is too small. The kernel's read-ahead would then evict even more of the index.
         storage.shared.read().lmdb.advise(/* is_random */ true);
         let bytes = BATCH_BYTES_MAX * (mainstay_runtime::parallel::width() / 2).clamp(1, 4);
-        let batch = Memtable::default();
-        let batch_bytes_max = bytes.min(dirty_bytes_max);
         Self {
             storage,
-            batch,
+            batch: Memtable::default(),
             blocks: Vec::new(),
             block_bytes: 0,
-            batch_bytes_max,
+            batch_bytes_max: bytes.min(dirty_bytes_max),
             dirty_bytes_max,
             unsynced,
             is_copy: false,
@@ -164,6 +162,7 @@ impl BulkLoader {
             }
             self.write(|_| ())?;
         }
+
         if write.table == Table::Keys && !self.is_resumed {
             let new = || BloomFilter::new(SEEN_BYTES_MAX.min(self.dirty_bytes_max / 8));
             self.seen.get_or_insert_with(new).insert(BloomFilter::hash(&write.key));
@@ -203,11 +202,11 @@ impl BulkLoader {
 
     /// Returns the value that was added for a key, whether it is already written or not.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if table == Table::Keys
-            && !self.is_resumed
-            && !self.seen.as_ref().is_some_and(|seen| seen.may_contain(key))
-        {
-            return Ok(None);
+        if table == Table::Keys && !self.is_resumed {
+            let may_exist = self.seen.as_ref().is_some_and(|seen| seen.may_contain(key));
+            if !may_exist {
+                return Ok(None);
+            }
         }
         match self.batch.get(table, key) {
             Some(value) => Ok(value.clone()),
@@ -284,7 +283,9 @@ impl BulkLoader {
             } else {
                 txn.write_batch(&[&batch])
             }
-            blocks.iter().for_each(|block| txn.append_block(block));
+            for block in &blocks {
+                txn.append_block(block);
+            }
             more(txn);
         })?;
         if !self.unsynced {

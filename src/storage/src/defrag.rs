@@ -51,7 +51,7 @@ use super::lmdb::{Closing, Lmdb, Order, corruption_in};
 use super::overlay::ENTRY_OVERHEAD;
 use super::schema::{RESERVED, Table};
 use super::spilled::Spilled;
-use super::{OpenStore, RowKey, Storage, StorageOptions, generations};
+use super::{OpenStore, RowKey, State, Storage, StorageOptions, generations};
 
 /// The bytes to copy per step in an offline defragmentation.
 const ALONE_BYTES: usize = 16 << 20;
@@ -175,20 +175,18 @@ impl Storage {
         if matches!(*defrag, Defrag::Barred) {
             return Err(StorageError::Replaced);
         }
+
         let data_bytes = self.used_bytes();
         let opaque_rows = self.shared.read().lmdb.has_opaque_rows();
         let mut loader =
             BulkLoader::create(dir, StorageOptions { data_bytes, opaque_rows, ..options })?;
         loader.is_copy = true;
-        let tables = &Table::ALL[..];
-        let last = None;
-        let changes = Vec::new();
         *defrag = Defrag::Yes(Box::new(StoreCopy {
             loader,
             repack_from: Some(RowKey::default()),
-            tables,
-            last,
-            changes,
+            tables: &Table::ALL,
+            last: None,
+            changes: Vec::new(),
         }));
         Ok(())
     }
@@ -197,9 +195,11 @@ impl Storage {
     /// was written since the last call. An error abandons the copy.
     pub fn copy_piece(&self, bytes_max: usize) -> Result<Copied, StorageError> {
         self.shared.check_poison()?;
-        if self.repack_for_copy().inspect_err(|_| self.abandon_copy())? {
+        let is_repacking = self.repack_for_copy().inspect_err(|_| self.abandon_copy())?;
+        if is_repacking {
             return Ok(Copied::Piece);
         }
+
         let mut defrag = self.shared.defrag();
         let Some(mut copy) = defrag.take() else { return Ok(Copied::Ended) };
         let lmdb = self.shared.read().lmdb.clone();
@@ -215,15 +215,18 @@ impl Storage {
                 break;
             }
         }
-        let all = copy.tables.is_empty();
+
+        let progress = if copy.tables.is_empty() { Copied::All } else { Copied::Piece };
         *defrag = Defrag::Yes(copy);
-        Ok(if all { Copied::All } else { Copied::Piece })
+        Ok(progress)
     }
 
     /// Does one step of removing deleted rows from blocks. Returns whether more steps remain.
     fn repack_for_copy(&self) -> Result<bool, StorageError> {
-        let from =
-            if let Defrag::Yes(copy) = &*self.shared.defrag() { copy.repack_from } else { None };
+        let from = match &*self.shared.defrag() {
+            Defrag::Yes(copy) => copy.repack_from,
+            Defrag::No | Defrag::Barred => None,
+        };
         let Some(from) = from else { return Ok(false) };
         let next = self.maintenance(|txn| txn.repack(&from, /* is_thorough */ true))?;
         if let Defrag::Yes(copy) = &mut *self.shared.defrag() {
@@ -251,14 +254,18 @@ impl Storage {
         let mut copy = self.shared.defrag().take().ok_or(StorageError::Replaced)?;
         assert!(copy.tables.is_empty(), "the copy lacks {:?}", copy.tables);
         copy.add_changes()?;
-        let (lmdb, durable, before, loaded) = {
-            let state = self.shared.read();
-            (state.lmdb.clone(), state.durable, state.before, state.loaded)
-        };
+
+        let state = self.shared.read();
+        let lmdb = state.lmdb.clone();
+        let State { durable, before, loaded, .. } = *state;
+        drop(state);
+
         let copy = copy.loader.finish_as(durable, before, loaded)?;
         let new = copy.shared.read().lmdb.clone();
         check_rows(&lmdb, &new).inspect_err(|error| self.shared.report_if_damage(error))?;
-        drop((lmdb, new));
+        drop(lmdb);
+        drop(new);
+
         self.shared.crash_point("copy_before_switch");
         // `prepare` does everything that needs disk space. So a full disk fails here, harmlessly,
         // and not in `switch`, which would poison the store.
@@ -306,29 +313,37 @@ impl Storage {
         if free < needed {
             return Err(StorageError::NoSpace { needed, free });
         }
+
         let old = self.dir();
         let new = generations::fresh(disk, stores)?;
-        let copied = || {
-            self.begin_copy(&new, StorageOptions::default())?;
-            while self.copy_piece(ALONE_BYTES)? == Copied::Piece {}
-            self.finish_copy(
-                |dir| generations::prepare(disk, stores, dir),
-                || generations::switch_prepared(disk, stores),
-            )
-        };
-        let result = copied();
-        let (closing, useless) = match result {
-            Ok(closing) => (Ok(closing), old),
-            Err(error) => (Err(error), new),
-        };
+        let switched = self.copy_and_switch(disk, stores, &new);
+
         // A failed switch poisons the store. Then either generation may be the current one, so
         // delete neither.
         if self.poisoned().is_none() {
             self.abandon_copy();
-            super::closing(&useless).iter().for_each(Closing::wait);
+            let useless = if switched.is_ok() { old } else { new };
+            if let Some(closing) = super::closing(&useless) {
+                closing.wait();
+            }
             disk.remove_dir_all(&useless)?;
         }
-        closing.map(drop)
+        switched.map(drop)
+    }
+
+    /// Copies the whole store into the generation `new`, and makes that the current one.
+    fn copy_and_switch(
+        &self,
+        disk: &dyn Disk,
+        stores: &Path,
+        new: &Path,
+    ) -> Result<Closing, StorageError> {
+        self.begin_copy(new, StorageOptions::default())?;
+        while self.copy_piece(ALONE_BYTES)? == Copied::Piece {}
+        self.finish_copy(
+            |dir| generations::prepare(disk, stores, dir),
+            || generations::switch_prepared(disk, stores),
+        )
     }
 }
 

@@ -38,15 +38,17 @@ impl FlushJob {
     /// rejects all further writes.
     pub fn run(self) -> Result<LogPosition, StorageError> {
         self.shared.check_poison()?;
-        let (lmdb, previous) = {
-            let state = self.shared.read();
-            if !state.overlay.is_frozen(&self.batch) {
-                // A snapshot has replaced the store since this job was created, so the batch is
-                // obsolete and is not written.
-                return Ok(self.position);
-            }
-            (state.lmdb.clone(), state.durable)
-        };
+
+        let state = self.shared.read();
+        if !state.overlay.is_frozen(&self.batch) {
+            // A snapshot has replaced the store since this job was created, so the batch is
+            // obsolete and is not written.
+            return Ok(self.position);
+        }
+        let lmdb = state.lmdb.clone();
+        let previous = state.durable;
+        drop(state);
+
         match self.store(&lmdb, previous) {
             Ok(committed) => {
                 self.shared.crash_point("flush_committed");
@@ -67,24 +69,29 @@ impl FlushJob {
 
     /// Commits the batch to LMDB. `previous` is the position of the last commit.
     fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<Committed, StorageError> {
-        self.shared.sweep_before(&Vec::from_iter(self.batch.iter().map(|layer| &**layer)))?;
+        let layers = Vec::from_iter(self.batch.iter().map(|layer| &**layer));
+        self.shared.sweep_before(&layers)?;
+
         let mut txn = lmdb.writer()?;
         write_applied(&mut txn, self.position, previous);
-        let work = |txn: &mut WriteTxn<'_>| {
-            // Neighbouring memtables are written together, so that each key is written only once.
-            let mut memtables = Vec::new();
-            for layer in self.batch.iter() {
-                if let Some(spilled) = layer.spilled() {
-                    txn.write_batch(&memtables);
-                    memtables.clear();
-                    txn.write_spilled(spilled);
-                } else {
-                    memtables.push(&**layer);
-                }
+        let (_, committed) =
+            self.shared.commit(lmdb, txn, "flush_before_commit", |txn| self.write_layers(txn))?;
+        Ok(committed)
+    }
+
+    fn write_layers(&self, txn: &mut WriteTxn<'_>) {
+        // Neighbouring memtables are written together, so that each key is written only once.
+        let mut memtables = Vec::new();
+        for layer in self.batch.iter() {
+            if let Some(spilled) = layer.spilled() {
+                txn.write_batch(&memtables);
+                memtables.clear();
+                txn.write_spilled(spilled);
+            } else {
+                memtables.push(&**layer);
             }
-            txn.write_batch(&memtables);
-        };
-        Ok(self.shared.commit(lmdb, txn, "flush_before_commit", work)?.1)
+        }
+        txn.write_batch(&memtables);
     }
 }
 
@@ -98,10 +105,23 @@ pub(super) fn encode_positions(now: LogPosition, previous: LogPosition) -> Vec<u
     numbers.map(u64::to_be_bytes).concat()
 }
 
+/// The applied log positions as of one commit and as of the commit before it.
+#[derive(Default)]
+pub(super) struct Positions {
+    pub now: LogPosition,
+    pub previous: LogPosition,
+}
+
 /// Decodes the positions that [`encode_positions`] wrote.
-pub(super) fn parse_positions(value: &[u8]) -> Option<(LogPosition, LogPosition)> {
-    let mut numbers = value.chunks_exact(8).map(|n| u64::from_be_bytes(n.try_into().expect("8")));
-    let mut position = || Some(LogPosition::new(Index(numbers.next()?), Term(numbers.next()?)));
-    let found = (position()?, position()?);
-    (value.len() == 32).then_some(found)
+pub(super) fn parse_positions(value: &[u8]) -> Option<Positions> {
+    let (words, rest) = value.as_chunks::<8>();
+    if !rest.is_empty() {
+        return None;
+    }
+    let words = <[[u8; 8]; 4]>::try_from(words).ok()?;
+    let [index, term, previous_index, previous_term] = words.map(u64::from_be_bytes);
+    Some(Positions {
+        now: LogPosition::new(Index(index), Term(term)),
+        previous: LogPosition::new(Index(previous_index), Term(previous_term)),
+    })
 }

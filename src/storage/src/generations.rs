@@ -136,15 +136,23 @@ pub fn remove_label(disk: &dyn Disk, generation: &Path) -> io::Result<()> {
 /// Returns the generations that are marked as resumable transfers, oldest first. The current one is
 /// never among them.
 pub fn labelled(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
-    let all = list(disk, dir).unwrap_or_default().into_iter().map(|number| path(dir, number));
-    let is_current = |it: &PathBuf| peek(disk, dir).is_ok_and(|now| now.as_ref() == Some(it));
-    all.filter(|it| has_label(disk, it) && !is_current(it)).collect()
+    let numbers = list(disk, dir).unwrap_or_default();
+    let is_current = |generation: &PathBuf| {
+        peek(disk, dir).is_ok_and(|current| current.as_ref() == Some(generation))
+    };
+    let all = numbers.into_iter().map(|number| path(dir, number));
+    all.filter(|generation| has_label(disk, generation) && !is_current(generation)).collect()
 }
 
 /// Deletes the generations of resumable transfers, except those that are open.
 pub fn remove_labelled(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    let mut closed = labelled(disk, dir).into_iter().filter(|it| super::closing(it).is_none());
-    closed.try_for_each(|it| disk.remove_dir_all(&it))
+    for generation in labelled(disk, dir) {
+        let is_open = super::closing(&generation).is_some();
+        if !is_open {
+            disk.remove_dir_all(&generation)?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes every generation that is neither current nor a resumable transfer. If there is no
@@ -168,7 +176,10 @@ fn path(dir: &Path, number: u64) -> PathBuf {
 }
 
 fn parse_name(name: &str) -> Option<u64> {
-    u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16)
+    if name.len() != 16 {
+        return None;
+    }
+    u64::from_str_radix(name, 16).ok()
 }
 
 /// Returns the numbers of all generations in ascending order.

@@ -231,6 +231,9 @@ impl State {
 /// overlay is locked.
 const LARGE_SET: usize = 4096;
 
+/// Verifying a row takes about as long as verifying this many bytes of key blocks.
+const KEY_BLOCK_BYTES_PER_ROW: u64 = 256;
+
 /// A change set that is ready to be added to the overlay.
 pub enum Prepared {
     /// The original change set, to be merged under the lock.
@@ -282,8 +285,8 @@ impl Storage {
     /// Recomputes the digest (sum of checksums) of `table` and compares it with the stored one. A
     /// table with more than `rows_max` rows is skipped. See `lmdb/digests.rs`.
     pub fn verify_digest(&self, table: Table, rows_max: u64) -> Result<(), Damage> {
-        // Verifying a row takes about as long as verifying this many bytes of key blocks.
-        let packed_rows = self.shared.read().packed.runs.bytes(&[table]).stored / 256;
+        let packed_bytes = self.shared.read().packed.runs.bytes(&[table]).stored;
+        let packed_rows = packed_bytes / KEY_BLOCK_BYTES_PER_ROW;
         self.verify(|lmdb| {
             if lmdb.rows(table)? + packed_rows <= rows_max {
                 lmdb.verify(&lmdb.new_reader()?, table)?;
@@ -306,15 +309,16 @@ impl Storage {
         check: impl FnOnce(&Lmdb) -> Result<bool, StorageError>,
     ) -> Result<bool, Damage> {
         let lmdb = self.shared.read().lmdb.clone();
-        check(&lmdb).or_else(|error| match error {
-            StorageError::Corruption(what) => Err(Damage::new(what)),
+        match check(&lmdb) {
+            Ok(is_done) => Ok(is_done),
+            Err(StorageError::Corruption(what)) => Err(Damage::new(what)),
             // Other errors, such as a lack of file descriptors, do not imply damage, so only log
             // them.
-            error => {
+            Err(error) => {
                 tracing::warn!(%error, "a part of the store could not be verified");
                 Ok(true)
             }
-        })
+        }
     }
 
     /// Merges the next change set into the overlay. Views see it at once.
@@ -331,9 +335,9 @@ impl Storage {
         if set.writes.len() < buggify!("store_merges_before", 0, LARGE_SET) {
             return Prepared::Small(set);
         }
-        let mut generation = Box::<Memtable>::default();
-        generation.add(set);
-        Prepared::Large(generation)
+        let mut memtable = Box::<Memtable>::default();
+        memtable.add(set);
+        Prepared::Large(memtable)
     }
 
     /// Returns where and when the temporary data of one large change should leave the heap.
@@ -355,7 +359,7 @@ impl Storage {
     ) {
         let position = match &prepared {
             Prepared::Small(set) => set.position,
-            Prepared::Large(generation) => generation.last().expect("it has a change set"),
+            Prepared::Large(memtable) => memtable.last().expect("it has a change set"),
         };
         let mut state = self.shared.write();
         state.check_next(first);
@@ -366,7 +370,7 @@ impl Storage {
         }
         match prepared {
             Prepared::Small(set) => state.overlay.add(set),
-            Prepared::Large(generation) => state.overlay.push(*generation),
+            Prepared::Large(memtable) => state.overlay.push(*memtable),
         }
     }
 
@@ -441,6 +445,7 @@ impl Storage {
         let from = state.applied;
         let to = new.applied;
         assert!(to.index >= from.index, "the snapshot at {to} is older than the store at {from}");
+
         let closing = state.lmdb.closing();
         let kept = state.keep.take();
         let old = std::mem::replace(&mut *state, State { keep: kept, ..new });
@@ -557,7 +562,11 @@ impl OpenStore {
     }
 
     fn report_damage(&self, damage: Damage) {
-        if !self.is_unreadable.load(Ordering::Acquire) && self.damage.set(damage.clone()).is_ok() {
+        if self.is_unreadable.load(Ordering::Acquire) {
+            return;
+        }
+        let is_first = self.damage.set(damage.clone()).is_ok();
+        if is_first {
             tracing::error!(%damage, "the store is damaged");
         }
     }
@@ -622,23 +631,27 @@ impl OpenStore {
         self.check_poison()?;
         let lmdb = self.read().lmdb.clone();
         let running = Running::default();
-        let f = |txn: &mut WriteTxn<'_>| {
+        let work = |txn: &mut WriteTxn<'_>| {
             txn.outcome = running.outcome();
             f(txn)
         };
-        let committed =
-            lmdb.writer().and_then(|txn| self.commit(&lmdb, txn, "maintenance_before_commit", f));
+        let committed = lmdb
+            .writer()
+            .and_then(|txn| self.commit(&lmdb, txn, "maintenance_before_commit", work));
         let (result, committed) = committed.inspect_err(|error| match error {
             // The transaction was aborted and the file is unchanged, so the store need not be
             // poisoned.
             StorageError::Corruption(_) => self.report_if_damage(error),
             _ => self.poison(error),
         })?;
-        let mut state = self.write();
+
         // Publish the commit, unless the environment was replaced meanwhile.
-        let old = Arc::ptr_eq(&state.lmdb, &lmdb).then(|| state.announce(committed));
-        drop(state);
-        drop(old);
+        let mut state = self.write();
+        if Arc::ptr_eq(&state.lmdb, &lmdb) {
+            let old = state.announce(committed);
+            drop(state);
+            drop(old);
+        }
         Ok(result)
     }
 
@@ -657,12 +670,16 @@ impl OpenStore {
         if self.is_copied() {
             txn.raw.remember_changes(Spilled::new(self.swap()));
         }
+
         let result = work(&mut txn);
         let (mut txn, packed) = txn.finish();
         let changes = txn.changes();
         self.crash_point(crash_point);
         txn.commit()?;
-        changes.into_iter().for_each(|changes| self.committed(changes));
+
+        if let Some(changes) = changes {
+            self.committed(changes);
+        }
         Ok((result, Committed { used_bytes: lmdb.used_bytes()?, packed }))
     }
 
@@ -678,6 +695,7 @@ impl OpenStore {
         let applied = state.applied;
         assert!(durable < position, "{position} is written after {durable}");
         assert!(position <= applied, "{position} is written at {applied}");
+
         state.overlay.remove_frozen();
         state.before = state.durable;
         state.durable = position;

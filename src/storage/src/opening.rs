@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock};
 
 use super::error::StorageError;
 use super::file_length::check_length;
-use super::lmdb::{Found, Lmdb};
+use super::flush::{Positions, parse_positions};
+use super::lmdb::{Found, Lmdb, ReadTxn};
 use super::overlay::Overlay;
 use super::packed::{Packed, PhysicalRows, STACKED};
 use super::schema::Table;
@@ -17,7 +18,7 @@ use super::schema::{
     FORMAT_MAGIC, FORMAT_VERSION, FORMAT_VERSION_MIN, META_APPLIED, META_FORMAT, META_LOADED,
     META_LOADING, format_row,
 };
-use super::{OpenStore, State, Storage, StorageOptions, data_file, flush, packed, pages};
+use super::{OpenStore, State, Storage, StorageOptions, data_file, packed, pages};
 
 /// The size of a reader's slot in LMDB's lock file.
 const LOCK_READER_BYTES: usize = 64;
@@ -120,23 +121,18 @@ impl Storage {
         for table in Table::SMALL.into_iter().chain([Table::Rows]) {
             lmdb.verify(&reader, table)?;
         }
-        let meta = |key| lmdb.get(&reader, Table::Meta, key);
-        if meta(META_LOADING)?.is_some() && !loading {
+        if lmdb.get(&reader, Table::Meta, META_LOADING)?.is_some() && !loading {
             return Err(StorageError::Incomplete(dir.to_owned()));
         }
-        let positions = |key| match meta(key)?.map(flush::parse_positions) {
-            None => Ok(None),
-            Some(Some(positions)) => Ok(Some(positions)),
-            Some(None) => Err(StorageError::Corruption("a position cannot be decoded".into())),
-        };
-        let (durable, before) = positions(META_APPLIED)?.unwrap_or_default();
-        let loaded = positions(META_LOADED)?.map(|(position, _)| position);
+        let applied = read_positions(&lmdb, &reader, META_APPLIED)?.unwrap_or_default();
+        let loaded = read_positions(&lmdb, &reader, META_LOADED)?.map(|it| it.now);
         lmdb.give_back(reader);
+
         let state = State {
             overlay: Overlay::default(),
-            applied: durable,
-            durable,
-            before,
+            applied: applied.now,
+            durable: applied.now,
+            before: applied.previous,
             loaded,
             used_bytes: lmdb.used_bytes()?,
             packed: Arc::new(packed),
@@ -158,6 +154,19 @@ impl Storage {
         let storage = Self { shared: Arc::new(shared) };
         storage.fit_caches(options.cache_bytes);
         Ok(storage)
+    }
+}
+
+/// Reads the positions in the row `key` of [`Table::Meta`], if it exists.
+fn read_positions(
+    lmdb: &Lmdb,
+    reader: &ReadTxn,
+    key: &[u8],
+) -> Result<Option<Positions>, StorageError> {
+    let Some(row) = lmdb.get(reader, Table::Meta, key)? else { return Ok(None) };
+    match parse_positions(row) {
+        Some(positions) => Ok(Some(positions)),
+        None => Err(StorageError::Corruption("a position cannot be decoded".into())),
     }
 }
 

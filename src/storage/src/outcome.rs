@@ -10,7 +10,9 @@ pub struct TxnOutcome(Option<Arc<OnceLock<()>>>);
 impl TxnOutcome {
     /// Blocks until the transaction has ended.
     pub fn wait(&self) {
-        self.0.iter().for_each(|end| _ = end.wait());
+        if let Some(end) = &self.0 {
+            end.wait();
+        }
     }
 }
 

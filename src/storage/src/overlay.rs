@@ -196,6 +196,34 @@ pub struct Unwritten {
     pub spilled: usize,
 }
 
+/// The memory that some layers need until they are durable, in bytes.
+#[derive(Default)]
+struct Footprint {
+    memtables: usize,
+    /// The dirty pages that LMDB keeps in memory while it writes the memtables.
+    dirty: usize,
+    /// See [`Unwritten::spilled`].
+    spilled: usize,
+}
+
+impl Footprint {
+    /// `index_bytes` is the size of the [`INDEXES`] in LMDB.
+    fn of(layers: &[Arc<Memtable>], index_bytes: usize) -> Self {
+        let mut footprint = Self::default();
+        let mut index_page_bytes = 0;
+        for layer in layers {
+            if layer.spilled.is_some() {
+                footprint.spilled += layer.bytes();
+            } else {
+                footprint.memtables += layer.bytes();
+            }
+            index_page_bytes += layer.index_page_bytes();
+        }
+        footprint.dirty = footprint.memtables + index_bytes.min(index_page_bytes);
+        footprint
+    }
+}
+
 /// All changes that are not in LMDB. See the documentation of the module.
 #[derive(Default)]
 pub(super) struct Overlay {
@@ -228,26 +256,14 @@ impl Overlay {
     /// Estimates the memory that the changes need until they are durable. `index_bytes` is the size
     /// of the [`INDEXES`] in LMDB.
     pub(super) fn unwritten(&self, index_bytes: usize) -> Unwritten {
-        let mut spilled = 0;
-        let [(frozen_bytes, frozen_dirty), (open_bytes, open_dirty)] =
-            [&self.layers[..self.frozen], &self.layers[self.frozen..]].map(|layers| {
-                let mut bytes = 0;
-                let mut pages = 0;
-                for layer in layers {
-                    if layer.spilled.is_some() {
-                        spilled += layer.bytes();
-                    } else {
-                        bytes += layer.bytes();
-                    }
-                    pages += layer.index_page_bytes();
-                }
-                // The size of the memtables, and that of the dirty pages which LMDB keeps in memory
-                // while it writes them.
-                (bytes, bytes + pages.min(index_bytes))
-            });
-        // Only one flush runs at a time, so only the larger set of dirty pages counts.
-        let total = frozen_bytes + open_bytes + frozen_dirty.max(open_dirty);
-        Unwritten { total, next_batch: open_bytes + open_dirty, spilled }
+        let frozen = Footprint::of(&self.layers[..self.frozen], index_bytes);
+        let open = Footprint::of(&self.layers[self.frozen..], index_bytes);
+        Unwritten {
+            // Only one flush runs at a time, so only the larger set of dirty pages counts.
+            total: frozen.memtables + open.memtables + frozen.dirty.max(open.dirty),
+            next_batch: open.memtables + open.dirty,
+            spilled: frozen.spilled + open.spilled,
+        }
     }
 
     /// Adds the next change set. The caller checks its position.
@@ -257,15 +273,17 @@ impl Overlay {
         // shared, so `get_mut` fails and the set starts a new layer.
         let layers = Arc::make_mut(&mut self.layers);
         let newest = layers[self.frozen..].last_mut().and_then(Arc::get_mut);
-        let newest = newest.filter(|newest| newest.spilled.is_none());
-        match newest.filter(|_| !buggify!("overlay_starts_a_layer")) {
-            Some(newest) => newest.add(set),
-            None => {
-                let mut layer = Memtable::default();
-                layer.add(set);
-                self.push(layer);
-            }
+        if let Some(newest) = newest
+            && newest.spilled.is_none()
+            && !buggify!("overlay_starts_a_layer")
+        {
+            newest.add(set);
+            return;
         }
+
+        let mut layer = Memtable::default();
+        layer.add(set);
+        self.push(layer);
     }
 
     /// Spins for a few microseconds until no view shares the layers, so that the newest one can be
@@ -286,9 +304,10 @@ impl Overlay {
     /// Adds the next change sets as a layer.
     pub(super) fn push(&mut self, layer: Memtable) {
         assert!(self.last() <= layer.last, "{:?} is put above {:?}", layer.last, self.last());
-        let entries = self.layers.iter().filter(|layer| layer.spilled.is_none());
-        let bytes = entries.map(|layer| layer.bytes()).sum::<usize>();
+        let memtables = self.layers.iter().filter(|layer| layer.spilled.is_none());
+        let bytes = memtables.map(|layer| layer.bytes()).sum::<usize>();
         let bytes_max = MERGED_BYTES_MAX.max(bytes / 16);
+
         let layers = Arc::make_mut(&mut self.layers);
         // Keep the number of layers low: merge the newest two while they are small and the older is
         // at most twice as large.

@@ -12,7 +12,7 @@
 //! Numbers are little-endian u32. The crc is seeded with the record's number, counted from 1.
 
 use std::fmt;
-use std::ops::{Bound, Range, RangeBounds};
+use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
@@ -64,27 +64,41 @@ impl Spilled {
             tables[write.table.slot()].push(write);
         }
         self.open_bytes = 0;
-        for (runs, mut writes) in self.runs.iter_mut().zip(tables) {
+
+        for (table, mut writes) in Table::ALL.into_iter().zip(tables) {
             writes.sort_by(|a, b| a.key.cmp(&b.key));
             writes.dedup_by(|a, b| a.key == b.key);
-            let Some(first) = writes.first() else { continue };
-            let precedes = |run: &Run| run.record(run.len() - 1).is_ok_and(|it| it.0 < first.key);
-            if !runs.last().is_some_and(precedes) {
-                runs.push(Run::default());
-            }
-            let mut swap = self.swap.clone();
-            // The entry is committed, so the disk's reserve is better than an OOM kill.
-            if self.heap_bytes > swap.heap_bytes_max() {
-                swap.spare_bytes = 0;
-            }
-            swap.heap_bytes = swap.heap_bytes.saturating_sub(self.heap_bytes);
-            let (bytes, heap_bytes) = encode(&writes, Spool::new(swap));
-            self.heap_bytes += heap_bytes;
-            // The commit of these writes needs disk space too.
-            self.swap.spare_bytes += bytes.len() as u64;
-            let run = runs.last_mut().expect("there is one");
-            run.0.push(Segment { bytes, records: run.len()..run.len() + writes.len() });
+            self.add_segment(table, &writes);
         }
+    }
+
+    /// Stores the strictly ascending `writes` of `table` as one segment, unless there are none.
+    fn add_segment(&mut self, table: Table, writes: &[Write]) {
+        let Some(first) = writes.first() else { return };
+        let (bytes, heap_bytes) = encode(writes, Spool::new(self.remaining_swap()));
+        self.heap_bytes += heap_bytes;
+        // The commit of these writes needs disk space too.
+        self.swap.spare_bytes += bytes.len() as u64;
+
+        let runs = &mut self.runs[table.slot()];
+        let continues_run = runs.last().is_some_and(|run| run.ends_before(&first.key));
+        if !continues_run {
+            runs.push(Run::default());
+        }
+        let run = runs.last_mut().expect("there is one");
+        let start = run.len();
+        run.0.push(Segment { bytes, records: start..start + writes.len() });
+    }
+
+    /// Returns the limits for the next segment, given the heap that the earlier ones use.
+    fn remaining_swap(&self) -> Swap {
+        let mut swap = self.swap.clone();
+        // The entry is committed, so the disk's reserve is better than an OOM kill.
+        if self.heap_bytes > swap.heap_bytes_max() {
+            swap.spare_bytes = 0;
+        }
+        swap.heap_bytes = swap.heap_bytes.saturating_sub(self.heap_bytes);
+        swap
     }
 
     /// Returns the last write of a key. `Some(None)` means that the key was removed.
@@ -162,18 +176,30 @@ impl Segment {
     }
 
     fn record(&self, at: usize) -> Result<Record<'_>, StorageError> {
-        let parse = || {
-            let offsets = self.bytes.as_rchunks().1;
-            let offset = |at| offsets[offsets.len() - 1 - (self.records.end - at)];
-            let [from, to] = [at, at + 1].map(|at| u32::from_le_bytes(offset(at)) as usize);
-            let (crc, body) = self.bytes.get(from..to)?.split_first_chunk()?;
-            let (&[len @ .., has_value], rest) = body.split_first_chunk::<5>()?;
-            let (key, value) = rest.split_at_checked(u32::from_le_bytes(len) as usize)?;
-            let index = u32::try_from(at - self.records.start + 1).ok()?;
-            (crc32c::crc32c_append(index, body).to_le_bytes() == *crc)
-                .then_some((key, (has_value == 1).then_some(value)))
-        };
-        parse().ok_or_else(|| StorageError::Corruption("a temporary file is damaged".into()))
+        self.parse_record(at)
+            .ok_or_else(|| StorageError::Corruption("a temporary file is damaged".into()))
+    }
+
+    /// Decodes and verifies the record with the index `at` in the run.
+    fn parse_record(&self, at: usize) -> Option<Record<'_>> {
+        let record = self.bytes.get(self.offset(at)..self.offset(at + 1))?;
+        let (crc, body) = record.split_first_chunk::<4>()?;
+        let number = u32::try_from(at - self.records.start + 1).ok()?;
+        if crc32c::crc32c_append(number, body).to_le_bytes() != *crc {
+            return None;
+        }
+
+        let (key_len, rest) = body.split_first_chunk::<4>()?;
+        let (&has_value, rest) = rest.split_first()?;
+        let (key, value) = rest.split_at_checked(u32::from_le_bytes(*key_len) as usize)?;
+        Some((key, (has_value == 1).then_some(value)))
+    }
+
+    /// Returns the offset of record `at`. For `records.end`, that is the end of the last record.
+    fn offset(&self, at: usize) -> usize {
+        let (_, words) = self.bytes.as_rchunks::<4>();
+        let later_words = self.records.end - at;
+        u32::from_le_bytes(words[words.len() - 1 - later_words]) as usize
     }
 }
 
@@ -190,13 +216,23 @@ impl Run {
         self.0[self.0.partition_point(|it| it.records.end <= at)].record(at)
     }
 
+    /// Returns `true` if the last record is intact, and its key is less than `key`.
+    fn ends_before(&self, key: &[u8]) -> bool {
+        self.record(self.len() - 1).is_ok_and(|(last, _)| last < key)
+    }
+
     fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> Result<usize, StorageError> {
         // Most reads are for keys outside the run, so try its ends first.
         let mut left = 0..self.len();
         let mut ends = [self.len() - 1, 0].into_iter();
         while !left.is_empty() {
             let at = ends.next().unwrap_or(left.start.midpoint(left.end));
-            left = if is_before(self.record(at)?.0) { at + 1..left.end } else { left.start..at };
+            let (key, _) = self.record(at)?;
+            if is_before(key) {
+                left.start = at + 1;
+            } else {
+                left.end = at;
+            }
         }
         Ok(left.start)
     }
@@ -206,11 +242,16 @@ impl Run {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
     ) -> Result<Records<'_>, StorageError> {
-        let has = |bounds: (Bound<&[u8]>, Bound<&[u8]>), key: &[u8]| {
-            RangeBounds::<[u8]>::contains(&bounds, key)
-        };
-        let start = self.partition_point(|key| !has((from, Bound::Unbounded), key))?;
-        let end = self.partition_point(|key| has((Bound::Unbounded, to), key))?;
+        let start = self.partition_point(|key| match from {
+            Bound::Included(from) => key < from,
+            Bound::Excluded(from) => key <= from,
+            Bound::Unbounded => false,
+        })?;
+        let end = self.partition_point(|key| match to {
+            Bound::Included(to) => key <= to,
+            Bound::Excluded(to) => key < to,
+            Bound::Unbounded => true,
+        })?;
         Ok(Records { run: self, left: start..end })
     }
 }
@@ -223,8 +264,8 @@ pub(super) struct Records<'s> {
 
 impl<'s> Records<'s> {
     pub(super) fn next(&mut self, order: Order) -> Result<Option<Record<'s>>, StorageError> {
-        let at = if order == Order::Ascending { self.left.next() } else { self.left.next_back() };
-        at.map(|at| self.run.record(at)).transpose()
+        let Some(at) = order.take_next(&mut self.left) else { return Ok(None) };
+        self.run.record(at).map(Some)
     }
 }
 

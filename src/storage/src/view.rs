@@ -114,23 +114,27 @@ impl<'s> View<'s> {
         detail: Detail,
     ) -> Result<Option<Data<'_>>, StorageError> {
         for layer in self.layers.iter().rev() {
-            if let Some(said) = layer.get(table, key) {
-                return Ok(said.as_ref().map(Data::Shared));
-            } else if let Some(spilled) = layer.spilled()
-                && let Some(said) = spilled.get(table, key)?
+            if let Some(written) = layer.get(table, key) {
+                return Ok(written.as_ref().map(Data::Shared));
+            }
+            if let Some(spilled) = layer.spilled()
+                && let Some(written) = spilled.get(table, key)?
             {
-                return Ok(said.map(Data::Mapped));
+                return Ok(written.map(Data::Mapped));
             }
         }
+
         let packed = &self.packed;
         let physical = self.physical()?;
         if table == Table::Rows {
             return physical.row(key, detail, &packed.cache);
-        } else if !packed.buffer.is_empty()
+        }
+        if !packed.buffer.is_empty()
             && let Some(change) = packed.buffer.get(table, key)
         {
             return Ok(change.map(Data::Mapped));
-        } else if let Some(value) = packed.runs.get(physical, table, key)? {
+        }
+        if let Some(value) = packed.runs.get(physical, table, key)? {
             return Ok(Some(Data::Mapped(value)));
         }
         Ok(self.lmdb.get(self.txn()?, table, key)?.map(Data::Mapped))
@@ -223,7 +227,8 @@ impl View<'_> {
 
 impl Drop for View<'_> {
     fn drop(&mut self) {
-        if let Some(txn) = self.txn.take().filter(|_| !self.has_failed.get()) {
+        let Some(txn) = self.txn.take() else { return };
+        if !self.has_failed.get() {
             self.lmdb.give_back(txn);
         }
     }
@@ -246,8 +251,19 @@ pub struct Scan<'v> {
 
 type Entry<'v> = (Data<'v>, Data<'v>);
 
-/// A key, with its value or with `None` for a deletion.
-type Head<'v> = (Data<'v>, Option<Data<'v>>);
+/// The next entry of one source.
+struct Head<'v> {
+    key: Data<'v>,
+    /// `None` for a deletion.
+    value: Option<Data<'v>>,
+}
+
+impl<'v> Head<'v> {
+    #[inline]
+    fn mapped(key: &'v [u8], value: Option<&'v [u8]>) -> Self {
+        Self { key: Data::Mapped(key), value: value.map(Data::Mapped) }
+    }
+}
 
 /// One source of a scan, with its next entry.
 struct Layer<'v> {
@@ -267,21 +283,21 @@ impl<'v> Source<'v> {
     #[inline]
     fn next(&mut self, order: Order) -> Result<Option<Head<'v>>, StorageError> {
         Ok(match self {
-            Self::Memtable(entries) => {
-                let entry =
-                    if order == Order::Ascending { entries.next() } else { entries.next_back() };
-                entry.map(|(key, value)| (Data::Mapped(key), value.as_ref().map(Data::Shared)))
+            Self::Memtable(entries) => order.take_next(entries).map(|(key, value)| Head {
+                key: Data::Mapped(key),
+                value: value.as_ref().map(Data::Shared),
+            }),
+            Self::Spilled(records) => {
+                records.next(order)?.map(|(key, value)| Head::mapped(key, value))
             }
-            Self::Spilled(records) => records
-                .next(order)?
-                .map(|(key, value)| (Data::Mapped(key), value.map(Data::Mapped))),
-            Self::Buffer(changes) => changes
-                .next(order)
-                .map(|(_, key, value)| (Data::Mapped(key), value.map(Data::Mapped))),
-            Self::Rows(rows) => rows.next()?.map(|(key, row)| (key, Some(row))),
-            Self::Keys(keys) => {
-                keys.next()?.map(|(key, value)| (Data::Assembled(key), Some(Data::Mapped(value))))
+            Self::Buffer(changes) => {
+                changes.next(order).map(|(_, key, value)| Head::mapped(key, value))
             }
+            Self::Rows(rows) => rows.next()?.map(|(key, row)| Head { key, value: Some(row) }),
+            Self::Keys(keys) => keys.next()?.map(|(key, value)| Head {
+                key: Data::Assembled(key),
+                value: Some(Data::Mapped(value)),
+            }),
         })
     }
 }
@@ -295,11 +311,12 @@ impl<'v> Scan<'v> {
         order: Order,
         detail: Detail,
     ) -> Self {
-        let layers = Vec::new();
-        let mut scan = Self { view, damage: None, layers, stored: None, stored_head: None, order };
-        if !is_crossed(from, to)
-            && let Err(error) = scan.open(table, from, to, detail)
-        {
+        let mut scan =
+            Self { view, damage: None, layers: Vec::new(), stored: None, stored_head: None, order };
+        if is_crossed(from, to) {
+            return scan;
+        }
+        if let Err(error) = scan.open(table, from, to, detail) {
             scan.damage = Some(scan.fail(error));
         }
         scan
@@ -321,10 +338,12 @@ impl<'v> Scan<'v> {
                 self.add(Source::Spilled(run.range(from, to)?))?;
             }
         }
+
         if table == Table::Rows {
             let rows = view.physical()?.scan(from, to, order, detail)?;
             return self.add(Source::Rows(Box::new(rows)));
         }
+
         self.add(Source::Buffer(view.packed.buffer.range(table, from, to)))?;
         for run in view.packed.runs.of(table) {
             let keys = view.physical()?.scan_keys(run, from, to, order)?;
@@ -368,22 +387,28 @@ impl<'v> Scan<'v> {
         Ok(())
     }
 
+    /// Returns the index and the key of the layer whose head comes first in the scan. If several
+    /// have that key, it is the newest of them.
+    #[inline]
+    fn leading_layer(&self) -> Option<(usize, &[u8])> {
+        let mut leader = 0;
+        let mut leading_key = self.layers.first()?.head.key.as_slice();
+        for (at, layer) in self.layers.iter().enumerate().skip(1) {
+            let key = layer.head.key.as_slice();
+            if self.order.is_before(key, leading_key) {
+                leader = at;
+                leading_key = key;
+            }
+        }
+        Some((leader, leading_key))
+    }
+
     /// Returns the next entry by merging all sources. It skips deleted keys and shadowed values.
     fn next_merged(&mut self) -> Result<Option<Entry<'v>>, StorageError> {
         let order = self.order;
-        let before = |a: &[u8], b: &[u8]| match order {
-            Order::Ascending => a < b,
-            Order::Descending => a > b,
-        };
         loop {
-            // The newest layer comes first, so it wins if several have the key.
-            let heads = self.layers.iter().map(|layer| &layer.head.0[..]).enumerate();
-            let Some((newest, key)) =
-                heads.reduce(|next, it| if before(it.1, next.1) { it } else { next })
-            else {
-                return self.next_stored();
-            };
-            if self.stored_head.is_some_and(|(stored, _)| before(stored, key)) {
+            let Some((newest, key)) = self.leading_layer() else { return self.next_stored() };
+            if self.stored_head.is_some_and(|(stored, _)| order.is_before(stored, key)) {
                 return self.next_stored();
             }
             // The comparison above relied on the key of LMDB's current row, which could be damaged.
@@ -391,16 +416,18 @@ impl<'v> Scan<'v> {
             if let Some(cursor) = &mut self.stored {
                 cursor.check_current()?;
             }
+
             // Skip the entries that older sources have for this key.
             for older in (newest + 1..self.layers.len()).rev() {
-                if self.layers[older].head.0 == self.layers[newest].head.0 {
+                if self.layers[older].head.key == self.layers[newest].head.key {
                     self.advance(older)?;
                 }
             }
-            let (key, value) = self.advance(newest)?;
+            let Head { key, value } = self.advance(newest)?;
             if self.stored_head.is_some_and(|(stored, _)| key == *stored) {
                 self.advance_stored()?;
             }
+
             if let Some(value) = value {
                 return Ok(Some((key, value)));
             }
@@ -424,8 +451,8 @@ impl<'v> Iterator for Scan<'v> {
         // With only one source left, skip the merge, unless its next entry is a deletion.
         let next = match self.layers.len() {
             0 => self.next_stored(),
-            1 if self.stored_head.is_none() && self.layers[0].head.1.is_some() => {
-                self.advance(0).map(|(key, value)| Some((key, value?)))
+            1 if self.stored_head.is_none() && self.layers[0].head.value.is_some() => {
+                self.advance(0).map(|Head { key, value }| Some((key, value?)))
             }
             _ => self.next_merged(),
         };
