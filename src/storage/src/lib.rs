@@ -109,7 +109,7 @@ use outcome::Running;
 pub use outcome::TxnOutcome;
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
-pub use packed::{Detail, HEAD, RowFormat, SentBlock, Space, WriteTxn, head_of};
+pub use packed::{Detail, ExportedBlock, HEAD, RowFormat, SentBlock, Space, WriteTxn, head_of};
 use packed::{Packed, Sizes};
 pub use schema::{RowKey, Table};
 pub use spilled::Spilled;

@@ -27,7 +27,7 @@ use super::data::Data;
 use super::error::{Damage, StorageError};
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers, Memtable};
-use super::packed::{Changes, Detail, KeyScan, Packed, PhysicalRows, RowScan};
+use super::packed::{Changes, Detail, ExportedBlock, KeyScan, Packed, PhysicalRows, RowScan};
 use super::schema::{RowKey, Table};
 use super::spilled::{Records, Spilled};
 
@@ -170,17 +170,11 @@ impl<'s> View<'s> {
         Scan::new(self, table, from, to, Order::Descending, Detail::Whole)
     }
 
-    /// Returns the first block that ends after the row `after`, for sending in a snapshot. The
-    /// result is a key and an optional value. The key is a prefix byte followed by the key of the
-    /// block's last row. The value is the encoding that [`SentBlock`](super::SentBlock) parses.
+    /// Returns the first block that ends after the row `after`, for sending in a snapshot.
     ///
-    /// The value is `None` if the block cannot be sent whole, because it has rows outside
+    /// Its value is `None` if the block cannot be sent whole, because it has rows outside
     /// `(after, last]` or only deleted rows. The caller then sends the rows one by one.
-    pub fn block_after(
-        &self,
-        after: &[u8],
-        last: &[u8],
-    ) -> Result<Option<(Bytes, Option<Bytes>)>, Damage> {
+    pub fn block_after(&self, after: &[u8], last: &[u8]) -> Result<Option<ExportedBlock>, Damage> {
         let format = self.shared.format.get().copied();
         let block = self.physical().and_then(|rows| rows.export(after, last, format));
         block.map_err(|error| self.failed(error))
@@ -291,7 +285,7 @@ impl<'v> Source<'v> {
                 records.next(order)?.map(|(key, value)| Head::mapped(key, value))
             }
             Self::Buffer(changes) => {
-                changes.next(order).map(|(_, key, value)| Head::mapped(key, value))
+                changes.next(order).map(|change| Head::mapped(change.key, change.value))
             }
             Self::Rows(rows) => rows.next()?.map(|(key, row)| Head { key, value: Some(row) }),
             Self::Keys(keys) => keys.next()?.map(|(key, value)| Head {

@@ -33,7 +33,8 @@ use zstd::zstd_safe::{self, CCtx, DCtx};
 use super::super::data::Data;
 use super::super::error::StorageError;
 use super::heads::{
-    Detail, NewHead, RowFormat, StoredHead, StoredValue, begin_head, join, take_label, take_len,
+    Detail, FRAME_HEADERS_BYTES, HEAD_PREFIX_BYTES_MAX, NewHead, RowFormat, StoredHead,
+    StoredValue, begin_head, join, take_label, take_len,
 };
 use super::{BLOCKS, RowKey, physical, seal};
 
@@ -115,20 +116,30 @@ thread_local! {
 pub(super) fn compress(data: &[u8], dictionary: &[u8], expects_small: bool, out: &mut Vec<u8>) {
     out.clear();
     out.reserve(zstd_safe::compress_bound(data.len()));
-    let mut compress = |level| {
+    let mut compress_at = |level| {
         let done =
             COMPRESSOR.with_borrow_mut(|it| it.compress_using_dict(out, data, dictionary, level));
         done.expect("the buffer is large enough")
     };
-    if !expects_small || compress(FAST_LEVEL) >= HUFFMAN_BYTES_MIN {
-        compress(HUFFMAN_LEVEL);
+    if expects_small {
+        let bytes = compress_at(FAST_LEVEL);
+        if bytes < HUFFMAN_BYTES_MIN {
+            return;
+        }
     }
+    compress_at(HUFFMAN_LEVEL);
 }
 
-/// Reverses [`compress`], and returns the data between `start` and `end`. Returns `None` if it is
-/// damaged, or would be longer than `bytes_max`.
-pub(super) fn decompress(
-    (start, end): (&[u8], &[u8]),
+/// Reverses [`compress`]. Returns `None` if the data is damaged, or would be longer than
+/// `bytes_max`.
+pub(super) fn decompress(frame: &[u8], dictionary: &[u8], bytes_max: u64) -> Option<Vec<u8>> {
+    decompress_between(&[], &[], frame, dictionary, bytes_max)
+}
+
+/// Like [`decompress`], but the result has `start` before the data and `end` after it.
+fn decompress_between(
+    start: &[u8],
+    end: &[u8],
     frame: &[u8],
     dictionary: &[u8],
     bytes_max: u64,
@@ -157,15 +168,61 @@ pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     equal + a[equal..].iter().zip(&b[equal..]).take_while(|(a, b)| a == b).count()
 }
 
-/// Splits a row key into its revision and sub-revision.
-#[inline]
-pub(super) fn numbers(&[main @ .., a, b, c, d]: &RowKey) -> (u64, u32) {
-    (u64::from_be_bytes(main), u32::from_be_bytes([a, b, c, d]))
+fn common_suffix(a: &[u8], b: &[u8]) -> usize {
+    a.iter().rev().zip(b.iter().rev()).take_while(|(a, b)| a == b).count()
+}
+
+/// A row key as numbers, which sort like its bytes and are faster to compare.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RowNumbers {
+    revision: u64,
+    sub: u32,
+}
+
+impl RowNumbers {
+    #[inline]
+    pub(super) fn of(key: &RowKey) -> Self {
+        let [revision @ .., a, b, c, d] = *key;
+        Self { revision: u64::from_be_bytes(revision), sub: u32::from_be_bytes([a, b, c, d]) }
+    }
+}
+
+/// The byte widths of the numbers in each entry of a block.
+#[derive(Clone, Copy)]
+struct Widths {
+    revision: u8,
+    sub: u8,
+    payload_end: u8,
+    /// The whole entry: these three, and the two bytes of `base`.
+    entry: u8,
+}
+
+impl Widths {
+    fn new(revision: u8, sub: u8, payload_end: u8) -> Self {
+        Self { revision, sub, payload_end, entry: revision + sub + payload_end + 2 }
+    }
+
+    /// Decodes the `widths` field. Returns `None` if a width is impossible.
+    #[inline]
+    fn decode([low, high]: [u8; 2]) -> Option<Self> {
+        let revision = low & 15;
+        let sub = low >> 4;
+        let payload_end = high & !HAS_HEADS;
+        if revision > 8 || sub > 4 || !(1..=4).contains(&payload_end) {
+            return None;
+        }
+        Some(Self::new(revision, sub, payload_end))
+    }
+
+    fn encode(self, has_heads: bool) -> [u8; 2] {
+        let flags = if has_heads { HAS_HEADS } else { 0 };
+        [self.revision | (self.sub << 4), self.payload_end | flags]
+    }
 }
 
 /// Returns the number of bytes that a number needs.
-fn width(number: u64) -> usize {
-    (u64::BITS - number.leading_zeros()).div_ceil(8) as usize
+fn width(number: u64) -> u8 {
+    (u64::BITS - number.leading_zeros()).div_ceil(8) as u8
 }
 
 /// A cache of decompressed rows, keyed by their index in one block.
@@ -197,10 +254,8 @@ impl Memo for Vec<Option<Bytes>> {
 pub(super) struct Block<'t> {
     rows: usize,
     first_revision: u64,
-    /// The revision and sub-revision of the first row.
-    first: (u64, u32),
-    /// The byte widths of an entry's revision, sub-revision and payload end, and then its length.
-    widths: [u8; 4],
+    first_row: RowNumbers,
+    widths: Widths,
     /// The entries, after the last eight bytes of the header (see `word`).
     entries: &'t [u8],
     payloads: &'t [u8],
@@ -219,16 +274,63 @@ struct Entry<'t> {
     bytes: usize,
 }
 
-fn is_compressed(base: u16) -> bool {
-    base < SPLICED || base == ALONE
+impl Entry<'_> {
+    /// Returns the size of the row without compression, or `None` if it is damaged.
+    fn expanded_bytes(&self) -> Option<u64> {
+        let bytes = match self.head {
+            Some(head) => head.len().checked_add(StoredValue::parse(self.payload)?.len)?,
+            None if self.base == RAW => self.payload.len(),
+            None if is_compressed(self.base) => {
+                return zstd_safe::get_frame_content_size(self.payload).ok().flatten();
+            }
+            None => {
+                let splice = Splice::parse(self.payload)?;
+                splice.missing_bytes.checked_add(splice.stored.len())?
+            }
+        };
+        Some(bytes as u64)
+    }
 }
 
-/// Splits the payload of a spliced row into the three numbers of `SPLICED`, and the stored bytes.
+/// The sizes of one row, in bytes.
+pub(super) struct RowSize {
+    /// The space that it takes in its block.
+    pub stored: usize,
+    /// Its size without compression.
+    pub expanded: u64,
+}
+
+/// The payload of a spliced row. See `SPLICED`.
+struct Splice<'t> {
+    offset_in_row: usize,
+    offset_in_base: usize,
+    missing_bytes: usize,
+    /// The row without the missing part.
+    stored: &'t [u8],
+}
+
+impl<'t> Splice<'t> {
+    #[inline]
+    fn parse(payload: &'t [u8]) -> Option<Self> {
+        let (&[offset_in_row, offset_in_base, len], mut stored) = payload.split_first_chunk()?;
+        let missing_bytes = if len == 0 { take_len(&mut stored)? } else { len.into() };
+        Some(Self {
+            offset_in_row: offset_in_row.into(),
+            offset_in_base: offset_in_base.into(),
+            missing_bytes,
+            stored,
+        })
+    }
+}
+
+/// Returns `true` if the `base` field has the flag `HEADED`.
 #[inline]
-fn parse_splice(payload: &[u8]) -> Option<([usize; 3], &[u8])> {
-    let (&[at, from, len], mut rest) = payload.split_first_chunk()?;
-    let len = if len == 0 { take_len(&mut rest)? } else { len.into() };
-    Some(([at.into(), from.into(), len], rest))
+fn is_headed(base: u16) -> bool {
+    (HEADED..SPLICED).contains(&base)
+}
+
+fn is_compressed(base: u16) -> bool {
+    base < SPLICED || base == ALONE
 }
 
 #[cold]
@@ -238,23 +340,36 @@ fn damaged() -> StorageError {
 
 impl<'t> Block<'t> {
     pub(crate) fn parse(stored: &'t [u8]) -> Result<Self, StorageError> {
-        let parse = || {
-            let (&[a, b, c, d], rest) = stored.get(4..)?.split_first_chunk()?;
-            let (row_bytes, rest) = rest.split_first_chunk()?;
-            let ([main, sub, end], first_revision) = match [c & 15, c >> 4, d & !HAS_HEADS] {
-                widths @ [..=8, ..=4, 1..=4] => (widths, rest.first_chunk()?),
-                _ => return None,
-            };
-            let widths = [main, sub, end, main + sub + end + 2];
-            let rows = Some(usize::from(u16::from_le_bytes([a, b]))).filter(|it| *it > 0)?;
-            let (entries, payloads) = rest.split_at_checked(8 + rows * usize::from(widths[3]))?;
-            let row_bytes = u64::from_le_bytes(*row_bytes);
-            let first_revision = u64::from_le_bytes(*first_revision);
-            let block =
-                Self { rows, first_revision, first: (0, 0), widths, entries, payloads, row_bytes };
-            Some(Self { first: block.numbers(0), ..block })
+        Self::try_parse(stored).ok_or_else(damaged)
+    }
+
+    #[inline]
+    fn try_parse(stored: &'t [u8]) -> Option<Self> {
+        let (_crc, rest) = stored.split_first_chunk::<4>()?;
+        let (rows, rest) = rest.split_first_chunk::<2>()?;
+        let (widths, rest) = rest.split_first_chunk::<2>()?;
+        let (row_bytes, rest) = rest.split_first_chunk::<8>()?;
+        let first_revision = rest.first_chunk::<8>()?;
+
+        let widths = Widths::decode(*widths)?;
+        let rows = usize::from(u16::from_le_bytes(*rows));
+        if rows == 0 {
+            return None;
+        }
+        let entries_end = first_revision.len() + rows * usize::from(widths.entry);
+        let (entries, payloads) = rest.split_at_checked(entries_end)?;
+
+        let mut block = Self {
+            rows,
+            first_revision: u64::from_le_bytes(*first_revision),
+            first_row: RowNumbers::default(),
+            widths,
+            entries,
+            payloads,
+            row_bytes: u64::from_le_bytes(*row_bytes),
         };
-        parse().ok_or_else(damaged)
+        block.first_row = block.numbers(0);
+        Some(block)
     }
 
     pub(crate) fn rows(&self) -> usize {
@@ -265,32 +380,45 @@ impl<'t> Block<'t> {
     /// faster than a loop over a field's bytes.
     #[inline(always)]
     fn word(&self, at: usize, offset: u8) -> [u8; 8] {
-        let start = at * usize::from(self.widths[3]) + usize::from(offset);
+        let start = at * usize::from(self.widths.entry) + usize::from(offset);
         *self.entries[start..].first_chunk().expect("the block has this row")
     }
 
-    /// Returns the revision and sub-revision of row `at`.
     #[inline(always)]
-    fn numbers(&self, at: usize) -> (u64, u32) {
-        let [main, sub, ..] = self.widths;
+    fn numbers(&self, at: usize) -> RowNumbers {
+        let widths = self.widths;
         let mask = |width: u8| !u64::MAX.unbounded_shl(8 * u32::from(width));
-        let offset = u64::from_be_bytes(self.word(at, main)) & mask(main);
-        let sub = u64::from_be_bytes(self.word(at, main + sub)) & mask(sub);
-        (self.first_revision.wrapping_add(offset), sub as u32)
+        let offset = u64::from_be_bytes(self.word(at, widths.revision)) & mask(widths.revision);
+        let sub =
+            u64::from_be_bytes(self.word(at, widths.revision + widths.sub)) & mask(widths.sub);
+        RowNumbers { revision: self.first_revision.wrapping_add(offset), sub: sub as u32 }
     }
 
-    /// Returns the end of the payload of row `at`, and its `base` field.
+    /// Returns the last eight bytes of entry `at`. The top 16 bits are its `base` field, and the
+    /// end of its payload is below them.
     #[inline(always)]
-    fn end_and_base(&self, at: usize) -> (usize, u16) {
-        let word = u64::from_le_bytes(self.word(at, self.widths[3]));
-        ((word << 16 >> (64 - 8 * self.widths[2])) as usize, (word >> 48) as u16)
+    fn last_word(&self, at: usize) -> u64 {
+        u64::from_le_bytes(self.word(at, self.widths.entry))
+    }
+
+    /// Returns the offset in `payloads` at which row `at` ends.
+    #[inline(always)]
+    fn payload_end(&self, at: usize) -> usize {
+        let without_base = self.last_word(at) << 16;
+        (without_base >> (64 - 8 * self.widths.payload_end)) as usize
+    }
+
+    /// Returns the `base` field of row `at`.
+    #[inline(always)]
+    fn base(&self, at: usize) -> u16 {
+        (self.last_word(at) >> 48) as u16
     }
 
     #[inline]
     pub(crate) fn key(&self, at: usize) -> RowKey {
-        let (main, sub) = self.numbers(at);
+        let RowNumbers { revision, sub } = self.numbers(at);
         let mut key = RowKey::default();
-        key[..8].copy_from_slice(&main.to_be_bytes());
+        key[..8].copy_from_slice(&revision.to_be_bytes());
         key[8..].copy_from_slice(&sub.to_be_bytes());
         key
     }
@@ -321,11 +449,13 @@ impl<'t> Block<'t> {
     pub(crate) fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
         // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a
         // binary search. `density` is the average number of rows per revision.
-        let wanted = numbers(key);
-        let first = self.first;
-        let end = numbers(name);
-        let between = self.rows() as f64 - 1.0 - (f64::from(end.1) - f64::from(first.1));
-        let density = between / (end.0 as f64 - first.0 as f64).max(1.0);
+        let wanted = RowNumbers::of(key);
+        let first = self.first_row;
+        let last = RowNumbers::of(name);
+        let rows_between = self.rows() as f64 - 1.0 - (f64::from(last.sub) - f64::from(first.sub));
+        let revisions_between = last.revision as f64 - first.revision as f64;
+        let density = rows_between / revisions_between.max(1.0);
+
         let mut left = 0..self.rows();
         let mut at = 0;
         for probe in 0.. {
@@ -335,28 +465,32 @@ impl<'t> Block<'t> {
                 Ordering::Less => left.start = at + 1,
                 Ordering::Greater => left.end = at,
             }
-            let last = left.clone().next_back()?;
-            let distance = (wanted.0 as f64 - found.0 as f64) * density + f64::from(wanted.1)
-                - f64::from(found.1);
-            let guess = ((at as f64 + distance + 0.5) as usize).clamp(left.start, last);
-            at = if probe < GUESSES_MAX { guess } else { left.start.midpoint(last) };
+            if left.is_empty() {
+                return None;
+            }
+
+            let revisions = wanted.revision as f64 - found.revision as f64;
+            let distance = revisions * density + f64::from(wanted.sub) - f64::from(found.sub);
+            let highest = left.end - 1;
+            let guess = ((at as f64 + distance + 0.5) as usize).clamp(left.start, highest);
+            at = if probe < GUESSES_MAX { guess } else { left.start.midpoint(highest) };
         }
         Some(at)
     }
 
     #[inline(always)]
-    fn payload(&self, at: usize) -> Option<(&'t [u8], u16)> {
-        let start = if at == 0 { 0 } else { self.end_and_base(at - 1).0 };
-        let (end, base) = self.end_and_base(at);
-        Some((self.payloads.get(start..end)?, base))
+    fn payload(&self, at: usize) -> Option<&'t [u8]> {
+        let start = if at == 0 { 0 } else { self.payload_end(at - 1) };
+        self.payloads.get(start..self.payload_end(at))
     }
 
     #[inline(always)]
     fn entry(&self, at: usize) -> Option<Entry<'t>> {
-        let (payload, base) = self.payload(at)?;
+        let payload = self.payload(at)?;
+        let base = self.base(at);
         let mut entry = Entry { head: None, payload, base, bytes: payload.len() };
-        if (HEADED..SPLICED).contains(&base) {
-            let earlier_bytes = self.end_and_base(at).0 - payload.len();
+        if is_headed(base) {
+            let earlier_bytes = self.payload_end(at) - payload.len();
             entry.head = Some(StoredHead::take(&mut entry.payload, earlier_bytes)?);
             entry.base = if usize::from(base - HEADED) == at { ALONE } else { base - HEADED };
         } else if base == LABELLED {
@@ -366,19 +500,12 @@ impl<'t> Block<'t> {
         Some(entry)
     }
 
-    /// Returns the space that a row takes in the block, and its size without compression.
-    pub(crate) fn sizes(&self, at: usize) -> Result<(usize, u64), StorageError> {
-        let Entry { head, payload, base, bytes: stored } = self.entry(at).ok_or_else(damaged)?;
-        let sum = |a: usize, b: usize| Some(a.checked_add(b)? as u64);
-        let bytes = match head {
-            Some(head) => StoredValue::parse(payload).and_then(|it| sum(head.len(), it.len)),
-            None if base == RAW => Some(payload.len() as u64),
-            None if is_compressed(base) => {
-                zstd_safe::get_frame_content_size(payload).ok().flatten()
-            }
-            None => parse_splice(payload).and_then(|([.., len], rest)| sum(len, rest.len())),
-        };
-        Ok((usize::from(self.widths[3]) + stored, bytes.ok_or_else(damaged)?))
+    pub(super) fn size(&self, at: usize) -> Result<RowSize, StorageError> {
+        let entry = self.entry(at).ok_or_else(damaged)?;
+        Ok(RowSize {
+            stored: usize::from(self.widths.entry) + entry.bytes,
+            expanded: entry.expanded_bytes().ok_or_else(damaged)?,
+        })
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -402,59 +529,89 @@ impl<'t> Block<'t> {
         detail: Detail,
         memo: &mut impl Memo,
     ) -> Result<Data<'t>, StorageError> {
-        if detail != Detail::Whole && (HEADED..SPLICED).contains(&self.end_and_base(at).1) {
-            let head = self.entry(at).and_then(|entry| {
-                if detail == Detail::Front {
-                    return Some(Data::Mapped(entry.head?.before));
-                }
-                let mut head = Vec::with_capacity(entry.head?.len() + 16);
-                let value = StoredValue::parse(entry.payload)?;
-                begin_head(value.crc, value.len, &mut head);
-                self.append_head(at, &entry, &mut head).map(|()| Data::Assembled(head))
-            });
-            return head.ok_or_else(damaged);
-        } else if detail != Detail::Whole
-            && let Some((mut row, LABELLED)) = self.payload(at)
-        {
-            let head = take_label(&mut row).and_then(|(crc, value)| join(crc, row, value));
-            return head.map(Data::Assembled).ok_or_else(damaged);
+        if detail != Detail::Whole {
+            let base = self.base(at);
+            if is_headed(base) {
+                return self.compressed_head(at, detail).ok_or_else(damaged);
+            }
+            if base == LABELLED {
+                return self.labelled_head(at).ok_or_else(damaged);
+            }
         }
         self.row_within(at, memo, DEPTH_MAX)
+    }
+
+    /// Returns the head or the front of row `at`, which is `HEADED`.
+    #[inline]
+    fn compressed_head(&self, at: usize, detail: Detail) -> Option<Data<'t>> {
+        let entry = self.entry(at)?;
+        let stored = entry.head?;
+        if detail == Detail::Front {
+            return Some(Data::Mapped(stored.before));
+        }
+
+        let value = StoredValue::parse(entry.payload)?;
+        let mut head = Vec::with_capacity(HEAD_PREFIX_BYTES_MAX + stored.len());
+        begin_head(value.crc, value.len, &mut head);
+        self.append_head(at, &entry, &mut head)?;
+        Some(Data::Assembled(head))
+    }
+
+    /// Returns the head of row `at`, which is `LABELLED`.
+    #[inline]
+    fn labelled_head(&self, at: usize) -> Option<Data<'t>> {
+        let mut row = self.payload(at)?;
+        let (crc, value) = take_label(&mut row)?;
+        join(crc, row, value).map(Data::Assembled)
     }
 
     /// Appends `entry`, which is row `at`, without its value. Returns `None` if it is damaged.
     #[inline]
     fn append_head(&self, mut at: usize, entry: &Entry<'t>, out: &mut Vec<u8>) -> Option<()> {
-        let mut base = entry.base;
+        let mut base = usize::from(entry.base);
         entry.head?.assemble(out, || {
-            at = Some(usize::from(base)).filter(|base| *base < at)?;
-            let entry = self.entry(at)?;
-            base = entry.base;
-            entry.head
+            // A base precedes its row. Damage could otherwise make this chain endless.
+            if base >= at {
+                return None;
+            }
+            at = base;
+            let base_entry = self.entry(at)?;
+            base = usize::from(base_entry.base);
+            base_entry.head
         })
     }
 
     /// Decompresses `entry`, which is row `at`, given the row that is its `base`.
     fn decompress(&self, at: usize, entry: &Entry<'t>, base: &[u8]) -> Option<Vec<u8>> {
         let Some(head) = entry.head else {
-            return decompress((&[], &[]), entry.payload, dictionary_of(base), self.row_bytes);
+            return decompress(entry.payload, dictionary_of(base), self.row_bytes);
         };
         let value = StoredValue::parse(entry.payload)?;
-        let mut joined = Vec::with_capacity(base.len() + head.len() + entry.bytes + 16);
+
+        // One buffer holds the dictionary (the base and the row without its value) and the frame.
+        let dictionary_bytes = base.len() + head.len();
+        let mut joined = Vec::with_capacity(dictionary_bytes + FRAME_HEADERS_BYTES + entry.bytes);
         joined.extend_from_slice(base);
         self.append_head(at, entry, &mut joined)?;
         value.append_frame(&mut joined);
-        let (dictionary, frame) = joined.split_at(base.len() + head.len());
-        let around = dictionary[base.len()..].split_at(head.len().checked_sub(value.tail)?);
-        decompress(around, frame, dictionary_of(dictionary), self.row_bytes)
+        let (dictionary, frame) = joined.split_at(dictionary_bytes);
+
+        let value_at = head.len().checked_sub(value.tail)?;
+        let (before, after) = dictionary[base.len()..].split_at(value_at);
+        decompress_between(before, after, frame, dictionary_of(dictionary), self.row_bytes)
     }
 
     /// Reassembles a spliced row by inserting the omitted key bytes from row `base`.
     #[inline]
     fn splice(&self, payload: &[u8], base: usize) -> Option<Vec<u8>> {
-        let ([at, from, len], rest) = parse_splice(payload).filter(|_| base < self.rows())?;
-        let (before, after) = rest.split_at_checked(at)?;
-        Some([before, self.entry(base)?.payload.get(from..)?.get(..len)?, after].concat())
+        if base >= self.rows() {
+            return None;
+        }
+        let splice = Splice::parse(payload)?;
+        let (before, after) = splice.stored.split_at_checked(splice.offset_in_row)?;
+        let base_row = self.entry(base)?.payload;
+        let missing = base_row.get(splice.offset_in_base..)?.get(..splice.missing_bytes)?;
+        Some([before, missing, after].concat())
     }
 
     /// Decodes row `at`, after recursively decoding at most `depth` base rows as dictionaries.
@@ -464,27 +621,30 @@ impl<'t> Block<'t> {
         memo: &mut M,
         depth: u8,
     ) -> Result<Data<'t>, StorageError> {
-        let entry @ Entry { payload, base, .. } = self.entry(at).ok_or_else(damaged)?;
+        let entry = self.entry(at).ok_or_else(damaged)?;
+        let base = entry.base;
         if base == RAW {
-            return Ok(Data::Mapped(payload));
-        } else if (SPLICED..ALONE).contains(&base) {
-            return self
-                .splice(payload, (base - SPLICED).into())
-                .map(Data::Assembled)
-                .ok_or_else(damaged);
-        } else if let Some(row) = memo.get(at) {
+            return Ok(Data::Mapped(entry.payload));
+        }
+        if (SPLICED..ALONE).contains(&base) {
+            let row = self.splice(entry.payload, usize::from(base - SPLICED));
+            return row.map(Data::Assembled).ok_or_else(damaged);
+        }
+        if let Some(row) = memo.get(at) {
             return Ok(Data::Owned(row));
         }
-        let is_kept = M::KEEPS_LINKS || depth == DEPTH_MAX || base == ALONE;
-        let base = match base {
-            ALONE => Data::Mapped(&[]),
-            base if usize::from(base) < at && depth > 0 => {
-                self.row_within(base.into(), memo, depth - 1)?
-            }
-            _ => return Err(damaged()),
+
+        let base_row = if base == ALONE {
+            Data::Mapped(&[])
+        } else if usize::from(base) < at && depth > 0 {
+            self.row_within(base.into(), memo, depth - 1)?
+        } else {
+            return Err(damaged());
         };
-        let row = Bytes::from(self.decompress(at, &entry, &base).ok_or_else(damaged)?);
-        if is_kept {
+        let row = Bytes::from(self.decompress(at, &entry, &base_row).ok_or_else(damaged)?);
+
+        let is_end_of_chain = depth == DEPTH_MAX || base == ALONE;
+        if M::KEEPS_LINKS || is_end_of_chain {
             memo.keep(at, &row);
         }
         Ok(Data::Owned(row))
@@ -513,7 +673,8 @@ type Bases = BTreeMap<Bytes, u16>;
 fn nearest<'b>(bases: &'b Bases, key: &[u8]) -> Option<(&'b Bytes, u16)> {
     let before = bases.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
     let after = bases.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
-    let (other, at) = after.into_iter().chain(before).max_by_key(|it| common_prefix(key, it.0))?;
+    let neighbours = after.into_iter().chain(before);
+    let (other, at) = neighbours.max_by_key(|(other, _)| common_prefix(key, other))?;
     Some((other, *at))
 }
 
@@ -566,19 +727,21 @@ impl Builder {
     /// field, or `None` if the row should be stored unchanged.
     fn splice(&mut self, row: &[u8], key: &[u8]) -> Option<u16> {
         let (other, base) = nearest(&self.raw, key)?;
-        let head = common_prefix(key, other);
-        let tail = key.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
-        let len = head.max(tail);
+        let prefix = common_prefix(key, other);
+        let suffix = common_suffix(key, other);
+        let len = prefix.max(suffix);
         // If the key shares much more with the previous row's key than with `other`, a new key
         // prefix has begun. Store this row unchanged, so that the next rows can refer to it.
         let previous = self.user_key(&self.rows.last()?.row);
         if len < SPLICE_BYTES_MIN || common_prefix(key, previous) >= len + SPLICE_BYTES_MIN {
             return None;
         }
-        let [own, other] =
-            [key, other].map(|key| if head >= tail { key } else { &key[key.len() - len..] });
-        let at = offset_in(row, own)?;
-        let from = offset_in(&self.rows[usize::from(base)].row, other)?;
+
+        let in_key = if prefix >= suffix { key } else { &key[key.len() - len..] };
+        let in_other = if prefix >= suffix { &other[..] } else { &other[other.len() - len..] };
+        let at = offset_in(row, in_key)?;
+        let from = offset_in(&self.rows[usize::from(base)].row, in_other)?;
+
         self.frame.clear();
         self.frame.extend_from_slice(&[at, from, u8::try_from(len).unwrap_or(0)]);
         if len > u8::MAX.into() {
@@ -593,52 +756,76 @@ impl Builder {
     /// closest to `key`. Returns the row's `base` field and its head, or `None` if compression is
     /// skipped or saves less than an eighth.
     fn compress(&mut self, name: &RowKey, row: &[u8], key: &[u8]) -> Option<(u16, NewHead)> {
-        let nearest = nearest(&self.bases, key).map(|it| it.1);
+        let nearest = nearest(&self.bases, key).map(|(_, at)| at);
         let is_hopeless = self.misses >= 2
             && nearest.is_none_or(|at| !is_compressed(self.rows[usize::from(at)].base));
         self.misses += 1;
         if is_hopeless && !self.misses.is_multiple_of(RETRY_ROWS) {
             return None;
         }
-        // If the nearest row's dictionary chain is at its limit, use that row's own dictionary.
-        let mut base = nearest.map_or(ALONE, |at| match &self.rows[usize::from(at)] {
-            added if added.depth == DEPTH_MAX => added.base,
-            _ => at,
-        });
-        let added = self.rows.get(usize::from(base));
+
+        let mut base = nearest.map_or(ALONE, |at| self.base_within_depth(at));
+        let base_row = self.rows.get(usize::from(base));
         let head = match self.format {
             Some(format) => NewHead::of(format, name, row)?,
             None => NewHead::default(),
         };
-        let dictionary = [added.map_or(&[][..], |it| &it.row), head.rest()].concat();
-        let expects_small = added.is_some_and(|it| !it.is_distinct);
-        let rest = if self.format.is_some() { &row[head.value.clone()] } else { row };
-        compress(rest, dictionary_of(&dictionary), expects_small, &mut self.frame);
+        let data = if self.format.is_some() { &row[head.value.clone()] } else { row };
+        let dictionary = [base_row.map_or(&[][..], |it| &it.row), head.rest()].concat();
+        let expects_small = base_row.is_some_and(|it| !it.is_distinct);
+        compress(data, dictionary_of(&dictionary), expects_small, &mut self.frame);
+
         // Poor compression suggests a new kind of object. So compress the row without a dictionary,
         // unless the result is over 50 % larger. It then starts a new dictionary chain, which later
         // rows of its kind can extend to the full depth.
-        if added.is_some_and(|it| it.depth > 0) && self.frame.len() > row.len() / 4 {
-            let delta = self.frame.clone();
-            compress(
-                rest,
-                dictionary_of(head.rest()),
-                /* expects_small */ false,
-                &mut self.frame,
-            );
-            if self.frame.len() > delta.len() * 3 / 2 {
-                self.frame = delta;
+        if base_row.is_some_and(|it| it.depth > 0) && self.frame.len() > row.len() / 4 {
+            let with_base = self.frame.clone();
+            let own_dictionary = dictionary_of(head.rest());
+            compress(data, own_dictionary, /* expects_small */ false, &mut self.frame);
+            if self.frame.len() > with_base.len() * 3 / 2 {
+                self.frame = with_base;
             } else {
                 base = ALONE;
             }
         }
-        if self.frame.len() > rest.len() - rest.len() / 8 {
+        if self.frame.len() > data.len() - data.len() / 8 {
             return None;
-        } else if self.format.is_some() {
-            let base = self.rows.get(usize::from(base)).map(|it| &it.head);
-            self.frame = head.encode(base, &self.frame);
+        }
+
+        if self.format.is_some() {
+            let base_head = self.rows.get(usize::from(base)).map(|it| &it.head);
+            self.frame = head.encode(base_head, &self.frame);
         }
         self.misses = 0;
         Some((base, head))
+    }
+
+    /// Returns `at`, or that row's own base if its dictionary chain is at its limit.
+    fn base_within_depth(&self, at: u16) -> u16 {
+        let added = &self.rows[usize::from(at)];
+        if added.depth == DEPTH_MAX { added.base } else { at }
+    }
+
+    /// Prepares a row that is not compressed, and returns its `base` field. A short row is spliced
+    /// into `self.frame`, or else becomes a base for later splices. A long row gets a label.
+    fn prepare_uncompressed(&mut self, name: &RowKey, row: &Bytes, key: &[u8]) -> u16 {
+        if row.len() <= key.len() + SPLICED_ROW_BYTES_MAX {
+            if let Some(base) = self.splice(row, key) {
+                return base;
+            }
+            let place = self.row_count();
+            self.raw.insert(row.slice_ref(key), place);
+            return RAW;
+        }
+
+        let Some(format) = self.format else { return RAW };
+        let Some(head) = NewHead::of(format, name, row) else { return RAW };
+        head.append_label(&mut self.payloads);
+        LABELLED
+    }
+
+    fn row_count(&self) -> u16 {
+        u16::try_from(self.rows.len()).expect("a block has few rows")
     }
 
     /// Appends a row in compressed, spliced or raw form, and closes the block if it is full.
@@ -646,27 +833,19 @@ impl Builder {
         let user_key = self.user_key(&row);
         let has_value = row.len() >= user_key.len() + COMPRESSED_BYTES_MIN / 2;
         let is_tried = row.len() >= COMPRESSED_BYTES_MIN && (has_value || self.format.is_none());
-        let place = u16::try_from(self.rows.len()).expect("a block has few rows");
         let compressed = if is_tried { self.compress(key, &row, user_key) } else { None };
-        let (mut base, head) = compressed.unwrap_or((RAW, NewHead::default()));
-        if base == RAW && row.len() <= user_key.len() + SPLICED_ROW_BYTES_MAX {
-            base = self.splice(&row, user_key).unwrap_or(RAW);
-            if base == RAW {
-                self.raw.insert(row.slice_ref(user_key), place);
-            }
-        } else if let Some(format) = self.format.filter(|_| base == RAW)
-            && let Some(head) = NewHead::of(format, key, &row)
-        {
-            head.append_label(&mut self.payloads);
-            base = LABELLED;
-        }
+        let (base, head) = match compressed {
+            Some(compressed) => compressed,
+            None => (self.prepare_uncompressed(key, &row, user_key), NewHead::default()),
+        };
+
         let payload = if matches!(base, RAW | LABELLED) { &row[..] } else { &self.frame };
+        let payload_bytes = payload.len();
         self.payloads.extend_from_slice(payload);
-        // Estimate the block's size with another row like this one, so that the block is closed
-        // before it spills into an extra page.
-        let next_bytes = PAGE_HEADER_BYTES + HEADER_BYTES + self.payloads.len() + payload.len();
         self.row_bytes += row.len();
-        self.sub_max = self.sub_max.max(numbers(key).1);
+        self.sub_max = self.sub_max.max(RowNumbers::of(key).sub);
+
+        let place = self.row_count();
         if is_tried && has_value {
             self.bases.insert(row.slice_ref(user_key), place);
         }
@@ -674,63 +853,81 @@ impl Builder {
         assert!(depth <= DEPTH_MAX, "row {place} needs {depth} others");
         assert!(base >= LABELLED || base % SPLICED < place, "row {place} has the base {base}");
         // Without a base, only a very large frame says anything about the next row.
-        let distinct_bytes = HUFFMAN_BYTES_MIN * if depth > 0 { 1 } else { 16 };
-        let is_distinct = payload.len() >= head.bytes.len() + distinct_bytes;
+        let distinct_bytes = if depth > 0 { HUFFMAN_BYTES_MIN } else { 16 * HUFFMAN_BYTES_MIN };
+        let is_distinct = payload_bytes >= head.bytes.len() + distinct_bytes;
         let end = self.payloads.len();
         self.rows.push(Added { key: *key, row, head, is_distinct, end, base, depth });
-        let entry_bytes = self.widths().iter().sum::<usize>() + size_of::<u16>();
-        let next_bytes = next_bytes + (self.rows.len() + 1) * entry_bytes;
-        if (next_bytes > self.block_bytes && self.rows.len() >= ROWS_MIN)
-            || self.row_bytes >= self.block_bytes * GROWTH_MAX
-            || self.rows.len() == ROWS_MAX
-        {
+
+        if self.is_full(payload_bytes) {
             self.close();
         }
     }
 
-    /// Returns the byte widths of an entry's revision, sub-revision and payload end. The open block
-    /// must have a row.
-    fn widths(&self) -> [usize; 3] {
-        let revision = |at: usize| numbers(&self.rows[at].key).0;
+    /// Returns `true` if the open block should be closed. It assumes that the next row will have a
+    /// payload of `payload_bytes`, so that the block is closed before it spills into an extra page.
+    fn is_full(&self, payload_bytes: usize) -> bool {
+        let entries = (self.rows.len() + 1) * usize::from(self.widths().entry);
+        let payloads = self.payloads.len() + payload_bytes;
+        let next_bytes = PAGE_HEADER_BYTES + HEADER_BYTES + entries + payloads;
+        (next_bytes > self.block_bytes && self.rows.len() >= ROWS_MIN)
+            || self.row_bytes >= self.block_bytes * GROWTH_MAX
+            || self.rows.len() == ROWS_MAX
+    }
+
+    /// Returns the revision of row `at` of the open block.
+    fn revision(&self, at: usize) -> u64 {
+        RowNumbers::of(&self.rows[at].key).revision
+    }
+
+    /// Returns the widths that the entries of the open block need. It must have a row.
+    fn widths(&self) -> Widths {
+        let revisions = self.revision(self.rows.len() - 1) - self.revision(0);
         let end = u32::try_from(self.payloads.len()).expect("a row is far smaller");
-        [
-            width(revision(self.rows.len() - 1) - revision(0)),
-            width(self.sub_max.into()),
-            width(end.max(1).into()),
-        ]
+        Widths::new(width(revisions), width(self.sub_max.into()), width(end.max(1).into()))
+    }
+
+    /// Encodes the entries of the open block, which must have a row.
+    fn encode_entries(&self, widths: Widths) -> Vec<u8> {
+        let first_revision = self.revision(0);
+        let mut entries = Vec::new();
+        for (at, added) in (0..).zip(&self.rows) {
+            let RowNumbers { revision, sub } = RowNumbers::of(&added.key);
+            let offset = revision - first_revision;
+            let base = if added.head.bytes.is_empty() {
+                added.base
+            } else {
+                // `ALONE` exceeds every index, so a row without a base names itself.
+                HEADED + u16::min(added.base, at)
+            };
+            entries.extend_from_slice(&offset.to_be_bytes()[8 - usize::from(widths.revision)..]);
+            entries.extend_from_slice(&sub.to_be_bytes()[4 - usize::from(widths.sub)..]);
+            entries.extend_from_slice(&added.end.to_le_bytes()[..usize::from(widths.payload_end)]);
+            entries.extend_from_slice(&base.to_le_bytes());
+        }
+        entries
     }
 
     /// Encodes the current block, if it has rows, and starts a new one.
     fn close(&mut self) {
         let Some(last) = self.rows.last() else { return };
-        let key = physical(BLOCKS, &last.key);
-        let first_revision = numbers(&self.rows[0].key).0;
-        let [main_bytes, sub_bytes, end_bytes] = self.widths();
-        let mut entries = Vec::new();
-        for (at, Added { key, head, end, base, .. }) in (0..).zip(&self.rows) {
-            let base = if head.bytes.is_empty() { *base } else { HEADED + u16::min(*base, at) };
-            entries.extend_from_slice(
-                &(numbers(key).0 - first_revision).to_be_bytes()[8 - main_bytes..],
-            );
-            entries.extend_from_slice(&key[12 - sub_bytes..]);
-            entries.extend_from_slice(&end.to_le_bytes()[..end_bytes]);
-            entries.extend_from_slice(&base.to_le_bytes());
-        }
         assert!(self.rows.len() <= ROWS_MAX, "a block has {} rows", self.rows.len());
         assert_eq!(last.end, self.payloads.len(), "the last row does not end the block");
-        let count = u16::try_from(self.rows.len()).expect("a block has few rows");
-        let flags = if self.format.is_some() { HAS_HEADS } else { 0 };
+
+        let widths = self.widths();
+        let entries = self.encode_entries(widths);
         let parts = [
-            &count.to_le_bytes()[..],
-            &[(main_bytes | sub_bytes << 4) as u8, end_bytes as u8 | flags],
+            &self.row_count().to_le_bytes()[..],
+            &widths.encode(/* has_heads */ self.format.is_some()),
             &(self.row_bytes as u64).to_le_bytes(),
-            &first_revision.to_le_bytes(),
+            &self.revision(0).to_le_bytes(),
             &entries,
             &self.payloads,
         ];
+        let key = physical(BLOCKS, &last.key);
         let block = seal(&key, &parts);
         debug_assert!(Block::parse(&block).is_ok_and(|it| it.name() == last.key), "{key:?}");
         self.blocks.push((key, block));
+
         self.payloads.clear();
         self.rows.clear();
         self.bases.clear();

@@ -20,6 +20,8 @@
 
 use std::ops::{Bound, Range};
 
+use bytes::Bytes;
+
 use super::super::bloom::BloomFilter;
 use super::super::error::StorageError;
 use super::super::lmdb::{Order, RawTxn};
@@ -48,8 +50,49 @@ const ROUNDS_MAX: f64 = 1.5;
 /// The Bloom filter has at most this many bytes per change, which gives 3 to 6 % false positives.
 const FILTER_BYTES_PER_CHANGE: usize = 4;
 
-/// A table, a key, and the new value or `None` for a deletion.
-pub(crate) type Change<'a> = (Table, &'a [u8], Option<&'a [u8]>);
+/// One write to an index.
+#[derive(Clone, Copy)]
+pub(crate) struct Change<'a> {
+    pub table: Table,
+    pub key: &'a [u8],
+    /// `None` for a deletion.
+    pub value: Option<&'a [u8]>,
+}
+
+impl<'a> Change<'a> {
+    /// Borrows an entry of a memtable.
+    pub(super) fn of(table: Table, key: &'a [u8], value: &'a Option<Bytes>) -> Self {
+        Self { table, key, value: value.as_deref() }
+    }
+
+    /// Decodes the first change in `bytes`.
+    #[inline]
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let (&[a, b, c, d, e, f, g, h, table], rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+        let key_len = u32::from_le_bytes([a, b, c, d]);
+        let value_len = u32::from_le_bytes([e, f, g, h]);
+        let (key, rest) = rest.split_at_checked(key_len as usize)?;
+        let value = match value_len {
+            DELETION => None,
+            len => Some(rest.get(..len as usize)?),
+        };
+        Some(Self { table: Table::from_number(table)?, key, value })
+    }
+
+    /// Returns its length in the journal.
+    pub(super) fn weight(&self) -> usize {
+        HEADER_BYTES + self.key.len() + self.value.map_or(0, <[u8]>::len)
+    }
+
+    #[inline]
+    fn sort_key(&self) -> (Table, &'a [u8]) {
+        (self.table, self.key)
+    }
+
+    fn is_before(&self, other: &Self) -> bool {
+        self.sort_key() < other.sort_key()
+    }
+}
 
 #[derive(Clone, Copy)]
 struct Slot {
@@ -71,28 +114,6 @@ pub(crate) struct ChangeBuffer {
     filter: BloomFilter,
 }
 
-/// Returns the length of a change in the journal.
-pub(super) fn weight((_, key, value): &Change<'_>) -> usize {
-    HEADER_BYTES + key.len() + value.map_or(0, <[u8]>::len)
-}
-
-/// Decodes the first change.
-#[inline]
-fn parse(bytes: &[u8]) -> Option<Change<'_>> {
-    let (&[a, b, c, d, e, f, g, h, table], rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
-    let (key, rest) = rest.split_at_checked(u32::from_le_bytes([a, b, c, d]) as usize)?;
-    let value = match u32::from_le_bytes([e, f, g, h]) {
-        DELETION => None,
-        len => Some(rest.get(..len as usize)?),
-    };
-    Some((Table::from_number(table)?, key, value))
-}
-
-/// Tells whether two changes are in the order of tables and keys.
-fn is_before(a: &Change<'_>, b: &Change<'_>) -> bool {
-    (a.0, a.1) < (b.0, b.1)
-}
-
 fn offset(len: usize) -> u32 {
     u32::try_from(len).expect("large changes pass the buffer by")
 }
@@ -112,18 +133,23 @@ impl ChangeBuffer {
 
     #[inline]
     fn change(&self, slot: &Slot) -> Change<'_> {
-        parse(&self.bytes[slot.at as usize..]).expect("it was encoded here")
+        Change::parse(&self.bytes[slot.at as usize..]).expect("it was encoded here")
+    }
+
+    #[inline]
+    fn change_at(&self, at: usize) -> Option<Change<'_>> {
+        self.slots.get(at).map(|slot| self.change(slot))
     }
 
     /// Returns the index of the first change at or after `(table, key)`, or strictly after it if
     /// `includes_key` is set. Only the indexes in `within` are searched.
     fn place(&self, within: Range<usize>, table: Table, key: &[u8], includes_key: bool) -> usize {
-        within.start
-            + self.slots[within].partition_point(|slot| {
-                let (own_table, own, _) = self.change(slot);
-                let order = (own_table, own).cmp(&(table, key));
-                order.is_lt() || (includes_key && order.is_eq())
-            })
+        let start = within.start;
+        let skipped = self.slots[within].partition_point(|slot| {
+            let order = self.change(slot).sort_key().cmp(&(table, key));
+            order.is_lt() || (includes_key && order.is_eq())
+        });
+        start + skipped
     }
 
     /// Returns the change of a key. `Some(None)` means that it was deleted.
@@ -132,13 +158,9 @@ impl ChangeBuffer {
         if !self.filter.may_contain(key) {
             return None;
         }
-        let (own_table, own, value) = self.change(self.slots.get(self.place(
-            0..self.slots.len(),
-            table,
-            key,
-            /* includes_key */ false,
-        ))?);
-        ((own_table, own) == (table, key)).then_some(value)
+        let at = self.place(0..self.len(), table, key, /* includes_key */ false);
+        let change = self.change_at(at)?;
+        if change.sort_key() == (table, key) { Some(change.value) } else { None }
     }
 
     /// Returns the changes of a table between two bounds.
@@ -156,14 +178,15 @@ impl ChangeBuffer {
             Bound::Excluded(key) => {
                 self.place(first..all, table, key, /* includes_key */ false)
             }
-            Bound::Unbounded => self.slots.partition_point(|slot| self.change(slot).0 <= table),
+            Bound::Unbounded => self.slots.partition_point(|slot| self.change(slot).table <= table),
         };
         Changes { buffer: self, left: first..end }
     }
 
     /// Appends a change, which must sort after all others. `piece` is the position of its journal
     /// record.
-    fn push(&mut self, (table, key, value): Change<'_>, piece: u64) {
+    fn push(&mut self, change: Change<'_>, piece: u64) {
+        let Change { table, key, value } = change;
         self.slots.push(Slot { at: offset(self.bytes.len()), hash: BloomFilter::hash(key), piece });
         self.bytes.extend_from_slice(&offset(key.len()).to_le_bytes());
         self.bytes.extend_from_slice(&value.map_or(DELETION, |it| offset(it.len())).to_le_bytes());
@@ -179,23 +202,25 @@ impl ChangeBuffer {
 
     /// Appends a range of another buffer's changes.
     fn extend(&mut self, other: &Self, run: Range<usize>) {
-        if !run.is_empty() {
-            let from = other.start(run.start);
-            let to = offset(self.bytes.len());
-            self.bytes.extend_from_slice(&other.bytes[from..other.start(run.end)]);
-            self.slots.extend(
-                other.slots[run]
-                    .iter()
-                    .map(|slot| Slot { at: slot.at - offset(from) + to, ..*slot }),
-            );
+        if run.is_empty() {
+            return;
         }
+        let old_start = other.start(run.start);
+        let new_start = offset(self.bytes.len());
+        self.bytes.extend_from_slice(&other.bytes[old_start..other.start(run.end)]);
+        let moved = |slot: &Slot| Slot { at: slot.at - offset(old_start) + new_start, ..*slot };
+        self.slots.extend(other.slots[run].iter().map(moved));
     }
 
     /// Builds the Bloom filter. Call it after the last change was added.
     fn with_filter(mut self) -> Self {
-        debug_assert!(self.slots.iter().map(|slot| self.change(slot)).is_sorted_by(is_before));
+        debug_assert!(
+            self.slots.iter().map(|slot| self.change(slot)).is_sorted_by(Change::is_before)
+        );
         self.filter = BloomFilter::new(FILTER_BYTES_PER_CHANGE * self.slots.len());
-        self.slots.iter().for_each(|slot| self.filter.insert(slot.hash));
+        for slot in &self.slots {
+            self.filter.insert(slot.hash);
+        }
         self
     }
 
@@ -210,33 +235,42 @@ impl ChangeBuffer {
             slots: Vec::with_capacity(all - swept.len() + newer.slots.len()),
             filter: BloomFilter::default(),
         };
-        let keep = |merged: &mut Self, run: Range<usize>| {
+        let keep_unswept = |merged: &mut Self, run: Range<usize>| {
             merged.extend(self, run.start..run.end.min(swept.start));
             merged.extend(self, run.start.max(swept.end)..run.end);
         };
-        let name =
-            |at: usize| self.slots.get(at).map(|slot| self.change(slot)).map(|it| (it.0, it.1));
+
+        // The index of the first own change that is not handled yet.
         let mut next = 0;
         for (at, slot) in newer.slots.iter().enumerate() {
-            let (table, key, _) = newer.change(slot);
-            // The insertion point is usually near, so use an exponential search.
-            let mut reach = 8;
-            while name(next + reach).is_some_and(|own| own < (table, key)) {
-                reach *= 2;
-            }
-            let place =
-                self.place(next..all.min(next + reach), table, key, /* includes_key */ false);
-            keep(&mut merged, next..place);
+            let change = newer.change(slot);
+            let place = self.place_near(next, change);
+            keep_unswept(&mut merged, next..place);
             merged.extend(newer, at..at + 1);
-            next = place + usize::from(name(place) == Some((table, key)));
+
+            let is_replaced =
+                self.change_at(place).is_some_and(|own| own.sort_key() == change.sort_key());
+            next = if is_replaced { place + 1 } else { place };
         }
-        keep(&mut merged, next..all);
+        keep_unswept(&mut merged, next..all);
         merged.with_filter()
+    }
+
+    /// Returns the first index from `start` on whose change is not before `change`. That is usually
+    /// near, so this is an exponential search.
+    fn place_near(&self, start: usize, change: Change<'_>) -> usize {
+        let mut reach = 8;
+        while self.change_at(start + reach).is_some_and(|own| own.is_before(&change)) {
+            reach *= 2;
+        }
+        let end = self.len().min(start + reach);
+        self.place(start..end, change.table, change.key, /* includes_key */ false)
     }
 
     /// Writes a range of the buffered changes to the indexes.
     fn sweep(&self, txn: &mut WriteTxn<'_>, run: Range<usize>) {
-        txn.write_indexes(&Vec::from_iter(self.slots[run].iter().map(|slot| self.change(slot))));
+        let changes = Vec::from_iter(self.slots[run].iter().map(|slot| self.change(slot)));
+        txn.write_indexes(&changes);
     }
 }
 
@@ -249,8 +283,8 @@ pub(crate) struct Changes<'b> {
 impl<'b> Changes<'b> {
     #[inline]
     pub(crate) fn next(&mut self, order: Order) -> Option<Change<'b>> {
-        let at = if order == Order::Ascending { self.left.next() } else { self.left.next_back() };
-        Some(self.buffer.change(&self.buffer.slots[at?]))
+        let at = order.take_next(&mut self.left)?;
+        Some(self.buffer.change(&self.buffer.slots[at]))
     }
 }
 
@@ -291,41 +325,54 @@ fn piece_key(position: u64) -> Vec<u8> {
     physical(JOURNAL, &position.to_be_bytes())
 }
 
+#[cold]
+fn damaged() -> StorageError {
+    StorageError::Corruption("the journal of the indexes lacks a piece".into())
+}
+
+/// Reads, verifies and decompresses the journal record at `position`.
+fn read_piece(physical: PhysicalRows<'_>, position: u64) -> Result<Vec<u8>, StorageError> {
+    let key = piece_key(position);
+    let stored = physical.tree.get(&key)?.ok_or_else(damaged)?;
+    physical.tree.read_ahead(stored);
+    let frame = unseal(&key, stored)?;
+    decompress(frame, &[], u32::MAX.into()).ok_or_else(damaged)
+}
+
 impl Journal {
     /// Rebuilds the change buffer from the journal records in `positions`.
     pub(crate) fn load(
         physical: PhysicalRows<'_>,
         positions: Range<u64>,
     ) -> Result<(Self, ChangeBuffer), StorageError> {
-        let damaged =
-            || StorageError::Corruption("the journal of the indexes lacks a piece".into());
         let mut pieces = Vec::new();
         let mut position = positions.start;
         while position < positions.end {
-            let key = piece_key(position);
-            let stored = physical.tree.get(&key)?.ok_or_else(damaged)?;
-            physical.tree.read_ahead(stored);
-            let piece = decompress((&[], &[]), unseal(&key, stored)?, &[], u32::MAX.into())
-                .ok_or_else(damaged)?;
+            let piece = read_piece(physical, position)?;
             let next = position + PIECE_OVERHEAD + piece.len() as u64;
-            pieces.push((std::mem::replace(&mut position, next), piece));
+            pieces.push((position, piece));
+            position = next;
         }
+
         // Newest first, so that the stable sort and the deduplication keep the latest change of
         // each key.
         let mut changes = Vec::new();
         for (position, piece) in pieces.iter().rev() {
             let mut rest = &piece[..];
             while !rest.is_empty() {
-                let change = parse(rest).ok_or_else(damaged)?;
+                let change = Change::parse(rest).ok_or_else(damaged)?;
                 changes.push((change, *position));
-                rest = &rest[weight(&change)..];
+                rest = &rest[change.weight()..];
             }
         }
-        changes.sort_by_key(|((table, key, _), _)| (*table, *key));
-        changes.dedup_by_key(|((table, key, _), _)| (*table, *key));
+        changes.sort_by_key(|(change, _)| change.sort_key());
+        changes.dedup_by_key(|(change, _)| change.sort_key());
+
         let mut buffer = ChangeBuffer::default();
-        buffer.bytes.reserve_exact(changes.iter().map(|it| weight(&it.0)).sum());
-        changes.into_iter().for_each(|(change, position)| buffer.push(change, position));
+        buffer.bytes.reserve_exact(changes.iter().map(|(change, _)| change.weight()).sum());
+        for (change, position) in changes {
+            buffer.push(change, position);
+        }
         Ok((Self { positions, sweep_at: 0 }, buffer.with_filter()))
     }
 
@@ -351,39 +398,52 @@ impl Journal {
         changes: &[Change<'_>],
         pace: Pace,
     ) -> ChangeBuffer {
-        assert!(changes.is_sorted_by(is_before), "the changes of a commit are out of order");
-        assert!(changes.iter().all(|it| BUFFERED.contains(&it.0)), "a table is not buffered");
+        assert!(
+            changes.is_sorted_by(Change::is_before),
+            "the changes of a commit are out of order"
+        );
+        assert!(changes.iter().all(|it| BUFFERED.contains(&it.table)), "a table is not buffered");
         assert!(old.is_empty() || !self.positions.is_empty(), "the journal lacks the buffer");
-        let all = old.slots.len();
-        let bytes = changes.iter().map(weight).sum::<usize>();
-        let buffer = if pace.is_direct(bytes) && all <= pace.swept_max {
-            old.sweep(txn, 0..all);
+
+        let bytes = changes.iter().map(Change::weight).sum::<usize>();
+        let buffer = if pace.is_direct(bytes) && old.len() <= pace.swept_max {
+            old.sweep(txn, 0..old.len());
             txn.write_indexes(changes);
             ChangeBuffer::default()
         } else {
             let newer = self.append(&mut txn.raw, changes);
-            // The fraction of the buffer to sweep now. The keys just ahead of the sweep have waited
-            // longest and have twice the average density of changes, hence the factor 2. The last
-            // factor speeds up the sweep if the journal is too long.
-            let share = 2.0 * (bytes as f64 + PIECE_OVERHEAD as f64) / pace.round_bytes as f64
-                * self.rounds(pace).max(1.0).powi(2);
-            let wanted =
-                if changes.is_empty() { all } else { (share.min(1.0) * all as f64) as usize + 1 };
-            let start = if self.sweep_at < all { self.sweep_at } else { 0 };
-            let swept = start..all.min(start + wanted.min(pace.swept_max));
+            let swept = self.next_sweep(old.len(), bytes, pace);
             old.sweep(txn, swept.clone());
             let buffer = old.merged(&swept, &newer);
-            let next = old.slots.get(swept.end).map(|slot| old.change(slot));
-            self.sweep_at = next.map_or(0, |(table, key, _)| {
-                buffer.place(0..buffer.slots.len(), table, key, /* includes_key */ false)
-            });
+            self.sweep_at = match old.change_at(swept.end) {
+                Some(Change { table, key, .. }) => {
+                    buffer.place(0..buffer.len(), table, key, /* includes_key */ false)
+                }
+                None => 0,
+            };
             buffer
         };
-        self.trim(
-            &mut txn.raw,
-            buffer.slots.iter().map(|slot| slot.piece).min().unwrap_or(self.positions.end),
-        );
+
+        let oldest_piece = buffer.slots.iter().map(|slot| slot.piece).min();
+        self.trim(&mut txn.raw, oldest_piece.unwrap_or(self.positions.end));
         buffer
+    }
+
+    /// Returns which of the `buffered` changes to sweep in a commit that has journaled `new_bytes`.
+    fn next_sweep(&self, buffered: usize, new_bytes: usize, pace: Pace) -> Range<usize> {
+        let wanted = if new_bytes == 0 {
+            buffered
+        } else {
+            // The keys just ahead of the sweep have waited longest and have twice the average
+            // density of changes, hence the factor 2.
+            let share = 2.0 * (new_bytes as f64 + PIECE_OVERHEAD as f64) / pace.round_bytes as f64;
+            // Sweep faster if the journal is too long.
+            let haste = self.rounds(pace).max(1.0).powi(2);
+            ((share * haste).min(1.0) * buffered as f64) as usize + 1
+        };
+        let start = if self.sweep_at < buffered { self.sweep_at } else { 0 };
+        let end = start + wanted.min(pace.swept_max);
+        start..end.min(buffered)
     }
 
     /// Writes changes as new journal records, and returns them as a buffer without a filter.
@@ -407,19 +467,17 @@ impl Journal {
 
     /// Deletes the journal records before position `first`.
     fn trim(&mut self, txn: &mut RawTxn<'_>, first: u64) {
-        if first > self.positions.start {
-            let from = piece_key(self.positions.start);
-            let to = piece_key(first);
-            let old = txn.scan(
-                Table::Rows,
-                Bound::Included(&from),
-                Bound::Excluded(&to),
-                Order::Ascending,
-            );
-            for key in Vec::from_iter(old.map(|(key, _)| key.to_vec())) {
-                txn.delete(Table::Rows, &key);
-            }
-            self.positions.start = first;
+        if first <= self.positions.start {
+            return;
         }
+        let from = piece_key(self.positions.start);
+        let to = piece_key(first);
+        let old =
+            txn.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to), Order::Ascending);
+        let keys = Vec::from_iter(old.map(|(key, _)| key.to_vec()));
+        for key in keys {
+            txn.delete(Table::Rows, &key);
+        }
+        self.positions.start = first;
     }
 }

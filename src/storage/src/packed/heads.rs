@@ -26,6 +26,12 @@ use super::block::common_prefix;
 /// The fifth byte of a head. No row may have it there.
 pub const HEAD: u8 = 4;
 
+/// An upper bound on what precedes the row in its head: `crc`, `HEAD` and a varint.
+pub(super) const HEAD_PREFIX_BYTES_MAX: usize = 16;
+
+/// The length of the headers that [`StoredValue::append_frame`] restores.
+pub(super) const FRAME_HEADERS_BYTES: usize = 16;
+
 /// The bits of a zstd frame's descriptor for a single segment without a checksum (RFC 8878,
 /// §3.1.1.1.1). The two bits above give the width of the size that follows.
 const SINGLE_SEGMENT: u8 = 0x20;
@@ -62,8 +68,9 @@ pub fn head_of(key: &RowKey, row: &[u8], value: Range<usize>) -> Vec<u8> {
 
 /// Returns a head with the checksum `crc`, or `None` if `value` is no part of `row`.
 pub(super) fn join(crc: &[u8], row: &[u8], value: Range<usize>) -> Option<Vec<u8>> {
-    let mut head = Vec::with_capacity(row.len() - row.get(value.clone())?.len() + 16);
-    begin_head(crc, value.len(), &mut head);
+    let omitted = row.get(value.clone())?.len();
+    let mut head = Vec::with_capacity(HEAD_PREFIX_BYTES_MAX + row.len() - omitted);
+    begin_head(crc, omitted, &mut head);
     head.extend_from_slice(&row[..value.start]);
     head.extend_from_slice(&row[value.end..]);
     Some(head)
@@ -77,9 +84,12 @@ pub(super) fn begin_head(crc: &[u8], omitted: usize, out: &mut Vec<u8>) {
     encode_varint(omitted as u64, out);
 }
 
-/// Takes the label off a payload.
+/// Takes the label off a payload. Returns the checksum of the head, and the range of the value.
 pub(super) fn take_label<'t>(payload: &mut &'t [u8]) -> Option<(&'t [u8], Range<usize>)> {
-    Some((payload.split_off(..4)?, take_len(payload)?..take_len(payload)?))
+    let crc = payload.split_off(..4)?;
+    let start = take_len(payload)?;
+    let end = take_len(payload)?;
+    Some((crc, start..end))
 }
 
 /// Returns the header of a frame's last block, which is compressed to `len` bytes (RFC 8878,
@@ -91,8 +101,13 @@ fn block_header(len: usize) -> [u8; 3] {
 
 /// Returns a frame without its headers, if [`StoredValue::append_frame`] can restore them.
 fn strip_headers(frame: &[u8]) -> Option<&[u8]> {
-    let descriptor = frame.get(4).filter(|it| *it & 0x3f == SINGLE_SEGMENT)?;
-    let (header, block) = frame.get(5 + (1 << (descriptor >> 6))..)?.split_first_chunk()?;
+    // The frame begins with four bytes of magic number, the descriptor, and the size.
+    let descriptor = *frame.get(4)?;
+    if descriptor & 0x3f != SINGLE_SEGMENT {
+        return None;
+    }
+    let size_bytes: usize = 1 << (descriptor >> 6);
+    let (header, block) = frame.get(5 + size_bytes..)?.split_first_chunk::<3>()?;
     (*header == block_header(block.len())).then_some(block)
 }
 
@@ -110,10 +125,11 @@ pub(super) struct NewHead {
 impl NewHead {
     pub(super) fn of(format: RowFormat, key: &RowKey, row: &[u8]) -> Option<Self> {
         let value = (format.value)(key, row)?;
-        let key_at = (format.user_key)(row)?.as_ptr().addr().wrapping_sub(row.as_ptr().addr());
+        let user_key = (format.user_key)(row)?;
+        let key_at = user_key.as_ptr().addr().wrapping_sub(row.as_ptr().addr());
         let bytes = head_of(key, row, value.clone());
-        let key_at = key_at.min(value.start);
-        Some(Self { row_at: bytes.len() + value.len() - row.len(), bytes, key_at, value })
+        let row_at = bytes.len() + value.len() - row.len();
+        Some(Self { bytes, row_at, key_at: key_at.min(value.start), value })
     }
 
     /// Returns the row without its value.
@@ -132,15 +148,21 @@ impl NewHead {
         let (before, after) = self.rest().split_at(self.key_at);
         let shared = base.map_or(0, |base| common_prefix(after, &base.rest()[base.key_at..]));
         let mut out = Vec::with_capacity(self.bytes.len() + frame.len() + 8);
-        for number in [self.key_at, shared, self.rest().len() - shared] {
-            encode_varint(number as u64, &mut out);
-        }
-        for part in [before, &after[shared..], &self.bytes[..4], &self.bytes[5..self.row_at]] {
-            out.extend_from_slice(part);
-        }
+        encode_varint(self.key_at as u64, &mut out);
+        encode_varint(shared as u64, &mut out);
+        encode_varint((self.rest().len() - shared) as u64, &mut out);
+        out.extend_from_slice(before);
+        out.extend_from_slice(&after[shared..]);
+
+        let crc = &self.bytes[..4];
+        let omitted = &self.bytes[5..self.row_at];
+        out.extend_from_slice(crc);
+        out.extend_from_slice(omitted);
+
         let tail = self.rest().len() - self.value.start;
         let bare = strip_headers(frame);
-        encode_varint(2 * tail as u64 + u64::from(bare.is_some()), &mut out);
+        let form = 2 * tail as u64 + u64::from(bare.is_some());
+        encode_varint(form, &mut out);
         out.extend_from_slice(bare.unwrap_or(frame));
         out
     }
@@ -220,6 +242,7 @@ impl<'t> StoredHead<'t> {
         out.extend_from_slice(self.before);
         let start = out.len();
         out.resize(start + self.shared, 0);
+        // Each base stores only what follows its own shared bytes, so fill the gap from its end.
         let mut missing = &mut out[start..];
         while !missing.is_empty() {
             let base = next_base()?;

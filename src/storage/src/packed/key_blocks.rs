@@ -76,16 +76,44 @@ fn damaged() -> StorageError {
     StorageError::Corruption("a block of table keys cannot be decoded".into())
 }
 
-/// Takes the next entry: the length of the shared prefix, the rest of the key, and the value.
+/// An entry as it is stored.
+struct Entry<'t> {
+    /// How many bytes its key shares with the previous one.
+    shared: usize,
+    suffix: &'t [u8],
+    value: &'t [u8],
+}
+
+/// Takes the next entry. Returns `None` if it is damaged.
 #[inline(always)]
-fn take_entry<'t>(entries: &mut &'t [u8]) -> Option<(usize, &'t [u8], &'t [u8])> {
-    let (shared, len) = match entries.split_off(..2)? {
-        [0, 0] => (take_len(entries)?, take_len(entries)?),
-        short => (short[0].into(), short[1].into()),
-    };
-    let suffix = entries.split_off(..len)?;
-    let len = take_len(entries)?;
-    Some((shared, suffix, entries.split_off(..len)?))
+fn take_entry<'t>(entries: &mut &'t [u8]) -> Option<Entry<'t>> {
+    let lengths = entries.split_off(..2)?;
+    let mut shared = usize::from(lengths[0]);
+    let mut suffix_len = usize::from(lengths[1]);
+    if shared == 0 && suffix_len == 0 {
+        shared = take_len(entries)?;
+        suffix_len = take_len(entries)?;
+    }
+    let suffix = entries.split_off(..suffix_len)?;
+    let value_len = take_len(entries)?;
+    let value = entries.split_off(..value_len)?;
+    Some(Entry { shared, suffix, value })
+}
+
+/// Reverses [`take_entry`].
+fn append_entry(Entry { shared, suffix, value }: Entry<'_>, out: &mut Vec<u8>) {
+    if let Ok(shared) = u8::try_from(shared)
+        && let Ok(suffix_len) = u8::try_from(suffix.len())
+    {
+        out.extend_from_slice(&[shared, suffix_len]);
+    } else {
+        out.extend_from_slice(&[0, 0]);
+        encode_varint(shared as u64, out);
+        encode_varint(suffix.len() as u64, out);
+    }
+    out.extend_from_slice(suffix);
+    encode_varint(value.len() as u64, out);
+    out.extend_from_slice(value);
 }
 
 /// The entries of one verified key block.
@@ -93,8 +121,13 @@ fn take_entry<'t>(entries: &mut &'t [u8]) -> Option<(usize, &'t [u8], &'t [u8])>
 struct Decoded<'t> {
     /// The full keys, concatenated.
     keys: Vec<u8>,
-    /// For each entry, the range of its key in `keys`, and its value.
-    entries: Vec<(Range<usize>, &'t [u8])>,
+    entries: Vec<DecodedEntry<'t>>,
+}
+
+struct DecodedEntry<'t> {
+    /// The range of its key in [`Decoded::keys`].
+    key: Range<usize>,
+    value: &'t [u8],
 }
 
 impl<'t> Decoded<'t> {
@@ -102,23 +135,27 @@ impl<'t> Decoded<'t> {
     /// Returns whether it has later entries.
     fn read(
         &mut self,
-        (name, stored): (&[u8], &'t [u8]),
-        [from, to]: [Bound<&[u8]>; 2],
+        name: &[u8],
+        stored: &'t [u8],
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
     ) -> Result<bool, StorageError> {
         let all = unseal(name, stored)?;
         let prefix_bytes = if name[0] == KEY_BLOCKS { 1 } else { 2 + size_of::<u32>() };
-        let place = |key| search(all, key).map(|it| it.0).ok_or_else(damaged);
+        let ends_before_to = bound_key(to).is_some_and(|to| *to > name[prefix_bytes..]);
+        let place = |key| search(all, key).map(|found| found.bytes).ok_or_else(damaged);
         let start = match from {
             Bound::Included(key) => place(key)?.start,
             Bound::Excluded(key) => place(key)?.end,
             Bound::Unbounded => 0,
         };
         let end = match to {
-            _ if bound_key(to).is_some_and(|to| *to > name[prefix_bytes..]) => all.len(),
+            _ if ends_before_to => all.len(),
             Bound::Included(key) => place(key)?.end,
             Bound::Excluded(key) => place(key)?.start,
             Bound::Unbounded => all.len(),
         };
+
         // The bound lies between two entries, so it has the bytes that they share.
         bound_key(from).unwrap_or_default().clone_into(&mut self.keys);
         let mut rest = &all[start.min(end)..end];
@@ -127,33 +164,41 @@ impl<'t> Decoded<'t> {
         self.entries.reserve(rest.len() / 16);
         self.keys.reserve(2 * rest.len());
         while !rest.is_empty() {
-            let entry = take_entry(&mut rest).filter(|entry| entry.0 <= last.len());
-            let (shared, suffix, value) = entry.ok_or_else(damaged)?;
+            let Entry { shared, suffix, value } = take_entry(&mut rest).ok_or_else(damaged)?;
+            if shared > last.len() {
+                return Err(damaged());
+            }
             self.keys.extend_from_within(last.start..last.start + shared);
             self.keys.extend_from_slice(suffix);
             last = last.end..self.keys.len();
-            self.entries.push((last.clone(), value));
+            self.entries.push(DecodedEntry { key: last.clone(), value });
         }
         Ok(end < all.len())
     }
 
     fn entry(&self, at: usize) -> (&[u8], &'t [u8]) {
-        let (key, value) = &self.entries[at];
+        let DecodedEntry { key, value } = &self.entries[at];
         (&self.keys[key.clone()], value)
     }
 }
 
-/// Searches prefix-compressed entries without reconstructing their keys. Returns the bytes that the
-/// key's entry occupies and its value, or the empty range where it would be. Returns `None` if the
+/// The result of [`search`].
+struct Found<'t> {
+    /// The bytes that the key's entry occupies, or the empty range where it would be.
+    bytes: Range<usize>,
+    value: Option<&'t [u8]>,
+}
+
+/// Searches prefix-compressed entries without reconstructing their keys. Returns `None` if the
 /// entries are damaged.
 #[inline]
-fn search<'t>(all: &'t [u8], key: &[u8]) -> Option<(Range<usize>, Option<&'t [u8]>)> {
+fn search<'t>(all: &'t [u8], key: &[u8]) -> Option<Found<'t>> {
     // Invariant: the previous entry is less than `key`, and shares `matched` bytes with it.
     let mut matched = 0;
     let mut at = 0;
     let mut rest = all;
     while !rest.is_empty() {
-        let (shared, suffix, value) = take_entry(&mut rest)?;
+        let Entry { shared, suffix, value } = take_entry(&mut rest)?;
         let end = all.len() - rest.len();
         match shared.cmp(&matched) {
             // This entry differs from `key` just as the previous one does, so it is less too.
@@ -165,14 +210,14 @@ fn search<'t>(all: &'t [u8], key: &[u8]) -> Option<(Range<usize>, Option<&'t [u8
                 matched += common;
                 match suffix.get(common).cmp(&key.get(matched)) {
                     Ordering::Less => {}
-                    Ordering::Equal => return Some((at..end, Some(value))),
+                    Ordering::Equal => return Some(Found { bytes: at..end, value: Some(value) }),
                     Ordering::Greater => break,
                 }
             }
         }
         at = end;
     }
-    Some((at..at, None))
+    Some(Found { bytes: at..at, value: None })
 }
 
 impl<'t> PhysicalRows<'t> {
@@ -183,15 +228,23 @@ impl<'t> PhysicalRows<'t> {
         let prefix = &whole[..whole.len() - key.len()];
         let start = &whole[..whole.len().min(ROW_KEY_MAX)];
         let block = match self.tree.seek(start)? {
+            // This row holds several long names, which only a cursor can tell apart.
             Some((name, _)) if name.len() == ROW_KEY_MAX => self.key_blocks(run, key)?.next()?,
             found => found.filter(|(name, _)| name.starts_with(prefix) && *name >= start),
         };
+
         if let Some((name, stored)) = block {
-            match stored.get(4..).and_then(|it| search(it, key)).ok_or_else(damaged)? {
-                // The value's own checksum does not prove to which run it belongs.
-                (_, Some(value)) if prefix == [KEY_BLOCKS] => return Ok(Some(value)),
-                (place, value) if place.end > 0 => return unseal(name, stored).map(|_| value),
-                _ => _ = unseal(name, stored)?,
+            let entries = stored.get(4..).ok_or_else(damaged)?;
+            let found = search(entries, key).ok_or_else(damaged)?;
+            // A value's own checksum does not prove to which run it belongs, so only a hit in the
+            // first run of `Keys` skips the block's checksum.
+            if found.value.is_some() && prefix == [KEY_BLOCKS] {
+                return Ok(found.value);
+            }
+            unseal(name, stored)?;
+            // The block cannot vouch for the absence of a key that precedes all its entries.
+            if found.bytes.end > 0 {
+                return Ok(found.value);
             }
         }
         self.tree.check_place(start).map(|()| None)
@@ -235,7 +288,8 @@ impl<'t> PhysicalRows<'t> {
             blocks: Some(self.key_blocks_to(run, first, last, order)?),
             open: Decoded::default(),
             left: 0..0,
-            bounds: (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec)),
+            from: from.map(<[u8]>::to_vec),
+            to: to.map(<[u8]>::to_vec),
             order,
         })
     }
@@ -246,7 +300,8 @@ pub(crate) struct KeyScan<'t> {
     blocks: Option<Cursor<'t>>,
     open: Decoded<'t>,
     left: Range<usize>,
-    bounds: (Bound<Vec<u8>>, Bound<Vec<u8>>),
+    from: Bound<Vec<u8>>,
+    to: Bound<Vec<u8>>,
     order: Order,
 }
 
@@ -254,18 +309,20 @@ impl<'t> KeyScan<'t> {
     #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<(Vec<u8>, &'t [u8])>, StorageError> {
         while self.left.is_empty() {
-            let block = self.blocks.as_mut().map(Cursor::next).transpose()?;
-            let Some(block) = block.flatten() else { return Ok(None) };
-            let bounds = [&self.bounds.0, &self.bounds.1].map(|it| it.as_ref().map(Vec::as_slice));
-            let has_later = self.open.read(block, bounds)?;
+            let Some(blocks) = &mut self.blocks else { return Ok(None) };
+            let Some((name, stored)) = blocks.next()? else { return Ok(None) };
+            let from = self.from.as_ref().map(Vec::as_slice);
+            let to = self.to.as_ref().map(Vec::as_slice);
+            let has_later = self.open.read(name, stored, from, to)?;
             self.left = 0..self.open.entries.len();
             if self.order == Order::Ascending && has_later {
                 self.blocks = None;
             }
         }
-        let at =
-            if self.order == Order::Ascending { self.left.next() } else { self.left.next_back() };
-        Ok(at.map(|at| self.open.entry(at)).map(|(key, value)| (key.to_vec(), value)))
+
+        let Some(at) = self.order.take_next(&mut self.left) else { return Ok(None) };
+        let (key, value) = self.open.entry(at);
+        Ok(Some((key.to_vec(), value)))
     }
 }
 
@@ -310,16 +367,7 @@ impl Streak {
     fn add(&mut self, key: &[u8], value: &[u8]) {
         let before = self.entries.len();
         let shared = common_prefix(&self.last, key);
-        let numbers = [shared, key.len() - shared];
-        if let [Ok(shared), Ok(len)] = numbers.map(u8::try_from) {
-            self.entries.extend_from_slice(&[shared, len]);
-        } else {
-            self.entries.extend_from_slice(&[0, 0]);
-            numbers.into_iter().for_each(|it| encode_varint(it as u64, &mut self.entries));
-        }
-        self.entries.extend_from_slice(&key[shared..]);
-        encode_varint(value.len() as u64, &mut self.entries);
-        self.entries.extend_from_slice(value);
+        append_entry(Entry { shared, suffix: &key[shared..], value }, &mut self.entries);
         self.decoded_bytes += key.len();
         if self.count < ENTRIES_MIN {
             // A name that is too long for LMDB is stored with the block.
@@ -328,6 +376,7 @@ impl Streak {
             self.bytes_max = (self.entries.len() + extra).next_multiple_of(self.page_bytes) - extra;
         }
         self.count += 1;
+
         let is_full = self.entries.len() > self.bytes_max
             || self.decoded_bytes > DECODED_PAGES_MAX * self.page_bytes;
         if before > 0 && is_full {
@@ -335,33 +384,40 @@ impl Streak {
             self.close(&key[..key.len() - 1]);
             return self.add(key, value);
         }
+
         key.clone_into(&mut self.last);
         self.size.expanded += KeyBytes::of_entry(key, value);
     }
 
     /// Appends the puts among `changes`. Deletions produce no entry.
     fn apply(&mut self, changes: &[Change<'_>]) {
-        for (_, key, value) in changes {
-            value.iter().for_each(|value| self.add(key, value));
+        for change in changes {
+            if let Some(value) = change.value {
+                self.add(change.key, value);
+            }
         }
     }
 
     /// Finishes the key block that is being filled, unless it is empty. `separator` is less than
     /// all later keys. If the last key is long and does not exceed it, its beginning is the name.
     fn close(&mut self, separator: &[u8]) {
-        if !self.entries.is_empty() {
-            let separator =
-                separator.get(..=common_prefix(separator, &self.last)).unwrap_or(separator);
-            let is_better = self.last.len() > SHORT_KEY_BYTES && self.last[..] <= *separator;
-            let name = [&self.prefix[..], if is_better { separator } else { &self.last }].concat();
-            let stored = seal(&name, &[&self.entries]);
-            self.size.stored += stored.len() as u64;
-            self.new.push((name, stored));
-            self.entries.clear();
-            self.last.clear();
-            self.count = 0;
-            self.decoded_bytes = 0;
+        if self.entries.is_empty() {
+            return;
         }
+        let shared = common_prefix(separator, &self.last);
+        let separator = separator.get(..=shared).unwrap_or(separator);
+        let is_better = self.last.len() > SHORT_KEY_BYTES && self.last[..] <= *separator;
+        let name = if is_better { separator } else { &self.last[..] };
+
+        let key = [&self.prefix[..], name].concat();
+        let stored = seal(&key, &[&self.entries]);
+        self.size.stored += stored.len() as u64;
+        self.new.push((key, stored));
+
+        self.entries.clear();
+        self.last.clear();
+        self.count = 0;
+        self.decoded_bytes = 0;
     }
 
     /// Merges changes into the key block of the first change. It continues with the following
@@ -373,46 +429,88 @@ impl Streak {
         run: Run,
         mut changes: &'c [Change<'a>],
     ) -> Result<&'c [Change<'a>], StorageError> {
-        let mut blocks = physical.key_blocks(run, changes[0].1)?;
+        let mut blocks = physical.key_blocks(run, changes[0].key)?;
         let mut block = match blocks.next()? {
             // The changes sort after all existing keys, so extend the last key block.
             None => physical.key_blocks_to(run, &[], None, Order::Descending)?.next()?,
             first => first,
         };
+
         let mut decoded = Decoded::default();
         while let Some((name, stored)) = block {
-            decoded.read((name, stored), [Bound::Unbounded; 2])?;
+            decoded.read(name, stored, Bound::Unbounded, Bound::Unbounded)?;
             self.old.push(name.to_vec());
             self.size.stored = self.size.stored.saturating_sub(stored.len() as u64);
-            for (key, value) in (0..decoded.entries.len()).map(|at| decoded.entry(at)) {
-                self.size.expanded =
-                    self.size.expanded.saturating_sub(KeyBytes::of_entry(key, value));
-                let (own, rest) =
-                    changes.split_at(changes.iter().take_while(|it| it.1 <= key).count());
-                self.apply(own);
-                if own.last().is_none_or(|change| change.1 != key) {
-                    self.add(key, value);
-                }
-                changes = rest;
-            }
-            let own = changes.iter().take_while(|it| *it.1 <= name[self.prefix.len()..]).count();
-            self.apply(&changes[..own]);
-            changes = &changes[own..];
+
+            let own = take_up_to(&mut changes, &name[self.prefix.len()..]);
+            self.merge_block(&decoded, own);
+
             block = blocks.next()?;
-            if let Some((name, stored)) = block {
-                let is_changed =
-                    changes.first().is_some_and(|it| Some(it.1) <= name.get(self.prefix.len()..));
-                let fits = !self.entries.is_empty()
-                    && self.entries.len() + stored.len() <= self.bytes_max
-                    && 4 * self.decoded_bytes < DECODED_PAGES_MAX * self.page_bytes;
-                if !(fits || is_changed) || self.old.len() >= STREAK_BLOCKS_MAX {
-                    return Ok(changes);
-                }
+            if let Some((name, stored)) = block
+                && !self.continues_with(name, stored, changes)
+            {
+                return Ok(changes);
             }
         }
         self.apply(changes);
         Ok(&[])
     }
+
+    /// Appends the entries of an `old` key block, with `changes` applied to them.
+    fn merge_block(&mut self, old: &Decoded<'_>, mut changes: &[Change<'_>]) {
+        for at in 0..old.entries.len() {
+            let (key, value) = old.entry(at);
+            self.size.expanded = self.size.expanded.saturating_sub(KeyBytes::of_entry(key, value));
+            let applied = take_up_to(&mut changes, key);
+            self.apply(applied);
+            let is_changed = applied.last().is_some_and(|change| change.key == key);
+            if !is_changed {
+                self.add(key, value);
+            }
+        }
+        self.apply(changes);
+    }
+
+    /// Returns `true` if the next key block, which is stored under `name`, should be rebuilt too.
+    fn continues_with(&self, name: &[u8], stored: &[u8], changes: &[Change<'_>]) -> bool {
+        let last_key = name.get(self.prefix.len()..);
+        let is_changed = changes.first().is_some_and(|change| Some(change.key) <= last_key);
+        let fits = !self.entries.is_empty()
+            && self.entries.len() + stored.len() <= self.bytes_max
+            && 4 * self.decoded_bytes < DECODED_PAGES_MAX * self.page_bytes;
+        (fits || is_changed) && self.old.len() < STREAK_BLOCKS_MAX
+    }
+
+    /// Finishes the last key block, with a name that keeps it before the run's next block.
+    fn close_last(&mut self) {
+        let old_name = self.old.last().map(|key| key[self.prefix.len()..].to_vec());
+        match old_name {
+            Some(old_name) if old_name >= self.last => self.close(&old_name),
+            // Only at the end of the run can a key exceed the old name.
+            _ => self.close(&[u8::MAX]),
+        }
+    }
+
+    /// Replaces the old key blocks with the new ones. A block that is unchanged is not written.
+    fn store(&self, txn: &mut RawTxn<'_>) {
+        for name in &self.old {
+            let is_reused = self.new.binary_search_by(|(new, _)| new.cmp(name)).is_ok();
+            if !is_reused {
+                txn.delete(Table::Rows, name);
+            }
+        }
+        for (name, stored) in &self.new {
+            if !self.old.contains(name) || txn.get(Table::Rows, name) != Some(stored) {
+                txn.put(Table::Rows, name, stored);
+            }
+        }
+    }
+}
+
+/// Takes the first of the sorted `changes`, whose keys are at most `last`.
+fn take_up_to<'c, 'a>(changes: &mut &'c [Change<'a>], last: &[u8]) -> &'c [Change<'a>] {
+    let count = changes.iter().take_while(|change| change.key <= last).count();
+    changes.split_off(..count).expect("they were counted")
 }
 
 /// Writes sorted `changes` into a run, and updates its `size`.
@@ -426,26 +524,15 @@ pub(super) fn write_keys(
     page_bytes: usize,
     size: &mut KeyBytes,
 ) -> Result<(), StorageError> {
-    assert!(changes.iter().all(|it| it.0 == run.table), "a run gets the keys of another table");
-    assert!(changes.is_sorted_by(|a, b| a.1 < b.1), "the changes of keys are out of order");
+    assert!(changes.iter().all(|it| it.table == run.table), "a run gets the keys of another table");
+    assert!(changes.is_sorted_by(|a, b| a.key < b.key), "the changes of keys are out of order");
     while !changes.is_empty() {
         let prefix = run.physical(&[]);
         let mut streak = Streak { prefix, page_bytes, size: *size, ..Streak::default() };
         changes = streak.merge(txn.physical(), run, changes)?;
-        let old_name = streak.old.last().map(|it| it[streak.prefix.len()..].to_vec());
-        // Only at the end of the run can a key exceed the old name.
-        streak.close(&old_name.filter(|it| *it >= streak.last).unwrap_or_else(|| vec![u8::MAX]));
+        streak.close_last();
         *size = streak.size;
-        for name in &streak.old {
-            if streak.new.binary_search_by(|new| new.0.cmp(name)).is_err() {
-                txn.delete(Table::Rows, name);
-            }
-        }
-        for (name, stored) in &streak.new {
-            if !streak.old.contains(name) || txn.get(Table::Rows, name) != Some(stored) {
-                txn.put(Table::Rows, name, stored);
-            }
-        }
+        streak.store(txn);
     }
     Ok(())
 }

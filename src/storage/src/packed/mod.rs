@@ -48,13 +48,13 @@ use bytes::Bytes;
 use mainstay_runtime::{buggify, machine_page_bytes, parallel};
 
 use self::block::{Block, Builder};
-use self::change_buffer::{Change, Journal, Pace, weight};
+use self::change_buffer::{Change, Journal, Pace};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
 pub use self::heads::{Detail, HEAD, RowFormat, head_of};
 use self::key_blocks::KeyBytes;
 pub(super) use self::key_blocks::KeyScan;
 pub(super) use self::rows::RowScan;
-pub use self::rows::SentBlock;
+pub use self::rows::{ExportedBlock, SentBlock};
 use self::rows::{OpenBlock, RowCache, is_marked};
 use self::runs::Runs;
 pub(super) use self::runs::STACKED;
@@ -101,6 +101,9 @@ const STEP_BLOCKS: usize = 64;
 /// Replaces `STEP_BLOCKS` in a repack while the disk is nearly full.
 const SMALL_STEP_BLOCKS: usize = 4;
 
+/// The least size of a key block's page, however small the blocks are.
+const KEY_PAGE_BYTES_MIN: usize = 128;
+
 /// A commit may always move this many buffered changes into the indexes, however small the caches
 /// are.
 const SWEPT_MIN: usize = 16;
@@ -108,6 +111,7 @@ const SWEPT_MIN: usize = 16;
 /// The most bytes of changes that are journaled during one full sweep of the change buffer. This
 /// bounds the journal that a start has to read.
 const ROUND_BYTES_MAX: usize = 64 << 20;
+const ROUND_BYTES_MIN: usize = 16 << 10;
 
 /// A repack rewrites a block to free a single deleted row if that row is uncompressed and at least
 /// this large. The rewrite copies about three other rows, much as etcd would.
@@ -132,18 +136,24 @@ fn physical(kind: u8, name: &[u8]) -> Vec<u8> {
 /// Concatenates `parts`, prefixed with a checksum over `key` and the parts.
 fn seal(key: &[u8], parts: &[&[u8]]) -> Vec<u8> {
     let crc = parts.iter().fold(crc32c::crc32c(key), |crc, part| crc32c::crc32c_append(crc, part));
-    [&[&crc.to_le_bytes()[..]], parts].concat().concat()
+    let len: usize = parts.iter().map(|part| part.len()).sum();
+    let mut sealed = Vec::with_capacity(size_of::<u32>() + len);
+    sealed.extend_from_slice(&crc.to_le_bytes());
+    for part in parts {
+        sealed.extend_from_slice(part);
+    }
+    sealed
 }
 
 /// Verifies and strips the checksum that `seal` has added.
 fn unseal<'v>(key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StorageError> {
-    match has_own_checksum(key, stored) {
-        true => Ok(&stored[4..]),
-        false => Err(StorageError::Corruption(format!(
+    if !has_own_checksum(key, stored) {
+        return Err(StorageError::Corruption(format!(
             "row \"{}\" of table rows does not fit its checksum",
             key.escape_ascii()
-        ))),
+        )));
     }
+    Ok(&stored[4..])
 }
 
 fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
@@ -173,15 +183,17 @@ impl Packed {
     }
 
     /// Computes how fast commits must sweep the change buffer into the indexes.
-    fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
-        let index_bytes = index_bytes + self.key_bytes().stored as usize;
-        let memory = cache_bytes / 2;
+    fn pace(&self, sizes: Sizes) -> Pace {
+        let index_bytes = sizes.index_bytes + self.key_bytes().stored as usize;
+        let memory = sizes.cache_bytes / 2;
+        let is_buffered =
+            index_bytes > DIRECT_BLOCKS * sizes.block_bytes || !self.buffer.is_empty();
         // One full sweep rewrites the whole index. Spreading it over changes of half the index's
         // size gives a write amplification of about two.
-        let round_bytes = match index_bytes > DIRECT_BLOCKS * block_bytes || !self.buffer.is_empty()
-        {
-            true => (index_bytes / 2).min(memory).clamp(16 << 10, ROUND_BYTES_MAX),
-            false => 0,
+        let round_bytes = if is_buffered {
+            (index_bytes / 2).min(memory).clamp(ROUND_BYTES_MIN, ROUND_BYTES_MAX)
+        } else {
+            0
         };
         // Each change that moves into the index may dirty a page. If the index is larger than
         // `memory`, limit the changes per commit so that their pages fit.
@@ -196,12 +208,22 @@ impl Packed {
     /// Tells whether the change buffer's backlog is so large that [`WriteTxn::sweep`] must reduce
     /// it before the memtables in `layers` are committed.
     pub(crate) fn is_behind(&self, layers: &[&Memtable], sizes: Sizes) -> bool {
-        let changes = BUFFERED.into_iter().flat_map(|table| {
-            let entries = layers.iter().flat_map(move |layer| layer.table(table));
-            entries.map(move |(key, value)| weight(&(table, &key[..], value.as_deref())))
-        });
-        let spilled = layers.iter().filter_map(|layer| Some(layer.spilled()?.bytes(&BUFFERED)));
-        self.journal.is_behind(&self.buffer, changes.chain(spilled).sum(), self.pace(sizes))
+        let mut bytes = 0;
+        for layer in layers {
+            bytes += buffered_changes(layer).map(|change| change.weight()).sum::<usize>();
+            if let Some(spilled) = layer.spilled() {
+                bytes += spilled.bytes(&BUFFERED);
+            }
+        }
+        self.journal.is_behind(&self.buffer, bytes, self.pace(sizes))
+    }
+
+    /// Removes row `at` of `block`, which has been deleted, from the cache and from `row_bytes`.
+    fn forget_row(&mut self, block: &Block<'_>, at: usize) -> Result<(), StorageError> {
+        let bytes = block.size(at)?.expanded;
+        self.cache.forget(&block.key(at));
+        self.row_bytes = self.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
+        Ok(())
     }
 
     /// Loads the state from the stored summary record, and rebuilds the change buffer from the
@@ -209,12 +231,13 @@ impl Packed {
     pub(crate) fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
-        let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+        let (words, _) = summary.as_chunks::<8>();
+        let numbers = Vec::from_iter(words.iter().copied().map(u64::from_le_bytes));
         let [row_bytes, first, next, stored, expanded, version, ref runs @ ..] = numbers[..] else {
             return Err(damaged());
         };
-        let runs =
-            Runs::decode(KeyBytes { stored, expanded }, runs.as_chunks().0).ok_or_else(damaged)?;
+
+        let runs = Runs::decode(KeyBytes { stored, expanded }, runs).ok_or_else(damaged)?;
         let (journal, buffer) = Journal::load(physical, first..next)?;
         Ok(Self {
             has_version: version != 0,
@@ -229,34 +252,95 @@ impl Packed {
     /// Encodes the summary record that `load` reads.
     fn summary(&self) -> Vec<u8> {
         let journal = &self.journal.positions;
-        let (keys, runs) = self.runs.encode();
-        let numbers =
+        let keys = self.runs.first_size();
+        let fixed =
             [self.row_bytes, journal.start, journal.end, keys.stored, keys.expanded, HAS_VERSION];
-        let numbers = numbers.iter().chain(runs.as_flattened());
-        seal(SUMMARY, &[&Vec::from_iter(numbers.flat_map(|it| it.to_le_bytes()))])
+        let numbers = fixed.into_iter().chain(self.runs.encode_others());
+        let summary = Vec::from_iter(numbers.flat_map(u64::to_le_bytes));
+        seal(SUMMARY, &[&summary])
     }
 }
 
-/// Sums the sizes of the rows that are not in blocks yet, and stops once the sum reaches `enough`.
-/// Returns the sum and the key of the last counted row.
-fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8]), StorageError> {
-    let mut rows = physical.plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
-    let mut bytes = 0;
-    let mut last = &[][..];
-    while bytes < enough
-        && let Some((key, row)) = rows.next()?
-    {
-        bytes = bytes + row.len();
-        last = key;
+/// Returns the writes of `memtable` to the [`BUFFERED`] tables, in the order of tables and keys.
+fn buffered_changes(memtable: &Memtable) -> impl Iterator<Item = Change<'_>> {
+    BUFFERED.into_iter().flat_map(move |table| {
+        memtable.table(table).iter().map(move |(key, value)| Change::of(table, key, value))
+    })
+}
+
+/// Returns the newest value of each key of `table`, in ascending order. `layers` has the oldest
+/// memtable first.
+fn newest_entries<'m>(
+    layers: &[&'m Memtable],
+    table: Table,
+) -> Vec<(&'m Bytes, &'m Option<Bytes>)> {
+    let mut entries = Vec::from_iter(layers.iter().rev().flat_map(|&layer| layer.table(table)));
+    // The sort is stable and the newest layer comes first, so its value survives.
+    if layers.len() > 1 {
+        entries.sort_by_key(|(key, _)| *key);
+        entries.dedup_by_key(|(key, _)| *key);
     }
-    Ok((bytes, last))
+    entries
+}
+
+/// The oldest rows that are not in blocks yet.
+struct PlainRows<'t> {
+    bytes: usize,
+    /// Empty if there are no rows.
+    last_key: &'t [u8],
+}
+
+impl<'t> PlainRows<'t> {
+    /// Counts plain rows until they have `enough` bytes, or none is left.
+    fn measure(physical: PhysicalRows<'t>, enough: usize) -> Result<Self, StorageError> {
+        let mut rows = physical.plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
+        let mut plain = Self { bytes: 0, last_key: &[] };
+        while plain.bytes < enough
+            && let Some((key, row)) = rows.next()?
+        {
+            plain.bytes += row.len();
+            plain.last_key = key;
+        }
+        Ok(plain)
+    }
+}
+
+fn total_bytes(rows: &[(RowKey, Bytes)]) -> usize {
+    rows.iter().map(|(_, row)| row.len()).sum()
 }
 
 /// Takes the first rows that have at least `bytes` together, or all.
 fn take_rows<'r>(rows: &mut &'r [(RowKey, Bytes)], bytes: usize) -> &'r [(RowKey, Bytes)] {
-    let before = rows.iter().scan(0, |sum, it| Some(std::mem::replace(sum, *sum + it.1.len())));
-    let count = before.take_while(|sum| *sum < bytes).count();
+    let mut count = 0;
+    let mut taken_bytes = 0;
+    while taken_bytes < bytes
+        && let Some((_, row)) = rows.get(count)
+    {
+        taken_bytes += row.len();
+        count += 1;
+    }
     rows.split_off(..count).expect("they were counted")
+}
+
+/// Consecutive rows that one thread compresses.
+struct Part<'r> {
+    builder: Builder,
+    rows: &'r [(RowKey, Bytes)],
+}
+
+impl Part<'_> {
+    fn compress(&mut self) {
+        for (key, row) in self.rows {
+            self.builder.add(key, row.clone());
+        }
+    }
+}
+
+/// The decompressed rows of one block, without the deleted ones.
+struct LiveRows {
+    /// The key under which the block is stored, which is that of its last row.
+    name: RowKey,
+    rows: Vec<(RowKey, Bytes)>,
 }
 
 /// The limits of a store's size. Near them, a store changes how it repacks its rows.
@@ -310,8 +394,15 @@ impl<'e> WriteTxn<'e> {
     pub(super) fn new(mut raw: RawTxn<'e>, packed: Packed, mut sizes: Sizes) -> Self {
         raw.dirty_bytes_max = (sizes.cache_bytes / 2).max(1 << 20);
         sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
-        let (pending, outcome) = Default::default();
-        Self { raw, packed, sizes, pending, is_verbatim: false, format: None, outcome }
+        Self {
+            raw,
+            packed,
+            sizes,
+            pending: Memtable::default(),
+            is_verbatim: false,
+            format: None,
+            outcome: TxnOutcome::default(),
+        }
     }
 
     /// Returns a handle with which another thread can wait for this maintenance transaction.
@@ -336,10 +427,17 @@ impl<'e> WriteTxn<'e> {
     /// Looks up a key, including the writes of this transaction. It does not find rows that are
     /// packed into blocks, so use `scan_rows` for those.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
-        let pending = self.pending.get(table, key).map(Option::as_deref);
-        let buffered = || self.packed.buffer.get(table, key);
-        let packed = || self.raw.keep(self.packed.runs.get(self.raw.physical(), table, key))?;
-        pending.or_else(buffered).unwrap_or_else(|| packed().or_else(|| self.raw.get(table, key)))
+        if let Some(value) = self.pending.get(table, key) {
+            return value.as_deref();
+        }
+        if let Some(value) = self.packed.buffer.get(table, key) {
+            return value;
+        }
+        let in_runs = self.packed.runs.get(self.raw.physical(), table, key);
+        if let Some(Some(value)) = self.raw.keep(in_runs) {
+            return Some(value);
+        }
+        self.raw.get(table, key)
     }
 
     /// Scans the rows in ascending order. This includes the writes of this transaction.
@@ -392,27 +490,16 @@ impl<'e> WriteTxn<'e> {
     /// Writes memtables, the oldest one first.
     pub(super) fn write_batch(&mut self, layers: &[&Memtable]) {
         assert_eq!(self.pending.bytes(), 0, "a batch overtakes earlier changes");
-        let entries = |table| {
-            let mut entries =
-                Vec::from_iter(layers.iter().rev().flat_map(|layer| layer.table(table)));
-            // The sort is stable and the newest layer comes first, so its value survives.
-            if layers.len() > 1 {
-                entries.sort_by_key(|entry| entry.0);
-                entries.dedup_by_key(|entry| entry.0);
-            }
-            entries
-        };
         let mut changes = Vec::new();
         for table in Table::ALL {
-            let entries = entries(table);
-            let slices = entries.iter().map(|&(key, value)| (&key[..], value.as_deref()));
-            match table {
-                Table::Rows => self.attempt(|txn| txn.write_rows(&entries)),
-                _ if BUFFERED.contains(&table) => {
-                    changes.extend(slices.map(|it| (table, it.0, it.1)))
-                }
-                _ if entries.is_empty() => {}
-                _ => self.raw.write_sorted(table, slices),
+            let entries = newest_entries(layers, table);
+            if table == Table::Rows {
+                self.attempt(|txn| txn.write_rows(&entries));
+            } else if BUFFERED.contains(&table) {
+                changes.extend(entries.iter().map(|&(key, value)| Change::of(table, key, value)));
+            } else if !entries.is_empty() {
+                let slices = entries.iter().map(|&(key, value)| (&key[..], value.as_deref()));
+                self.raw.write_sorted(table, slices);
             }
         }
         self.write_changes(&changes);
@@ -432,7 +519,7 @@ impl<'e> WriteTxn<'e> {
                     let rows = Vec::from_iter(records.iter().map(|(key, row)| (key, row)));
                     self.attempt(|txn| txn.write_rows(&rows));
                 } else {
-                    let changes = records.iter().map(|it| (table, &it.0[..], it.1.as_deref()));
+                    let changes = records.iter().map(|(key, value)| Change::of(table, key, value));
                     self.advance_journal(&Vec::from_iter(changes), pace);
                 }
             }
@@ -471,27 +558,27 @@ impl<'e> WriteTxn<'e> {
     /// Writes ascending changes into the trees and the key blocks.
     fn write_indexes(&mut self, changes: &[Change<'_>]) {
         let Sizes { block_bytes, cache_bytes, space, .. } = self.sizes;
-        let page_bytes = (block_bytes / KEY_BLOCKS_PER_BLOCK).max(128);
+        let page_bytes = (block_bytes / KEY_BLOCKS_PER_BLOCK).max(KEY_PAGE_BYTES_MIN);
         // That is two rounds of the largest change buffer.
         let run_bytes = cache_bytes.min(2 * ROUND_BYTES_MAX).max(DIRECT_BLOCKS * block_bytes);
-        let run_bytes = (!space.is_disk_tight).then_some(run_bytes as u64);
-        for changes in changes.chunk_by(|a, b| a.0 == b.0) {
-            let table = changes[0].0;
+        let run_bytes = if space.is_disk_tight { None } else { Some(run_bytes as u64) };
+
+        for changes in changes.chunk_by(|a, b| a.table == b.table) {
+            let table = changes[0].table;
             if STACKED.contains(&table) {
                 let written = self.packed.runs.write(&mut self.raw, changes, page_bytes, run_bytes);
                 self.raw.keep(written);
             } else {
-                self.raw.write_sorted(table, changes.iter().map(|change| (change.1, change.2)));
+                self.raw
+                    .write_sorted(table, changes.iter().map(|change| (change.key, change.value)));
             }
         }
     }
 
     fn write_pending(&mut self) {
         let pending = std::mem::take(&mut self.pending);
-        let changes = BUFFERED.into_iter().flat_map(|table| {
-            pending.table(table).iter().map(move |(key, value)| (table, &key[..], value.as_deref()))
-        });
-        self.write_changes(&Vec::from_iter(changes));
+        let changes = Vec::from_iter(buffered_changes(&pending));
+        self.write_changes(&changes);
     }
 
     /// Writes the pending index changes and the summary. Returns the raw transaction to commit, and
@@ -519,11 +606,13 @@ impl<'e> WriteTxn<'e> {
     /// Writes sorted rows, where `None` deletes a row. If enough plain (unpacked) rows have
     /// accumulated, it also packs the oldest ones into blocks.
     fn write_rows(&mut self, entries: &[(&Bytes, &Option<Bytes>)]) -> Result<(), StorageError> {
-        assert!(entries.is_sorted_by(|a, b| a.0 < b.0), "the rows of a batch are out of order");
+        let is_sorted = entries.is_sorted_by(|(a, _), (b, _)| a < b);
+        assert!(is_sorted, "the rows of a batch are out of order");
+
         let last_block =
             self.raw.physical().blocks(&[], Bound::Unbounded, Order::Descending)?.next()?;
         let last_packed = last_block.map(|(key, _)| key[1..].to_vec()).unwrap_or_default();
-        let mut new = Vec::new();
+        let mut new: Vec<(RowKey, Bytes)> = Vec::new();
         for (key, row) in entries {
             match row {
                 Some(row) if **key > last_packed => new.push((row_key(key)?, row.clone())),
@@ -531,19 +620,22 @@ impl<'e> WriteTxn<'e> {
                 None => _ = self.delete_rows(&[row_key(key)?])?,
             }
         }
-        let new_bytes = new.iter().map(|it| it.1.len()).sum::<usize>();
+
+        let new_bytes = total_bytes(&new);
         let block_bytes = self.sizes.block_bytes;
         let step_bytes = STEP_BLOCKS * block_bytes;
-        let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
-        let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
+        let plain = PlainRows::measure(self.raw.physical(), step_bytes)?;
+        let is_enough = plain.bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
+
         // New rows go straight into blocks only if all plain rows precede them and are packed in
         // this step too. Otherwise, store them as plain rows.
-        if !is_enough
-            || old_bytes >= step_bytes
-            || new.first().is_some_and(|it| it.0[..] <= *last_plain)
-        {
-            self.write_plain(&std::mem::take(&mut new));
+        let follows_plain = new.first().is_none_or(|(key, _)| key[..] > *plain.last_key);
+        let goes_into_blocks = is_enough && plain.bytes < step_bytes && follows_plain;
+        if !goes_into_blocks {
+            self.write_plain(&new);
+            new = Vec::new();
         }
+
         // Pack `step_bytes` more than this batch adds, so that a backlog shrinks with each commit.
         if is_enough {
             self.pack(step_bytes + new_bytes, new)?;
@@ -580,54 +672,68 @@ impl<'e> WriteTxn<'e> {
         let is_left = plain.next()?.is_some();
         drop(plain);
         assert!(!is_left || new.is_empty(), "new rows are packed before plain ones");
-        rows.iter().for_each(|(key, _)| _ = self.raw.delete(Table::Rows, key));
+
+        for (key, _) in &rows {
+            self.raw.delete(Table::Rows, key);
+        }
         rows.extend(new);
-        self.packed.row_bytes +=
-            rows.iter().map(|it| BACKUP_ROW_BYTES + it.1.len() as u64).sum::<u64>();
+        self.packed.row_bytes += BACKUP_ROW_BYTES * rows.len() as u64 + total_bytes(&rows) as u64;
         self.replace_blocks(&[], &rows);
         Ok(())
     }
 
-    /// Deletes the `old` blocks with their deletion bitmaps, and packs `rows` into new ones. Many
-    /// rows are compressed in parallel parts.
-    fn replace_blocks(&mut self, old: &[RowKey], mut rows: &[(RowKey, Bytes)]) {
+    /// Deletes the `old` blocks with their deletion bitmaps, and packs `rows` into new ones.
+    fn replace_blocks(&mut self, old: &[RowKey], rows: &[(RowKey, Bytes)]) {
         for name in old {
             self.raw.delete(Table::Rows, &physical(BLOCKS, name));
             self.raw.delete(Table::Rows, &physical(DELETED, name));
         }
-        let Sizes { block_bytes, cache_bytes, .. } = self.sizes;
-        let bytes = rows.iter().map(|it| it.1.len()).sum::<usize>();
-        let most = STEP_BLOCKS * block_bytes;
-        let cpus = buggify!("store_packs_in_parts", 3, parallel::width());
-        let needed = bytes.div_ceil(most);
-        let mut open = self.builder();
-        let width = needed.min(cache_bytes / 4 / most).clamp(1, cpus);
-        let part_bytes =
-            if width == 1 { block_bytes } else { bytes.div_ceil(needed.next_multiple_of(width)) };
-        while !rows.is_empty() {
-            // The first part continues the open block, and the last one leaves its block open.
-            let builders = [open].into_iter().chain((1..width).map(|_| self.builder()));
-            let mut parts =
-                Vec::from_iter(builders.map(|it| (it, take_rows(&mut rows, part_bytes))));
-            parallel::for_each(&mut parts, |(builder, rows)| {
-                rows.iter().for_each(|(key, row)| builder.add(key, row.clone()));
-            });
-            open = parts.pop().expect("there is a part").0;
-            for (key, block) in
-                parts.into_iter().flat_map(|it| it.0.finish()).chain(open.take_complete())
-            {
-                self.raw.put(Table::Rows, &key, &block);
-            }
-        }
-        open.finish().iter().for_each(|(key, block)| self.raw.put(Table::Rows, key, block));
+        self.write_blocks(rows);
     }
 
-    /// Reads the first block that ends at or after `from`. Returns the key under which the block is
-    /// stored (that of its last row), and its live rows.
-    fn read_block(
-        &self,
-        from: &RowKey,
-    ) -> Result<Option<(RowKey, Vec<(RowKey, Bytes)>)>, StorageError> {
+    /// Packs `rows` into new blocks. Many rows are compressed in parallel parts.
+    fn write_blocks(&mut self, mut rows: &[(RowKey, Bytes)]) {
+        let Sizes { block_bytes, cache_bytes, .. } = self.sizes;
+        let bytes = total_bytes(rows);
+        let part_bytes_max = STEP_BLOCKS * block_bytes;
+        let parts_needed = bytes.div_ceil(part_bytes_max);
+        let parts_in_memory = cache_bytes / 4 / part_bytes_max;
+        let cpus = buggify!("store_packs_in_parts", 3, parallel::width());
+        let threads = parts_needed.min(parts_in_memory).clamp(1, cpus);
+        let part_bytes = if threads == 1 {
+            block_bytes
+        } else {
+            bytes.div_ceil(parts_needed.next_multiple_of(threads))
+        };
+
+        let mut open = self.builder();
+        while !rows.is_empty() {
+            // The first part continues the open block, and the last one leaves its block open.
+            let mut parts = Vec::with_capacity(threads);
+            parts.push(Part { builder: open, rows: take_rows(&mut rows, part_bytes) });
+            for _ in 1..threads {
+                let builder = self.builder();
+                parts.push(Part { builder, rows: take_rows(&mut rows, part_bytes) });
+            }
+            parallel::for_each(&mut parts, |part| part.compress());
+
+            open = parts.pop().expect("there is a part").builder;
+            for part in parts {
+                self.put_blocks(part.builder.finish());
+            }
+            self.put_blocks(open.take_complete());
+        }
+        self.put_blocks(open.finish());
+    }
+
+    fn put_blocks(&mut self, blocks: Vec<(Vec<u8>, Vec<u8>)>) {
+        for (key, block) in blocks {
+            self.raw.put(Table::Rows, &key, &block);
+        }
+    }
+
+    /// Reads the first block that ends at or after `from`.
+    fn read_block(&self, from: &RowKey) -> Result<Option<LiveRows>, StorageError> {
         let physical = self.raw.physical();
         let Some((key, stored)) = physical.block_from(from)? else { return Ok(None) };
         unseal(key, stored)?;
@@ -637,18 +743,20 @@ impl<'e> WriteTxn<'e> {
         while let Some((key, row)) = open.next(Order::Ascending, Detail::Whole)? {
             rows.push((key, row.to_bytes()));
         }
-        Ok(Some((block.name(), rows)))
+        Ok(Some(LiveRows { name: block.name(), rows }))
     }
 
     /// Writes one row. If it belongs in an existing block, that block is rewritten.
     fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
         self.delete_rows(&[*key])?;
         self.packed.cache.forget(key);
-        let Some((name, mut rows)) = self.read_block(key)? else {
+        let Some(LiveRows { name, mut rows }) = self.read_block(key)? else {
             self.raw.put(Table::Rows, key, row);
             return Ok(());
         };
-        rows.insert(rows.partition_point(|it| it.0 < *key), (*key, Bytes::copy_from_slice(row)));
+
+        let at = rows.partition_point(|(other, _)| other < key);
+        rows.insert(at, (*key, Bytes::copy_from_slice(row)));
         self.replace_blocks(&[name], &rows);
         self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
         Ok(())
@@ -665,31 +773,35 @@ impl<'e> WriteTxn<'e> {
         while let Some(first) = keys.split_off_first() {
             let rows = self.raw.physical();
             let Some((block, at)) = rows.locate(first)? else {
-                match self.raw.delete(Table::Rows, first) {
-                    true => count += 1,
-                    false => self.raw.physical().check_absence(first)?,
+                let existed = self.raw.delete(Table::Rows, first);
+                if existed {
+                    count += 1;
+                } else {
+                    self.raw.physical().check_absence(first)?;
                 }
                 continue;
             };
-            let name = block.name();
-            let before = count;
+
             let mut deleted = rows.deleted(&block)?.to_vec();
             deleted.resize(block.rows().div_ceil(8), 0);
+
+            // Also take the following keys in this block, so that its bitmap is written once.
+            let name = block.name();
             let others = Vec::from_iter(keys.iter().map_while(|key| block.find(key, &name)));
             keys = &keys[others.len()..];
+
+            let mut marked = 0;
             for at in [at].into_iter().chain(others) {
                 if !is_marked(&deleted, at) {
                     deleted[at / 8] |= 1 << (at % 8);
-                    let packed = &mut self.packed;
-                    let bytes = block.sizes(at)?.1;
-                    packed.cache.forget(&block.key(at));
-                    packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
-                    count += 1;
+                    self.packed.forget_row(&block, at)?;
+                    marked += 1;
                 }
             }
-            if count > before {
-                let name = physical(DELETED, &name);
-                self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
+            if marked > 0 {
+                let key = physical(DELETED, &name);
+                self.raw.put(Table::Rows, &key, &seal(&key, &[&deleted]));
+                count += marked;
             }
         }
         Ok(count)
@@ -703,7 +815,7 @@ impl<'e> WriteTxn<'e> {
             let block = sent.block();
             txn.raw.put(Table::Rows, &physical(BLOCKS, &block.name()), &sent.stored);
             for at in 0..block.rows() {
-                txn.packed.row_bytes += BACKUP_ROW_BYTES + block.sizes(at)?.1;
+                txn.packed.row_bytes += BACKUP_ROW_BYTES + block.size(at)?.expanded;
             }
             Ok(())
         });
@@ -718,23 +830,18 @@ impl<'e> WriteTxn<'e> {
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
         let is_thorough = is_thorough || self.sizes.space.is_near_quota(self.sizes.used_bytes);
         self.attempt(|txn| {
-            let (found, next) = txn.survey(from, is_thorough)?;
+            let Survey { blocks, next } = txn.survey(from, is_thorough)?;
             // Rewrite adjacent candidates together. Skip a single block unless it has space to
             // free, because it has no neighbour to merge with.
-            for run in found.chunk_by(|a, b| a.1 != Worth::Nothing && b.1 != Worth::Nothing) {
-                if run.len() == 1 && run[0].1 != Worth::Rewriting {
-                    continue;
+            let are_candidates = |a: &Appraisal, b: &Appraisal| {
+                a.worth != Worth::Nothing && b.worth != Worth::Nothing
+            };
+            for adjacent in blocks.chunk_by(are_candidates) {
+                if adjacent.len() > 1 || adjacent[0].worth == Worth::Rewriting {
+                    txn.rewrite_blocks(adjacent)?;
                 }
-                let mut live = Vec::new();
-                for (name, _) in run {
-                    let (_, rows) =
-                        txn.read_block(name)?.filter(|it| it.0 == *name).ok_or_else(|| {
-                            StorageError::Corruption("table rows is out of order".into())
-                        })?;
-                    live.extend(rows);
-                }
-                txn.replace_blocks(&Vec::from_iter(run.iter().map(|it| it.0)), &live);
             }
+
             if is_thorough && next.is_none() && !txn.sizes.space.is_disk_tight {
                 txn.write_pending();
                 txn.advance_journal(&[], Pace::AT_ONCE);
@@ -743,61 +850,110 @@ impl<'e> WriteTxn<'e> {
         })
     }
 
-    /// Plans one step of `repack`, starting at `from`. Returns the key of each block with the work
-    /// to do on it, and where the next step begins (`None` after the last block).
-    fn survey(
+    /// Replaces adjacent blocks with new ones that have only their live rows.
+    fn rewrite_blocks(&mut self, blocks: &[Appraisal]) -> Result<(), StorageError> {
+        let names = Vec::from_iter(blocks.iter().map(|block| block.name));
+        let mut rows = Vec::new();
+        for name in &names {
+            match self.read_block(name)? {
+                Some(live) if live.name == *name => rows.extend(live.rows),
+                _ => return Err(StorageError::Corruption("table rows is out of order".into())),
+            }
+        }
+        self.replace_blocks(&names, &rows);
+        Ok(())
+    }
+
+    /// Plans one step of `repack`, starting at `from`.
+    fn survey(&self, from: &RowKey, is_thorough: bool) -> Result<Survey, StorageError> {
+        let Sizes { block_bytes, cache_bytes, space, .. } = self.sizes;
+        let step_blocks = if space.is_disk_tight { SMALL_STEP_BLOCKS } else { STEP_BLOCKS };
+        let work_bytes_max = step_blocks * block_bytes;
+        // A step holds the live rows of adjacent blocks in memory, without compression.
+        let live_bytes_max = cache_bytes as u64 / 2 + 16 * block_bytes as u64;
+
+        let mut cursor = self.raw.physical().blocks(from, Bound::Unbounded, Order::Ascending)?;
+        let mut blocks = Vec::new();
+        let mut work_bytes = 0;
+        let mut live_bytes = 0;
+        while let Some((key, stored)) = cursor.next()? {
+            let name = row_key(&key[1..])?;
+            if work_bytes >= work_bytes_max || live_bytes > live_bytes_max {
+                return Ok(Survey { blocks, next: Some(name) });
+            }
+
+            let block = Block::parse(stored)?;
+            let appraisal = self.appraise(name, &block, is_thorough)?;
+            if appraisal.worth == Worth::Nothing {
+                work_bytes += block_bytes / 16;
+                live_bytes = 0;
+            } else {
+                // Estimate the cost of a rewrite in bytes of I/O. Compressing four bytes takes
+                // about as long as writing one.
+                let compression = usize::try_from(appraisal.live_bytes / 4).unwrap_or(0);
+                work_bytes += compression.max(block.bytes());
+                live_bytes += appraisal.live_bytes;
+            }
+            blocks.push(appraisal);
+        }
+        Ok(Survey { blocks, next: None })
+    }
+
+    /// Decides what a repack should do with `block`, which is stored under `name`.
+    fn appraise(
         &self,
-        from: &RowKey,
+        name: RowKey,
+        block: &Block<'_>,
         is_thorough: bool,
-    ) -> Result<(Vec<(RowKey, Worth)>, Option<RowKey>), StorageError> {
-        let physical = self.raw.physical();
-        let block_bytes = self.sizes.block_bytes;
-        let mut blocks = physical.blocks(from, Bound::Unbounded, Order::Ascending)?;
-        let mut found = Vec::new();
-        let mut work = 0;
-        let mut live = 0;
-        let Sizes { used_bytes, space, .. } = self.sizes;
+    ) -> Result<Appraisal, StorageError> {
+        let Sizes { block_bytes, used_bytes, space, .. } = self.sizes;
         let quota = space.quota_bytes.unwrap_or(u64::MAX);
-        let large = if used_bytes > quota / 3 * 2 {
+        let large_bytes = if used_bytes > quota / 3 * 2 {
             URGENTLY_FREED_ROW_BYTES_MIN
         } else {
             FREED_ROW_BYTES_MIN
         };
-        let step_blocks = if space.is_disk_tight { SMALL_STEP_BLOCKS } else { STEP_BLOCKS };
-        while let Some((key, stored)) = blocks.next()? {
-            let name = row_key(&key[1..])?;
-            // A step holds its live rows in memory, without compression.
-            if work >= step_blocks * block_bytes
-                || live > self.sizes.cache_bytes as u64 / 2 + 16 * block_bytes as u64
-            {
-                return Ok((found, Some(name)));
+
+        let deleted = self.raw.physical().deleted(block)?;
+        let mut is_urgent = false;
+        let mut dead_bytes = 0;
+        let mut live_bytes = block.row_bytes;
+        for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
+            let size = block.size(at)?;
+            dead_bytes += size.stored;
+            live_bytes = live_bytes.saturating_sub(size.expanded);
+            let is_large = size.expanded >= large_bytes;
+            let has_shrunk = (size.stored as u64) < size.expanded;
+            if is_thorough || (is_large && !has_shrunk) {
+                is_urgent = true;
             }
-            let block = Block::parse(stored)?;
-            let deleted = physical.deleted(&block)?;
-            let mut is_urgent = false;
-            let mut dead = 0;
-            let mut left = block.row_bytes;
-            for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
-                let (stored, bytes) = block.sizes(at)?;
-                dead = dead + stored;
-                left = left.saturating_sub(bytes);
-                // The range matches a large row that compression did not shrink.
-                is_urgent |= is_thorough || (large..=stored as u64).contains(&bytes);
-            }
-            let worth = match () {
-                () if is_urgent || dead >= block.bytes() / 3 => Worth::Rewriting,
-                () if block.is_small(block_bytes) => Worth::Joining,
-                () => Worth::Nothing,
-            };
-            // Estimate the cost of a rewrite in bytes of I/O. Compressing four bytes takes about as
-            // long as writing one.
-            let read = usize::try_from(left / 4).unwrap_or(0).max(block.bytes());
-            work += if worth == Worth::Nothing { block_bytes / 16 } else { read };
-            live = if worth == Worth::Nothing { 0 } else { live + left };
-            found.push((name, worth));
         }
-        Ok((found, None))
+
+        let worth = if is_urgent || dead_bytes >= block.bytes() / 3 {
+            Worth::Rewriting
+        } else if block.is_small(block_bytes) {
+            Worth::Joining
+        } else {
+            Worth::Nothing
+        };
+        Ok(Appraisal { name, worth, live_bytes })
     }
+}
+
+/// The plan for one step of a repack.
+struct Survey {
+    /// Consecutive blocks, in ascending order.
+    blocks: Vec<Appraisal>,
+    /// Where the next step begins, or `None` after the last block.
+    next: Option<RowKey>,
+}
+
+/// What a repack has found out about one block.
+struct Appraisal {
+    name: RowKey,
+    worth: Worth,
+    /// The uncompressed size of the rows that are not deleted.
+    live_bytes: u64,
 }
 
 /// The work that a repack does on a block.

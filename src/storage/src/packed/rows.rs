@@ -61,15 +61,21 @@ impl RowCache {
     }
 }
 
-impl Memo for (&RowCache, Block<'_>) {
+/// Lets a lookup in `block` use the store's cache of rows.
+struct CacheMemo<'a> {
+    cache: &'a RowCache,
+    block: &'a Block<'a>,
+}
+
+impl Memo for CacheMemo<'_> {
     const KEEPS_LINKS: bool = false;
 
     fn get(&self, at: usize) -> Option<Bytes> {
-        self.0.0.get(&self.1.key(at))
+        self.cache.0.get(&self.block.key(at))
     }
 
     fn keep(&mut self, at: usize, row: &Bytes) {
-        self.0.0.insert(self.1.key(at), row.clone());
+        self.cache.0.insert(self.block.key(at), row.clone());
     }
 }
 
@@ -95,7 +101,7 @@ impl<'t> PhysicalRows<'t> {
     /// deleted.
     #[inline]
     pub(super) fn locate(self, key: &RowKey) -> Result<Option<(Block<'t>, usize)>, StorageError> {
-        Ok(self.find_block(key)?.and_then(|(name, block)| Some((block, block.find(key, &name)?))))
+        Ok(self.find_block(key)?.and_then(|block| block.locate(key)))
     }
 
     /// Verifies the blocks around `key` after a miss, to make sure that damage does not hide the
@@ -103,7 +109,10 @@ impl<'t> PhysicalRows<'t> {
     pub(super) fn check_absence(self, key: &RowKey) -> Result<(), StorageError> {
         self.tree.check_place(&physical(BLOCKS, key))?;
         // That vouches only for the names of the blocks.
-        self.block_from(key)?.map_or(Ok(()), |(name, stored)| unseal(name, stored).map(drop))
+        if let Some((name, stored)) = self.block_from(key)? {
+            unseal(name, stored)?;
+        }
+        Ok(())
     }
 
     /// Looks up a row. It may find a deleted one that is still in its block. The caller verifies
@@ -116,20 +125,24 @@ impl<'t> PhysicalRows<'t> {
         cache: &RowCache,
     ) -> Result<Option<Data<'t>>, StorageError> {
         let Ok(key) = <&RowKey>::try_from(key) else { return Ok(None) };
+
         // Try this transaction's cached blocks, then the row cache, then LMDB's blocks, and finally
         // the rows that are not packed.
-        let known =
-            self.known_block(key).and_then(|(name, block)| Some((block, block.find(key, &name)?)));
-        if known.is_none()
-            && detail == Detail::Whole
-            && let Some(row) = cache.0.get(key)
-        {
-            return Ok(Some(Data::Owned(row)));
-        } else if let Some((block, at)) = if known.is_some() { known } else { self.locate(key)? } {
-            let row = block.row(at, detail, &mut (cache, block))?;
+        let mut located = self.known_block(key).and_then(|block| block.locate(key));
+        if located.is_none() {
+            if detail == Detail::Whole
+                && let Some(row) = cache.0.get(key)
+            {
+                return Ok(Some(Data::Owned(row)));
+            }
+            located = self.locate(key)?;
+        }
+        if let Some((block, at)) = located {
+            let row = block.row(at, detail, &mut CacheMemo { cache, block: &block })?;
             self.tree.read_ahead(&row);
             return Ok(Some(row));
         }
+
         match self.tree.get(key)? {
             None => self.check_absence(key).map(|()| None),
             plain => Ok(plain.map(Data::Mapped)),
@@ -175,23 +188,22 @@ impl<'t> PhysicalRows<'t> {
         // Blocks are stored under their last row, so a descending scan must start at the first
         // block that ends at or after `to`. An ascending scan just stops at the first row beyond
         // `to`.
-        let last = match bound_key(to)
-            .filter(|_| order == Order::Descending)
-            .map(|to| physical(BLOCKS, to))
+        let mut last = Bound::Unbounded;
+        if order == Order::Descending
+            && let Some(to) = bound_key(to)
+            && let Some((name, _)) = self.blocks(to, Bound::Unbounded, Order::Ascending)?.next()?
         {
-            Some(to) => self
-                .tree
-                .cursor(Bound::Included(&to), Bound::Excluded(&[DELETED]), Order::Ascending)?
-                .next()?,
-            None => None,
-        };
-        let last = last.map_or(Bound::Unbounded, |(name, _)| Bound::Included(name));
+            last = Bound::Included(name);
+        }
+
+        let first = bound_key(from).unwrap_or_default();
         Ok(RowScan {
             physical: self,
-            blocks: Some(self.blocks(bound_key(from).unwrap_or_default(), last, order)?),
+            blocks: Some(self.blocks(first, last, order)?),
             open: None,
             plain: self.plain(from, to, order)?,
-            bounds: (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec)),
+            from: from.map(<[u8]>::to_vec),
+            to: to.map(<[u8]>::to_vec),
             order,
             detail,
         })
@@ -231,8 +243,9 @@ impl<'t> OpenBlock<'t> {
             Order::Ascending => self.left.find(is_present),
             Order::Descending => self.left.rfind(is_present),
         };
-        at.map(|at| Ok((self.block.key(at), self.block.row(at, detail, &mut self.memo)?)))
-            .transpose()
+        let Some(at) = at else { return Ok(None) };
+        let row = self.block.row(at, detail, &mut self.memo)?;
+        Ok(Some((self.block.key(at), row)))
     }
 }
 
@@ -242,7 +255,8 @@ pub(crate) struct RowScan<'t> {
     blocks: Option<Cursor<'t>>,
     open: Option<OpenBlock<'t>>,
     plain: Cursor<'t>,
-    bounds: (Bound<Vec<u8>>, Bound<Vec<u8>>),
+    from: Bound<Vec<u8>>,
+    to: Bound<Vec<u8>>,
     order: Order,
     detail: Detail,
 }
@@ -270,6 +284,7 @@ impl<'t> RowScan<'t> {
             {
                 return Ok(Some((Data::RowKey(key), row)));
             }
+
             let Some(blocks) = &mut self.blocks else { return Ok(None) };
             let Some((_, stored)) = blocks.next()? else {
                 self.blocks = None;
@@ -277,25 +292,51 @@ impl<'t> RowScan<'t> {
                 return Ok(None);
             };
             blocks.check_current()?;
-            let block = Block::parse(stored)?;
-            let first = match &self.bounds.0 {
-                Bound::Included(from) => block.place(from, /* includes_key */ false),
-                Bound::Excluded(from) => block.place(from, /* includes_key */ true),
-                Bound::Unbounded => 0,
-            };
-            let end = match &self.bounds.1 {
-                Bound::Included(to) => block.place(to, /* includes_key */ true),
-                Bound::Excluded(to) => block.place(to, /* includes_key */ false),
-                Bound::Unbounded => block.rows(),
-            };
-            if self.order == Order::Ascending && end < block.rows() {
-                self.blocks = None;
-            }
-            self.open = Some(OpenBlock {
-                left: first..end,
-                ..OpenBlock::new(block, self.physical.deleted(&block)?)
-            });
+            self.open_block(Block::parse(stored)?)?;
         }
+    }
+
+    /// Continues the scan with those rows of `block` that are within the bounds.
+    fn open_block(&mut self, block: Block<'t>) -> Result<(), StorageError> {
+        let first = match &self.from {
+            Bound::Included(from) => block.place(from, /* includes_key */ false),
+            Bound::Excluded(from) => block.place(from, /* includes_key */ true),
+            Bound::Unbounded => 0,
+        };
+        let end = match &self.to {
+            Bound::Included(to) => block.place(to, /* includes_key */ true),
+            Bound::Excluded(to) => block.place(to, /* includes_key */ false),
+            Bound::Unbounded => block.rows(),
+        };
+        if self.order == Order::Ascending && end < block.rows() {
+            self.blocks = None;
+        }
+
+        let mut open = OpenBlock::new(block, self.physical.deleted(&block)?);
+        open.left = first..end;
+        self.open = Some(open);
+        Ok(())
+    }
+}
+
+/// A block as a snapshot sends it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExportedBlock {
+    /// A prefix byte, followed by the key of the block's last row.
+    pub key: Bytes,
+    /// The encoding that [`SentBlock`] parses, or `None` if the block cannot be sent whole.
+    pub value: Option<Bytes>,
+}
+
+impl ExportedBlock {
+    fn whole(key: &[u8], stored: &[u8]) -> Self {
+        let len = u32::try_from(stored.len()).expect("a block is far smaller").to_le_bytes();
+        let value = [&len[..], stored].concat();
+        Self { key: Bytes::copy_from_slice(key), value: Some(value.into()) }
+    }
+
+    fn only_key(key: &[u8]) -> Self {
+        Self { key: Bytes::copy_from_slice(key), value: None }
     }
 }
 
@@ -316,23 +357,23 @@ impl<'t> PhysicalRows<'t> {
             blocks.check_current()?;
             let block = Block::parse(stored)?;
             let deleted = self.deleted(&block)?;
-            for at in (block.place(after, /* includes_key */ true)..block.rows())
-                .filter(|at| !is_marked(deleted, *at))
-            {
-                sizes.push((block.key(at), block.sizes(at)?.1));
+            let first = block.place(after, /* includes_key */ true);
+            for at in first..block.rows() {
+                if !is_marked(deleted, at) {
+                    sizes.push((block.key(at), block.size(at)?.expanded));
+                }
             }
         }
         Ok(sizes)
     }
 
-    /// Returns the next block's key, and its encoding for a snapshot if it can be sent whole. See
-    /// [`View::block_after`](crate::View::block_after).
+    /// See [`View::block_after`](crate::View::block_after).
     pub(crate) fn export(
         self,
         after: &[u8],
         last: &[u8],
         format: Option<RowFormat>,
-    ) -> Result<Option<(Bytes, Option<Bytes>)>, StorageError> {
+    ) -> Result<Option<ExportedBlock>, StorageError> {
         let start = physical(BLOCKS, after);
         let mut blocks = self.tree.cursor(
             Bound::Excluded(&start),
@@ -343,16 +384,13 @@ impl<'t> PhysicalRows<'t> {
         blocks.check_current()?;
         let block = Block::parse(stored)?;
         if block.key(0)[..] <= *after || block.name()[..] > *last {
-            return Ok(Some((Bytes::copy_from_slice(key), None)));
+            return Ok(Some(ExportedBlock::only_key(key)));
         }
-        let sent = |key: &[u8], stored: &[u8]| {
-            let len = u32::try_from(stored.len()).expect("a block is far smaller").to_le_bytes();
-            (Bytes::copy_from_slice(key), Some([&len, stored].concat().into()))
-        };
         let deleted = self.deleted(&block)?;
         if deleted.is_empty() {
-            return Ok(Some(sent(key, stored)));
+            return Ok(Some(ExportedBlock::whole(key, stored)));
         }
+
         // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
         // not reach another member. The huge size limit keeps the remaining rows in one block.
         let mut rows = OpenBlock::new(block, deleted);
@@ -360,8 +398,11 @@ impl<'t> PhysicalRows<'t> {
         while let Some((key, row)) = rows.next(Order::Ascending, Detail::Whole)? {
             builder.add(&key, row.to_bytes());
         }
-        let rebuilt = builder.finish().first().map(|(key, stored)| sent(key, stored));
-        Ok(Some(rebuilt.unwrap_or_else(|| (Bytes::copy_from_slice(key), None))))
+        let rebuilt = builder.finish();
+        Ok(Some(match rebuilt.first() {
+            Some((key, stored)) => ExportedBlock::whole(key, stored),
+            None => ExportedBlock::only_key(key),
+        }))
     }
 }
 
@@ -374,15 +415,16 @@ impl SentBlock {
     /// If the block is damaged.
     pub fn parse(key: &[u8], value: &Bytes) -> Result<Option<Self>, StorageError> {
         let Some((&BLOCKS, name)) = key.split_first() else { return Ok(None) };
-        let stored = value
-            .split_first_chunk()
-            .filter(|(len, stored)| u32::from_le_bytes(**len) as usize == stored.len())
-            .map_or(&[][..], |(_, stored)| stored);
+        let stored: &[u8] = match value.split_first_chunk::<4>() {
+            Some((len, rest)) if u32::from_le_bytes(*len) as usize == rest.len() => rest,
+            // `unseal` rejects this.
+            _ => &[],
+        };
         unseal(key, stored)?;
-        match Block::parse(stored)?.name() == name {
-            true => Ok(Some(Self { stored: value.slice_ref(stored) })),
-            false => Err(StorageError::Corruption("a block has the name of another one".into())),
+        if Block::parse(stored)?.name() != name {
+            return Err(StorageError::Corruption("a block has the name of another one".into()));
         }
+        Ok(Some(Self { stored: value.slice_ref(stored) }))
     }
 
     pub(super) fn block(&self) -> Block<'_> {

@@ -22,7 +22,7 @@ use super::super::error::StorageError;
 use super::super::lmdb::{Order, RawTxn};
 use super::super::schema::Table;
 use super::PhysicalRows;
-use super::change_buffer::{Change, weight};
+use super::change_buffer::Change;
 use super::key_blocks::{KeyBytes, Run, write_keys};
 
 /// The tables that have runs.
@@ -59,6 +59,22 @@ impl Stacked {
         write_keys(txn, self.run, changes, page_bytes, &mut self.size)
     }
 
+    /// Applies those deletions among `changes` whose keys this run has.
+    fn apply_deletions(
+        &mut self,
+        txn: &mut RawTxn<'_>,
+        changes: &[Change<'_>],
+        page_bytes: usize,
+    ) -> Result<(), StorageError> {
+        let mut deletions = Vec::new();
+        for change in changes {
+            if change.value.is_none() && txn.physical().key(self.run, change.key)?.is_some() {
+                deletions.push(*change);
+            }
+        }
+        self.write(txn, &deletions, page_bytes)
+    }
+
     /// Moves the first entries, of about `bytes`, into the run `below`.
     fn drain(
         &mut self,
@@ -75,14 +91,39 @@ impl Stacked {
         while taken < bytes
             && let Some((key, value)) = scan.next()?
         {
-            taken += weight(&(table, &key, Some(value)));
+            taken += Change { table, key: &key, value: Some(value) }.weight();
             entries.push((key, value.to_vec()));
         }
         drop(scan);
-        let puts = entries.iter().map(|(key, value)| (table, &key[..], Some(&value[..])));
-        below.write(txn, &Vec::from_iter(puts.clone()), page_bytes)?;
-        self.write(txn, &Vec::from_iter(puts.map(|it| (table, it.1, None))), page_bytes)
+
+        let puts =
+            entries.iter().map(|(key, value)| Change { table, key, value: Some(&value[..]) });
+        let puts = Vec::from_iter(puts);
+        below.write(txn, &puts, page_bytes)?;
+        let deletions = Vec::from_iter(puts.iter().map(|put| Change { value: None, ..*put }));
+        self.write(txn, &deletions, page_bytes)
     }
+}
+
+/// Moves about `bytes` of entries from each of the `closed` runs that drains into the one below.
+fn drain_closed(
+    txn: &mut RawTxn<'_>,
+    closed: &mut [Stacked],
+    bytes: usize,
+    page_bytes: usize,
+) -> Result<(), StorageError> {
+    for at in 1..closed.len() {
+        let [below, above] = closed.get_disjoint_mut([at - 1, at]).expect("they differ");
+        if !below.is_draining && FAN * above.size.stored >= below.size.stored {
+            above.is_draining = true;
+        }
+        let mut left = bytes;
+        while above.is_draining && above.size.stored > 0 && left > 0 {
+            above.drain(txn, below, left.min(MOVED_BYTES_MAX), page_bytes)?;
+            left = left.saturating_sub(MOVED_BYTES_MAX);
+        }
+    }
+    Ok(())
 }
 
 /// The runs of each table in [`STACKED`], the oldest first. Run 0 always exists.
@@ -124,20 +165,28 @@ impl Runs {
         }
     }
 
-    /// Returns the size of the first run of [`Table::Keys`], and the table, number and size of each
-    /// other run with entries.
-    pub(super) fn encode(&self) -> (KeyBytes, Vec<[u64; 4]>) {
-        let others = self.0.iter().flatten().skip(1).filter(|it| it.size.stored > 0);
-        let encode = |Stacked { run, size, .. }: &Stacked| {
-            [run.table.number().into(), run.number.into(), size.stored, size.expanded]
-        };
-        (self.0[0][0].size, others.map(encode).collect())
+    /// Returns the size of the first run of [`Table::Keys`], which the summary stores separately.
+    pub(super) fn first_size(&self) -> KeyBytes {
+        self.stack(Table::Keys)[0].size
     }
 
-    /// Reverses [`Runs::encode`].
-    pub(super) fn decode(first: KeyBytes, others: &[[u64; 4]]) -> Option<Self> {
+    /// Encodes the table, number and size of each other run with entries.
+    pub(super) fn encode_others(&self) -> Vec<u64> {
+        let mut numbers = Vec::new();
+        for Stacked { run, size, .. } in self.0.iter().flatten().skip(1) {
+            if size.stored > 0 {
+                let table = u64::from(run.table.number());
+                numbers.extend([table, u64::from(run.number), size.stored, size.expanded]);
+            }
+        }
+        numbers
+    }
+
+    /// Reverses [`Runs::first_size`] and [`Runs::encode_others`].
+    pub(super) fn decode(first_size: KeyBytes, others: &[u64]) -> Option<Self> {
         let mut runs = Self::default();
-        runs.0[0][0].size = first;
+        runs.stack_mut(Table::Keys)?[0].size = first_size;
+        let (others, _) = others.as_chunks::<4>();
         for &[table, number, stored, expanded] in others {
             let table = Table::from_number(table.try_into().ok()?)?;
             let stack = runs.stack_mut(table)?;
@@ -156,7 +205,12 @@ impl Runs {
         table: Table,
         key: &[u8],
     ) -> Result<Option<&'t [u8]>, StorageError> {
-        self.of(table).find_map(|run| physical.key(run, key).transpose()).transpose()
+        for run in self.of(table) {
+            if let Some(value) = physical.key(run, key)? {
+                return Ok(Some(value));
+            }
+        }
+        Ok(None)
     }
 
     /// Writes the sorted `changes` of one table. A run is closed above `run_bytes`. With `None`,
@@ -168,29 +222,24 @@ impl Runs {
         page_bytes: usize,
         run_bytes: Option<u64>,
     ) -> Result<(), StorageError> {
-        let Some(&(table, ..)) = changes.first() else { return Ok(()) };
+        let Some(&Change { table, .. }) = changes.first() else { return Ok(()) };
         let stack = self.stack_mut(table).expect("the table has runs");
         let last = stack[stack.len() - 1];
-        if run_bytes.is_some_and(|it| last.size.stored > buggify!("store_opens_a_run", 0, it)) {
+        if let Some(run_bytes) = run_bytes
+            && last.size.stored > buggify!("store_opens_a_run", 0, run_bytes)
+        {
             stack.push(Stacked::new(table, last.run.number + 1));
         }
+
         let (newest, closed) = stack.split_last_mut().expect("run 0 always exists");
         newest.write(txn, changes, page_bytes)?;
         for older in &mut *closed {
-            let mut present = Vec::new();
-            for deletion in changes.iter().filter(|it| it.2.is_none()) {
-                present.extend(txn.physical().key(older.run, deletion.1)?.map(|_| *deletion));
-            }
-            older.write(txn, &present, page_bytes)?;
+            older.apply_deletions(txn, changes, page_bytes)?;
         }
-        for at in (1..closed.len()).filter(|_| run_bytes.is_some()) {
-            let [below, above] = closed.get_disjoint_mut([at - 1, at]).expect("they differ");
-            above.is_draining |= !below.is_draining && FAN * above.size.stored >= below.size.stored;
-            let mut left = DRAIN_SPEED * changes.iter().map(weight).sum::<usize>();
-            while above.is_draining && above.size.stored > 0 && left > 0 {
-                above.drain(txn, below, left.min(MOVED_BYTES_MAX), page_bytes)?;
-                left = left.saturating_sub(MOVED_BYTES_MAX);
-            }
+
+        if run_bytes.is_some() {
+            let written_bytes = changes.iter().map(Change::weight).sum::<usize>();
+            drain_closed(txn, closed, DRAIN_SPEED * written_bytes, page_bytes)?;
         }
         stack.retain(|it| it.run.number == 0 || it.size.stored > 0);
         Ok(())

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::super::error::StorageError;
 use super::super::lmdb::{Lmdb, RawTable, RawTxn, ReadTxn};
 use super::super::schema::Table;
-use super::block::{Block, numbers};
+use super::block::{Block, RowNumbers};
 use super::{RowKey, row_key};
 
 /// A read transaction remembers at most this many blocks.
@@ -18,7 +18,23 @@ const KNOWN_BLOCKS_MAX: usize = 2048;
 ///
 /// NB: The blocks borrow from the transaction, despite the `'static` lifetime.
 #[derive(Default)]
-struct KnownBlocks(RefCell<BTreeMap<(u64, u32), (RowKey, Block<'static>)>>);
+struct KnownBlocks(RefCell<BTreeMap<RowNumbers, NamedBlock<'static>>>);
+
+#[derive(Clone, Copy)]
+pub(super) struct NamedBlock<'t> {
+    /// The key of the block's last row.
+    name: RowKey,
+    block: Block<'t>,
+}
+
+impl<'t> NamedBlock<'t> {
+    /// Returns the block and the index of the row `key` in it, if it has that row.
+    #[inline]
+    pub(super) fn locate(self, key: &RowKey) -> Option<(Block<'t>, usize)> {
+        let at = self.block.find(key, &self.name)?;
+        Some((self.block, at))
+    }
+}
 
 /// The packed records in one transaction.
 #[derive(Clone, Copy)]
@@ -40,26 +56,26 @@ impl<'t> PhysicalRows<'t> {
     /// Like `find_block`, but searches only this transaction's cache. If the right block is not
     /// cached, the result may be a later one.
     #[inline]
-    pub(super) fn known_block(self, key: &RowKey) -> Option<(RowKey, Block<'t>)> {
-        self.blocks?.0.borrow().range(numbers(key)..).next().map(|(_, found)| *found)
+    pub(super) fn known_block(self, key: &RowKey) -> Option<NamedBlock<'t>> {
+        let known = self.blocks?.0.borrow();
+        let (_, found) = known.range(RowNumbers::of(key)..).next()?;
+        Some(*found)
     }
 
-    /// Finds and caches the first block that ends at or after the row `key`. Returns the key of its
-    /// last row, and the block. Nothing is verified.
-    pub(super) fn find_block(
-        self,
-        key: &RowKey,
-    ) -> Result<Option<(RowKey, Block<'t>)>, StorageError> {
+    /// Finds and caches the first block that ends at or after the row `key`. Nothing is verified.
+    pub(super) fn find_block(self, key: &RowKey) -> Result<Option<NamedBlock<'t>>, StorageError> {
         let Some((name, stored)) = self.block_from(key)? else { return Ok(None) };
         let name = row_key(&name[1..])?;
         let block = Block::parse(stored)?;
-        if let Some(blocks) = self.blocks.filter(|it| it.0.borrow().len() < KNOWN_BLOCKS_MAX) {
+        if let Some(blocks) = self.blocks
+            && blocks.0.borrow().len() < KNOWN_BLOCKS_MAX
+        {
             // SAFETY: the block comes from this read transaction, whose pages do not change while
             // it exists. It leaves only through `known_block`, with the lifetime of a borrow.
             let block = unsafe { std::mem::transmute::<Block<'t>, Block<'static>>(block) };
-            blocks.0.borrow_mut().insert(numbers(&name), (name, block));
+            blocks.0.borrow_mut().insert(RowNumbers::of(&name), NamedBlock { name, block });
         }
-        Ok(Some((name, block)))
+        Ok(Some(NamedBlock { name, block }))
     }
 }
 

@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
-use mainstay_storage::{Damage, SentBlock, Table, View};
+use mainstay_storage::{Damage, ExportedBlock, SentBlock, Table, View};
 use mainstay_types::FormatLevel;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
@@ -236,7 +236,7 @@ impl Sender {
         while bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
-            let Some((key, value)) = view.block_after(after, &self.last)? else {
+            let Some(ExportedBlock { key, value }) = view.block_after(after, &self.last)? else {
                 break;
             };
             // The key of a block is one prefix byte, followed by the key of its last row.

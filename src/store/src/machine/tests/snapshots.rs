@@ -166,7 +166,7 @@ fn a_snapshot_of_packed_rows_has_their_blocks() {
         let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
         (view.block_after(&[], &[0xff]), Vec::from_iter(rows.map(|(key, _)| key.to_bytes())))
     };
-    let block = keys(&world.machine().storage()).0.unwrap().unwrap().1.unwrap();
+    let block = keys(&world.machine().storage()).0.unwrap().unwrap().value.unwrap();
     let (len, rest) = block.split_first_chunk().unwrap();
     assert_eq!(rest.len(), u32::from_le_bytes(*len) as usize, "compacted rows travel with marks");
     assert_eq!(keys(&storage), keys(&world.machine().storage()));
