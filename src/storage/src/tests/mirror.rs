@@ -124,102 +124,118 @@ fn check_all(storage: &Storage, mirror: &Mirror) {
     }
 }
 
+/// What the store should contain at each stage of a write.
+#[derive(Default)]
+struct Model {
+    applied: Mirror,
+    /// The data as of the beginning of the last flush.
+    closed: Mirror,
+    /// After a restart, the store has this data. The log would have to replay the rest.
+    durable: Mirror,
+    job: Option<FlushJob>,
+}
+
+impl Model {
+    fn apply(&mut self, storage: &Storage, writes: Vec<(usize, Bytes, Option<u8>)>) {
+        let mut set = Vec::new();
+        for (table, key, value) in writes {
+            if !writable(table, &key) {
+                continue;
+            }
+            let value = value.map(|v| Bytes::from(vec![v; usize::from(v) * 7]));
+            match &value {
+                Some(value) => self.applied[table].insert(key.clone(), value.clone()),
+                None => self.applied[table].remove(&key),
+            };
+            set.push(Write { table: TABLES[table], key, value });
+        }
+        apply(storage, set);
+    }
+
+    fn begin_flush(&mut self, storage: &Storage) {
+        let Some(begun) = storage.begin_flush() else { return };
+        assert!(self.job.is_none(), "one job at a time");
+        assert_eq!(begun.position(), storage.applied());
+        self.closed = self.applied.clone();
+        self.job = Some(begun);
+    }
+
+    fn finish_flush(&mut self, storage: &Storage) {
+        let Some(job) = self.job.take() else { return };
+        let position = job.position();
+        assert_eq!(job.run().expect("written"), position);
+        assert_eq!(storage.durable(), position);
+        self.durable = self.closed.clone();
+    }
+
+    fn reopen(&mut self, storage: Storage, dir: &Path) -> Storage {
+        self.job = None;
+        let position = storage.durable();
+        let storage = reopen(storage, dir);
+        assert_eq!(storage.applied(), position);
+        assert_eq!(storage.durable(), position);
+        self.applied = self.durable.clone();
+        storage
+    }
+
+    fn compact_physically(&mut self, storage: &Storage, table: usize, key: &Bytes) {
+        // Maintenance only sees LMDB, and the overlay still wins afterwards.
+        let was = storage
+            .maintenance(|txn| {
+                let was = txn.get(TABLES[table], key).map(Bytes::copy_from_slice);
+                if writable(table, key) {
+                    txn.delete(TABLES[table], key);
+                    assert_eq!(txn.get(TABLES[table], key), None);
+                }
+                was
+            })
+            .expect("written");
+        if !writable(table, key) {
+            return;
+        }
+        assert_eq!(was.as_ref(), self.durable[table].get(key));
+
+        // A key may only disappear from views if no memtable of the overlay has it.
+        let is_visible = storage.view().get(TABLES[table], key).is_some();
+        if !is_visible {
+            self.applied[table].remove(key);
+        }
+
+        if self.closed[table].get(key) == self.durable[table].get(key) {
+            // The running batch may write the key again, so check after it has run.
+            self.finish_flush(storage);
+        }
+        let stored = storage
+            .maintenance(|txn| txn.get(TABLES[table], key).map(Bytes::copy_from_slice))
+            .expect("read");
+        match stored {
+            Some(value) => self.durable[table].insert(key.clone(), value),
+            None => self.durable[table].remove(key),
+        };
+    }
+}
+
 fn run(steps: Vec<Step>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut storage = open(dir.path());
-    let mut mirror = Mirror::default();
-    // After a restart, the store has the durable data. The log would have to replay the rest.
-    let mut closed = mirror.clone();
-    let mut durable = mirror.clone();
-    let mut job: Option<FlushJob> = None;
+    let mut model = Model::default();
     for step in steps {
         match step {
-            Step::Apply(writes) => {
-                let mut set = Vec::new();
-                for (table, key, value) in writes {
-                    if !writable(table, &key) {
-                        continue;
-                    }
-                    let value = value.map(|v| Bytes::from(vec![v; usize::from(v) * 7]));
-                    match &value {
-                        Some(value) => mirror[table].insert(key.clone(), value.clone()),
-                        None => mirror[table].remove(&key),
-                    };
-                    set.push(Write { table: TABLES[table], key, value });
-                }
-                apply(&storage, set);
-            }
-            Step::BeginFlush => {
-                if let Some(begun) = storage.begin_flush() {
-                    assert!(job.is_none(), "one job at a time");
-                    assert_eq!(begun.position(), storage.applied());
-                    closed = mirror.clone();
-                    job = Some(begun);
-                }
-            }
-            Step::FinishFlush => {
-                if let Some(job) = job.take() {
-                    let position = job.position();
-                    assert_eq!(job.run().expect("written"), position);
-                    assert_eq!(storage.durable(), position);
-                    durable = closed.clone();
-                }
-            }
-            Step::Reopen => {
-                job = None;
-                let position = storage.durable();
-                storage = reopen(storage, dir.path());
-                assert_eq!(storage.applied(), position);
-                assert_eq!(storage.durable(), position);
-                mirror = durable.clone();
-            }
-            Step::PhysicalCompaction(table, key) => {
-                // Maintenance only sees LMDB, and the overlay still wins afterwards.
-                let was = storage
-                    .maintenance(|txn| {
-                        let was = txn.get(TABLES[table], &key).map(Bytes::copy_from_slice);
-                        if writable(table, &key) {
-                            txn.delete(TABLES[table], &key);
-                            assert_eq!(txn.get(TABLES[table], &key), None);
-                        }
-                        was
-                    })
-                    .expect("written");
-                if writable(table, &key) {
-                    assert_eq!(was.as_ref(), durable[table].get(&key));
-                    // A key may only disappear from views if no generation of the overlay has it.
-                    let view_has =
-                        storage.view().get(TABLES[table], &key).map(|data| data.to_bytes());
-                    if view_has.is_none() {
-                        mirror[table].remove(&key);
-                    }
-                    if closed[table].get(&key) == durable[table].get(&key) && job.is_some() {
-                        // The running batch may write the key again, so check after it has run.
-                        let job = job.take().expect("checked");
-                        job.run().expect("written");
-                        durable = closed.clone();
-                    } else {
-                        durable[table].remove(&key);
-                    }
-                    let stored = storage
-                        .maintenance(|txn| txn.get(TABLES[table], &key).map(Bytes::copy_from_slice))
-                        .expect("read");
-                    match stored {
-                        Some(value) => durable[table].insert(key.clone(), value),
-                        None => durable[table].remove(&key),
-                    };
-                }
-            }
+            Step::Apply(writes) => model.apply(&storage, writes),
+            Step::BeginFlush => model.begin_flush(&storage),
+            Step::FinishFlush => model.finish_flush(&storage),
+            Step::Reopen => storage = model.reopen(storage, dir.path()),
+            Step::PhysicalCompaction(table, key) => model.compact_physically(&storage, table, &key),
             Step::Read(table, key) => {
                 let view = storage.view();
                 let found = view.get(TABLES[table], &key).map(|data| data.to_bytes());
                 if writable(table, &key) {
-                    assert_eq!(found.as_ref(), mirror[table].get(&key));
+                    assert_eq!(found.as_ref(), model.applied[table].get(&key));
                 }
             }
             Step::Scan(table, from, to) => {
                 let view = storage.view();
-                let mut want = expected(&mirror, table, &from, &to);
+                let mut want = expected(&model.applied, table, &from, &to);
                 let low = slice(&from);
                 let high = slice(&to);
                 assert_eq!(shown(table, view.scan(TABLES[table], low, high)), want);
@@ -227,7 +243,7 @@ fn run(steps: Vec<Step>) {
                 assert_eq!(shown(table, view.scan_rev(TABLES[table], low, high)), want);
             }
         }
-        check_all(&storage, &mirror);
+        check_all(&storage, &model.applied);
     }
 }
 

@@ -98,25 +98,17 @@ fn step() -> impl Strategy<Value = Step> {
 
 type Mirror = BTreeMap<(Table, Bytes), Bytes>;
 
-fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
+fn compare(storage: &Storage, mirror: &Mirror, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) {
     use std::ops::RangeBounds;
     let inside = mirror.iter().filter(|((own, key), _)| {
-        *own == table && RangeBounds::<[u8]>::contains(&bounds, &key[..])
+        *own == table && RangeBounds::<[u8]>::contains(&(from, to), &key[..])
     });
     let mut expected = Vec::from_iter(inside.map(|((_, key), value)| (key.clone(), value.clone())));
     let view = storage.view();
     let owned = |(key, value): (Data<'_>, Data<'_>)| (key.to_bytes(), value.to_bytes());
-    assert_eq!(
-        Vec::from_iter(view.scan(table, bounds.0, bounds.1).map(owned)),
-        expected,
-        "{table:?}"
-    );
+    assert_eq!(Vec::from_iter(view.scan(table, from, to).map(owned)), expected, "{table:?}");
     expected.reverse();
-    assert_eq!(
-        Vec::from_iter(view.scan_rev(table, bounds.0, bounds.1).map(owned)),
-        expected,
-        "{table:?}"
-    );
+    assert_eq!(Vec::from_iter(view.scan_rev(table, from, to).map(owned)), expected, "{table:?}");
     for (key, value) in expected {
         if table == Table::Rows {
             let key = key[..].try_into().expect("12 bytes");
@@ -145,6 +137,51 @@ fn repack(storage: &Storage, is_thorough: bool) {
     }
 }
 
+fn apply_to_both(storage: &Storage, mirror: &mut Mirror, writes: Vec<Write>) {
+    for Write { table, key, value } in writes.clone() {
+        match value {
+            Some(value) => mirror.insert((table, key), value),
+            None => mirror.remove(&(table, key)),
+        };
+    }
+    apply(storage, writes);
+}
+
+/// Removes `keys` in one maintenance transaction.
+fn remove_from_both(storage: &Storage, mirror: &mut Mirror, keys: Vec<(Table, Bytes)>) {
+    let remove = |txn: &mut WriteTxn<'_>| {
+        for (table, key) in keys {
+            let existed = mirror.remove(&(table, key.clone())).is_some();
+            assert_eq!(txn.remove(table, &key), existed);
+            assert!(!txn.remove(table, &key));
+        }
+    };
+    storage.maintenance(remove).expect("written");
+}
+
+/// Copies the store to `dir`, and flushes a new row and a key after each piece. `rows` is the
+/// number of the last row.
+fn defragment_while_writing(storage: &Storage, mirror: &mut Mirror, rows: &mut u64, dir: &Path) {
+    storage.begin_copy(dir, options()).expect("begun");
+    while storage.copy_piece(2000).expect("copied") == Copied::Piece {
+        let (table, key) = index_key(*rows as u16 % 900);
+        *rows += 1;
+        let writes = vec![
+            Write::put(table, key, row(*rows, 0)),
+            Write::put(Table::Rows, row_key(*rows), row(*rows, 3)),
+        ];
+        apply_to_both(storage, mirror, writes);
+        flush(storage);
+    }
+    storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched");
+}
+
+/// Compares both half-open ranges between two keys.
+fn compare_between(storage: &Storage, mirror: &Mirror, table: Table, from: &[u8], to: &[u8]) {
+    compare(storage, mirror, table, Bound::Included(from), Bound::Excluded(to));
+    compare(storage, mirror, table, Bound::Excluded(from), Bound::Included(to));
+}
+
 fn run(steps: Vec<Step>) {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut storage = open(&root.path().join("first"));
@@ -165,18 +202,11 @@ fn run(steps: Vec<Step>) {
                     rows += 1;
                     writes.push(Write::put(Table::Rows, row_key(rows), row(rows, kind)));
                 }
-                for ((table, key), value) in
-                    changes.into_iter().map(|(key, value)| (index_key(key), value))
-                {
+                for (number, value) in changes {
+                    let (table, key) = index_key(number);
                     writes.push(Write { table, key, value: value.map(|it| vec![it; 12].into()) });
                 }
-                for Write { table, key, value } in writes.clone() {
-                    match value {
-                        Some(value) => mirror.insert((table, key), value),
-                        None => mirror.remove(&(table, key)),
-                    };
-                }
-                apply(&storage, writes);
+                apply_to_both(&storage, &mut mirror, writes);
             }
             Step::Flush => {}
             Step::Reopen => {
@@ -187,16 +217,8 @@ fn run(steps: Vec<Step>) {
             }
             Step::Delete(at, stride, keys) => {
                 let to_delete = row_keys(&mirror).into_iter().skip(at).step_by(stride).take(60);
-                let delete = |txn: &mut WriteTxn<'_>| {
-                    for (table, key) in to_delete.chain(keys.into_iter().map(index_key)) {
-                        assert_eq!(
-                            txn.remove(table, &key),
-                            mirror.remove(&(table, key.clone())).is_some()
-                        );
-                        assert!(!txn.remove(table, &key));
-                    }
-                };
-                storage.maintenance(delete).expect("written");
+                let to_delete = to_delete.chain(keys.into_iter().map(index_key));
+                remove_from_both(&storage, &mut mirror, to_delete.collect());
                 durable = mirror.clone();
             }
             Step::Overwrite(at) => {
@@ -214,47 +236,22 @@ fn run(steps: Vec<Step>) {
                 storage.fit_space(Space { quota_bytes: None, is_disk_tight });
             }
             Step::Defragment => {
-                storage
-                    .begin_copy(&root.path().join(number.to_string()), options())
-                    .expect("begun");
-                while storage.copy_piece(2000).expect("copied") == Copied::Piece {
-                    let (table, key) = index_key(rows as u16 % 900);
-                    rows += 1;
-                    let writes =
-                        [(table, key, row(rows, 0)), (Table::Rows, row_key(rows), row(rows, 3))];
-                    mirror.extend(writes.clone().map(|(table, key, value)| ((table, key), value)));
-                    apply(
-                        &storage,
-                        writes.map(|(table, key, value)| Write::put(table, key, value)).into(),
-                    );
-                    flush(&storage);
-                }
-                storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched");
+                let dir = root.path().join(number.to_string());
+                defragment_while_writing(&storage, &mut mirror, &mut rows, &dir);
                 durable = mirror.clone();
             }
             Step::Scan(a, b, c, d) => {
-                let [a, b, c, d] = [row_key(a), row_key(b), index_key(c).1, index_key(d).1];
-                for (table, from, to) in [(Table::Rows, a, b), (Table::Keys, c, d)] {
-                    compare(
-                        &storage,
-                        &mirror,
-                        table,
-                        (Bound::Included(&from), Bound::Excluded(&to)),
-                    );
-                    compare(
-                        &storage,
-                        &mirror,
-                        table,
-                        (Bound::Excluded(&from), Bound::Included(&to)),
-                    );
-                }
+                compare_between(&storage, &mirror, Table::Rows, &row_key(a), &row_key(b));
+                let (_, from) = index_key(c);
+                let (_, to) = index_key(d);
+                compare_between(&storage, &mirror, Table::Keys, &from, &to);
                 for (table, key) in (0..900).map(index_key).filter(|it| !mirror.contains_key(it)) {
                     assert!(storage.view().get(table, &key).is_none());
                 }
             }
         }
         for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
-            compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+            compare(&storage, &mirror, table, Bound::Unbounded, Bound::Unbounded);
         }
     }
 }
@@ -428,7 +425,7 @@ fn a_large_index_has_a_few_runs_and_deletions_empty_all_of_them() {
         storage.verify_digest(table, u64::MAX).expect("intact");
         let all = (0..BATCHES).flat_map(keys);
         let mirror = Mirror::from_iter(all.clone().map(|key| ((table, key), "value".into())));
-        compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+        compare(&storage, &mirror, table, Bound::Unbounded, Bound::Unbounded);
         apply(&storage, all.map(|key| Write::delete(table, key)).collect());
         flush(&storage);
         assert_eq!(storage.shared.read().packed.key_bytes().stored, 0);
@@ -567,7 +564,7 @@ fn a_store_of_format_version_4_still_opens_and_its_first_commit_raises_the_versi
     mirror.remove(&(Table::Rows, row_key(7)));
     let compare_all = |storage: &Storage| {
         for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
-            compare(storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+            compare(storage, &mirror, table, Bound::Unbounded, Bound::Unbounded);
         }
     };
     let version = |storage: &Storage| {
@@ -636,10 +633,7 @@ proptest! {
             for (from, to) in probes.iter().zip(&probes[1..]) {
                 let found = storage.view().get(Table::Keys, from).map(|it| it.to_bytes());
                 prop_assert_eq!(found.as_ref(), mirror.get(&(Table::Keys, from.clone())));
-                compare(&storage, &mirror, Table::Keys,
-                    (Bound::Excluded(from), Bound::Included(to)));
-                compare(&storage, &mirror, Table::Keys,
-                    (Bound::Included(from), Bound::Excluded(to)));
+                compare_between(&storage, &mirror, Table::Keys, from, to);
             }
         }
     }

@@ -132,8 +132,8 @@ impl Interpreter for Script {
             }
             "stored" => {
                 let all = self.storage().maintenance(|txn| {
-                    let all = (Bound::Unbounded, Bound::Unbounded, lmdb::Order::Ascending);
-                    let rows = txn.raw.scan(DEFAULT_TABLE, all.0, all.1, all.2);
+                    let all = Bound::Unbounded;
+                    let rows = txn.raw.scan(DEFAULT_TABLE, all, all, lmdb::Order::Ascending);
                     Vec::from_iter(rows.map(|(k, v)| format!("{}={}", show(k), show(v))))
                 });
                 format!("stored: {}", all.expect("read").join(" "))
