@@ -144,7 +144,9 @@ impl Client {
     /// time.
     fn bounded<T>(&self, message: T, limit: Option<Duration>) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(limit) = limit.filter(|_| !self.is_patient) {
+        if let Some(limit) = limit
+            && !self.is_patient
+        {
             request.set_timeout(limit);
         }
         request

@@ -27,12 +27,21 @@ pub struct KeepAlive {
     client: Client,
     id: i64,
     stream: Option<Stream>,
-    /// When the server last confirmed the lease, and its TTL then.
-    confirmed: Option<(Instant, Duration)>,
+    confirmed: Option<Confirmation>,
 }
 
-/// The request sender and the responses of a keep-alive stream, and the connection that carries it.
-type Stream = ((mpsc::Sender<LeaseKeepAliveRequest>, Streaming<LeaseKeepAliveResponse>), Channel);
+/// When the server last confirmed the lease, and its TTL then.
+#[derive(Clone, Copy)]
+struct Confirmation {
+    at: Instant,
+    ttl: Duration,
+}
+
+struct Stream {
+    requests: mpsc::Sender<LeaseKeepAliveRequest>,
+    responses: Streaming<LeaseKeepAliveResponse>,
+    channel: Channel,
+}
 
 impl Client {
     /// Starts to keep a lease alive. Nothing is sent before the first `next`.
@@ -46,7 +55,7 @@ impl KeepAlive {
     /// Notes that the server has just granted or renewed the lease for `ttl` seconds.
     pub fn confirm(&mut self, ttl: i64) {
         let ttl = Duration::from_secs(u64::try_from(ttl).unwrap_or(0));
-        self.confirmed = Some((self.client.runtime().now(), ttl));
+        self.confirmed = Some(Confirmation { at: self.client.runtime().now(), ttl });
     }
 
     /// Waits for a third of the TTL if that is known, renews the lease, and returns the response.
@@ -57,9 +66,9 @@ impl KeepAlive {
     /// When the server permanently rejects the request.
     pub async fn next(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
         let client = self.client.clone();
-        let pause = self.confirmed.map(|(_, ttl)| (ttl / BEATS).max(PAUSE_MIN));
+        let pause = self.confirmed.map(|it| (it.ttl / BEATS).max(PAUSE_MIN));
         client.runtime().sleep(pause.unwrap_or_default()).await;
-        let expiry = self.confirmed.map(|(time, ttl)| time + ttl);
+        let expiry = self.confirmed.map(|it| it.at + it.ttl);
         let ended = LeaseKeepAliveResponse { id: self.id, ..Default::default() };
         let renewal = client.until(expiry, self.renew_with_fallback(pause));
         let response = renewal.await.unwrap_or(Ok(ended))?;
@@ -113,28 +122,31 @@ impl KeepAlive {
 
     /// Sends one renewal and waits for its response. Opens the stream first if necessary.
     async fn renew(&mut self, logins: &mut u32) -> Result<LeaseKeepAliveResponse, Error> {
-        if self.stream.is_none() {
-            let id = self.id;
-            let open = |channel, token| async move {
-                let (sender, receiver) = mpsc::channel(1);
-                // Queue the first renewal before opening the stream, because the server may not
-                // send its response headers until it has a request.
-                let _ = sender.send(LeaseKeepAliveRequest { id }).await;
-                let request = signed(Request::new(ReceiverStream::new(receiver)), token);
-                let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
-                Ok((sender, responses.into_inner()))
-            };
-            self.stream = Some(self.client.open_signed(logins, open).await?);
-        } else if let Some(((sender, _), _)) = &self.stream
-            && sender.send(LeaseKeepAliveRequest { id: self.id }).await.is_err()
-        {
-            return Err(Error::Status(tonic::Status::unavailable("the stream has ended")));
+        let ended = || Error::Status(tonic::Status::unavailable("the stream has ended"));
+        let request = LeaseKeepAliveRequest { id: self.id };
+        match &self.stream {
+            Some(stream) => stream.requests.send(request).await.map_err(|_| ended())?,
+            None => self.stream = Some(Stream::open(&self.client, self.id, logins).await?),
         }
-        let ((_, responses), channel) = self.stream.as_mut().expect("made above");
-        let response = self.client.unless_frozen(channel, responses.message()).await;
-        match response.map_err(Error::of)? {
-            Some(response) => Ok(response),
-            None => Err(Error::Status(tonic::Status::unavailable("the stream has ended"))),
-        }
+        let stream = self.stream.as_mut().expect("made above");
+        let response = self.client.unless_frozen(&stream.channel, stream.responses.message()).await;
+        response.map_err(Error::of)?.ok_or_else(ended)
+    }
+}
+
+impl Stream {
+    /// Opens a stream, and sends the first renewal of the lease `id`.
+    async fn open(client: &Client, id: i64, logins: &mut u32) -> Result<Self, Error> {
+        let open = |channel, token| async move {
+            let (sender, receiver) = mpsc::channel(1);
+            // Queue the first renewal before opening the stream, because the server may not send
+            // its response headers until it has a request.
+            let _ = sender.send(LeaseKeepAliveRequest { id }).await;
+            let request = signed(Request::new(ReceiverStream::new(receiver)), token);
+            let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
+            Ok((sender, responses.into_inner()))
+        };
+        let ((requests, responses), channel) = client.open_signed(logins, open).await?;
+        Ok(Self { requests, responses, channel })
     }
 }

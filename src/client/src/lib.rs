@@ -214,7 +214,7 @@ impl Client {
         let channels = endpoints.into_iter().map(|endpoint| {
             let tell = tell.clone();
             let failure = failure.clone();
-            let tls = tls.clone().filter(|_| speaks_tls(&endpoint));
+            let tls = if speaks_tls(&endpoint) { tls.clone() } else { None };
             let interval_min = if tls.is_some() { Duration::ZERO } else { PLAIN_PING_INTERVAL_MIN };
             let channel_options = ChannelOptions {
                 tls,
@@ -346,23 +346,26 @@ impl Client {
                     Effect::Writes => response.await,
                 }
             };
-            let response = match limit.filter(|_| self.is_patient) {
-                Some(limit) => {
+            let response = match limit {
+                Some(limit) if self.is_patient => {
                     self.unless_silent(limit, response).await.map_err(|_| Error::Deadline(None))
                 }
-                None => self.until(deadline, response).await,
+                _ => self.until(deadline, response).await,
             };
             let status = match response? {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
-            if self.renews_token(status.message(), &mut logins) {
+
+            let has_new_login = self.renews_token(status.message(), &mut logins);
+            if has_new_login {
                 continue;
             }
             attempts += 1;
             let may_repeat = self.needs_voter(&status)
                 || (effect == Effect::Reads && status.code() == Code::Unavailable);
-            if !(was_not_sent(&status) || (may_repeat && attempts < RETRIES_MAX)) {
+            let repeats = was_not_sent(&status) || (may_repeat && attempts < RETRIES_MAX);
+            if !repeats {
                 return Err(Error::of(status));
             }
             self.move_on();

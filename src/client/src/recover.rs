@@ -35,9 +35,14 @@ pub enum RecoverError {
     /// The members' reports allow no recovery.
     #[error(transparent)]
     NoPlan(#[from] NoPlan),
-    /// The member at this URL has not taken its order, for this reason.
-    #[error("the member at {0} has not taken its order: {1}. Run this command again")]
-    Order(String, String),
+    /// A member has not taken its order.
+    #[error("the member at {url} has not taken its order: {reason}. Run this command again")]
+    Order {
+        /// The member's peer URL.
+        url: String,
+        /// What has happened instead.
+        reason: String,
+    },
 }
 
 /// What the members have responded.
@@ -45,8 +50,58 @@ pub enum RecoverError {
 pub struct Survey {
     /// One report for each process.
     pub reports: Vec<Report>,
-    /// The URLs without a response, each with the reason.
-    pub silent: Vec<(String, String)>,
+    /// The URLs without a usable response.
+    pub silent: Vec<Silent>,
+}
+
+impl Survey {
+    /// Records the response from `url`. `given` has the URLs with which the survey began.
+    fn add(&mut self, url: String, response: Result<Report, Status>, given: &[String]) {
+        let report = match response {
+            Ok(report) => report,
+            Err(status) => {
+                return self.silent.push(Silent { url, reason: status.message().to_owned() });
+            }
+        };
+        // A listed machine may serve another cluster by now, which must be left alone.
+        let belongs = given.contains(&url)
+            || report.cluster.0 == 0
+            || report.seat_at(given).is_some()
+            || self.reports.iter().any(|known| known.cluster == report.cluster);
+        if !belongs {
+            self.silent.push(Silent { url, reason: "it belongs to another cluster".to_owned() });
+        } else if self.reports.iter().all(|known| known.process != report.process) {
+            self.reports.push(report);
+        }
+    }
+
+    /// Returns the URLs of the members that the reports list or wait for.
+    fn named_urls(&self) -> BTreeSet<String> {
+        // A seat whose member has responded elsewhere may have the URL of an unrelated server.
+        let has_responded = |id| self.reports.iter().any(|it| it.member == id);
+        let seats = self.reports.iter().flat_map(|it| &it.seats);
+        let listed = seats.filter(|it| !has_responded(it.id)).flat_map(|it| &it.peer_urls);
+        let witnesses = self.reports.iter().map(|it| &it.witness).filter(|it| !it.is_empty());
+        listed.chain(witnesses).cloned().collect()
+    }
+}
+
+/// A URL that has given no report.
+#[derive(Clone, Debug)]
+pub struct Silent {
+    /// The peer URL that was asked.
+    pub url: String,
+    /// Why there is no report.
+    pub reason: String,
+}
+
+/// A member that does not serve yet after its order.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Pending {
+    /// The member's name.
+    pub name: String,
+    /// What the member does instead, such as "catches up".
+    pub state: String,
 }
 
 /// The access to the peer ports of a cluster.
@@ -80,30 +135,9 @@ impl Members {
             asked.extend(next.iter().cloned());
             let responses = join_all(next.iter().map(|url| self.report(url, Vec::new()))).await;
             for (url, response) in next.into_iter().zip(responses) {
-                // A listed machine may serve another cluster by now, which must be left alone.
-                let belongs = |it: &Report| {
-                    given.contains(&url)
-                        || it.cluster.0 == 0
-                        || it.seat_at(given).is_some()
-                        || survey.reports.iter().any(|known| known.cluster == it.cluster)
-                };
-                match response {
-                    Ok(report) if !belongs(&report) => {
-                        survey.silent.push((url, "it belongs to another cluster".to_owned()));
-                    }
-                    Ok(report) if survey.reports.iter().all(|it| it.process != report.process) => {
-                        survey.reports.push(report);
-                    }
-                    Ok(_) => {}
-                    Err(status) => survey.silent.push((url, status.message().to_owned())),
-                }
+                survey.add(url, response, given);
             }
-            // A seat whose member has responded elsewhere may have the URL of an unrelated server.
-            let has_responded = |id| survey.reports.iter().any(|it| it.member == id);
-            let seats = survey.reports.iter().flat_map(|it| &it.seats);
-            let listed = seats.filter(|it| !has_responded(it.id)).flat_map(|it| &it.peer_urls);
-            let witnesses = survey.reports.iter().map(|it| &it.witness).filter(|it| !it.is_empty());
-            next = listed.chain(witnesses).filter(|url| !asked.contains(*url)).cloned().collect();
+            next = survey.named_urls().difference(&asked).cloned().collect();
         }
         survey
     }
@@ -114,9 +148,10 @@ impl Members {
     /// If a member does not take its order, or no longer has readable data.
     pub async fn order(&self, first: &Plan<'_>) -> Result<Report, RecoverError> {
         let origin = HistoryName(self.runtime.random_u64().max(1));
-        let follow = match first.restarts {
-            true => Order::Follow { cluster: ClusterId(0), origin },
-            false => Order::Follow { cluster: first.chosen.cluster, origin: HistoryName(0) },
+        let follow = if first.restarts {
+            Order::Follow { cluster: ClusterId(0), origin }
+        } else {
+            Order::Follow { cluster: first.chosen.cluster, origin: HistoryName(0) }
         };
         let sent = join_all(first.followers.iter().map(|it| self.send(it, follow))).await;
         sent.into_iter().collect::<Result<(), _>>()?;
@@ -130,16 +165,17 @@ impl Members {
         // NB: A store may have returned too, and its member must then be chosen in spite of
         // `--empty`.
         let Plan { chosen, is_empty, .. } = plan(&stopped, keep, first.is_empty)?;
-        let lead = match is_empty {
-            true => Order::Lead { origin, revision: Revision(0) },
-            false => Order::lead(origin, &stopped),
+        let lead = if is_empty {
+            Order::Lead { origin, revision: Revision(0) }
+        } else {
+            Order::lead(origin, &stopped)
         };
         self.send(chosen, lead).await?;
         Ok(chosen.clone())
     }
 
-    /// Returns the members of `plan` that do not serve with `chosen` yet, each with its state.
-    pub async fn pending(&self, plan: &Plan<'_>, chosen: &Report) -> Vec<(String, String)> {
+    /// Returns the members of `plan` that do not serve with `chosen` yet.
+    pub async fn pending(&self, plan: &Plan<'_>, chosen: &Report) -> Vec<Pending> {
         // Pose as a call of the chosen member, because the others may not know its URL.
         let ask = |it: &&Report| {
             let url = it.url.clone();
@@ -154,7 +190,9 @@ impl Members {
             Ok(_) => Some("is starting".to_owned()),
             Err(status) => Some(format!("does not respond: {}", status.message())),
         };
-        responses.filter_map(|(name, response)| Some((name, state(response)?))).collect()
+        responses
+            .filter_map(|(name, response)| Some(Pending { name, state: state(response)? }))
+            .collect()
     }
 
     /// Waits until the member at `url` has stopped its Raft node, and has read its directory again.
@@ -170,7 +208,8 @@ impl Members {
             }
             self.runtime.sleep(PAUSE).await;
         }
-        Err(RecoverError::Order(url.to_owned(), "it has not come back from its restart".to_owned()))
+        let reason = "it has not come back from its restart".to_owned();
+        Err(RecoverError::Order { url: url.to_owned(), reason })
     }
 
     /// Gives `order` to a member. It may restart before it responds, or be in a restart loop, so
@@ -183,7 +222,8 @@ impl Members {
             let sent = self.call(async { self.client(&to.url)?.order(request).await }).await;
             let Err(status) = sent else { return Ok(()) };
             if status.code() == Code::Internal || self.runtime.now() > until {
-                return Err(RecoverError::Order(to.url.clone(), status.message().to_owned()));
+                let reason = status.message().to_owned();
+                return Err(RecoverError::Order { url: to.url.clone(), reason });
             }
             self.runtime.sleep(PAUSE).await;
             match self.report(&to.url, Vec::new()).await {
@@ -218,7 +258,8 @@ impl Members {
         let Endpoint { address, tls } =
             endpoint.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let missing = || Status::failed_precondition("the URL needs a member's certificate");
-        let tls = (tls == Some(true)).then(|| self.tls.clone().ok_or_else(missing)).transpose()?;
+        let tls =
+            if tls == Some(true) { Some(self.tls.clone().ok_or_else(missing)?) } else { None };
         let options = ChannelOptions { tls, ..ChannelOptions::new(address) };
         Ok(IdentityClient::new(Channel::new(&self.runtime, options)))
     }

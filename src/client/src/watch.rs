@@ -110,24 +110,27 @@ impl Watcher {
                     Err(error) => return Err(error),
                 },
             };
+
             let reason = match &result {
                 Ok(Some(response)) => &response.cancel_reason,
                 Ok(None) => "",
                 Err(status) => status.message(),
             };
-            if self.client.renews_token(reason, &mut logins) && (self.resumes || !self.created) {
+            let has_new_login = self.client.renews_token(reason, &mut logins);
+            if has_new_login && (self.resumes || !self.created) {
                 self.stream = None;
                 continue;
             }
+
             match result {
                 Ok(Some(response)) => {
                     logins = 0;
                     self.advance(&response);
-                    if response.created
-                        && !response.canceled
-                        && std::mem::replace(&mut self.created, true)
-                    {
-                        continue;
+                    if response.created && !response.canceled {
+                        if self.created {
+                            continue;
+                        }
+                        self.created = true;
                     }
                     return Ok(response);
                 }
@@ -155,8 +158,14 @@ impl Watcher {
     /// watch that has worked before has had a voter, so it waits for that voter indefinitely.
     fn seeks_voter(&mut self, status: &tonic::Status) -> bool {
         let now = self.client.runtime().now();
-        self.client.needs_voter(status)
-            && (self.created || now < *self.first_rejection.get_or_insert(now) + VOTER_SEARCH)
+        if !self.client.needs_voter(status) {
+            return false;
+        }
+        if self.created {
+            return true;
+        }
+        let first_rejection = *self.first_rejection.get_or_insert(now);
+        now < first_rejection + VOTER_SEARCH
     }
 
     /// Asks the server for a progress report.

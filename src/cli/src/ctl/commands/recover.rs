@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
-use mainstay_client::recover::{Members, Survey};
+use mainstay_client::recover::{Members, Pending, Silent, Survey};
 use mainstay_config::texts;
 use mainstay_identity::{Holds, Plan, Report, plan};
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
@@ -51,17 +51,29 @@ pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> 
             return Err(failed("the members have changed meanwhile, so run this command again"));
         }
     }
+
     let chosen = members.order(&plan).await.map_err(failed)?;
     eprintln!("The members have their orders. They go on even if you interrupt this command.");
+    wait_until_serving(runtime, &members, &plan, &chosen).await;
+    print(format!("The cluster serves with the history of {}.\n", chosen.name).as_bytes())?;
+    Ok(0)
+}
+
+/// Waits until all members of `plan` serve with `chosen`, and reports each new state meanwhile.
+async fn wait_until_serving(
+    runtime: &Runtime,
+    members: &Members,
+    plan: &Plan<'_>,
+    chosen: &Report,
+) {
     let mut shown = Vec::new();
     loop {
         runtime.sleep(Duration::from_millis(500)).await;
-        let pending = members.pending(&plan, &chosen).await;
+        let pending = members.pending(plan, chosen).await;
         if pending.is_empty() {
-            let text = format!("The cluster serves with the history of {}.\n", chosen.name);
-            return print(text.as_bytes()).map(|()| 0);
+            return;
         }
-        for (name, state) in pending.iter().filter(|it| !shown.contains(*it)) {
+        for Pending { name, state } in pending.iter().filter(|it| !shown.contains(*it)) {
             eprintln!("{name} {state}");
         }
         shown = pending;
@@ -106,32 +118,41 @@ fn connect(runtime: &Runtime, matches: &ArgMatches) -> Outcome<(Vec<String>, Mem
 
 /// Shows the members side by side. Members with the same letter have the same history.
 fn overview(survey: &Survey) -> String {
-    let mut histories: Vec<&Report> = Vec::new();
     let header = ["MEMBER", "PEER URL", "HISTORY", "REVISION", "TERM", "LAST ENTRY", "STATE"];
+    let mut histories = Vec::new();
     let mut rows = Vec::new();
-    for it in &survey.reports {
-        // An empty log agrees with all histories, so it would give them the same letter.
-        let known = it.history.as_ref().filter(|it| it.last.0 > 0).map(|history| {
-            let same = histories.iter().position(|other| !other.has_forked_from(it));
-            let number = same.unwrap_or_else(|| {
-                histories.push(it);
-                histories.len() - 1
-            });
-            let letter = ('A'..).nth(number).unwrap_or('?');
-            let last = history.position(history.last);
-            [
-                letter.into(),
-                it.revision.0.to_string(),
-                last.term.0.to_string(),
-                last.index.0.to_string(),
-            ]
-        });
-        let known = known.unwrap_or_else(|| ["-"; 4].map(String::from));
-        let row = [it.name.clone(), it.url.clone()].into_iter().chain(known);
-        rows.push(Vec::from_iter(row.chain([state(it).to_owned()])));
+    for report in &survey.reports {
+        let mut row = vec![report.name.clone(), report.url.clone()];
+        match &report.history {
+            // An empty log agrees with all histories, so it would give them the same letter.
+            Some(history) if history.last.0 > 0 => {
+                let last = history.position(history.last);
+                row.push(letter_of(report, &mut histories).into());
+                row.push(report.revision.0.to_string());
+                row.push(last.term.0.to_string());
+                row.push(last.index.0.to_string());
+            }
+            _ => row.extend(["-"; 4].map(String::from)),
+        }
+        row.push(state(report).to_owned());
+        rows.push(row);
     }
-    let silent = survey.silent.iter().map(|(url, why)| format!("No response from {url}: {why}\n"));
-    format!("{}{}\n", table(&header, &rows), String::from_iter(silent))
+
+    let mut text = table(&header, &rows);
+    for Silent { url, reason } in &survey.silent {
+        text += &format!("No response from {url}: {reason}\n");
+    }
+    text + "\n"
+}
+
+/// Returns the letter of a member's history. `histories` has one member for each letter so far.
+fn letter_of<'a>(report: &'a Report, histories: &mut Vec<&'a Report>) -> char {
+    let known = histories.iter().position(|other| !other.has_forked_from(report));
+    let number = known.unwrap_or(histories.len());
+    if known.is_none() {
+        histories.push(report);
+    }
+    ('A'..).nth(number).unwrap_or('?')
 }
 
 fn state(report: &Report) -> &'static str {
@@ -149,36 +170,44 @@ fn state(report: &Report) -> &'static str {
     }
 }
 
+fn names(members: &[&Report]) -> String {
+    Vec::from_iter(members.iter().map(|it| it.name.as_str())).join(", ")
+}
+
 /// Says what the plan does, and what may be lost by it.
 fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
     let Report { name, revision, .. } = plan.chosen;
-    let names = |members: &mut dyn Iterator<Item = &Report>| {
-        Vec::from_iter(members.map(|it| it.name.as_str())).join(", ")
-    };
-    let mut lines = vec![match (plan.is_empty, plan.restarts) {
-        (true, _) => format!("{name} creates an empty cluster."),
-        (_, true) => format!(
+    let mut lines = Vec::new();
+    if plan.is_empty {
+        lines.push(format!("{name} creates an empty cluster."));
+    } else if plan.restarts {
+        lines.push(format!(
             "{name} goes on from revision {}. The revision then jumps, so that watchers reload.",
             revision.0
-        ),
-        _ => format!("The cluster of {name} goes on serving."),
-    }];
-    let others = || plan.followers.iter().copied().filter(|it| it.process != plan.chosen.process);
-    if others().next().is_some() {
-        lines.push(format!("These members rejoin it under new IDs: {}.", names(&mut others())));
+        ));
+    } else {
+        lines.push(format!("The cluster of {name} goes on serving."));
     }
-    for it in &plan.losers {
+
+    let followers = || plan.followers.iter().copied();
+    let others = Vec::from_iter(followers().filter(|it| it.process != plan.chosen.process));
+    if !others.is_empty() {
+        lines.push(format!("These members rejoin it under new IDs: {}.", names(&others)));
+    }
+
+    for loser in &plan.losers {
         lines.push(format!(
             "LOST: the writes that only {} has. Its files stay in its folder `quarantine`.",
-            it.name
+            loser.name
         ));
     }
-    let unread = names(&mut plan.followers.iter().copied().filter(|it| !it.holds.is_whole()));
+    let unread = names(&Vec::from_iter(followers().filter(|it| !it.holds.is_whole())));
     if plan.restarts && !unread.is_empty() {
         lines.push(format!("LOST: any writes that were only in the missing data of {unread}."));
     }
-    for it in others().filter(|it| it.holds == Holds::Absent) {
-        lines.push(format!("WARNING: {} then keeps its data in {}.", it.name, it.place));
+
+    for absent in others.iter().filter(|it| it.holds == Holds::Absent) {
+        lines.push(format!("WARNING: {} then keeps its data in {}.", absent.name, absent.place));
     }
     if plan.restarts && !survey.silent.is_empty() {
         lines.push(
