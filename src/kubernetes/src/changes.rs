@@ -15,8 +15,10 @@ const ITEM_NAMES: [&str; 4] = ["name", "type", "uid", "key"];
 pub struct FieldChange {
     /// The path, such as `spec.containers[web].image`.
     pub field: String,
-    /// The old and the new value. `None` means that the field is missing.
-    pub values: [Option<Value>; 2],
+    /// `None` if the field was added.
+    pub old: Option<Value>,
+    /// `None` if the field was removed.
+    pub new: Option<Value>,
 }
 
 /// One component of a path within an object: a field, or a list item by its name or position.
@@ -26,28 +28,53 @@ enum Step<'a> {
     Item(String),
 }
 
-/// A list of differences. Each has a path and its `[old, new]` values, where `None` means absent.
-type Found<'a> = Vec<(Vec<Step<'a>>, [Option<&'a Value>; 2])>;
+/// What the two versions of an object have at one path. `None` means that the value is absent.
+#[derive(Clone, Copy)]
+struct Sides<'a> {
+    old: Option<&'a Value>,
+    new: Option<&'a Value>,
+}
+
+impl<'a> Sides<'a> {
+    fn present(self) -> impl Iterator<Item = &'a Value> {
+        self.old.into_iter().chain(self.new)
+    }
+}
+
+struct Difference<'a> {
+    path: Vec<Step<'a>>,
+    sides: Sides<'a>,
+}
 
 /// Returns the fields that differ between `old` and `new`, except for Kubernetes' bookkeeping in
 /// `managedFields` and `generation`. The values of a Secret are redacted unless `shows_secrets`.
 pub fn field_changes(old: &Object, new: &Object, shows_secrets: bool) -> Vec<FieldChange> {
-    let describe = |(path, values): (Vec<Step<'_>>, [Option<&Value>; 2])| {
+    let redactor = if old.kind() == "Secret" { old } else { new };
+    let mut changes = Vec::new();
+    for Difference { path, sides } in differences(old, new) {
         let show = |value: &Value| {
-            let object = if old.kind() == "Secret" { old } else { new };
-            if shows_secrets { value.clone() } else { object.redacted_at(&mut names(&path), value) }
+            if shows_secrets {
+                value.clone()
+            } else {
+                redactor.redacted_at(&mut names(&path), value)
+            }
         };
-        let steps = path.iter().map(|step| match step {
-            Step::Field(name) if name.contains(['.', '/', ' ']) => format!("[{name}]"),
-            Step::Field(name) => format!(".{name}"),
-            Step::Item(name) => format!("[{name}]"),
+        changes.push(FieldChange {
+            field: path_text(&path),
+            old: sides.old.map(show),
+            new: sides.new.map(show),
         });
-        FieldChange {
-            field: steps.collect::<String>().trim_start_matches('.').to_owned(),
-            values: values.map(|it| it.map(show)),
-        }
-    };
-    differences(old, new).into_iter().map(describe).collect()
+    }
+    changes
+}
+
+fn path_text(path: &[Step<'_>]) -> String {
+    let steps = path.iter().map(|step| match step {
+        Step::Field(name) if name.contains(['.', '/', ' ']) => format!("[{name}]"),
+        Step::Field(name) => format!(".{name}"),
+        Step::Item(name) => format!("[{name}]"),
+    });
+    steps.collect::<String>().trim_start_matches('.').to_owned()
 }
 
 /// Returns the leading field names of `path`, stopping at the first list item.
@@ -57,71 +84,97 @@ fn names<'a>(path: &[Step<'a>]) -> Vec<&'a str> {
         .collect()
 }
 
-fn differences<'a>(old: &'a Object, new: &'a Object) -> Found<'a> {
+fn differences<'a>(old: &'a Object, new: &'a Object) -> Vec<Difference<'a>> {
     let mut found = Vec::new();
-    compare(&mut Vec::new(), [Some(&old.tree), Some(&new.tree)], &mut found);
+    compare(&mut Vec::new(), Sides { old: Some(&old.tree), new: Some(&new.tree) }, &mut found);
     found
 }
 
-/// Recursively compares `sides`, the `[old, new]` values at `path`, and adds the differences to
-/// `found`. `None` means that the value is absent in that version.
-fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &mut Found<'a>) {
-    if sides[0] == sides[1]
-        || matches!(
-            path[..],
-            [Step::Field("metadata"), Step::Field("managedFields" | "generation")]
-        )
-    {
+/// Recursively compares the values at `path`, and adds the differences to `found`.
+fn compare<'a>(path: &mut Vec<Step<'a>>, sides: Sides<'a>, found: &mut Vec<Difference<'a>>) {
+    let is_bookkeeping =
+        matches!(path[..], [Step::Field("metadata"), Step::Field("managedFields" | "generation")]);
+    if sides.old == sides.new || is_bookkeeping {
         return;
     }
-    let mut parts = Vec::new();
-    // Report an added or removed list item as a whole. Any other map that appears or disappears is
-    // reported field by field.
-    let is_whole = sides.contains(&None) && matches!(path.last(), Some(Step::Item(_)));
-    let present = || sides.into_iter().flatten();
-    if !is_whole && present().all(Value::is_object) {
-        let mut seen = BTreeSet::new();
-        let fields = present()
-            .filter_map(Value::as_object)
-            .flat_map(|it| it.keys())
-            .filter(|name| seen.insert(*name));
-        parts.extend(fields.map(|name| (Step::Field(name), sides.map(|side| side?.get(name)))));
-    } else if !is_whole
-        && present().all(|it| it.as_array().is_some_and(|items| items.iter().all(Value::is_object)))
-    {
-        // Pair up the old and new list items: by an identifying field if there is one, or else by
-        // position.
-        let lists = sides.map(|side| side.map_or(&[][..], items));
-        let tells_apart = |field: &&str| {
-            lists.iter().all(|list| {
-                list.iter().filter_map(|it| it[field].as_str()).collect::<BTreeSet<_>>().len()
-                    == list.len()
-            })
-        };
-        let field = ITEM_NAMES.into_iter().find(tells_apart);
-        let mut places = BTreeMap::new();
-        for (side, list) in lists.into_iter().enumerate() {
-            for (position, item) in list.iter().enumerate() {
-                let name = field
-                    .map_or_else(|| position.to_string(), |field| string(&item[field]).to_owned());
-                let place = *places.entry(name.clone()).or_insert(parts.len());
-                if place == parts.len() {
-                    parts.push((Step::Item(name), [None; 2]));
-                }
-                parts[place].1[side] = Some(item);
-            }
-        }
-    }
-    // No child differs, so report the value as a whole. It is a scalar, a list of scalars, empty,
+
+    let is_one_sided = sides.old.is_none() || sides.new.is_none();
+    let is_list_of_objects =
+        |value: &Value| value.as_array().is_some_and(|items| items.iter().all(Value::is_object));
+    let children = if is_one_sided && matches!(path.last(), Some(Step::Item(_))) {
+        // Report an added or removed list item as a whole. Any other map that appears or disappears
+        // is reported field by field.
+        Vec::new()
+    } else if sides.present().all(Value::is_object) {
+        paired_fields(sides)
+    } else if sides.present().all(is_list_of_objects) {
+        paired_items(sides)
+    } else {
+        Vec::new()
+    };
+
+    // If no child differs, report the value as a whole. It is a scalar, a list of scalars, empty,
     // or merely reordered.
-    if parts.iter().all(|(_, [old, new])| old == new) {
-        return found.push((path.clone(), sides));
+    if children.iter().all(|(_, child)| child.old == child.new) {
+        return found.push(Difference { path: path.clone(), sides });
     }
-    for (step, sides) in parts {
+    for (step, child) in children {
         path.push(step);
-        compare(path, sides, found);
+        compare(path, child, found);
         path.pop();
     }
+}
+
+/// Pairs up the fields of two maps, in the order of their first appearance.
+fn paired_fields<'a>(maps: Sides<'a>) -> Vec<(Step<'a>, Sides<'a>)> {
+    let mut seen = BTreeSet::new();
+    let mut pairs = Vec::new();
+    for name in maps.present().filter_map(Value::as_object).flat_map(|map| map.keys()) {
+        let is_first = seen.insert(name);
+        if is_first {
+            let old = maps.old.and_then(|map| map.get(name));
+            let new = maps.new.and_then(|map| map.get(name));
+            pairs.push((Step::Field(name), Sides { old, new }));
+        }
+    }
+    pairs
+}
+
+/// Pairs up the items of two lists: by one of `ITEM_NAMES` if possible, or else by position.
+fn paired_items<'a>(lists: Sides<'a>) -> Vec<(Step<'a>, Sides<'a>)> {
+    let old_items = lists.old.map_or(&[][..], items);
+    let new_items = lists.new.map_or(&[][..], items);
+    let field = ITEM_NAMES
+        .into_iter()
+        .find(|field| identifies(field, old_items) && identifies(field, new_items));
+    let name_of = |position: usize, item: &Value| match field {
+        Some(field) => string(&item[field]).to_owned(),
+        None => position.to_string(),
+    };
+
+    let mut pairs = Vec::new();
+    let mut old_positions = BTreeMap::new();
+    for (position, item) in old_items.iter().enumerate() {
+        let name = name_of(position, item);
+        old_positions.insert(name.clone(), position);
+        pairs.push((Step::Item(name), Sides { old: Some(item), new: None }));
+    }
+    for (position, item) in new_items.iter().enumerate() {
+        let name = name_of(position, item);
+        if let Some(&old_position) = old_positions.get(&name) {
+            let (_, sides) = &mut pairs[old_position];
+            sides.new = Some(item);
+        } else {
+            pairs.push((Step::Item(name), Sides { old: None, new: Some(item) }));
+        }
+    }
+    pairs
+}
+
+/// Returns `true` if each item has a different string in `field`.
+fn identifies(field: &str, list: &[Value]) -> bool {
+    let names: BTreeSet<&str> = list.iter().filter_map(|item| item[field].as_str()).collect();
+    names.len() == list.len()
 }
 
 /// Who made a change and when, according to the object's `managedFields`.
@@ -143,42 +196,45 @@ pub struct Author {
 /// only removes fields.
 pub fn author(old: Option<&Object>, new: &Object) -> Author {
     let entries = items(&new.metadata()["managedFields"]);
-    let time = |entry: &Value| entry["time"].as_str().map(str::to_owned);
-    let mut chosen: Vec<&Value> = match old {
-        None => {
-            let latest = entries.iter().map(time).max().flatten();
-            entries.iter().filter(|it| time(it) == latest).collect()
-        }
-        Some(old) => {
-            let is_same = |a: &Value, b: &Value| {
-                ["manager", "operation", "subresource", "time"]
-                    .iter()
-                    .all(|field| a[field] == b[field])
-            };
-            let before = items(&old.metadata()["managedFields"]);
-            entries.iter().filter(|new| !before.iter().any(|old| is_same(old, new))).collect()
-        }
+    let mut chosen = match old {
+        Some(old) => changed_entries(items(&old.metadata()["managedFields"]), entries),
+        None => latest_entries(entries),
     };
-    let time = chosen.iter().filter_map(|it| time(it)).max();
+    let time = chosen.iter().filter_map(|entry| entry["time"].as_str()).max().map(str::to_owned);
+
     let changed = old.map(|old| differences(old, new)).unwrap_or_default();
     let written: Vec<_> =
-        changed.into_iter().filter(|(_, [_, new])| new.is_some()).map(|(path, _)| path).collect();
-    if chosen.is_empty() {
+        changed.into_iter().filter(|it| it.sides.new.is_some()).map(|it| it.path).collect();
+    if chosen.is_empty() && !written.is_empty() {
         // No `managedFields` entry has changed. That can happen for two writes in the same second,
         // because the timestamps have whole seconds. Fall back to the manager that owns all written
         // fields, if there is exactly one.
-        chosen.extend(entries.iter().filter(|it| {
-            !written.is_empty() && written.iter().all(|path| owns(&it["fieldsV1"], path))
-        }));
-        if chosen.len() > 1 {
-            chosen.clear();
+        let owns_all = |entry: &&Value| written.iter().all(|path| owns(&entry["fieldsV1"], path));
+        let owners: Vec<&Value> = entries.iter().filter(owns_all).collect();
+        if owners.len() == 1 {
+            chosen = owners;
         }
     }
+
     let managers: BTreeSet<_> =
         chosen.iter().filter_map(|it| it["manager"].as_str()).map(str::to_owned).collect();
     let is_partial =
-        !written.iter().all(|path| chosen.iter().any(|it| owns(&it["fieldsV1"], path)));
+        !written.iter().all(|path| chosen.iter().any(|entry| owns(&entry["fieldsV1"], path)));
     Author { managers: managers.into_iter().collect(), time, is_partial }
+}
+
+/// Returns the `managedFields` entries with the latest time.
+fn latest_entries(entries: &[Value]) -> Vec<&Value> {
+    let latest = entries.iter().filter_map(|entry| entry["time"].as_str()).max();
+    entries.iter().filter(|entry| entry["time"].as_str() == latest).collect()
+}
+
+/// Returns the `managedFields` entries that are new, or have a new time.
+fn changed_entries<'a>(before: &[Value], after: &'a [Value]) -> Vec<&'a Value> {
+    let is_same = |a: &Value, b: &Value| {
+        ["manager", "operation", "subresource", "time"].iter().all(|field| a[field] == b[field])
+    };
+    after.iter().filter(|new| !before.iter().any(|old| is_same(old, new))).collect()
 }
 
 /// Tells whether a manager's `fieldsV1` set contains `path`, or an atomic value above it. In that

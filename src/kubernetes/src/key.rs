@@ -29,33 +29,46 @@ pub struct ObjectKey<'a> {
 /// `/registry/`, or else the first path component.
 pub fn root_of(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?;
-    let registry = key.find(DEFAULT_ROOT).map(|at| at + DEFAULT_ROOT.len());
-    Some(&key[..registry.or_else(|| Some(key.strip_prefix('/')?.find('/')? + 2))?])
+    let end = match key.find(DEFAULT_ROOT) {
+        Some(start) => start + DEFAULT_ROOT.len(),
+        None => {
+            let (first, _) = key.strip_prefix('/')?.split_once('/')?;
+            first.len() + "//".len()
+        }
+    };
+    Some(&key[..end])
+}
+
+/// Splits `[GROUP/]RESOURCE/REST` into kubectl's name for the resource, and the rest.
+fn split_resource(path: &str) -> Option<(String, &str)> {
+    for (prefix, resource) in RENAMED {
+        if let Some(rest) = path.strip_prefix(prefix) {
+            return Some((resource.to_owned(), rest));
+        }
+    }
+    let (first, rest) = path.split_once('/')?;
+    // A first component with a dot is an API group, because resource names have no dots.
+    if !first.contains('.') {
+        return Some((first.to_owned(), rest));
+    }
+    let (resource, rest) = rest.split_once('/')?;
+    Some((format!("{resource}.{first}"), rest))
 }
 
 impl<'a> ObjectKey<'a> {
     /// Parses `ROOT[GROUP/]RESOURCE/[NAMESPACE/]NAME`. Returns `None` for any other key.
     pub fn parse(key: &'a [u8]) -> Option<Self> {
         let root = root_of(key)?;
-        let rest = std::str::from_utf8(&key[root.len()..]).ok()?;
-        let renamed = RENAMED
-            .iter()
-            .find_map(|(old, new)| Some(((*new).to_owned(), rest.strip_prefix(old)?)));
-        let (resource, rest) = renamed.or_else(|| match rest.split_once('/')? {
-            // A first component with a dot is an API group, because resource names have no dots.
-            (group, rest) if group.contains('.') => {
-                rest.split_once('/').map(|(resource, rest)| (format!("{resource}.{group}"), rest))
-            }
-            (resource, rest) => Some((resource.to_owned(), rest)),
-        })?;
-        let (namespace, name) =
-            rest.split_once('/').map_or((None, rest), |(namespace, name)| (Some(namespace), name));
-        (!name.is_empty() && !name.contains('/')).then_some(Self {
-            root,
-            resource,
-            namespace,
-            name,
-        })
+        let path = std::str::from_utf8(&key[root.len()..]).ok()?;
+        let (resource, rest) = split_resource(path)?;
+        let (namespace, name) = match rest.split_once('/') {
+            Some((namespace, name)) => (Some(namespace), name),
+            None => (None, rest),
+        };
+        if name.is_empty() || name.contains('/') {
+            return None;
+        }
+        Some(Self { root, resource, namespace, name })
     }
 
     pub fn is_namespace(&self) -> bool {

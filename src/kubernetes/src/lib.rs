@@ -17,6 +17,8 @@ mod tests;
 pub mod undelete;
 mod yaml;
 
+use std::fmt;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cbor4ii::core::Value as Cbor;
 use cbor4ii::core::dec::Decode as _;
@@ -54,13 +56,37 @@ pub struct Object {
     pub tree: Value,
 }
 
+/// What an object is called in reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Title {
+    /// Such as `Pod`.
+    pub kind: String,
+    /// The name with its namespace, such as `shop/db-0`.
+    pub name: String,
+}
+
+impl Title {
+    fn new(kind: &str, namespace: &str, name: &str) -> Self {
+        let name =
+            if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") };
+        Self { kind: kind.to_owned(), name }
+    }
+}
+
+impl fmt::Display for Title {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.kind, self.name)
+    }
+}
+
 /// Decodes a stored value. It never fails: bytes that cannot be decoded give `Damaged` or `Other`.
 pub fn decode(value: &[u8]) -> Content {
     if let Some(rest) = value.strip_prefix(ENCRYPTED) {
         // The prefix continues with `PROVIDER:VERSION:KEY:`.
-        let mut parts = rest.splitn(4, |byte| *byte == b':').map(String::from_utf8_lossy);
-        return match [(); 4].map(|()| parts.next()) {
-            [Some(provider), _, Some(key), Some(_)] => {
+        let parts: Vec<_> =
+            rest.splitn(4, |byte| *byte == b':').map(String::from_utf8_lossy).collect();
+        return match &parts[..] {
+            [provider, _version, key, _ciphertext] => {
                 Content::Encrypted(format!("{provider}, key {key}"))
             }
             _ => Content::Damaged("the prefix of the encryption is incomplete".to_owned()),
@@ -76,10 +102,14 @@ pub fn decode(value: &[u8]) -> Content {
         Some(item) => ("CBOR", Cbor::decode(&mut SliceReader::new(item)).ok().map(from_cbor)),
         None => ("JSON", serde_json::from_slice::<Value>(value).ok()),
     };
-    tree.filter(|it| {
-        it["apiVersion"].is_string() && it["kind"].is_string() && it["metadata"].is_object()
-    })
-    .map_or(Content::Other, |tree| Content::Object(Object { encoding, tree }))
+    match tree {
+        Some(tree) if has_object_fields(&tree) => Content::Object(Object { encoding, tree }),
+        _ => Content::Other,
+    }
+}
+
+fn has_object_fields(tree: &Value) -> bool {
+    tree["apiVersion"].is_string() && tree["kind"].is_string() && tree["metadata"].is_object()
 }
 
 /// Tells whether a key and its value look like those of Kubernetes. Unlike [`decode`], it reads
@@ -145,21 +175,19 @@ impl Content {
         self.object().is_some_and(|it| it.metadata()["deletionTimestamp"].is_string())
     }
 
-    /// Returns the kind and the name with its namespace, such as `("Pod", "shop/db-0")`. If the
-    /// value is unreadable or has no name, the resource and the name come from `key`. Returns
-    /// `None` if the value does not belong to Kubernetes.
-    pub fn title(&self, key: &[u8]) -> Option<(String, String)> {
-        let qualified = |namespace: &str, name: &str| {
-            if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
-        };
+    /// Returns `None` if the value does not belong to Kubernetes. If the value is unreadable or has
+    /// no name, the title has the resource and the name from `key`.
+    pub fn title(&self, key: &[u8]) -> Option<Title> {
         match self {
-            Self::Object(it) if it.metadata()["name"].is_string() => Some((
-                it.kind().to_owned(),
-                qualified(string(&it.metadata()["namespace"]), string(&it.metadata()["name"])),
-            )),
+            Self::Object(object) if object.metadata()["name"].is_string() => {
+                let namespace = string(&object.metadata()["namespace"]);
+                Some(Title::new(object.kind(), namespace, string(&object.metadata()["name"])))
+            }
             Self::Other => None,
-            _ => ObjectKey::parse(key)
-                .map(|it| (it.resource, qualified(it.namespace.unwrap_or_default(), it.name))),
+            _ => {
+                let key = ObjectKey::parse(key)?;
+                Some(Title::new(&key.resource, key.namespace.unwrap_or_default(), key.name))
+            }
         }
     }
 }

@@ -26,16 +26,24 @@ const DEPTH_MAX: usize = 64;
 /// The fallback schema for a kind that the table lacks. All kinds have their metadata in field 1.
 const UNKNOWN_KIND: &str = "unknown.Kind 1:metadata:meta/v1.ObjectMeta";
 
-/// The schema from `fields.txt`: maps a message name and a field number to `(field name, type)`.
-static MESSAGES: LazyLock<BTreeMap<&str, BTreeMap<u32, (&str, &str)>>> = LazyLock::new(|| {
+/// The schema from `fields.txt`, by message name and field number.
+static MESSAGES: LazyLock<BTreeMap<&str, BTreeMap<u32, Schema>>> = LazyLock::new(|| {
     let field = |text: &'static str| {
         let (number, rest) = text.split_once(':')?;
-        Some((number.parse().ok()?, rest.split_once(':')?))
+        let (name, marked_type) = rest.split_once(':')?;
+        Some((number.parse().ok()?, Schema { name, marked_type }))
     };
     let lines = include_str!("fields.txt").lines().skip(1).chain([UNKNOWN_KIND]);
     let messages = lines.map(|line| line.split_once(' ').unwrap_or((line, "")));
     messages.map(|(name, fields)| (name, fields.split(' ').filter_map(field).collect())).collect()
 });
+
+/// What `fields.txt` says about one field.
+struct Schema {
+    name: &'static str,
+    /// The type, with its prefix `[]`, `{}` or `!`, if it has one.
+    marked_type: &'static str,
+}
 
 /// The value of a field on the wire.
 #[derive(Clone, Copy)]
@@ -66,8 +74,9 @@ impl<'a> Fields<'a> {
                     return Err("the protobuf has a group".to_owned());
                 }
             };
-            let value;
-            (value, bytes) = bytes.split_at_checked(length).ok_or("the protobuf ends too early")?;
+            let (value, rest) =
+                bytes.split_at_checked(length).ok_or("the protobuf ends too early")?;
+            bytes = rest;
             fields.push((number, Wire::Bytes(value)));
         }
         Ok(Self(fields))
@@ -125,43 +134,53 @@ fn message(
     }
     let package = name.split('.').next().unwrap_or(name);
     for (number, wire) in Fields::read(bytes)?.0 {
-        let Some(&(field, marked)) = MESSAGES.get(name).and_then(|fields| fields.get(&number))
-        else {
-            if !matches!(wire, Wire::Number(0) | Wire::Bytes([])) {
-                append(
-                    tree.entry(format!("#{number}")).or_insert(Value::Null),
-                    unknown(wire, depth),
-                );
+        if let Some(schema) = MESSAGES.get(name).and_then(|fields| fields.get(&number)) {
+            known_field(schema, package, wire, depth, tree)?;
+        } else if !matches!(wire, Wire::Number(0) | Wire::Bytes([])) {
+            let field = tree.entry(format!("#{number}")).or_insert(Value::Null);
+            append(field, unknown(wire, depth));
+        }
+    }
+    Ok(())
+}
+
+/// Adds one occurrence of a field to `tree`. `package` is that of the field's message.
+fn known_field(
+    schema: &Schema,
+    package: &str,
+    wire: Wire<'_>,
+    depth: usize,
+    tree: &mut Map<String, Value>,
+) -> Result<(), String> {
+    let &Schema { name, marked_type } = schema;
+    let is_map = marked_type.starts_with("{}");
+    let is_list = marked_type.starts_with("[]");
+    let shows_zero = marked_type.starts_with('!');
+    let kind = marked_type.trim_start_matches(['[', ']', '{', '}', '!']);
+    let kind = if kind.starts_with('.') { &format!("{package}{kind}") } else { kind };
+
+    match wire {
+        Wire::Bytes(bytes) if name.is_empty() => message(kind, bytes, depth + 1, tree)?,
+        Wire::Bytes(bytes) if is_map => {
+            let entry = Fields::read(bytes)?;
+            let value = value(kind, entry.get(2).unwrap_or(Wire::Bytes(&[])), depth)?;
+            if let Value::Object(map) = tree.entry(name).or_insert(Map::new().into()) {
+                map.insert(entry.text(1), value);
             }
-            continue;
-        };
-        // A type's prefix marks a list (`[]`), a map (`{}`), or a field that is shown even if it is
-        // zero (`!`). A leading dot stands for this message's package.
-        let kind = marked.trim_start_matches(['[', ']', '{', '}', '!']);
-        let kind = if kind.starts_with('.') { &format!("{package}{kind}") } else { kind };
-        match wire {
-            Wire::Bytes(bytes) if field.is_empty() => message(kind, bytes, depth + 1, tree)?,
-            Wire::Bytes(bytes) if marked.starts_with("{}") => {
-                let entry = Fields::read(bytes)?;
-                let value = value(kind, entry.get(2).unwrap_or(Wire::Bytes(&[])), depth)?;
-                if let Value::Object(map) = tree.entry(field).or_insert(Map::new().into()) {
-                    map.insert(entry.text(1), value);
-                }
+        }
+        _ if is_list => {
+            if let Value::Array(list) = tree.entry(name).or_insert(Value::Array(Vec::new())) {
+                list.push(value(kind, wire, depth)?);
             }
-            _ if marked.starts_with("[]") => {
-                if let Value::Array(list) = tree.entry(field).or_insert(Value::Array(Vec::new())) {
-                    list.push(value(kind, wire, depth)?);
-                }
-            }
-            _ => {
-                let value = value(kind, wire, depth)?;
-                let is_zero = value == 0
-                    || value == false
-                    || value == ""
-                    || value.as_object().is_some_and(Map::is_empty);
-                if !value.is_null() && (!is_zero || marked.starts_with('!')) {
-                    tree.insert(field.to_owned(), value);
-                }
+        }
+        _ => {
+            let value = value(kind, wire, depth)?;
+            let is_zero = value == 0
+                || value == false
+                || value == ""
+                || value.as_object().is_some_and(Map::is_empty);
+            if !value.is_null() && (!is_zero || shows_zero) {
+                tree.insert(name.to_owned(), value);
             }
         }
     }

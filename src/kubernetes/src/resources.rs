@@ -42,14 +42,16 @@ impl Resource {
         }
         let plurals =
             [format!("{name}s"), format!("{name}es"), format!("{}ies", name.trim_end_matches('y'))];
-        let entries = NAMESPACED.split(' ').map(|it| (it, true));
-        let (entry, is_namespaced) = entries
-            .chain(CLUSTER_WIDE.split(' ').map(|it| (it, false)))
-            .find(|(entry, _)| {
-            let mut names = entry.split(['/', ',']);
-            names
-                .any(|it| it == name || (it.len() > 3 && plurals.iter().any(|plural| plural == it)))
-        })?;
+        let is_meant = |word: &str| {
+            word == name || (word.len() > 3 && plurals.iter().any(|plural| plural == word))
+        };
+        let find_in = |list: &'static str| {
+            list.split(' ').find(|entry| entry.split(['/', ',']).any(is_meant))
+        };
+        let namespaced = find_in(NAMESPACED);
+        let is_namespaced = namespaced.is_some();
+        let entry = namespaced.or_else(|| find_in(CLUSTER_WIDE))?;
+
         let plural = entry.split(',').next()?;
         let folder = RENAMED.iter().find(|(_, new)| *new == plural).map_or(plural, |(old, _)| old);
         Some(Self { folder: folder.trim_end_matches('/').to_owned(), is_namespaced })
@@ -72,9 +74,10 @@ impl Resource {
     /// Returns the key of the object `name`. Like kubectl, it ignores `namespace` for a
     /// cluster-wide resource.
     pub fn key(&self, namespace: &str, name: &str) -> String {
-        match self.is_namespaced {
-            true => format!("{DEFAULT_ROOT}{}/{namespace}/{name}", self.folder),
-            false => format!("{DEFAULT_ROOT}{}/{name}", self.folder),
+        if self.is_namespaced {
+            format!("{DEFAULT_ROOT}{}/{namespace}/{name}", self.folder)
+        } else {
+            format!("{DEFAULT_ROOT}{}/{name}", self.folder)
         }
     }
 }

@@ -14,7 +14,9 @@ pub use self::plan::{Action, Entry, waves};
 pub use self::rules::{
     Cluster, LEASE_FLAGS, Leases, Options, Surroundings, decide_keys, decide_objects,
 };
-pub use self::versions::{IntactVersions, LastDeletion, add_dependents, scope_of_dependents};
+pub use self::versions::{
+    IntactVersions, LastDeletion, Scope, add_dependents, scope_of_dependents,
+};
 use crate::{Content, ObjectKey, decode};
 
 /// Tells whether `kv` is an object that a Kubernetes API server has stored. A readable object must

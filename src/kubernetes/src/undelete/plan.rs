@@ -18,7 +18,7 @@ use mainstay_metrics::stats::units::printable;
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::Value;
 
-use crate::{Content, ObjectKey, decode, items, string};
+use crate::{Content, ObjectKey, Title, decode, items, string};
 
 /// One item of an `undelete` plan: an old version of a key, and what to do with it.
 pub struct Entry {
@@ -68,19 +68,17 @@ impl Entry {
     /// Parses the key as that of a Kubernetes object. Returns `None` if the key or the value does
     /// not belong to Kubernetes.
     pub fn key(&self) -> Option<ObjectKey<'_>> {
-        ObjectKey::parse(&self.kv.key).filter(|_| !matches!(self.content, Content::Other))
+        if matches!(self.content, Content::Other) { None } else { ObjectKey::parse(&self.kv.key) }
     }
 
     /// Returns the object's kind and name, sanitised for a terminal. For any other value, returns
     /// the word "key" and the key itself.
-    pub fn title(&self) -> (String, String) {
-        let title = self
-            .content
-            .title(&self.kv.key)
-            .map(|(kind, name)| (printable(&kind), printable(&name)));
-        title.unwrap_or_else(|| {
-            ("key".to_owned(), printable(&String::from_utf8_lossy(&self.kv.key)))
-        })
+    pub fn title(&self) -> Title {
+        let Title { kind, name } = self.content.title(&self.kv.key).unwrap_or_else(|| Title {
+            kind: "key".to_owned(),
+            name: String::from_utf8_lossy(&self.kv.key).into_owned(),
+        });
+        Title { kind: printable(&kind), name: printable(&name) }
     }
 
     pub fn owners(&self) -> &[Value] {
@@ -109,28 +107,41 @@ impl Entry {
 /// Infers the UIDs of encrypted objects from the owner references of other objects, matching by
 /// name, namespace and kind.
 pub(super) fn infer_uids(entries: &mut [Entry]) {
-    let mut references = BTreeMap::<String, Vec<_>>::new();
+    let mut by_name = BTreeMap::<String, Vec<OwnerReference>>::new();
     for entry in entries.iter() {
         for owner in entry.owners() {
-            let namespace = entry.key().and_then(|it| it.namespace).map(str::to_owned);
-            // A resource's name is usually the plural of the kind, so match by prefix. Drop a final
-            // "y", so that "policy" matches "policies".
-            let stem = string(&owner["kind"]).to_lowercase().trim_end_matches('y').to_owned();
-            references.entry(string(&owner["name"]).to_owned()).or_default().push((
-                namespace,
-                stem,
-                string(&owner["uid"]).to_owned(),
-            ));
+            let reference = OwnerReference {
+                namespace: entry.key().and_then(|key| key.namespace).map(str::to_owned),
+                resource_stem: string(&owner["kind"])
+                    .to_lowercase()
+                    .trim_end_matches('y')
+                    .to_owned(),
+                uid: string(&owner["uid"]).to_owned(),
+            };
+            by_name.entry(string(&owner["name"]).to_owned()).or_default().push(reference);
         }
     }
     for entry in entries.iter_mut().filter(|it| it.is_encrypted()) {
         entry.uid = entry.key().and_then(|key| {
-            let fits = |(namespace, stem, _): &&(Option<String>, String, String)| {
-                key.resource.starts_with(stem)
-                    && (key.namespace.is_none() || key.namespace == namespace.as_deref())
-            };
-            Some(references.get(key.name)?.iter().find(fits)?.2.clone())
+            let reference = by_name.get(key.name)?.iter().find(|reference| reference.fits(&key))?;
+            Some(reference.uid.clone())
         });
+    }
+}
+
+struct OwnerReference {
+    /// The namespace of the dependent.
+    namespace: Option<String>,
+    /// How the name of the owner's resource begins. That name is usually the plural of the kind. A
+    /// final "y" is dropped, so that "policy" matches "policies".
+    resource_stem: String,
+    uid: String,
+}
+
+impl OwnerReference {
+    fn fits(&self, key: &ObjectKey<'_>) -> bool {
+        key.resource.starts_with(&self.resource_stem)
+            && (key.namespace.is_none() || key.namespace == self.namespace.as_deref())
     }
 }
 
@@ -193,64 +204,76 @@ pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     // Sort by age, because an owner is usually older than its dependents. This also orders
     // encrypted objects, whose owner references cannot be read.
     puts.sort_by_key(|it| it.kv.create_revision);
+    let mut ranked: Vec<(Rank, &Entry)> = ranks(&puts).into_iter().zip(puts).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+
+    let mut waves = Vec::new();
+    for wave in ranked.chunk_by(|(a, _), (b, _)| a.wave == b.wave) {
+        let families = wave.chunk_by(|(a, _), (b, _)| a.family == b.family);
+        let groups = families.map(|family| family.iter().map(|(_, entry)| *entry).collect());
+        waves.push(groups.collect());
+    }
+    waves
+}
+
+/// Returns the rank of each entry of `puts`.
+fn ranks(puts: &[&Entry]) -> Vec<Rank> {
     let by_uid: BTreeMap<&str, usize> =
         puts.iter().enumerate().filter_map(|(at, it)| Some((it.uid.as_deref()?, at))).collect();
-    let owners: Vec<Vec<usize>> = puts
-        .iter()
-        .map(|it| {
-            it.owners()
-                .iter()
-                .filter_map(|owner| by_uid.get(string(&owner["uid"])).copied())
-                .collect()
-        })
-        .collect();
-    // The indexes in `puts` of the objects that own others.
-    let heads: BTreeSet<usize> = owners.iter().flatten().copied().collect();
-    let mut ranks: Vec<Option<Rank>> = vec![None; puts.len()];
-    let mut has_changed = true;
-    // Rank each object once all its owners have a rank. Objects in a cycle never get one.
-    while std::mem::take(&mut has_changed) {
+    let index_of = |owner: &Value| by_uid.get(string(&owner["uid"])).copied();
+    let owners: Vec<Vec<usize>> =
+        puts.iter().map(|entry| entry.owners().iter().filter_map(index_of).collect()).collect();
+    let with_dependents: BTreeSet<usize> = owners.iter().flatten().copied().collect();
+    let by_ownership = ranks_by_ownership(&owners, &with_dependents);
+
+    let in_wave = |wave| Rank { wave, ..Rank::default() };
+    let mut ranks = Vec::new();
+    for (at, entry) in puts.iter().enumerate() {
+        let has_dependents = with_dependents.contains(&at);
+        let is_namespace = entry.key().is_some_and(|key| key.is_namespace());
+        ranks.push(match by_ownership[at] {
+            // A Namespace goes last, unless it owns other objects and so must precede them.
+            _ if is_namespace && !has_dependents => in_wave(usize::MAX),
+            Some(rank) if !entry.is_encrypted() || has_dependents => rank,
+            // The owners are unknown or form a cycle. Use one of the three waves just before the
+            // namespaces, guessed from the resource type.
+            _ => {
+                let generation = entry.key().map_or(2, |key| usual_generation(&key.resource));
+                in_wave(usize::MAX - 3 + generation)
+            }
+        });
+    }
+    ranks
+}
+
+/// Ranks each object once all its owners have a rank. Objects in a cycle never get one. `owners`
+/// has the indexes of each object's owners.
+fn ranks_by_ownership(
+    owners: &[Vec<usize>],
+    with_dependents: &BTreeSet<usize>,
+) -> Vec<Option<Rank>> {
+    let mut ranks: Vec<Option<Rank>> = vec![None; owners.len()];
+    loop {
+        let mut has_changed = false;
         for (at, owners) in owners.iter().enumerate() {
+            if ranks[at].is_some() {
+                continue;
+            }
             let above: Option<Vec<Rank>> = owners.iter().map(|owner| ranks[*owner]).collect();
-            let None = ranks[at] else { continue };
             let Some(above) = above else { continue };
+
             let depth = above.iter().map(|it| it.depth + 1).max().unwrap_or(0);
-            let family = above.iter().map(|it| it.family).max().unwrap_or(if heads.contains(&at) {
-                at + 1
-            } else {
-                0
-            });
+            let own_family = if with_dependents.contains(&at) { at + 1 } else { 0 };
+            let family = above.iter().map(|it| it.family).max().unwrap_or(own_family);
             // Top-level owners and their direct dependents share wave 0. Each deeper level gets its
             // own wave.
             ranks[at] = Some(Rank { wave: depth.saturating_sub(1), family, depth });
             has_changed = true;
         }
-    }
-    let place = |at: usize| {
-        let last = |wave| Rank { wave, ..Rank::default() };
-        match ranks[at] {
-            // A Namespace goes last, unless it owns other objects and so must precede them.
-            _ if puts[at].key().is_some_and(|it| it.is_namespace()) && !heads.contains(&at) => {
-                last(usize::MAX)
-            }
-            Some(rank) if !puts[at].is_encrypted() || heads.contains(&at) => rank,
-            // The owners are unknown or form a cycle. Use one of the three waves just before the
-            // namespaces, guessed from the resource type.
-            _ => {
-                last(usize::MAX - 3 + puts[at].key().map_or(2, |it| usual_generation(&it.resource)))
-            }
+        if !has_changed {
+            return ranks;
         }
-    };
-    let mut ranked: Vec<(Rank, &Entry)> = (0..puts.len()).map(|at| (place(at), puts[at])).collect();
-    ranked.sort_by_key(|(rank, _)| *rank);
-    let waves = ranked.chunk_by(|a, b| a.0.wave == b.0.wave);
-    waves
-        .map(|wave| {
-            wave.chunk_by(|a, b| a.0.family == b.0.family)
-                .map(|family| family.iter().map(|it| it.1).collect())
-                .collect()
-        })
-        .collect()
+    }
 }
 
 #[cfg(test)]
@@ -290,8 +313,9 @@ mod tests {
 
     /// Shows waves with `|` between them, and transactions with a comma.
     fn order(entries: &[Entry]) -> String {
-        let batch =
-            |batch: &Vec<&Entry>| batch.iter().map(|it| it.title().1).collect::<Vec<_>>().join(" ");
+        let batch = |batch: &Vec<&Entry>| {
+            batch.iter().map(|it| it.title().name).collect::<Vec<_>>().join(" ")
+        };
         waves(entries)
             .iter()
             .map(|wave| wave.iter().map(batch).collect::<Vec<_>>().join(", "))

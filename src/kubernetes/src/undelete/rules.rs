@@ -101,93 +101,129 @@ pub async fn decide_objects<C: Cluster>(
     options: Options,
 ) -> Result<Surroundings, C::Error> {
     plan::infer_uids(entries);
-    let mut surroundings = Surroundings::default();
-    let home =
-        |entry: &Entry| entry.key().and_then(|key| Some(namespace_key(key.root, key.home()?)));
     let returning: BTreeSet<Bytes> = entries
         .iter()
         .filter(|it| it.is_put() && !it.content.is_terminating())
         .map(|it| it.kv.key.clone())
         .collect();
-    let mut namespaces = BTreeMap::new();
-    for key in entries.iter().filter_map(home).collect::<BTreeSet<_>>() {
-        namespaces.insert(key.clone(), content_of(cluster, key).await?);
-    }
+    let namespaces = Namespaces::read(cluster, entries).await?;
+
+    let mut terminating = BTreeSet::new();
     for entry in entries.iter_mut().filter(|it| it.is_put()) {
-        let mut now = find(present, &entry.kv.key);
-        let mut is_live = true;
-        if entry.content.is_terminating() {
-            // The old version was already terminating, so it is not restored. That is a failure
-            // (`LeaveOut`) only if the user chose the restore point. It never is for a pod, because
-            // some pods are terminating at any time.
-            let is_missed =
-                options.has_chosen_point && entry.key().is_some_and(|key| key.resource != "pods");
-            entry.action = match is_missed {
-                true => Action::LeaveOut(
-                    "its deletion had already begun; name an earlier point with --at".to_owned(),
-                ),
-                false => Action::Skip("its deletion had already begun".to_owned()),
-            };
-            continue;
-        } else if let Some(key) = home(entry)
-            && namespaces[&key].as_ref().is_none_or(Content::is_terminating)
-        {
-            is_live = false;
-            if !returning.contains(&key) {
+        let now = find(present, &entry.kv.key);
+        entry.action = match home(entry) {
+            _ if entry.content.is_terminating() => action_for_terminating(entry, options),
+            Some(key) if !namespaces.is_live(&key) && !returning.contains(&key) => {
                 let name = entry.key().and_then(|it| it.namespace).unwrap_or_default();
-                entry.action =
-                    Action::LeaveOut(format!("its namespace is deleted; use --namespace {name}"));
-                continue;
-            } else if namespaces[&key].is_some() {
-                // The namespace is still being deleted. Plan as if the object were missing, because
-                // it may be gone by the time the user confirms.
-                surroundings.terminating.insert(key);
-                now = None;
+                Action::LeaveOut(format!("its namespace is deleted; use --namespace {name}"))
             }
-        }
-        entry.action = now.map_or(Action::Put(0), |now| {
-            // If its namespace was deleted, a changed encrypted object has probably been marked as
-            // terminating. We cannot read that mark, so overwrite the object.
-            let is_suspect = !is_live && entry.is_encrypted();
-            action_for_existing(entry, now, is_suspect || options.overwrites)
-        });
+            Some(key) if namespaces.terminating.contains(&key) => {
+                // Plan as if the object were missing, because it may be gone by the time the user
+                // confirms.
+                terminating.insert(key);
+                Action::Put(0)
+            }
+            // Since its namespace was deleted, a changed encrypted object has probably been marked
+            // as terminating. We cannot read that mark, so overwrite the object.
+            Some(key) if !namespaces.is_live(&key) && entry.is_encrypted() => {
+                action_for(entry, now, /* overwrites */ true)
+            }
+            _ => action_for(entry, now, options.overwrites),
+        };
     }
-    let is_stopped = |key: &Bytes| {
-        format!(
-            "Kubernetes is still deleting {}. The command stops that first",
-            String::from_utf8_lossy(key)
-        )
-    };
-    surroundings.warnings.extend(surroundings.terminating.iter().map(is_stopped));
+
     decide_leases(entries, options.leases);
     leave_out_clashing_services(cluster, entries).await?;
     let existing = existing_owners(cluster, entries).await?;
+    skip_replaced_pods(entries, &namespaces, &existing);
+    plan::leave_out_orphans(entries, &existing);
+
+    let mut warnings = Vec::new();
+    for key in &terminating {
+        let key = String::from_utf8_lossy(key);
+        warnings.push(format!("Kubernetes is still deleting {key}. The command stops that first"));
+    }
+    warnings.extend(caveats(entries));
+    warnings.extend(missing_prerequisites(cluster, entries, &returning).await?);
+    Ok(Surroundings { terminating, warnings })
+}
+
+/// The present state of the entries' namespaces, by key. A deleted namespace is in neither set.
+#[derive(Default)]
+struct Namespaces {
+    live: BTreeSet<Bytes>,
+    terminating: BTreeSet<Bytes>,
+}
+
+impl Namespaces {
+    async fn read<C: Cluster>(cluster: &C, entries: &[Entry]) -> Result<Self, C::Error> {
+        let mut namespaces = Self::default();
+        for key in entries.iter().filter_map(home).collect::<BTreeSet<_>>() {
+            let Some(content) = content_of(cluster, key.clone()).await? else { continue };
+            if content.is_terminating() {
+                namespaces.terminating.insert(key);
+            } else {
+                namespaces.live.insert(key);
+            }
+        }
+        Ok(namespaces)
+    }
+
+    fn is_live(&self, key: &Bytes) -> bool {
+        self.live.contains(key)
+    }
+}
+
+/// Returns the key of the Namespace object that `entry` belongs to.
+fn home(entry: &Entry) -> Option<Bytes> {
+    let key = entry.key()?;
+    Some(namespace_key(key.root, key.home()?))
+}
+
+/// An old version that was already terminating is not restored. That is a failure (`LeaveOut`) only
+/// if the user chose the restore point. It never is for a pod, because some pods are terminating at
+/// any time.
+fn action_for_terminating(entry: &Entry, options: Options) -> Action {
+    if options.has_chosen_point && entry.key().is_some_and(|key| key.resource != "pods") {
+        Action::LeaveOut(
+            "its deletion had already begun; name an earlier point with --at".to_owned(),
+        )
+    } else {
+        Action::Skip("its deletion had already begun".to_owned())
+    }
+}
+
+/// Skips the pods whose controller still exists and replaces them. Otherwise, the controller would
+/// see too many pods, and might delete running ones. `existing` has the UIDs of the present owners.
+fn skip_replaced_pods(entries: &mut [Entry], namespaces: &Namespaces, existing: &BTreeSet<String>) {
+    let is_existing_controller =
+        |owner: &Value| owner["controller"] == true && existing.contains(string(&owner["uid"]));
     for entry in entries.iter_mut().filter(|it| it.is_put_of("pods")) {
-        // Skip a pod whose controller still exists and replaces it. Otherwise, the controller would
-        // see too many pods, and might delete running ones.
-        let is_live = home(entry)
-            .is_some_and(|key| namespaces[&key].as_ref().is_some_and(|it| !it.is_terminating()));
-        if is_live
-            && entry
-                .owners()
-                .iter()
-                .any(|it| it["controller"] == true && existing.contains(string(&it["uid"])))
-        {
+        let is_live = home(entry).is_some_and(|key| namespaces.is_live(&key));
+        if is_live && entry.owners().iter().any(is_existing_controller) {
             entry.action = Action::Skip("its controller exists, and replaces it".to_owned());
         }
     }
-    plan::leave_out_orphans(entries, &existing);
-    surroundings.warnings.extend(caveats(entries));
-    for entry in entries.iter().filter(|it| it.is_put()) {
-        if let Some((key, what)) = needed_beside(entry)
-            && !returning.contains(&key)
-            && content_of(cluster, key).await?.is_none_or(|it| it.is_terminating())
-            && !surroundings.warnings.contains(&what)
-        {
-            surroundings.warnings.push(what);
+}
+
+/// Returns a warning for each object that the entries need, and that neither exists nor is among
+/// the `returning` keys.
+async fn missing_prerequisites<C: Cluster>(
+    cluster: &C,
+    entries: &[Entry],
+    returning: &BTreeSet<Bytes>,
+) -> Result<Vec<String>, C::Error> {
+    let mut warnings = Vec::new();
+    for (key, warning) in entries.iter().filter(|it| it.is_put()).filter_map(needed_beside) {
+        if returning.contains(&key) {
+            continue;
+        }
+        let is_missing = content_of(cluster, key).await?.is_none_or(|it| it.is_terminating());
+        if is_missing && !warnings.contains(&warning) {
+            warnings.push(warning);
         }
     }
-    Ok(surroundings)
+    Ok(warnings)
 }
 
 /// Returns the UIDs of the entries' owners that exist and are not terminating. An encrypted object
@@ -244,25 +280,35 @@ async fn leave_out_clashing_services<C: Cluster>(
     else {
         return Ok(());
     };
-    let mut taken = BTreeMap::new();
+
+    let mut holders = BTreeMap::new();
     let note = |kv: KeyValue| {
-        let other = Entry::new(kv);
-        taken.extend(
-            allocations(&other)
-                .into_iter()
-                .map(|it| (it, (other.kv.key.to_vec(), other.title().1))),
-        );
+        let service = Entry::new(kv);
+        for allocation in allocations(&service) {
+            let holder = Holder { key: service.kv.key.to_vec(), name: service.title().name };
+            holders.insert(allocation, holder);
+        }
     };
     cluster.list(&format!("{root}services/specs/"), /* keys_only */ false, note).await?;
+
     for entry in entries.iter_mut().filter(|it| it.is_put_of("services")) {
-        let clash = allocations(entry).into_iter().find_map(|what| {
-            Some((taken.get(&what).filter(|(key, _)| *key != entry.kv.key)?, what))
-        });
-        if let Some(((_, other), what)) = clash {
-            entry.action = Action::LeaveOut(format!("the Service {other} has its {what} now"));
+        for allocation in allocations(entry) {
+            if let Some(Holder { key, name }) = holders.get(&allocation)
+                && *key != entry.kv.key
+            {
+                entry.action =
+                    Action::LeaveOut(format!("the Service {name} has its {allocation} now"));
+                break;
+            }
         }
     }
     Ok(())
+}
+
+/// The Service that has an [`Allocation`] now.
+struct Holder {
+    key: Vec<u8>,
+    name: String,
 }
 
 async fn content_of<C: Cluster>(cluster: &C, key: Bytes) -> Result<Option<Content>, C::Error> {
@@ -270,26 +316,26 @@ async fn content_of<C: Cluster>(cluster: &C, key: Bytes) -> Result<Option<Conten
 }
 
 /// Returns warnings about the risks that remain after restoring encrypted objects or node ports.
-fn caveats(entries: &[Entry]) -> impl Iterator<Item = String> {
+fn caveats(entries: &[Entry]) -> Vec<String> {
     let puts = || entries.iter().filter(|it| it.is_put());
-    let caveats = [
-        (
-            puts().any(Entry::is_encrypted),
-            "the command cannot read encrypted objects. Check with kubectl that none of them \
-             is terminating",
-        ),
-        (
-            puts().flat_map(allocations).any(|it| matches!(it, Allocation::NodePort(_))),
-            "the API server needs up to 3 minutes to reserve the node ports again. Create no \
-             Service with a node port until then",
-        ),
-    ];
-    caveats.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned())
+    let mut caveats = Vec::new();
+    if puts().any(Entry::is_encrypted) {
+        let text = "the command cannot read encrypted objects. Check with kubectl that none of \
+                    them is terminating";
+        caveats.push(text.to_owned());
+    }
+    if puts().flat_map(allocations).any(|it| matches!(it, Allocation::NodePort(_))) {
+        let text = "the API server needs up to 3 minutes to reserve the node ports again. Create \
+                    no Service with a node port until then";
+        caveats.push(text.to_owned());
+    }
+    caveats
 }
 
-/// Chooses the action for an object whose key exists in the cluster. `now` is the current version,
-/// and `overwrites` allows replacing a changed value.
-fn action_for_existing(entry: &Entry, now: &KeyValue, overwrites: bool) -> Action {
+/// Chooses the action for an object. `now` is the current version, if its key exists, and
+/// `overwrites` allows replacing a changed value.
+fn action_for(entry: &Entry, now: Option<&KeyValue>, overwrites: bool) -> Action {
+    let Some(now) = now else { return Action::Put(0) };
     let content = decode(&now.value);
     // A different UID means that a new object was created under the same name.
     let is_another = content
@@ -363,7 +409,7 @@ fn allocations(service: &Entry) -> Vec<Allocation> {
 /// A volume claim needs its PersistentVolume, and a custom resource needs its definition.
 fn needed_beside(entry: &Entry) -> Option<(Bytes, String)> {
     let ObjectKey { root, resource, .. } = entry.key()?;
-    let (_, name) = entry.title();
+    let name = entry.title().name;
     if resource == "persistentvolumeclaims" {
         let volume = entry.content.object()?.tree["spec"]["volumeName"].as_str()?;
         let warning = format!(

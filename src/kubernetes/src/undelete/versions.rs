@@ -40,29 +40,36 @@ impl LastDeletion {
 
 /// Finds the last versions that terminating objects had before their deletion began.
 pub struct IntactVersions<'a> {
-    /// Maps the key of each terminating entry to that entry and to the newest non-terminating
-    /// version found so far.
-    wanted: BTreeMap<Bytes, (&'a mut Entry, Option<KeyValue>)>,
+    /// The terminating entries, by key.
+    wanted: BTreeMap<Bytes, Search<'a>>,
     began: Option<i64>,
+}
+
+struct Search<'a> {
+    entry: &'a mut Entry,
+    /// The newest non-terminating version that was found so far.
+    intact: Option<KeyValue>,
 }
 
 impl<'a> IntactVersions<'a> {
     /// Begins a search for those entries that are terminating.
     pub fn of(entries: &'a mut [Entry]) -> Self {
         let terminating = entries.iter_mut().filter(|it| it.content.is_terminating());
-        let wanted = terminating.map(|it| (it.kv.key.clone(), (it, None))).collect();
+        let wanted = terminating
+            .map(|entry| (entry.kv.key.clone(), Search { entry, intact: None }))
+            .collect();
         Self { wanted, began: None }
     }
 
     /// Returns the revision of the oldest terminating entry, or `None` if no search is needed.
     pub fn oldest_revision(&self) -> Option<i64> {
-        self.wanted.values().map(|(it, _)| it.kv.mod_revision).min()
+        self.wanted.values().map(|search| search.entry.kv.mod_revision).min()
     }
 
     /// Feeds one change from the history into the search. Changes of unrelated keys are ignored.
     /// The changes of each key must come oldest first.
     pub fn note(&mut self, revision: i64, kv: &KeyValue) {
-        let Some((entry, intact)) = self.wanted.get_mut(&kv.key) else { return };
+        let Some(Search { entry, intact }) = self.wanted.get_mut(&kv.key) else { return };
         if !(entry.kv.create_revision..=entry.kv.mod_revision).contains(&revision) {
             return;
         }
@@ -82,7 +89,7 @@ impl<'a> IntactVersions<'a> {
     pub fn finish(self) -> Option<i64> {
         let reason =
             "the history has no version from before its deletion began; see --at and --archive";
-        for (entry, intact) in self.wanted.into_values() {
+        for Search { entry, intact } in self.wanted.into_values() {
             match intact {
                 Some(kv) => *entry = Entry::new(kv),
                 None => entry.action = Action::LeaveOut(reason.to_owned()),
@@ -92,20 +99,29 @@ impl<'a> IntactVersions<'a> {
     }
 }
 
-/// Returns `(root, namespace)`, the scope in which to search for dependents of the objects to be
-/// restored. The namespace is `None` unless they all share one. Returns `None` if there are no such
-/// objects.
-pub fn scope_of_dependents(entries: &[Entry]) -> Option<(&str, Option<&str>)> {
+/// Where dependents can be.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Scope<'a> {
+    pub root: &'a str,
+    /// `None` unless all owners share one namespace.
+    pub namespace: Option<&'a str>,
+}
+
+/// Returns where to search for dependents of the objects to be restored, or `None` if there are no
+/// such objects.
+pub fn scope_of_dependents(entries: &[Entry]) -> Option<Scope<'_>> {
     let keys = entries.iter().filter(|it| it.is_put()).filter_map(Entry::key);
-    let homes: BTreeSet<_> = keys.map(|key| (key.root, key.namespace)).collect();
-    homes.first().map(|&(root, namespace)| (root, namespace.filter(|_| homes.len() == 1)))
+    let mut scopes: BTreeSet<_> =
+        keys.map(|key| Scope { root: key.root, namespace: key.namespace }).collect();
+    let first = scopes.pop_first()?;
+    if scopes.is_empty() { Some(first) } else { Some(Scope { namespace: None, ..first }) }
 }
 
 /// Adds to `entries` those `candidates` that depend, directly or indirectly, on the objects to be
 /// restored. Otherwise, a StatefulSet would come back without its volume claims, and get empty
 /// ones. Returns whether any were added.
 pub fn add_dependents(entries: &mut Vec<Entry>, candidates: Vec<KeyValue>) -> bool {
-    let Some((root, _)) = scope_of_dependents(entries) else { return false };
+    let Some(Scope { root, .. }) = scope_of_dependents(entries) else { return false };
     let owners = || entries.iter().filter(|it| it.is_put());
     let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
     // Deleting a CustomResourceDefinition also deletes its custom resources. So treat them as
@@ -124,12 +140,11 @@ pub fn add_dependents(entries: &mut Vec<Entry>, candidates: Vec<KeyValue>) -> bo
         .filter(|it| !it.owners().is_empty() || is_defined(it))
         .collect();
     loop {
-        let dependents: Vec<Entry> = others
-            .extract_if(.., |it| {
-                is_defined(it)
-                    || it.owners().iter().any(|owner| uids.contains(string(&owner["uid"])))
-            })
-            .collect();
+        let is_dependent = |entry: &mut Entry| {
+            is_defined(entry)
+                || entry.owners().iter().any(|owner| uids.contains(string(&owner["uid"])))
+        };
+        let dependents: Vec<Entry> = others.extract_if(.., is_dependent).collect();
         if dependents.is_empty() {
             return entries.len() > known.len();
         }

@@ -3,7 +3,7 @@
 
 use clap::{ArgMatches, Command};
 use mainstay_kubernetes::{
-    Author, Content, FieldChange, ObjectKey, author, decode, field_changes, yaml,
+    Author, Content, FieldChange, Object, ObjectKey, Title, author, decode, field_changes, yaml,
 };
 use mainstay_metrics::stats::units::{UNKNOWN, printable};
 use mainstay_proto::mvccpb::KeyValue;
@@ -17,6 +17,9 @@ use crate::ctl::{Shell, print};
 
 /// Text output truncates a changed value to this many characters. JSON output does not.
 const VALUE_CHARS_MAX: usize = 100;
+
+/// How many characters of a truncated value are shown before its first difference.
+const CONTEXT_CHARS: usize = 20;
 
 pub(in crate::ctl) fn with_decoding(command: Command) -> Command {
     command
@@ -43,26 +46,29 @@ impl Decoder {
     /// Prints the result of a `get`: as YAML documents, or as one list in JSON.
     pub(crate) fn print_values(self, shell: &Shell, kvs: &[KeyValue]) -> Outcome {
         if shell.wants_json()? {
-            let each = kvs.iter().map(|kv| {
-                let content = decode(&kv.value);
-                let tree = content
-                    .object()
-                    .map(|it| if self.shows_secrets { it.tree.clone() } else { it.redacted() });
-                json!({
-                    "key": base64(&kv.key), "mod_revision": kv.mod_revision,
-                    "value_bytes": kv.value.len(),
-                    "encoding": encoding(&content), "object": tree,
-                })
-            });
-            return print(format!("{}\n", Value::from_iter(each)).as_bytes());
+            let list = Value::from_iter(kvs.iter().map(|kv| self.json(kv)));
+            return print(format!("{list}\n").as_bytes());
         }
         for (number, kv) in kvs.iter().enumerate() {
-            print(
-                format!("{}{}", if number > 0 { "---\n" } else { "" }, self.document(kv))
-                    .as_bytes(),
-            )?;
+            let separator = if number > 0 { "---\n" } else { "" };
+            print(format!("{separator}{}", self.document(kv)).as_bytes())?;
         }
         Ok(())
+    }
+
+    fn json(self, kv: &KeyValue) -> Value {
+        let content = decode(&kv.value);
+        json!({
+            "key": base64(&kv.key),
+            "mod_revision": kv.mod_revision,
+            "value_bytes": kv.value.len(),
+            "encoding": encoding(&content),
+            "object": content.object().map(|object| self.visible_tree(object)),
+        })
+    }
+
+    fn visible_tree(self, object: &Object) -> Value {
+        if self.shows_secrets { object.tree.clone() } else { object.redacted() }
     }
 
     /// Renders a value as a YAML document, with its key and metadata in leading comments.
@@ -84,10 +90,11 @@ impl Decoder {
                     ));
                     text.push('\n');
                 }
-                let mut tree =
-                    if self.shows_secrets { object.tree.clone() } else { object.redacted() };
+                let mut tree = self.visible_tree(object);
                 // Hide `managedFields`, as kubectl does.
-                tree["metadata"].as_object_mut().and_then(|it| it.shift_remove("managedFields"));
+                if let Some(metadata) = tree["metadata"].as_object_mut() {
+                    metadata.shift_remove("managedFields");
+                }
                 text + &yaml(&tree)
             }
             // A Secret that cannot be decoded must not be shown as text.
@@ -104,20 +111,24 @@ impl Decoder {
     /// Describes how `key` changed from the value `old` to `new`. `None` means that the key did not
     /// exist, or, for `old`, that its value is unknown.
     pub(super) fn step(self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> Step {
-        let [old, new] = [old, new].map(|value| value.map(decode));
+        let old = old.map(decode);
+        let new = new.map(decode);
         let latest = new.as_ref().or(old.as_ref()).unwrap_or(&Content::Other);
-        let [old_object, new_object] = [&old, &new].map(|it| it.as_ref().and_then(Content::object));
+        let old_object = old.as_ref().and_then(Content::object);
+        let new_object = new.as_ref().and_then(Content::object);
+
+        let is_unreadable = matches!(latest, Content::Encrypted(_) | Content::Damaged(_));
+        let was_intact = old_object.is_some() && !old.as_ref().is_some_and(Content::is_terminating);
+        let fields = match (old_object, new_object) {
+            (Some(old), Some(new)) => field_changes(old, new, self.shows_secrets),
+            _ => Vec::new(),
+        };
         Step {
             title: latest.title(key),
-            remark: matches!(latest, Content::Encrypted(_) | Content::Damaged(_))
-                .then(|| encoding(latest)),
-            begins_deletion: latest.is_terminating()
-                && old.as_ref().is_some_and(|it| it.object().is_some() && !it.is_terminating()),
+            remark: is_unreadable.then(|| encoding(latest)),
+            begins_deletion: was_intact && latest.is_terminating(),
             author: new_object.map(|new| author(old_object, new)).unwrap_or_default(),
-            fields: old_object
-                .zip(new_object)
-                .map(|(old, new)| field_changes(old, new, self.shows_secrets))
-                .unwrap_or_default(),
+            fields,
         }
     }
 }
@@ -133,9 +144,8 @@ fn encoding(content: &Content) -> String {
 
 /// The difference between two versions of an object, and its author.
 pub(super) struct Step {
-    /// The object's kind and name, such as `("Pod", "shop/db-0")`. `None` if the value is not a
-    /// Kubernetes object.
-    title: Option<(String, String)>,
+    /// `None` if the value is not a Kubernetes object.
+    title: Option<Title>,
     /// Why no fields can be shown, if the value is encrypted or damaged.
     remark: Option<String>,
     /// Whether this change marked the object as terminating.
@@ -148,23 +158,23 @@ impl Step {
     /// Formats the change. The first line, which the caller prefixes with its own columns, names
     /// the object and the author. Each changed field follows on its own line, indented by `indent`.
     pub(crate) fn text(&self, key: &[u8], indent: usize) -> String {
-        let mut line =
-            self.title.as_ref().map_or_else(|| shown(key), |(kind, name)| format!("{kind} {name}"));
+        let mut line = self.title.as_ref().map_or_else(|| shown(key), Title::to_string);
         if !self.author.managers.is_empty() {
             line += &format!("  by {}", self.author.managers.join(", "));
         }
-        line.extend(self.remark.iter().map(|remark| format!("  {remark}")));
+        if let Some(remark) = &self.remark {
+            line += &format!("  {remark}");
+        }
         let fields = self.fields.iter().map(|it| format!("{:indent$}{}", "", field_line(it)));
         [line].into_iter().chain(fields).map(|line| printable(&line) + "\n").collect()
     }
 
     /// Adds this change to `entry`, an item of the JSON output, as its field `object`.
     pub(crate) fn add_to(&self, entry: &mut Value) {
-        let fields = self
-            .fields
-            .iter()
-            .map(|it| json!({"field": it.field, "from": it.values[0], "to": it.values[1]}));
-        let (kind, name) = self.title.clone().unzip();
+        let fields =
+            self.fields.iter().map(|it| json!({"field": it.field, "from": it.old, "to": it.new}));
+        let kind = self.title.as_ref().map(|title| &title.kind);
+        let name = self.title.as_ref().map(|title| &title.name);
         entry["object"] = json!({
             "kind": kind, "name": name, "unreadable": self.remark, "managers": self.author.managers,
             "time": self.author.time,
@@ -174,41 +184,38 @@ impl Step {
 }
 
 /// Formats a field as added (`+`), removed (`-`) or changed (`~`).
-fn field_line(FieldChange { field, values }: &FieldChange) -> String {
-    let text = |value: &Value| match value.as_str() {
-        // Omit a string's quotes only if that is unambiguous: "1" must not look like a number.
-        Some(text)
-            if !text.is_empty()
-                && text.trim() == text
-                && serde_json::from_str::<Value>(text).is_err() =>
-        {
-            text.to_owned()
+fn field_line(FieldChange { field, old, new }: &FieldChange) -> String {
+    match (old.as_ref().map(value_text), new.as_ref().map(value_text)) {
+        (Some(old), Some(new)) => {
+            // Long values are shown from a little before their first difference.
+            let common = old.chars().zip(new.chars()).take_while(|(a, b)| a == b).count();
+            let skipped = if common > VALUE_CHARS_MAX / 2 { common - CONTEXT_CHARS } else { 0 };
+            format!("~ {field}: {} → {}", excerpt(&old, skipped), excerpt(&new, skipped))
         }
-        _ => value.to_string(),
-    };
-    let [old, new] = values.each_ref().map(|it| it.as_ref().map(text));
-    // Long values are shown from a little before their first difference.
-    let common = old
-        .iter()
-        .flat_map(|it| it.chars())
-        .zip(new.iter().flat_map(|it| it.chars()))
-        .take_while(|(a, b)| a == b)
-        .count();
-    let cut = |text: &str| {
-        let skipped = if common > VALUE_CHARS_MAX / 2 { common - 20 } else { 0 };
-        let kept: String = text.chars().skip(skipped).take(VALUE_CHARS_MAX).collect();
-        let dots = |is_cut| if is_cut { "…" } else { "" };
-        format!(
-            "{}{kept}{}",
-            dots(skipped > 0),
-            dots(text.chars().count() > skipped + VALUE_CHARS_MAX)
-        )
-    };
-    match (old, new) {
-        (Some(old), Some(new)) => format!("~ {field}: {} → {}", cut(&old), cut(&new)),
-        (None, Some(new)) => format!("+ {field}: {}", cut(&new)),
-        (old, None) => format!("- {field}: {}", cut(old.as_deref().unwrap_or(UNKNOWN))),
+        (None, Some(new)) => format!("+ {field}: {}", excerpt(&new, 0)),
+        (old, None) => format!("- {field}: {}", excerpt(old.as_deref().unwrap_or(UNKNOWN), 0)),
     }
+}
+
+/// Formats a value as JSON. Omits a string's quotes if that is unambiguous: "1" must not look like
+/// a number.
+fn value_text(value: &Value) -> String {
+    if let Some(text) = value.as_str()
+        && !text.is_empty()
+        && text.trim() == text
+        && serde_json::from_str::<Value>(text).is_err()
+    {
+        return text.to_owned();
+    }
+    value.to_string()
+}
+
+/// Returns up to `VALUE_CHARS_MAX` characters after the first `skipped` ones. Dots mark each cut.
+fn excerpt(text: &str, skipped: usize) -> String {
+    let kept: String = text.chars().skip(skipped).take(VALUE_CHARS_MAX).collect();
+    let before = if skipped > 0 { "…" } else { "" };
+    let after = if text.chars().count() > skipped + VALUE_CHARS_MAX { "…" } else { "" };
+    format!("{before}{kept}{after}")
 }
 
 #[cfg(test)]
@@ -217,9 +224,9 @@ mod tests {
 
     #[test]
     fn a_long_value_is_cut_around_its_first_difference() {
-        let values = ["old", "new"]
+        let [old, new] = ["old", "new"]
             .map(|it| Some(format!("{}{it}{}", "a".repeat(300), "z".repeat(300)).into()));
-        let line = field_line(&FieldChange { field: "data.file".to_owned(), values });
+        let line = field_line(&FieldChange { field: "data.file".to_owned(), old, new });
         assert!(line.len() < 250 && line.contains("aoldz") && line.contains("anewz"), "{line}");
     }
 

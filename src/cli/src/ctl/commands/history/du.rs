@@ -28,6 +28,9 @@ const ATTEMPTS: u32 = 3;
 /// How many keys the lists LARGEST and MOST HISTORY show, unless `--top` is given.
 const KEYS_SHOWN: usize = 5;
 
+/// How many groups the first table shows, unless `--top` is given.
+const GROUPS_SHOWN: usize = 15;
+
 pub(in crate::ctl) fn definition() -> Command {
     command(
         "du",
@@ -62,11 +65,13 @@ struct Usage {
 impl Usage {
     /// Records the next version of one key. The previous live version becomes history.
     fn record(&mut self, is_deletion: bool, bytes: u64) {
-        self.old_versions += std::mem::take(&mut self.keys);
-        self.history_bytes += std::mem::take(&mut self.live_bytes);
+        self.old_versions += self.keys;
+        self.history_bytes += self.live_bytes;
         if is_deletion {
-            self.old_versions = self.old_versions + 1;
-            self.history_bytes = self.history_bytes + bytes;
+            self.keys = 0;
+            self.live_bytes = 0;
+            self.old_versions += 1;
+            self.history_bytes += bytes;
         } else {
             self.keys = 1;
             self.live_bytes = bytes;
@@ -94,26 +99,66 @@ impl Usage {
     }
 }
 
-/// The usage of each key, and whether the key belongs to Kubernetes.
-type Keys = BTreeMap<Vec<u8>, (Usage, bool)>;
+#[derive(Default)]
+struct KeyFacts {
+    usage: Usage,
+    /// Whether the key belongs to Kubernetes.
+    is_object: bool,
+}
+
+type Keys = BTreeMap<Vec<u8>, KeyFacts>;
+
+/// What the command line says about the report.
+struct Layout<'a> {
+    /// `resource`, `namespace` or `prefix`.
+    by: &'a str,
+    /// The length of the command's argument.
+    prefix_bytes: usize,
+    depth: usize,
+    groups_max: usize,
+    keys_max: usize,
+}
+
+impl<'a> Layout<'a> {
+    fn of(matches: &'a ArgMatches, wants_json: bool) -> Outcome<Self> {
+        let by = matches.string("by");
+        let depth = usize::try_from(matches.number("depth")).unwrap_or(0);
+        if depth == 0 || !["resource", "namespace", "prefix"].contains(&by) {
+            return Err(Failure::bad_args(
+                "--by is resource, namespace or prefix, and --depth is at least 1",
+            ));
+        }
+        let top = match matches.get_one::<i64>("top").map(|top| usize::try_from(*top)) {
+            None => None,
+            Some(Ok(0)) => Some(usize::MAX),
+            Some(Ok(top)) => Some(top),
+            Some(Err(_)) => return Err(Failure::bad_args("--top must not be negative")),
+        };
+        Ok(Self {
+            by,
+            prefix_bytes: matches.arguments().last().map_or(0, Vec::len),
+            depth,
+            groups_max: top.unwrap_or(if wants_json { usize::MAX } else { GROUPS_SHOWN }),
+            keys_max: top.unwrap_or(KEYS_SHOWN),
+        })
+    }
+
+    fn group_of(&self, key: &[u8], is_object: bool) -> String {
+        match ObjectKey::parse(key) {
+            Some(object) if is_object && self.by == "resource" => object.resource,
+            Some(object) if is_object && self.by == "namespace" => {
+                object.home().unwrap_or("(cluster-wide)").to_owned()
+            }
+            _ => shown(prefix_of(key, self.prefix_bytes, self.depth)) + "*",
+        }
+    }
+}
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = super::named::select(shell, matches, Selection::of_prefix).await?;
     let wants_json = shell.wants_json()?;
-    let by = matches.string("by");
-    let depth = usize::try_from(matches.number("depth")).unwrap_or(0);
-    if depth == 0 || !["resource", "namespace", "prefix"].contains(&by) {
-        return Err(Failure::bad_args(
-            "--by is resource, namespace or prefix, and --depth is at least 1",
-        ));
-    }
-    let (groups_max, keys_max) = match matches.get_one::<i64>("top").map(|it| usize::try_from(*it))
-    {
-        None => (15, KEYS_SHOWN),
-        Some(Ok(0)) => (usize::MAX, usize::MAX),
-        Some(Ok(top)) => (top, top),
-        Some(Err(_)) => return Err(Failure::bad_args("--top must not be negative")),
-    };
+    let layout = Layout::of(matches, wants_json)?;
+
     let client = shell.client()?.patient();
     let source = Source::Server(client.clone());
     let keys = scan(shell, &source, &selection).await?;
@@ -123,64 +168,87 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     // Status may require the role root. If it fails, the report just omits the file size.
     let status = client.status(StatusRequest {}, shell.limit()).await.ok();
 
-    let prefix = matches.arguments().pop().unwrap_or_default();
-    let mut groups = BTreeMap::<String, Usage>::new();
-    for (key, (usage, is_object)) in &keys {
-        let name = match ObjectKey::parse(key).filter(|_| *is_object && by != "prefix") {
-            Some(object) if by == "resource" => object.resource,
-            Some(object) => object.home().unwrap_or("(cluster-wide)").to_owned(),
-            None => shown(prefix_of(key, prefix.len(), depth)) + "*",
-        };
-        let group = groups.entry(name).or_default();
-        *group = group.plus(*usage);
+    let report = Report::new(&keys, &layout, status);
+    let text = if wants_json { report.json() } else { report.text() };
+    print(text.as_bytes())
+}
+
+/// The result of `du`. All lists begin with their largest item.
+struct Report<'a> {
+    /// What the keys are grouped by.
+    heading: &'a str,
+    groups: Vec<(String, Usage)>,
+    /// The groups beyond `--top`.
+    other_groups: Vec<(String, Usage)>,
+    total: Usage,
+    largest: Vec<(&'a [u8], Usage)>,
+    most_history: Vec<(&'a [u8], Usage)>,
+    status: Option<StatusResponse>,
+}
+
+impl<'a> Report<'a> {
+    fn new(keys: &'a Keys, layout: &Layout<'a>, status: Option<StatusResponse>) -> Self {
+        let mut groups = BTreeMap::<String, Usage>::new();
+        for (key, facts) in keys {
+            let group = groups.entry(layout.group_of(key, facts.is_object)).or_default();
+            *group = group.plus(facts.usage);
+        }
+        let mut groups = Vec::from_iter(groups);
+        groups.sort_by_key(|(_, usage)| Reverse(usage.bytes()));
+        let total = sum(&groups);
+        let other_groups = groups.split_off(groups.len().min(layout.groups_max));
+
+        let has_objects = keys.values().any(|facts| facts.is_object);
+        Self {
+            heading: if has_objects { layout.by } else { "prefix" },
+            groups,
+            other_groups,
+            total,
+            largest: top_keys(keys, layout.keys_max, |usage| usage.live_bytes),
+            most_history: top_keys(keys, layout.keys_max, |usage| usage.history_bytes),
+            status,
+        }
     }
-    let mut groups: Vec<_> = groups.into_iter().collect();
-    groups.sort_by_key(|(_, usage)| Reverse(usage.bytes()));
-    let total = sum(&groups);
-    // Keep only the largest groups. JSON output has all of them, unless `--top` is given.
-    let rest = groups.split_off(groups.len().min(if wants_json && !matches.contains_id("top") {
-        usize::MAX
-    } else {
-        groups_max
-    }));
-    let most = |bytes: fn(&Usage) -> u64| {
-        let mut found: Vec<_> = keys
-            .iter()
-            .map(|(key, (usage, _))| (key, *usage))
-            .filter(|(_, usage)| bytes(usage) > 0)
-            .collect();
-        found.sort_by_key(|(_, usage)| Reverse(bytes(usage)));
-        found.truncate(keys_max);
-        found
-    };
-    let largest = most(|it| it.live_bytes);
-    let busiest = most(|it| it.history_bytes);
-    if wants_json {
-        let [largest, busiest] = [largest, busiest].map(|keys| {
+
+    fn json(self) -> String {
+        let groups = self.groups.into_iter().map(|(name, usage)| usage.json("name", name));
+        let list = |keys: &[(&[u8], Usage)]| {
             Value::from_iter(keys.iter().map(|(key, usage)| usage.json("key", base64(key))))
-        });
+        };
         let report = json!({
-            "total": total.json("name", "total".to_owned()),
-            "groups": Value::from_iter(groups.into_iter().map(|(name, usage)| usage.json("name",
-                name))),
-            "largest": largest, "most_history": busiest,
-            "file_bytes": status.as_ref().map(|it| it.db_size),
-            "file_bytes_in_use": status.map(|it| it.db_size_in_use),
+            "total": self.total.json("name", "total".to_owned()),
+            "groups": Value::from_iter(groups),
+            "largest": list(&self.largest),
+            "most_history": list(&self.most_history),
+            "file_bytes": self.status.as_ref().map(|it| it.db_size),
+            "file_bytes_in_use": self.status.as_ref().map(|it| it.db_size_in_use),
         });
-        return print(format!("{report}\n").as_bytes());
+        format!("{report}\n")
     }
-    groups.extend((!rest.is_empty()).then(|| (format!("({} more)", rest.len()), sum(&rest))));
-    let heading = if keys.values().any(|(_, is_object)| *is_object) { by } else { "prefix" };
-    let mut parts = vec![group_table(heading, &groups, total)];
-    for (heading, keys) in [("LARGEST", largest), ("MOST HISTORY", busiest)] {
-        let heads = [heading, "LIVE", "OLD VERSIONS", "HISTORY"].map(str::to_owned);
-        let rows = keys.iter().map(|(key, it)| {
-            [shown(key), size(it.live_bytes), it.old_versions.to_string(), size(it.history_bytes)]
-        });
-        parts.extend((!keys.is_empty()).then(|| columns([heads].into_iter().chain(rows), 1..4)));
+
+    fn text(mut self) -> String {
+        if !self.other_groups.is_empty() {
+            let name = format!("({} more)", self.other_groups.len());
+            self.groups.push((name, sum(&self.other_groups)));
+        }
+        let mut parts = vec![group_table(self.heading, &self.groups, self.total)];
+        for (heading, keys) in [("LARGEST", self.largest), ("MOST HISTORY", self.most_history)] {
+            if !keys.is_empty() {
+                parts.push(key_table(heading, &keys));
+            }
+        }
+        parts.extend(self.status.as_ref().map(file_line));
+        parts.join("\n")
     }
-    parts.extend(status.as_ref().map(file_line));
-    print(parts.join("\n").as_bytes())
+}
+
+/// Returns the `count` keys with the most `bytes`, apart from those that have none.
+fn top_keys(keys: &Keys, count: usize, bytes: fn(&Usage) -> u64) -> Vec<(&[u8], Usage)> {
+    let all = keys.iter().map(|(key, facts)| (&key[..], facts.usage));
+    let mut found: Vec<_> = all.filter(|(_, usage)| bytes(usage) > 0).collect();
+    found.sort_by_key(|(_, usage)| Reverse(bytes(usage)));
+    found.truncate(count);
+    found
 }
 
 /// Reads the whole history of the selected keys, and sums up each key's usage. Starts over if a
@@ -190,7 +258,7 @@ async fn scan(shell: &Shell, source: &Source, selection: &Selection) -> Outcome<
     loop {
         let mut keys = Keys::new();
         let count = |change: Change, kv: &KeyValue| {
-            let (usage, is_object) = keys.entry(change.key).or_default();
+            let KeyFacts { usage, is_object } = keys.entry(change.key).or_default();
             usage.record(change.version == 0, (kv.key.len() + kv.value.len()) as u64);
             *is_object |= is_probable(&kv.key, &kv.value);
         };
@@ -235,6 +303,19 @@ fn group_table(heading: &str, groups: &[(String, Usage)], total: Usage) -> Strin
             .chain([row("total", total)]),
         1..7,
     )
+}
+
+fn key_table(heading: &str, keys: &[(&[u8], Usage)]) -> String {
+    let heads = [heading, "LIVE", "OLD VERSIONS", "HISTORY"].map(str::to_owned);
+    let rows = keys.iter().map(|(key, usage)| {
+        [
+            shown(key),
+            size(usage.live_bytes),
+            usage.old_versions.to_string(),
+            size(usage.history_bytes),
+        ]
+    });
+    columns([heads].into_iter().chain(rows), 1..4)
 }
 
 fn file_line(status: &StatusResponse) -> String {

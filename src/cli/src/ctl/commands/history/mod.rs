@@ -82,91 +82,143 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
     let from = restore_point_of(shell, matches, "from")?;
     let decoder = Decoder::of(matches)?;
     let wants_json = shell.wants_json()?;
-    let is_before = |change: &Change| match from {
-        Some(RestorePoint::Revision(revision)) => change.revision < revision,
-        Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
-        _ => false,
-    };
-    // With `--decode`, `values` holds each key's previous value, to compare the next one with.
-    let mut changes = Vec::new();
-    let mut values = BTreeMap::<Vec<u8>, Vec<u8>>::new();
-    let note = |change: Change, kv: &KeyValue| {
-        let new = (change.version > 0).then_some(&kv.value[..]);
-        let old = values.remove(&change.key);
-        values
-            .extend(new.filter(|_| decoder.is_some()).map(|it| (change.key.clone(), it.to_vec())));
-        if !is_before(&change) {
-            let step = decoder.map(|it| it.step(&change.key, old.as_deref(), new));
-            changes.push((change, step));
-        }
-    };
     let source = Source::open(shell, matches).await?;
     source.check_end(shell, matches, &selection, None).await?;
+
+    let mut history = History { from, decoder, values: BTreeMap::new(), events: Vec::new() };
+    let note = |change, kv: &KeyValue| history.note(change, kv);
     let gaps = source.changes(shell, &selection, from, decoder.is_some(), note).await?;
-    gaps.iter().for_each(|gap| eprintln!("Note: {gap}"));
-    if changes.is_empty() {
+    for gap in gaps {
+        eprintln!("Note: {gap}");
+    }
+    let mut events = history.events;
+    if events.is_empty() {
         named::check_exists(shell, &source, &selection).await?;
     }
-    changes.sort_by_key(|(change, _)| change.revision);
-    let kind = |change: &Change, step: &Option<Step>| match change.version {
-        0 => "deleted",
-        1 => "created",
-        _ if step.as_ref().is_some_and(|it| it.begins_deletion) => "deleting",
-        _ => "changed",
+    events.sort_by_key(|event| event.change.revision);
+
+    let text = if wants_json {
+        format!("{}\n", Value::from_iter(events.iter().map(Event::json)))
+    } else if decoder.is_some() {
+        object_table(&events)
+    } else {
+        key_table(&events)
     };
-    if wants_json {
-        let each = changes.iter().map(|(it, step)| {
-            let mut entry = json!({
-                "revision": it.revision, "time": it.seen_ms.map(date), "time_is_exact": it.is_exact,
-                "change": kind(it, step), "key": base64(&it.key),
-                "version": it.version, "value_bytes": it.value_bytes, "lease": it.lease,
-            });
-            step.iter().for_each(|step| step.add_to(&mut entry));
-            entry
-        });
-        return print(format!("{}\n", Value::from_iter(each)).as_bytes());
-    }
-    let known = |text: Option<String>| text.unwrap_or(UNKNOWN.to_owned());
-    let time = |it: &Change| {
-        it.seen_ms.map(|ms| {
-            if it.is_exact { date(ms) } else { format!("before {}Z", &date(ms + 1000)[..19]) }
-        })
-    };
-    if decoder.is_some() {
-        // Prefer an exact time from the archive. Failing that, use the time that the object
-        // records, if any.
-        let time = |it: &Change, step: &Step| {
-            known(step.author.time.clone().filter(|_| !it.is_exact).or(time(it)))
+    print(text.as_bytes())
+}
+
+/// Collects the changes that `history` shows.
+struct History {
+    from: Option<RestorePoint>,
+    decoder: Option<Decoder>,
+    /// With `--decode`, each key's previous value, to compare the next one with.
+    values: BTreeMap<Vec<u8>, Vec<u8>>,
+    events: Vec<Event>,
+}
+
+impl History {
+    fn note(&mut self, change: Change, kv: &KeyValue) {
+        let old = self.values.remove(&change.key);
+        let new = (change.version > 0).then_some(&kv.value[..]);
+        if self.decoder.is_some()
+            && let Some(new) = new
+        {
+            self.values.insert(change.key.clone(), new.to_vec());
+        }
+
+        let is_too_early = match self.from {
+            Some(RestorePoint::Revision(revision)) => change.revision < revision,
+            Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
+            _ => false,
         };
-        let steps =
-            || changes.iter().filter_map(|(it, step)| Some((it, step.as_ref()?, kind(it, step))));
-        let width = steps().map(|(it, step, _)| time(it, step).len()).max().unwrap_or(0).max(4);
-        let rows = steps().map(|(it, step, kind)| {
-            format!(
-                "{:>10}  {:width$}  {kind:8}  {}",
-                it.revision,
-                printable(&time(it, step)),
-                step.text(&it.key, 14)
-            )
-        });
-        let heads = format!("  REVISION  {:width$}  CHANGE    OBJECT\n", "TIME");
-        return print([heads].into_iter().chain(rows).collect::<String>().as_bytes());
+        if !is_too_early {
+            let step = self.decoder.map(|decoder| decoder.step(&change.key, old.as_deref(), new));
+            self.events.push(Event { change, step });
+        }
     }
+}
+
+/// One line of `history`.
+struct Event {
+    change: Change,
+    /// `None` without `--decode`.
+    step: Option<Step>,
+}
+
+impl Event {
+    fn kind(&self) -> &'static str {
+        match self.change.version {
+            0 => "deleted",
+            1 => "created",
+            _ if self.step.as_ref().is_some_and(|step| step.begins_deletion) => "deleting",
+            _ => "changed",
+        }
+    }
+
+    /// Prefers an exact time from the archive, then the time that the object records, and then an
+    /// upper bound from the archive.
+    fn time(&self) -> String {
+        let recorded = self.step.as_ref().and_then(|step| step.author.time.clone());
+        match (self.change.seen_ms, recorded) {
+            (Some(ms), _) if self.change.is_exact => date(ms),
+            (_, Some(recorded)) if !self.change.is_exact => recorded,
+            // Round up to whole seconds.
+            (Some(ms), _) => format!("before {}Z", &date(ms + 1000)[..19]),
+            (None, _) => UNKNOWN.to_owned(),
+        }
+    }
+
+    fn json(&self) -> Value {
+        let change = &self.change;
+        let mut entry = json!({
+            "revision": change.revision,
+            "time": change.seen_ms.map(date),
+            "time_is_exact": change.is_exact,
+            "change": self.kind(),
+            "key": base64(&change.key),
+            "version": change.version,
+            "value_bytes": change.value_bytes,
+            "lease": change.lease,
+        });
+        if let Some(step) = &self.step {
+            step.add_to(&mut entry);
+        }
+        entry
+    }
+}
+
+/// Formats the output of `history --decode`.
+fn object_table(events: &[Event]) -> String {
+    let width = events.iter().map(|event| event.time().len()).fold("TIME".len(), usize::max);
+    let mut text = format!("  REVISION  {:width$}  CHANGE    OBJECT\n", "TIME");
+    for event in events {
+        let Some(step) = &event.step else { continue };
+        let revision = event.change.revision;
+        let time = printable(&event.time());
+        let object = step.text(&event.change.key, /* indent */ 14);
+        text += &format!("{revision:>10}  {time:width$}  {:8}  {object}", event.kind());
+    }
+    text
+}
+
+/// Formats the output of `history` without `--decode`.
+fn key_table(events: &[Event]) -> String {
     let line = |[revision, time, change, size, lease, key]: [String; 6]| {
         format!("{revision:>10}  {time:27}  {change:7}  {size:>7}  {lease:16}  {key}\n")
     };
-    let rows = changes.iter().map(|(it, step)| {
-        [
-            it.revision.to_string(),
-            known(time(it)),
-            kind(it, step).to_owned(),
-            known((it.version > 0).then(|| size(it.value_bytes as u64))),
-            known((it.lease != 0).then(|| format!("{:016x}", it.lease))),
-            shown(&it.key),
-        ]
-    });
-    let heads = ["REVISION", "TIME", "CHANGE", "SIZE", "LEASE", "KEY"].map(str::to_owned);
-    print([heads].into_iter().chain(rows).map(line).collect::<String>().as_bytes())
+    let mut text = line(["REVISION", "TIME", "CHANGE", "SIZE", "LEASE", "KEY"].map(str::to_owned));
+    for event in events {
+        let change = &event.change;
+        text += &line([
+            change.revision.to_string(),
+            event.time(),
+            event.kind().to_owned(),
+            if change.version > 0 { size(change.value_bytes as u64) } else { UNKNOWN.to_owned() },
+            if change.lease != 0 { format!("{:016x}", change.lease) } else { UNKNOWN.to_owned() },
+            shown(&change.key),
+        ]);
+    }
+    text
 }
 
 pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
@@ -175,65 +227,93 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let wants_json = shell.wants_json()?;
     let from = restore_point_of(shell, matches, "from")?
         .ok_or_else(|| Failure::bad_args("diff needs --from"))?;
-    let points = [from, restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest)];
+    let to = restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest);
     let source = Source::open(shell, matches).await?;
-    if points.contains(&RestorePoint::Latest) {
+    if from == RestorePoint::Latest || to == RestorePoint::Latest {
         source.check_end(shell, matches, &selection, None).await?;
     }
-    // Each key at both restore points.
-    let mut keys = BTreeMap::<Bytes, [Option<KeyValue>; 2]>::new();
-    for (side, point) in points.into_iter().enumerate() {
-        for kv in source.keys(shell, &selection, point).await?.kvs {
-            let sides = keys.entry(kv.key.clone()).or_default();
-            sides[side] = Some(kv);
-        }
+
+    let mut keys = BTreeMap::<Bytes, Versions>::new();
+    for kv in source.keys(shell, &selection, from).await?.kvs {
+        let versions = keys.entry(kv.key.clone()).or_default();
+        versions.old = Some(kv);
+    }
+    for kv in source.keys(shell, &selection, to).await?.kvs {
+        let versions = keys.entry(kv.key.clone()).or_default();
+        versions.new = Some(kv);
     }
     if keys.is_empty() {
         named::check_exists(shell, &source, &selection).await?;
     }
-    let different =
-        keys.iter().filter(|(_, [before, after])| before != after).map(|(key, sides)| {
-            let change = match sides {
-                [None, _] => "created",
-                [_, None] => "deleted",
-                _ => "changed",
-            };
-            let [old, new] = sides.each_ref().map(|side| side.as_ref().map(|kv| &kv.value[..]));
-            let mut step = decoder.map(|it| it.step(key, old, new));
-            let [first, last] =
-                sides.each_ref().map(|side| side.as_ref().map_or(0, |kv| kv.version));
-            if let Some(step) = &mut step
-                && last != first + 1
-                && (first == 0 || step.author.is_partial)
-            {
-                // The diff spans several writes, and the object may name only some of their
-                // authors. Show none rather than a misleading list.
-                step.author = Default::default();
-            }
-            (change, key, sides.each_ref().map(Option::as_ref), step)
-        });
-    if wants_json {
-        let each = different.map(|(change, key, sides, step)| {
-            let [from, to] = sides.map(|side| {
-                side.map(
-                    |it| json!({"mod_revision": it.mod_revision, "value_bytes": it.value.len()}),
-                )
-            });
-            let mut entry = json!({"change": change, "key": base64(key), "from": from, "to": to});
-            step.iter().for_each(|step| step.add_to(&mut entry));
-            entry
-        });
-        return print(format!("{}\n", Value::from_iter(each)).as_bytes());
-    }
-    let lines = different.map(|(change, key, sides, step)| {
-        let [from, to] =
-            sides.map(|side| side.map_or(UNKNOWN.to_owned(), |it| size(it.value.len() as u64)));
-        match step {
-            Some(step) => format!("{change}  {}", step.text(key, 4)),
-            None => format!("{change}  {from:>7} → {to:7}  {}\n", shown(key)),
+
+    keys.retain(|_, versions| versions.old != versions.new);
+    let text = if wants_json {
+        let entries = keys.iter().map(|(key, versions)| versions.json(key, decoder));
+        format!("{}\n", Value::from_iter(entries))
+    } else {
+        keys.iter().map(|(key, versions)| versions.text(key, decoder)).collect()
+    };
+    print(text.as_bytes())
+}
+
+/// One key at the two restore points of a `diff`. `None` means that it did not exist then.
+#[derive(Default)]
+struct Versions {
+    old: Option<KeyValue>,
+    new: Option<KeyValue>,
+}
+
+impl Versions {
+    fn kind(&self) -> &'static str {
+        match (&self.old, &self.new) {
+            (None, _) => "created",
+            (_, None) => "deleted",
+            _ => "changed",
         }
-    });
-    print(lines.collect::<String>().as_bytes())
+    }
+
+    fn step(&self, key: &[u8], decoder: Decoder) -> Step {
+        let old_value = self.old.as_ref().map(|kv| &kv.value[..]);
+        let new_value = self.new.as_ref().map(|kv| &kv.value[..]);
+        let mut step = decoder.step(key, old_value, new_value);
+
+        let old_version = self.old.as_ref().map_or(0, |kv| kv.version);
+        let new_version = self.new.as_ref().map_or(0, |kv| kv.version);
+        let is_one_write = new_version == old_version + 1;
+        if !is_one_write && (old_version == 0 || step.author.is_partial) {
+            // The object may name only some of the authors. Show none rather than a misleading
+            // list.
+            step.author = Default::default();
+        }
+        step
+    }
+
+    fn json(&self, key: &[u8], decoder: Option<Decoder>) -> Value {
+        let facts =
+            |kv: &KeyValue| json!({"mod_revision": kv.mod_revision, "value_bytes": kv.value.len()});
+        let mut entry = json!({
+            "change": self.kind(),
+            "key": base64(key),
+            "from": self.old.as_ref().map(facts),
+            "to": self.new.as_ref().map(facts),
+        });
+        if let Some(decoder) = decoder {
+            self.step(key, decoder).add_to(&mut entry);
+        }
+        entry
+    }
+
+    fn text(&self, key: &[u8], decoder: Option<Decoder>) -> String {
+        let kind = self.kind();
+        if let Some(decoder) = decoder {
+            return format!("{kind}  {}", self.step(key, decoder).text(key, /* indent */ 4));
+        }
+        let size_of = |version: &Option<KeyValue>| match version {
+            Some(kv) => size(kv.value.len() as u64),
+            None => UNKNOWN.to_owned(),
+        };
+        format!("{kind}  {:>7} → {:7}  {}\n", size_of(&self.old), size_of(&self.new), shown(key))
+    }
 }
 
 /// Handles a `get` with `--at` or `--archive`.
@@ -288,6 +368,8 @@ fn narrowed(mut response: RangeResponse, request: &RangeRequest) -> RangeRespons
         response.more = kvs.len() > limit;
         kvs.truncate(limit);
     }
-    kvs.iter_mut().filter(|_| request.keys_only).for_each(|kv| kv.value.clear());
+    if request.keys_only {
+        kvs.iter_mut().for_each(|kv| kv.value.clear());
+    }
     response
 }

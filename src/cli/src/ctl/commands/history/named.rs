@@ -4,12 +4,13 @@ use clap::ArgMatches;
 use mainstay_archive::RestorePoint;
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, DEFINITIONS, Resource, decode};
+use mainstay_proto::mvccpb::KeyValue;
 
 use super::source::{Selection, Source};
 use crate::ctl::Shell;
 use crate::ctl::cli::Args;
 use crate::ctl::commands::lossy;
-use crate::ctl::failure::{Failure, Outcome, failed};
+use crate::ctl::failure::{Outcome, failed};
 
 /// If the command's argument names a Kubernetes object as `TYPE/NAME`, returns that object's key.
 /// Returns `None` if the argument is an ordinary key.
@@ -28,32 +29,12 @@ pub(in crate::ctl) async fn object_key(
     if kind.is_empty() || name.is_empty() || ["prefix", "from-key", "raw"].into_iter().any(is_set) {
         return Ok(None);
     }
+
     let source = Source::open(shell, matches).await?;
-    let read = async |selection| {
-        Ok::<_, Failure>(source.keys(shell, &selection, RestorePoint::Latest).await?.kvs)
-    };
-    // Without `--namespace`, the argument is an ordinary key if the store has no `default`
-    // namespace, or has keys under `TYPE/`. Treat a failed read of that namespace as "not found": a
-    // user who may read only some keys is not working with Kubernetes.
-    if namespace.is_none()
-        && (read(one(format!("{DEFAULT_ROOT}namespaces/default")))
-            .await
-            .unwrap_or_default()
-            .is_empty()
-            || !read(Selection::prefix(format!("{kind}/").as_bytes())).await?.is_empty())
-    {
+    if namespace.is_none() && is_ordinary_key(shell, &source, kind).await? {
         return Ok(None);
     }
-    let mut found = Vec::from_iter(Resource::built_in(&kind.to_lowercase()));
-    if found.is_empty() {
-        for kv in
-            read(Selection::prefix(format!("{DEFAULT_ROOT}{DEFINITIONS}/").as_bytes())).await?
-        {
-            found.extend(
-                decode(&kv.value).object().and_then(|it| Resource::custom(kind, &it.tree["spec"])),
-            );
-        }
-    }
+    let found = resources_named(shell, &source, kind).await?;
     match &found[..] {
         [resource] => Ok(Some(resource.key(namespace.map_or("default", String::as_str), name))),
         [] if namespace.is_none() => Ok(None),
@@ -64,6 +45,33 @@ pub(in crate::ctl) async fn object_key(
             Err(failed(format!("several groups have the type {kind:?}: write {kind}.GROUP/{name}")))
         }
     }
+}
+
+/// Returns `true` if the store has no `default` namespace, or has keys under `KIND/`.
+async fn is_ordinary_key(shell: &Shell, source: &Source, kind: &str) -> Outcome<bool> {
+    // Treat a failed read of the namespace as "not found": a user who may read only some keys is
+    // not working with Kubernetes.
+    let default_namespace = one(format!("{DEFAULT_ROOT}namespaces/default"));
+    if latest(shell, source, &default_namespace).await.unwrap_or_default().is_empty() {
+        return Ok(true);
+    }
+    let below_kind = Selection::prefix(format!("{kind}/").as_bytes());
+    Ok(!latest(shell, source, &below_kind).await?.is_empty())
+}
+
+/// Returns the built-in resource that is called `kind`, or else all such custom resources.
+async fn resources_named(shell: &Shell, source: &Source, kind: &str) -> Outcome<Vec<Resource>> {
+    if let Some(resource) = Resource::built_in(&kind.to_lowercase()) {
+        return Ok(vec![resource]);
+    }
+    let definitions = Selection::prefix(format!("{DEFAULT_ROOT}{DEFINITIONS}/").as_bytes());
+    let defined_by =
+        |kv: &KeyValue| Resource::custom(kind, &decode(&kv.value).object()?.tree["spec"]);
+    Ok(latest(shell, source, &definitions).await?.iter().filter_map(defined_by).collect())
+}
+
+async fn latest(shell: &Shell, source: &Source, selection: &Selection) -> Outcome<Vec<KeyValue>> {
+    Ok(source.keys(shell, selection, RestorePoint::Latest).await?.kvs)
 }
 
 /// Selects the Kubernetes object that the argument names as `TYPE/NAME`. For any other argument,
@@ -89,7 +97,7 @@ pub(super) async fn check_exists(shell: &Shell, source: &Source, selection: &Sel
         (_, Some(namespace)) => format!("no such objects of the namespace {namespace} are"),
         _ => return Ok(()),
     };
-    if source.keys(shell, selection, RestorePoint::Latest).await?.kvs.is_empty() {
+    if latest(shell, source, selection).await?.is_empty() {
         return Err(failed(format!("{what} in the store, or in the history that was searched")));
     }
     Ok(())

@@ -5,14 +5,18 @@
 //! calls [`Source::check_end`].
 
 use std::io::IsTerminal;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::ArgMatches;
 use mainstay_archive::{Archive, Change, LogEnd, RestorePoint, compact_revision, date, millis};
 use mainstay_client::{self as client, Client, Rejection, WatchSpec};
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
-use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
+use mainstay_proto::etcdserverpb::{
+    RangeRequest, RangeResponse, ResponseHeader, StatusRequest, WatchResponse,
+};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::{Instant, timeout};
 
@@ -21,10 +25,14 @@ use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives};
 
-/// The page sizes for reading a range, in keys: `(first page, maximum)`. Pages after the first are
-/// sized to hold about `PAGE_BYTES`.
-const PAGE_KEYS: (usize, usize) = (50, 5000);
+/// The number of keys in the first page of a range. Later pages are sized to hold about
+/// `PAGE_BYTES`.
+const FIRST_PAGE_KEYS: usize = 50;
 const PAGE_BYTES: usize = 4 << 20;
+
+/// The most keys in a page, without their values and with them.
+const PAGE_KEYS_MAX: usize = 5000;
+const PAGE_VALUES_MAX: usize = 500;
 
 /// The time between two lines about the progress of a long search.
 const NOTE_INTERVAL: Duration = Duration::from_secs(3);
@@ -59,6 +67,11 @@ impl Selection {
         Self::all_of(KeyRange::from_wire(key.into(), end.into()))
     }
 
+    /// Selects the Namespace object with this key, and the objects in it.
+    pub(crate) fn namespace_at(key: &ObjectKey<'_>) -> Self {
+        Self { namespace: Some(key.name.to_owned()), ..Self::prefix(key.root.as_bytes()) }
+    }
+
     /// Builds a selection from `--namespace` and the optional argument, which is a key prefix.
     pub(crate) fn of_prefix(matches: &ArgMatches) -> Outcome<Self> {
         let namespace = matches.get_one::<String>("namespace").cloned();
@@ -89,6 +102,12 @@ impl Selection {
             [key] if !key.is_empty() => Ok(Self::all_of(KeyRange::One(key.clone().into()))),
             _ => Err(Failure::bad_args("the command needs one key")),
         }
+    }
+
+    /// Returns the start of the range, which the user is allowed to read.
+    pub(crate) fn first_key(&self) -> Bytes {
+        let (key, _) = self.range.to_wire();
+        key
     }
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
@@ -137,7 +156,8 @@ impl Source {
             eprintln!("Note: the archive {}", ending(end));
             return Ok(());
         }
-        let key = selection.range.to_wire().0;
+
+        let key = selection.first_key();
         let cluster = match client {
             Some(client) => Ok(archives::present(shell, client, key).await?),
             None => {
@@ -147,12 +167,13 @@ impl Source {
                     .unwrap_or_else(|_| Err(failed("no response")))
             }
         };
+
+        let (end_revision, end_ms) = end;
         let doubt = match cluster {
-            Ok(it) => {
-                match archive.staleness(&shell.runtime, end.revision, &it).await.map_err(failed)? {
-                    Some(staleness) => staleness.to_string(),
-                    None => return Ok(()),
-                }
+            Ok(header) => {
+                let staleness = archive.staleness(&shell.runtime, end.revision, &header).await;
+                let Some(staleness) = staleness.map_err(failed)? else { return Ok(()) };
+                staleness.to_string()
             }
             Err(failure) => {
                 let doubt = format!("the cluster cannot be asked ({})", failure.text);
@@ -180,12 +201,11 @@ impl Source {
     ) -> Outcome<RangeResponse> {
         let (header, kvs) = match self {
             Self::Server(client) => {
+                let revision = revision_of(point)?;
                 let mut kvs = Vec::new();
-                (
-                    server_values(shell, client, selection, revision_of(point)?, |kv| kvs.push(kv))
-                        .await?,
-                    kvs,
-                )
+                let header =
+                    server_values(shell, client, selection, revision, |kv| kvs.push(kv)).await?;
+                (header, kvs)
             }
             Self::Archive(archive) => {
                 let state = archives::state(shell, archive, point).await?;
@@ -221,15 +241,8 @@ impl Source {
     ) -> Outcome<Vec<String>> {
         let archive = match self {
             Self::Server(client) => {
-                return server_changes(
-                    shell,
-                    client,
-                    selection,
-                    from.map_or(Ok(1), revision_of)?,
-                    needs_state,
-                    each,
-                )
-                .await;
+                let from = from.map_or(Ok(1), revision_of)?;
+                return server_changes(shell, client, selection, from, needs_state, each).await;
             }
             Self::Archive(archive) => archive,
         };
@@ -311,7 +324,8 @@ pub(super) async fn server_pages(
     let mut request =
         RangeRequest { key, range_end, revision, keys_only, ..RangeRequest::default() };
     let mut meter = Meter::new(shell);
-    let mut limit = PAGE_KEYS.0;
+    let mut limit = FIRST_PAGE_KEYS;
+    let limit_max = if keys_only { PAGE_KEYS_MAX } else { PAGE_VALUES_MAX };
     loop {
         request.limit = limit.try_into().unwrap_or(1);
         let page = client.range(request.clone(), shell.limit()).await.map_err(explained)?;
@@ -322,10 +336,12 @@ pub(super) async fn server_pages(
         // Aim for `PAGE_BYTES`, but at most double the limit, because the next values may be
         // larger.
         let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        limit = (limit * PAGE_BYTES / bytes.max(1))
-            .clamp(1, (2 * limit).min(if keys_only { PAGE_KEYS.1 } else { PAGE_KEYS.1 / 10 }));
-        let next =
-            page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat());
+        limit = (limit * PAGE_BYTES / bytes.max(1)).clamp(1, (2 * limit).min(limit_max));
+
+        let next = match page.kvs.last() {
+            Some(last) if page.more => Some([&last.key[..], b"\0"].concat()),
+            _ => None,
+        };
         page.kvs.into_iter().filter(|kv| selection.contains(&kv.key)).for_each(&mut each);
         let Some(next) = next else {
             return Ok(ResponseHeader { revision: request.revision, ..header });
@@ -347,29 +363,30 @@ async fn server_values(
     if selection.namespace.is_none() {
         return server_pages(shell, client, selection, revision, /* keys_only */ false, each).await;
     }
-    // First list only the keys, to find the `[first, last]` key of the namespace within each
-    // resource type. Then fetch the values of just those spans.
-    let mut spans = Vec::<[Vec<u8>; 2]>::new();
+
+    // First list only the keys, to find the span of the namespace within each resource type.
+    let mut spans = Vec::<Span>::new();
     let parent = |key: &[u8]| key.rsplitn(2, |byte| *byte == b'/').nth(1).map(<[u8]>::to_vec);
     let note = |kv: KeyValue| match spans.last_mut() {
-        Some([first, last]) if parent(first) == parent(&kv.key) => *last = kv.key.to_vec(),
-        _ => spans.push([kv.key.to_vec(), kv.key.to_vec()]),
+        Some(span) if parent(&span.first) == parent(&kv.key) => span.last = kv.key.to_vec(),
+        _ => spans.push(Span { first: kv.key.to_vec(), last: kv.key.to_vec() }),
     };
     let header =
         server_pages(shell, client, selection, revision, /* keys_only */ true, note).await?;
-    for [first, last] in spans {
+
+    let revision = header.revision;
+    for Span { first, last } in spans {
         let range = KeyRange::from_wire(first.into(), [&last[..], b"\0"].concat().into());
-        server_pages(
-            shell,
-            client,
-            &Selection { range, namespace: selection.namespace.clone() },
-            header.revision,
-            /* keys_only */ false,
-            &mut each,
-        )
-        .await?;
+        let span = Selection { range, namespace: selection.namespace.clone() };
+        server_pages(shell, client, &span, revision, /* keys_only */ false, &mut each).await?;
     }
     Ok(header)
+}
+
+/// A range of keys that includes both ends.
+struct Span {
+    first: Vec<u8>,
+    last: Vec<u8>,
 }
 
 /// Implements `Source::changes` for a server: replays its history with a watch, up to the current
@@ -382,52 +399,73 @@ async fn server_changes(
     needs_state: bool,
     mut each: impl FnMut(Change, &KeyValue),
 ) -> Outcome<Vec<String>> {
-    let range = &selection.range;
-    let compacted = compact_revision(client, range.to_wire().0, 0).await.map_err(failed)?;
+    let compacted = compact_revision(client, selection.first_key(), 0).await.map_err(failed)?;
     let status = client.status(StatusRequest {}, shell.limit()).await.unwrap_or_default();
-    let end = archives::present(shell, client, range.to_wire().0).await?;
+    let last = archives::present(shell, client, selection.first_key()).await?.revision;
     // Start at the oldest requested revision that still exists. A store's first write has revision
     // 2.
-    let revision = from.max(compacted).max(2);
-    let gap = (from < compacted).then(|| {
-        format!(
-            "the server has compacted its history before revision {compacted}. --archive=URL may \
-             have more"
-        )
-    });
-    if (gap.is_some() || needs_state) && revision <= end.revision {
-        // Report only the versions before `revision`. The watch below delivers the rest, including
+    let first = from.max(compacted).max(2);
+    let has_gap = from < compacted;
+
+    if (has_gap || needs_state) && first <= last {
+        // Report only the versions before `first`. The replay below delivers the rest, including
         // the changes at the compact revision itself.
         let older = |kv: KeyValue| {
-            if kv.mod_revision < revision {
+            if kv.mod_revision < first {
                 each(Change::new(kv.mod_revision, &kv, None), &kv)
             }
         };
-        server_values(shell, client, selection, compacted.max(revision - 1), older).await?;
+        server_values(shell, client, selection, compacted.max(first - 1), older).await?;
     }
-    // etcd before 3.5.13 can send a progress notification ahead of older events, which would end
-    // the search early. For those versions, watch all keys instead: then every revision has an
-    // event, so the events alone show the progress.
-    let version: Vec<u32> =
-        status.version.split('.').filter_map(|part| part.parse().ok()).collect();
-    let trusts_progress =
-        version.is_empty() || version >= vec![3, 5, 13] || compacted == end.revision;
+
+    let trusts_progress = has_ordered_progress(&status.version) || compacted == last;
+    replay(shell, client, selection, first..=last, trusts_progress, each).await?;
+
+    if !has_gap {
+        return Ok(Vec::new());
+    }
+    Ok(vec![format!(
+        "the server has compacted its history before revision {compacted}. --archive=URL may have \
+         more"
+    )])
+}
+
+/// Returns `false` for etcd before 3.5.13, which can send a progress notification ahead of older
+/// events. That would end a search early.
+fn has_ordered_progress(version: &str) -> bool {
+    let numbers: Vec<u32> = version.split('.').filter_map(|part| part.parse().ok()).collect();
+    numbers.is_empty() || numbers >= vec![3, 5, 13]
+}
+
+/// Watches from the start of `revisions` until it has reached their end, and calls `each` for the
+/// changes of the selected keys.
+///
+/// Unless it `trusts_progress` notifications, it watches all keys. Then every revision has an
+/// event, so the events alone show the progress.
+async fn replay(
+    shell: &Shell,
+    client: &Client,
+    selection: &Selection,
+    revisions: RangeInclusive<i64>,
+    trusts_progress: bool,
+    mut each: impl FnMut(Change, &KeyValue),
+) -> Outcome {
+    let (first, last) = revisions.into_inner();
     let (key, range_end) =
-        if trusts_progress { range.to_wire() } else { KeyRange::all().to_wire() };
+        if trusts_progress { selection.range.to_wire() } else { KeyRange::all().to_wire() };
     let mut meter = Meter::new(shell);
-    let mut watch = client.watch(WatchSpec { key, range_end, revision, ..WatchSpec::default() });
-    let mut reached = revision - 1;
-    let mut pause = shell.globals.command_timeout;
-    while reached < end.revision {
+    let mut watch =
+        client.watch(WatchSpec { key, range_end, revision: first, ..WatchSpec::default() });
+
+    let mut reached = first - 1;
+    // The first wait includes connecting.
+    let mut patience = shell.globals.command_timeout;
+    while reached < last {
         let next = async {
             loop {
-                match timeout(
-                    &shell.runtime,
-                    std::mem::replace(&mut pause, PROGRESS_INTERVAL),
-                    watch.next(),
-                )
-                .await
-                {
+                let waited = timeout(&shell.runtime, patience, watch.next()).await;
+                patience = PROGRESS_INTERVAL;
+                match waited {
                     Ok(response) => return response,
                     Err(_) if trusts_progress => watch.request_progress().await,
                     Err(_) => {}
@@ -438,13 +476,11 @@ async fn server_changes(
             .unless_silent(SILENCE_MAX, next)
             .await
             .map_err(|_| failed("the server does not send its history"))??;
-        if response.canceled && response.compact_revision > 0 {
-            let text = "the server has ended the search: it has compacted its history meanwhile";
-            return Err(Failure::compacted(text));
-        } else if response.canceled {
-            let reason = &response.cancel_reason;
-            return Err(failed(format!("the server has ended the search: {reason}")));
-        } else if response.events.is_empty() && !response.created {
+        if response.canceled {
+            return Err(cancellation(&response));
+        }
+
+        if response.events.is_empty() && !response.created {
             reached = response.header.unwrap_or_default().revision;
         }
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
@@ -453,7 +489,17 @@ async fn server_changes(
             }
             reached = kv.mod_revision;
         }
-        meter.note(|| format!("reading the history at revision {reached} of {}", end.revision));
+        meter.note(|| format!("reading the history at revision {reached} of {last}"));
     }
-    Ok(Vec::from_iter(gap))
+    Ok(())
+}
+
+fn cancellation(response: &WatchResponse) -> Failure {
+    if response.compact_revision > 0 {
+        Failure::compacted(
+            "the server has ended the search: it has compacted its history meanwhile",
+        )
+    } else {
+        failed(format!("the server has ended the search: {}", response.cancel_reason))
+    }
 }

@@ -76,28 +76,21 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     } else if matches.flag("with-lease") && matches.flag("without-lease") {
         return Err(Failure::bad_args("use either --with-lease or --without-lease"));
     }
-    // A Namespace object is useless without its contents, so select the whole namespace.
-    if let KeyRange::One(key) = selection.range.clone()
-        && let Some(key) =
-            ObjectKey::parse(&key).filter(|it| it.is_namespace() && it.root.ends_with(DEFAULT_ROOT))
-        && !matches.flag("raw")
-    {
-        selection = Selection {
-            namespace: Some(key.name.to_owned()),
-            ..Selection::prefix(key.root.as_bytes())
-        };
+    if !matches.flag("raw") {
+        selection = with_contents(selection);
     }
-    let job =
-        Job { shell, matches, client, source: Source::open(shell, matches).await?, selection };
+    let source = Source::open(shell, matches).await?;
+    let job = Job { shell, matches, client, source, selection };
     job.check_archive(point).await?;
+
     let point = match &job.selection.namespace {
         Some(namespace) => Some(job.before_deletion_of(namespace, point).await?),
         None => point,
     };
-    let (revision, old) = match point {
+    let OldKeys { revision, kvs: old } = match point {
         Some(point) => {
             let found = job.source.keys(shell, &job.selection, point).await?;
-            (found.header.unwrap_or_default().revision, found.kvs)
+            OldKeys { revision: found.header.unwrap_or_default().revision, kvs: found.kvs }
         }
         None => job.last_deleted().await?,
     };
@@ -110,11 +103,31 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
              them back, {LEASE_FLAGS}"
         )));
     }
+
     if !matches.flag("raw") && old.iter().any(is_object) {
         job.put_objects_back(old, revision, point.is_none()).await
     } else {
         job.put_keys_back(old, revision).await
     }
+}
+
+/// The keys to put back, as they were at `revision`.
+struct OldKeys {
+    revision: i64,
+    kvs: Vec<KeyValue>,
+}
+
+/// If `selection` is one Namespace object, selects the whole namespace, because the object is
+/// useless without its contents.
+fn with_contents(selection: Selection) -> Selection {
+    if let KeyRange::One(key) = &selection.range
+        && let Some(key) = ObjectKey::parse(key)
+        && key.is_namespace()
+        && key.root.ends_with(DEFAULT_ROOT)
+    {
+        return Selection::namespace_at(&key);
+    }
+    selection
 }
 
 /// Fails if any entry could not be restored, either because the plan left it out or because it is
@@ -136,7 +149,7 @@ impl Job<'_> {
             source.check_end(shell, matches, selection, Some(client)).await?;
         }
         if let Source::Archive(archive) = source {
-            let cluster = archives::present(shell, client, selection.range.to_wire().0).await?;
+            let cluster = archives::present(shell, client, selection.first_key()).await?;
             if archive.cluster_id() != Some(cluster.cluster_id) {
                 eprintln!("Note: the archive is that of another cluster");
             }
@@ -162,10 +175,12 @@ impl Job<'_> {
     }
 
     fn options(&self) -> Options {
-        let leases = match ["with-lease", "without-lease"].map(|flag| self.matches.flag(flag)) {
-            [_, true] => Leases::Detach,
-            [true, _] => Leases::Keep,
-            _ => Leases::Skip,
+        let leases = if self.matches.flag("without-lease") {
+            Leases::Detach
+        } else if self.matches.flag("with-lease") {
+            Leases::Keep
+        } else {
+            Leases::Skip
         };
         Options {
             overwrites: self.matches.flag("overwrite"),
@@ -195,7 +210,7 @@ impl Job<'_> {
 
     /// Finds the most recent revision that deleted any selected key. Returns the revision just
     /// before it, and the deleted keys as they were then.
-    async fn last_deleted(&self) -> Outcome<(i64, Vec<KeyValue>)> {
+    async fn last_deleted(&self) -> Outcome<OldKeys> {
         if matches!(self.selection.range, KeyRange::One(_))
             && !self.matches.flag("raw")
             && let [kv] = &self.present().await?[..]
@@ -203,34 +218,36 @@ impl Job<'_> {
         {
             // The key still exists, but Kubernetes has begun to delete it and waits for finalizers.
             // Treat that as the last deletion.
-            return Ok((kv.mod_revision, vec![kv.clone()]));
+            return Ok(OldKeys { revision: kv.mod_revision, kvs: vec![kv.clone()] });
         }
+
+        let Self { shell, source, selection, .. } = self;
         let mut deletions = Vec::new();
         let note = |change: Change, _: &KeyValue| {
-            deletions.extend((change.version == 0).then_some(change))
+            if change.version == 0 {
+                deletions.push(change);
+            }
         };
-        let gaps = self
-            .source
-            .changes(self.shell, &self.selection, None, /* needs_state */ false, note)
-            .await?;
-        let revision = deletions
-            .last()
-            .ok_or_else(|| self.not_found("no recent deletion was found", &gaps))?
-            .revision;
+        let gaps = source.changes(shell, selection, None, /* needs_state */ false, note).await?;
+        let Some(last) = deletions.last() else {
+            return Err(self.not_found("no recent deletion was found", &gaps));
+        };
         self.warn_of(&gaps);
-        let last = deletions.split_off(deletions.partition_point(|it| it.revision < revision));
-        let keys: BTreeSet<_> = last.into_iter().map(|it| it.key).collect();
-        if deletions.iter().any(|it| !keys.contains(&it.key)) {
+
+        let first_of_last = deletions.partition_point(|it| it.revision < last.revision);
+        let (earlier, latest) = deletions.split_at(first_of_last);
+        let keys: BTreeSet<&[u8]> = latest.iter().map(|it| &it.key[..]).collect();
+        if earlier.iter().any(|it| !keys.contains(&it.key[..])) {
             eprintln!(
                 "Note: earlier deletions have removed other keys here. `history --prefix` lists \
                  them, and --at puts them back too"
             );
         }
-        let before = self
-            .source
-            .keys(self.shell, &self.selection, RestorePoint::Revision(revision - 1))
-            .await?;
-        Ok((revision - 1, before.kvs.into_iter().filter(|kv| keys.contains(&kv.key[..])).collect()))
+
+        let revision = last.revision - 1;
+        let mut kvs = source.keys(shell, selection, RestorePoint::Revision(revision)).await?.kvs;
+        kvs.retain(|kv| keys.contains(&kv.key[..]));
+        Ok(OldKeys { revision, kvs })
     }
 
     /// Warns of `gaps` in an archive's history, because they may hide a later deletion than the one

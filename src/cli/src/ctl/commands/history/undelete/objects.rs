@@ -10,7 +10,8 @@ use bytes::Bytes;
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::undelete::{
-    self, Action, Cluster, Entry, IntactVersions, LastDeletion, Surroundings, find, namespace_key,
+    self, Action, Cluster, Entry, IntactVersions, LastDeletion, Scope, Surroundings, find,
+    namespace_key,
 };
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode, root_of};
 use mainstay_metrics::stats::units::printable;
@@ -19,7 +20,7 @@ use mainstay_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, 
 use mainstay_proto::mvccpb::KeyValue;
 
 use super::table::{self, counted};
-use super::writer::{Writer, unchanged};
+use super::writer::{Writer, Written, unchanged};
 use super::{Job, verdict};
 use crate::ctl::commands::history::shown;
 use crate::ctl::commands::history::source::{Selection, Source, server_pages};
@@ -61,78 +62,77 @@ impl Job<'_> {
         name: &str,
         at: Option<RestorePoint>,
     ) -> Outcome<RestorePoint> {
-        let start = self.selection.range.to_wire().0;
-        let selection = Selection::all_of(KeyRange::One(namespace_key(
-            root_of(&start).unwrap_or(DEFAULT_ROOT),
-            name,
-        )));
+        let first_key = self.selection.first_key();
+        let root = root_of(&first_key).unwrap_or(DEFAULT_ROOT);
+        let object = Selection::all_of(KeyRange::One(namespace_key(root, name)));
+
         let mut until = None;
         if let Some(at) = at {
-            let then = self.source.keys(self.shell, &selection, at).await?;
-            match then.kvs.first() {
-                None => {
-                    return Err(failed(format!(
-                        "the namespace {name} did not exist at that point in time"
-                    )));
-                }
-                Some(kv) if decode(&kv.value).is_terminating() => until = Some(kv.mod_revision),
-                Some(_) => return Ok(at),
+            let then = self.source.keys(self.shell, &object, at).await?;
+            let Some(kv) = then.kvs.first() else {
+                let text = format!("the namespace {name} did not exist at that point in time");
+                return Err(failed(text));
+            };
+            if !decode(&kv.value).is_terminating() {
+                return Ok(at);
             }
+            until = Some(kv.mod_revision);
         }
+
+        let (deletion, gaps) = self.last_deletion(&object, until).await?;
+        if deletion.is_encrypted {
+            let what = "the namespace is encrypted, so the start of its deletion is unknown";
+            return Err(self.not_found(what, &[]));
+        }
+        let Some(began) = deletion.began else {
+            let what = format!(
+                "no recent deletion of the namespace {name} was found. If only objects in it were \
+                 deleted, see `history --namespace {name} --decode`"
+            );
+            return Err(self.not_found(&what, &gaps));
+        };
+        self.warn_of(&gaps);
+
+        let before = RestorePoint::Revision(began - 1);
+        let then = self.source.keys(self.shell, &object, before).await?;
+        if then.kvs.first().is_none_or(|kv| decode(&kv.value).is_terminating()) {
+            let what = "the deletion of the namespace began before the history that was searched";
+            return Err(self.not_found(what, &gaps));
+        }
+        let time = deletion.time.map(|it| format!(" ({})", printable(&it))).unwrap_or_default();
+        let text =
+            format!("The deletion of the namespace {name} began at revision {began}{time}.\n");
+        print(text.as_bytes())?;
+        Ok(before)
+    }
+
+    /// Searches the history of one `object`, up to the revision `until`, for its last deletion.
+    /// Also returns the gaps in that history.
+    async fn last_deletion(
+        &self,
+        object: &Selection,
+        until: Option<i64>,
+    ) -> Outcome<(LastDeletion, Vec<String>)> {
         let mut deletion = LastDeletion::default();
-        let follow = |change: Change, kv: &KeyValue| {
+        let note = |change: Change, kv: &KeyValue| {
             if until.is_none_or(|until| change.revision <= until) {
                 deletion.note(change.revision, kv);
             }
         };
-        let gaps = self
-            .source
-            .changes(
-                self.shell,
-                &selection,
-                self.search_start(until),
-                /* needs_state */ false,
-                follow,
-            )
-            .await?;
-        let began = match deletion.began {
-            _ if deletion.is_encrypted => {
-                return Err(self.not_found(
-                    "the namespace is encrypted, so the start of its deletion is unknown",
-                    &[],
-                ));
-            }
-            Some(began) => began,
-            None => {
-                let what = format!(
-                    "no recent deletion of the namespace {name} was found. If only objects in it \
-                     were deleted, see `history --namespace {name} --decode`"
-                );
-                return Err(self.not_found(&what, &gaps));
-            }
-        };
-        self.warn_of(&gaps);
-        let before = RestorePoint::Revision(began - 1);
-        let then = self.source.keys(self.shell, &selection, before).await?;
-        if then.kvs.first().is_none_or(|kv| decode(&kv.value).is_terminating()) {
-            return Err(self.not_found(
-                "the deletion of the namespace began before the history that was searched",
-                &gaps,
-            ));
-        }
-        let time = deletion.time.map(|it| format!(" ({})", printable(&it))).unwrap_or_default();
-        print(
-            format!("The deletion of the namespace {name} began at revision {began}{time}.\n")
-                .as_bytes(),
-        )?;
-        Ok(before)
+        let start = self.search_start(until);
+        let gaps =
+            self.source.changes(self.shell, object, start, /* needs_state */ false, note).await?;
+        Ok((deletion, gaps))
     }
 
     /// Returns where `Source::changes` must start in order to find versions older than `revision`.
     /// An archive gets `revision` itself, because it reads from the preceding full backup. A server
     /// gets `None`, which means its whole history.
     fn search_start(&self, revision: Option<i64>) -> Option<RestorePoint> {
-        revision.filter(|_| matches!(self.source, Source::Archive(_))).map(RestorePoint::Revision)
+        match self.source {
+            Source::Archive(_) => revision.map(RestorePoint::Revision),
+            Source::Server(_) => None,
+        }
     }
 
     /// Restores the Kubernetes objects in `old`, which were read at `revision`: plans, asks for
@@ -149,48 +149,49 @@ impl Job<'_> {
         let count = entries.len();
         entries.retain(|it| is_one || !it.is_expiring());
         let expiring = count - entries.len();
-        let began = if is_one || is_last_deletion {
-            self.take_intact_versions(&mut entries).await?
-        } else {
-            None
-        };
-        let revision = began.map_or(revision, |began| began - 1);
+
+        let mut revision = revision;
+        if is_one || is_last_deletion {
+            let began = self.take_intact_versions(&mut entries).await?;
+            revision = began.map_or(revision, |began| began - 1);
+        }
         let mut surroundings = self.decide(&mut entries).await?;
-        if self.add_dependents(&mut entries, revision).await? {
+        let has_grown = self.add_dependents(&mut entries, revision).await?;
+        if has_grown {
             surroundings = self.decide(&mut entries).await?;
         }
+
         print(table::text(&entries, revision, "object").as_bytes())?;
         if expiring > 0 {
-            print(
-                format!("Events and other expiring objects, which are not put back: {expiring}\n")
-                    .as_bytes(),
-            )?;
+            let text =
+                format!("Events and other expiring objects, which are not put back: {expiring}\n");
+            print(text.as_bytes())?;
         }
-        surroundings.warnings.iter().for_each(|it| eprintln!("Warning: {}", printable(it)));
-
+        for warning in &surroundings.warnings {
+            eprintln!("Warning: {}", printable(warning));
+        }
         let puts = entries.iter().filter(|it| it.is_put()).count();
-        let mut failures = 0;
-        if self.confirm(puts, "object", !is_one || entries.len() > 1)? {
-            if !surroundings.terminating.is_empty() {
-                self.stop_deletions(&surroundings.terminating).await?;
-                self.decide(&mut entries).await?;
-                print(
-                    format!(
-                        "The deletion has stopped. {}",
-                        table::text(&entries, revision, "object")
-                    )
-                    .as_bytes(),
-                )?;
-            }
-            failures = self.write_and_check(&entries, !surroundings.terminating.is_empty()).await?;
+        let is_bulk = !is_one || entries.len() > 1;
+        let proceeds = self.confirm(puts, "object", is_bulk)?;
+        if !proceeds {
+            return verdict(&entries, 0, "object");
         }
+
+        let must_stop = !surroundings.terminating.is_empty();
+        if must_stop {
+            self.stop_deletions(&surroundings.terminating).await?;
+            self.decide(&mut entries).await?;
+            let plan = table::text(&entries, revision, "object");
+            print(format!("The deletion has stopped. {plan}").as_bytes())?;
+        }
+        let failures = self.write_and_check(&entries, must_stop).await?;
         verdict(&entries, failures, "object")
     }
 
     /// Extends `entries` with the objects that depend on them but lie outside the selection, such
     /// as the pods of a Deployment. Reads them at `revision`, and returns whether any were added.
     async fn add_dependents(&self, entries: &mut Vec<Entry>, revision: i64) -> Outcome<bool> {
-        let Some((root, namespace)) = undelete::scope_of_dependents(entries) else {
+        let Some(Scope { root, namespace }) = undelete::scope_of_dependents(entries) else {
             return Ok(false);
         };
         let around = Selection {
@@ -243,116 +244,131 @@ impl Job<'_> {
              interrupted from here on, repeat it"
         );
         for key in namespaces {
-            while let Some(kv) = self.read(key.clone()).await? {
-                if !decode(&kv.value).is_terminating() {
-                    return Err(failed(format!(
-                        "somebody has created {} again, so the plan is outdated. Repeat the \
-                         command",
-                        shown(key)
-                    )));
-                }
-                let delete = Request::RequestDeleteRange(DeleteRangeRequest {
-                    key: key.clone(),
-                    ..DeleteRangeRequest::default()
-                });
-                let compare = vec![unchanged(key, kv.mod_revision)];
-                let success = vec![RequestOp { request: Some(delete) }];
-                self.client
-                    .txn(TxnRequest { compare, success, failure: Vec::new() }, self.shell.limit())
-                    .await?;
-            }
+            self.delete_terminating(key).await?;
         }
+
         // The controller still finishes its current pass, so wait until the objects stop changing.
         let mut before = None;
         let mut quiet_seconds = 0;
         while quiet_seconds < QUIET_SECONDS {
             self.shell.runtime.sleep(Duration::from_secs(1)).await;
-            let mut revisions = Vec::new();
-            for key in namespaces.iter().filter_map(|key| ObjectKey::parse(key)) {
-                let selection = Selection {
-                    namespace: Some(key.name.to_owned()),
-                    ..Selection::prefix(key.root.as_bytes())
-                };
-                server_pages(self.shell, &self.client, &selection, 0, true, |kv| {
-                    revisions.push(kv.mod_revision)
-                })
-                .await?;
-            }
-            quiet_seconds = if before.as_ref() == Some(&revisions) { quiet_seconds + 1 } else { 0 };
-            before = Some(revisions);
+            let revisions = Some(self.revisions_in(namespaces).await?);
+            quiet_seconds = if revisions == before { quiet_seconds + 1 } else { 0 };
+            before = revisions;
         }
         Ok(())
+    }
+
+    /// Deletes the key of a terminating object. Fails if a new object has taken its place.
+    async fn delete_terminating(&self, key: &Bytes) -> Outcome {
+        while let Some(kv) = self.read(key.clone()).await? {
+            if !decode(&kv.value).is_terminating() {
+                return Err(failed(format!(
+                    "somebody has created {} again, so the plan is outdated. Repeat the command",
+                    shown(key)
+                )));
+            }
+            let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+            let txn = TxnRequest {
+                compare: vec![unchanged(key, kv.mod_revision)],
+                success: vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }],
+                failure: Vec::new(),
+            };
+            self.client.txn(txn, self.shell.limit()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the `mod_revision` of each object in `namespaces`.
+    async fn revisions_in(&self, namespaces: &BTreeSet<Bytes>) -> Outcome<Vec<i64>> {
+        let mut revisions = Vec::new();
+        for key in namespaces.iter().filter_map(|key| ObjectKey::parse(key)) {
+            let selection = Selection::namespace_at(&key);
+            let note = |kv: KeyValue| revisions.push(kv.mod_revision);
+            server_pages(self.shell, &self.client, &selection, 0, /* keys_only */ true, note)
+                .await?;
+        }
+        Ok(revisions)
     }
 
     /// Writes the objects, waits, and checks that Kubernetes has kept them. Returns the number of
     /// failures. `was_stopped` means that this command interrupted a namespace's deletion. The
     /// objects that had survived that deletion are then checked too.
     async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
-        let runtime = &self.shell.runtime;
+        let puts = entries.iter().filter(|it| it.is_put()).count();
+        let written = self.write_waves(entries).await?;
+        if written.is_empty() {
+            return Ok(puts);
+        }
+
+        eprintln!("Checking in {} s that Kubernetes keeps them", CHECK_AFTER.as_secs());
+        self.shell.runtime.sleep(CHECK_AFTER).await;
+        let present = self
+            .present_with(entries)
+            .await
+            .map_err(|it| it.with_context("the objects were written, but not checked: ", ""))?;
+        let lost_survivors = if was_stopped { report_lost_survivors(entries, &present) } else { 0 };
+        let kept = kept_of(written, &present);
+
+        if kept.iter().any(|entry| !entry.owners().is_empty()) {
+            eprintln!(
+                "Note: the garbage collector may still take the owners for deleted. A restart of \
+                 kube-controller-manager clears that"
+            );
+        }
+        print(format!("Put back {}.\n", objects(kept.len())).as_bytes())?;
+        Ok(puts - kept.len() + lost_survivors)
+    }
+
+    async fn write_waves<'e>(&self, entries: &'e [Entry]) -> Outcome<Vec<Written<'e>>> {
         let waves = undelete::waves(entries);
         let mut writer = Writer::new(self.shell, &self.client);
         let mut written = Vec::new();
         for (number, wave) in waves.iter().enumerate() {
             if number > 0 {
-                runtime.sleep(WAVE_PAUSE).await;
+                self.shell.runtime.sleep(WAVE_PAUSE).await;
             }
-            eprintln!(
-                "Writing {} (step {} of {})",
-                objects(wave.iter().map(Vec::len).sum()),
-                number + 1,
-                waves.len()
-            );
+            let count = wave.iter().map(Vec::len).sum();
+            eprintln!("Writing {} (step {} of {})", objects(count), number + 1, waves.len());
             written.extend(writer.write(wave).await?);
         }
-        let mut failures = entries.iter().filter(|it| it.is_put()).count() - written.len();
-        let mut fail = |entry: &Entry, reason: &str| {
-            let (kind, name) = entry.title();
-            eprintln!("Not put back: {kind} {name}: {reason}");
-            failures += 1;
-        };
-        if !written.is_empty() {
-            eprintln!("Checking in {} s that Kubernetes keeps them", CHECK_AFTER.as_secs());
-            runtime.sleep(CHECK_AFTER).await;
-            let present = self
-                .present_with(entries)
-                .await
-                .map_err(|it| it.with_context("the objects were written, but not checked: ", ""))?;
-            // `Skip` with an empty reason marks an object that still existed when the plan was
-            // made.
-            for entry in
-                entries.iter().filter(|it| was_stopped && it.action == Action::Skip(String::new()))
-            {
-                if find(&present, &entry.kv.key)
-                    .is_none_or(|now| decode(&now.value).is_terminating())
-                {
-                    fail(
-                        entry,
-                        "the deletion went on; restart kube-controller-manager, and repeat the \
-                         command",
-                    );
-                }
-            }
-            written.retain(|(entry, revision)| {
-                // A create revision after our write means that a controller has replaced the
-                // object.
-                let stays = find(&present, &entry.kv.key).is_some_and(|now| {
-                    now.create_revision <= *revision && !decode(&now.value).is_terminating()
-                });
-                if !stays {
-                    fail(entry, "Kubernetes has deleted it again");
-                }
-                stays
-            });
-            if written.iter().any(|(it, _)| !it.owners().is_empty()) {
-                eprintln!(
-                    "Note: the garbage collector may still take the owners for deleted. A restart \
-                     of kube-controller-manager clears that"
-                );
-            }
-            print(format!("Put back {}.\n", objects(written.len())).as_bytes())?;
-        }
-        Ok(failures)
+        Ok(written)
     }
+}
+
+/// Reports and counts the objects that still existed when the plan was made, but that are missing
+/// or terminating in `present`.
+fn report_lost_survivors(entries: &[Entry], present: &[KeyValue]) -> usize {
+    let mut count = 0;
+    // `Skip` with an empty reason marks an object that existed.
+    for entry in entries.iter().filter(|it| it.action == Action::Skip(String::new())) {
+        if find(present, &entry.kv.key).is_none_or(|now| decode(&now.value).is_terminating()) {
+            eprintln!(
+                "Not put back: {}: the deletion went on; restart kube-controller-manager, and \
+                 repeat the command",
+                entry.title()
+            );
+            count += 1;
+        }
+    }
+    count
+}
+
+/// Returns the `written` objects that are still in `present`, and reports the others.
+fn kept_of<'e>(written: Vec<Written<'e>>, present: &[KeyValue]) -> Vec<&'e Entry> {
+    let mut kept = Vec::new();
+    for Written { entry, revision } in written {
+        // A create revision after our write means that a controller has replaced the object.
+        let stays = find(present, &entry.kv.key).is_some_and(|now| {
+            now.create_revision <= revision && !decode(&now.value).is_terminating()
+        });
+        if stays {
+            kept.push(entry);
+        } else {
+            eprintln!("Not put back: {}: Kubernetes has deleted it again", entry.title());
+        }
+    }
+    kept
 }
 
 fn objects(count: usize) -> String {

@@ -1,5 +1,6 @@
 //! Shows the plan to the user.
 
+use mainstay_kubernetes::Title;
 use mainstay_kubernetes::undelete::{Action, Entry};
 use mainstay_metrics::stats::units::printable;
 
@@ -13,44 +14,55 @@ pub(super) fn counted(count: usize, noun: &str) -> String {
 /// Formats the plan for restoring `entries` from `revision` as a table. `noun` is "key" or
 /// "object".
 pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
-    let mut rows = Vec::new();
-    let mut unchanged = 0;
-    for entry in entries {
-        let is_wide = entry.key().is_some_and(|it| it.home().is_none());
-        let (order, action, remark) = match &entry.action {
-            Action::Skip(reason) if reason.is_empty() => {
-                unchanged += 1;
-                continue;
-            }
-            Action::Put(revision) => {
-                let remarks = [
-                    is_wide.then_some("cluster-wide"),
-                    entry.is_encrypted().then_some("encrypted"),
-                    (entry.kv.lease != 0).then_some("with its lease"),
-                ];
-                (
-                    0,
-                    if *revision == 0 { "put back" } else { "overwrite" },
-                    remarks.into_iter().flatten().collect::<Vec<_>>().join(", "),
-                )
-            }
+    let mut rows: Vec<Row> = entries.iter().filter_map(Row::of).collect();
+    rows.sort();
+    let unchanged = entries.len() - rows.len();
+
+    let mut text = if rows.is_empty() {
+        format!("No {noun} of revision {revision} is missing.\n")
+    } else {
+        let table = columns(rows.into_iter().map(|row| row.cells), 0..0);
+        format!("The plan, from revision {revision}:\n{table}")
+    };
+    if unchanged > 0 {
+        text += &format!("Existing {noun}s, which stay as they are: {unchanged}\n");
+    }
+    text
+}
+
+/// A line of the plan. Those that need attention sort last, right above the confirmation prompt.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Row {
+    attention: u8,
+    is_cluster_wide: bool,
+    cells: [String; 4],
+}
+
+impl Row {
+    /// Returns `None` for an existing key that stays as it is.
+    fn of(entry: &Entry) -> Option<Self> {
+        let is_cluster_wide = entry.key().is_some_and(|key| key.home().is_none());
+        let (attention, action, remark) = match &entry.action {
+            Action::Skip(reason) if reason.is_empty() => return None,
+            Action::Put(0) => (0, "put back", remarks(entry, is_cluster_wide)),
+            Action::Put(_) => (0, "overwrite", remarks(entry, is_cluster_wide)),
             Action::Skip(reason) => (1, "skip", printable(reason)),
             Action::LeaveOut(reason) => (2, "leave out", printable(reason)),
         };
-        let (kind, name) = entry.title();
-        // Sort the rows that need attention last, right above the confirmation prompt.
-        rows.push(((order, is_wide), [format!("  {action}"), kind, name, remark]));
+        let Title { kind, name } = entry.title();
+        Some(Self {
+            attention,
+            is_cluster_wide,
+            cells: [format!("  {action}"), kind, name, remark],
+        })
     }
-    rows.sort();
-    let mut text = match rows.is_empty() {
-        true => format!("No {noun} of revision {revision} is missing.\n"),
-        false => format!(
-            "The plan, from revision {revision}:\n{}",
-            columns(rows.into_iter().map(|(_, row)| row), 0..0)
-        ),
-    };
-    text.extend(
-        (unchanged > 0).then(|| format!("Existing {noun}s, which stay as they are: {unchanged}\n")),
-    );
-    text
+}
+
+fn remarks(entry: &Entry, is_cluster_wide: bool) -> String {
+    let remarks = [
+        is_cluster_wide.then_some("cluster-wide"),
+        entry.is_encrypted().then_some("encrypted"),
+        (entry.kv.lease != 0).then_some("with its lease"),
+    ];
+    Vec::from_iter(remarks.into_iter().flatten()).join(", ")
 }

@@ -26,6 +26,22 @@ pub(super) struct Writer<'a> {
     bytes_max: usize,
 }
 
+pub(super) struct Written<'e> {
+    pub entry: &'e Entry,
+    pub revision: i64,
+}
+
+/// What has become of one transaction.
+enum Put {
+    Committed {
+        revision: i64,
+    },
+    /// Splitting the batch may avoid this.
+    Rejected {
+        reason: &'static str,
+    },
+}
+
 impl<'a> Writer<'a> {
     pub(crate) fn new(shell: &'a Shell, client: &'a Client) -> Self {
         Self { shell, client, keys_max: 100, bytes_max: 1 << 20 }
@@ -36,7 +52,7 @@ impl<'a> Writer<'a> {
     pub(crate) async fn write<'e>(
         &mut self,
         groups: &[Vec<&'e Entry>],
-    ) -> Outcome<Vec<(&'e Entry, i64)>> {
+    ) -> Outcome<Vec<Written<'e>>> {
         let mut meter = Meter::new(self.shell);
         let total = groups.iter().map(Vec::len).sum();
         let mut written = Vec::new();
@@ -47,12 +63,18 @@ impl<'a> Writer<'a> {
         while let Some(next) = waiting.pop() {
             meter.bar(written.len() + rejected.len(), total);
             let (batch, rest) = next.split_at(self.fitting(next));
-            waiting.extend((!rest.is_empty()).then_some(rest));
-            match (self.put(batch).await, batch) {
-                (Ok(Ok(revision)), _) => written.extend(batch.iter().map(|it| (*it, revision))),
-                (Ok(Err(reason)), [entry]) => rejected.push((entry.title(), reason)),
-                (Ok(Err(_)), _) => waiting.extend(batch.chunks(batch.len().div_ceil(2)).rev()),
-                (Err(failure), _) => {
+            if !rest.is_empty() {
+                waiting.push(rest);
+            }
+            match self.put(batch).await {
+                Ok(Put::Committed { revision }) => {
+                    written.extend(batch.iter().map(|entry| Written { entry, revision }));
+                }
+                Ok(Put::Rejected { reason }) => match batch {
+                    [entry] => rejected.push((entry.title(), reason)),
+                    _ => waiting.extend(batch.chunks(batch.len().div_ceil(2)).rev()),
+                },
+                Err(failure) => {
                     result =
                         Err(failure.with_context("", ". Repeat the command to put back the rest"));
                     break;
@@ -60,8 +82,8 @@ impl<'a> Writer<'a> {
             }
         }
         meter.bar(total, total);
-        for ((kind, name), reason) in rejected {
-            eprintln!("Not put back: {kind} {name}: {reason}");
+        for (title, reason) in rejected {
+            eprintln!("Not put back: {title}: {reason}");
         }
         result.map(|()| written)
     }
@@ -76,29 +98,33 @@ impl<'a> Writer<'a> {
         entries.iter().take(self.keys_max).take_while(fits).count().max(1)
     }
 
-    /// Sends one transaction, and returns its revision. The inner error is a rejection that
-    /// splitting the batch may avoid. The outer error is fatal.
-    async fn put(&mut self, batch: &[&Entry]) -> Outcome<Result<i64, &'static str>> {
-        let error = match self.client.txn(put_if(batch), self.shell.limit()).await {
+    /// Sends one transaction. If it is too big, lowers the limits for the next ones.
+    async fn put(&mut self, batch: &[&Entry]) -> Outcome<Put> {
+        let reason = match self.client.txn(put_if(batch), self.shell.limit()).await {
             Ok(response) if response.succeeded => {
-                return Ok(Ok(response.header.unwrap_or_default().revision));
+                return Ok(Put::Committed {
+                    revision: response.header.unwrap_or_default().revision,
+                });
             }
-            Ok(_) => return Ok(Err("somebody has written it meanwhile")),
-            Err(error) => error,
+            Ok(_) => "somebody has written it meanwhile",
+            Err(error) if error.code() == Code::NotFound => {
+                "its lease has ended; see --without-lease"
+            }
+            Err(error) => match error.rejection() {
+                Some(Rejection::TooManyOperations) if batch.len() > 1 => {
+                    self.keys_max = batch.len().div_ceil(2);
+                    "the server allows fewer operations"
+                }
+                Some(Rejection::TooLarge) => {
+                    if batch.len() > 1 {
+                        self.bytes_max = batch.iter().map(|it| bytes(it)).sum::<usize>() / 2;
+                    }
+                    "it is too large; see --max-request-bytes of the server and of this command"
+                }
+                _ => return Err(Failure::from(error)),
+            },
         };
-        if error.code() == Code::NotFound {
-            Ok(Err("its lease has ended; see --without-lease"))
-        } else if error.rejection() == Some(Rejection::TooManyOperations) && batch.len() > 1 {
-            self.keys_max = batch.len().div_ceil(2);
-            Ok(Err("the server allows fewer operations"))
-        } else if error.rejection() == Some(Rejection::TooLarge) {
-            if batch.len() > 1 {
-                self.bytes_max = batch.iter().map(|it| bytes(it)).sum::<usize>() / 2;
-            }
-            Ok(Err("it is too large; see --max-request-bytes of the server and of this command"))
-        } else {
-            Err(Failure::from(error))
-        }
+        Ok(Put::Rejected { reason })
     }
 }
 
