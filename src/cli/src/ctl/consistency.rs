@@ -82,40 +82,65 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
     // a cache that a restart clears. So the second attempt asks for the current revision (0), which
     // is the same on all members of an idle cluster.
     for asks_for_current in [false, true, false] {
-        let first = join_all(voters.iter().map(|it| revision(it, limit))).await;
-        let newest = first.iter().flatten().copied().max().unwrap_or(0);
-        for (voter, read) in voters.iter_mut().zip(first) {
-            if let Err(reason) = read {
-                voter.client = Err(reason);
-            }
-        }
+        let newest = newest_revision(&mut voters, limit).await;
         let asked = if asks_for_current { 0 } else { newest };
-        let responses = join_all(voters.iter().map(|it| hash(it, newest, asked, limit))).await;
-        let mut hashes = BTreeMap::new();
-        let mut left_out = Vec::new();
-        let mut was_compacted = false;
-        for (voter, response) in voters.iter().zip(responses) {
-            match response {
-                Ok(hash) => drop(hashes.insert(voter.id, hash)),
-                Err(NoHash::Compacted) => was_compacted = true,
-                Err(NoHash::Failed(reason)) => left_out.push(format!("{} {reason}.", voter.name)),
-            }
-        }
-        let all = |of: fn(&Hash) -> i64| hashes.values().flatten().map(of).collect::<Vec<_>>();
-        let revisions = all(|it| it.revision);
-        let compactions = all(|it| it.compact_revision);
+        let attempt = Attempt::run(&voters, newest, asked, limit).await;
+
+        let hashes = || attempt.hashes.values().flatten();
+        let compactions: Vec<i64> = hashes().map(|hash| hash.compact_revision).collect();
         let is_uniform = compactions.windows(2).all(|pair| pair[0] == pair[1]);
         // Different compact revisions may only mean that a compaction raced with the requests. But
         // compactions are replicated, so if two attempts see the same difference, it is real.
-        let is_comparable = revisions.iter().all(|it| *it == newest)
-            && (is_uniform || compactions == compactions_before);
-        if is_comparable && !was_compacted {
-            let voters: Vec<NodeId> = voters.iter().map(|voter| voter.id).collect();
-            return Comparison { verdict: Verdict::of(&hashes, &voters), left_out };
+        let is_settled = is_uniform || compactions == compactions_before;
+        let are_at_newest = hashes().all(|hash| hash.revision == newest);
+        if are_at_newest && is_settled && !attempt.was_compacted {
+            let ids: Vec<NodeId> = voters.iter().map(|voter| voter.id).collect();
+            let verdict = Verdict::of(&attempt.hashes, &ids);
+            return Comparison { verdict, left_out: attempt.left_out };
         }
         compactions_before = compactions;
     }
     undone("Compactions got in the way of each attempt.")
+}
+
+/// Returns the highest revision of any voter. A voter that fails the read is left out from then on.
+async fn newest_revision(voters: &mut [Voter], limit: Duration) -> i64 {
+    let reads = join_all(voters.iter().map(|voter| revision(voter, limit))).await;
+    let newest = reads.iter().flatten().copied().max().unwrap_or(0);
+    for (voter, read) in voters.iter_mut().zip(reads) {
+        if let Err(reason) = read {
+            voter.client = Err(reason);
+        }
+    }
+    newest
+}
+
+/// The result of calling [`hash`] for all voters.
+#[derive(Default)]
+struct Attempt {
+    hashes: BTreeMap<NodeId, Option<Hash>>,
+    left_out: Vec<String>,
+    was_compacted: bool,
+}
+
+impl Attempt {
+    async fn run(voters: &[Voter], newest: i64, asked: i64, limit: Duration) -> Self {
+        let requests = voters.iter().map(|voter| hash(voter, newest, asked, limit));
+        let responses = join_all(requests).await;
+        let mut attempt = Self::default();
+        for (voter, response) in voters.iter().zip(responses) {
+            match response {
+                Ok(hash) => {
+                    attempt.hashes.insert(voter.id, hash);
+                }
+                Err(NoHash::Compacted) => attempt.was_compacted = true,
+                Err(NoHash::Failed(reason)) => {
+                    attempt.left_out.push(format!("{} {reason}.", voter.name));
+                }
+            }
+        }
+        attempt
+    }
 }
 
 /// Returns the voter's current revision, from a linearizable read.
@@ -147,13 +172,13 @@ async fn hash(
     let limit = limit.max(HASH_LIMIT);
     let client = voter.client.as_ref().expect("the voter has just served a read");
     let response = client.hash_kv(request, Some(limit)).await;
-    let it = response.map_err(|error| match error.rejection() {
+    let response = response.map_err(|error| match error.rejection() {
         Some(Rejection::Compacted) => NoHash::Compacted,
         _ => NoHash::Failed(format!("gives no hash: {}", Silence::from(error).reason)),
     })?;
     // With `asked == 0`, take the revision from the header, although it may be later than the
     // hashed one. That is safe: the caller accepts only `newest`, and the voter had reached
     // `newest` before it hashed.
-    let revision = if asked == 0 { it.header.unwrap_or_default().revision } else { asked };
-    Ok(Some(Hash { revision, compact_revision: it.compact_revision, hash: it.hash }))
+    let revision = if asked == 0 { response.header.unwrap_or_default().revision } else { asked };
+    Ok(Some(Hash { revision, compact_revision: response.compact_revision, hash: response.hash }))
 }

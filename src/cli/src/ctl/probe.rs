@@ -64,9 +64,33 @@ pub(super) struct Reading {
     /// This machine's wall time when the metrics arrived.
     pub time: Duration,
     pub scrape: Scrape,
-    /// Lower and upper bounds, in seconds, on how far the member's clock is ahead of this
-    /// machine's.
-    pub clock_ahead: Option<(f64, f64)>,
+    pub clock_ahead: Option<ClockOffset>,
+}
+
+/// Bounds, in seconds, on how far a member's clock is ahead of this machine's.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ClockOffset {
+    pub least: f64,
+    pub most: f64,
+}
+
+impl ClockOffset {
+    pub(crate) fn middle(self) -> f64 {
+        f64::midpoint(self.least, self.most)
+    }
+
+    /// Returns the smallest possible difference between two clocks. It is negative if their bounds
+    /// overlap.
+    pub(crate) fn distance_to(self, other: Self) -> f64 {
+        (self.least - other.most).max(other.least - self.most)
+    }
+}
+
+/// An active alarm.
+pub(super) struct Alarm {
+    /// `NOSPACE` or `CORRUPT`.
+    pub kind: String,
+    pub member_name: String,
 }
 
 impl Seen {
@@ -122,13 +146,12 @@ impl Seen {
     pub(crate) fn stats<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
         let Some(now) = &self.metrics else { return Stats::default() };
         let started = |seen: &Seen| seen.metric("process_start_time_seconds");
-        let earlier = earlier
+        let oldest = earlier
             .into_iter()
-            .filter_map(|probe| probe.members.iter().find(|seen| seen.member == self.member));
-        let before = earlier
+            .filter_map(|probe| probe.members.iter().find(|seen| seen.member == self.member))
             .filter(|seen| started(seen) == started(self))
             .find_map(|seen| seen.metrics.as_ref());
-        let before = before.unwrap_or(now);
+        let before = oldest.unwrap_or(now);
         Stats::between(&before.scrape, &now.scrape, now.at - before.at, now.time)
     }
 
@@ -162,20 +185,18 @@ impl Probe {
 
     /// Returns the most up-to-date member that responds, preferring those that have a leader.
     pub(crate) fn newest(&self) -> Option<(&Seen, &StatusResponse)> {
-        self.responding().max_by_key(|(seen, it)| {
-            (
-                it.leader != 0,
-                it.raft_term,
-                !it.is_learner,
-                it.raft_applied_index,
-                it.leader == seen.member.id,
-            )
+        self.responding().max_by_key(|(seen, status)| {
+            let has_leader = status.leader != 0;
+            let is_voter = !status.is_learner;
+            let leads = status.leader == seen.member.id;
+            (has_leader, status.raft_term, is_voter, status.raft_applied_index, leads)
         })
     }
 
     /// Returns the leader, according to the most up-to-date member.
     pub(crate) fn leader(&self) -> Option<&Seen> {
-        self.member(Some(self.newest()?.1.leader).filter(|id| *id != 0)?)
+        let (_, status) = self.newest()?;
+        if status.leader == 0 { None } else { self.member(status.leader) }
     }
 
     pub(crate) fn has_leader(&self) -> bool {
@@ -183,22 +204,27 @@ impl Probe {
     }
 
     pub(crate) fn revision(&self) -> Option<i64> {
-        Some(self.newest()?.1.header.as_ref()?.revision)
+        let (_, status) = self.newest()?;
+        Some(status.header.as_ref()?.revision)
     }
 
-    /// Returns the active alarms as `(kind, member name)`. They are parsed from the `errors` in the
-    /// status of the most up-to-date member.
-    pub(crate) fn alarms(&self) -> Vec<(String, String)> {
-        let alarm = |text: &String| {
+    /// Returns the active alarms. They are parsed from the `errors` in the status of the most
+    /// up-to-date member.
+    pub(crate) fn alarms(&self) -> Vec<Alarm> {
+        let Some((_, status)) = self.newest() else { return Vec::new() };
+        let parse = |text: &String| {
             let field = |name| text.split_whitespace().find_map(|word| word.strip_prefix(name));
+            let kind = units::printable(field("alarm:")?);
             let id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
-            Some((units::printable(field("alarm:")?), self.name_of(id)))
+            Some(Alarm { kind, member_name: self.name_of(id) })
         };
-        self.newest().iter().flat_map(|(_, status)| &status.errors).filter_map(alarm).collect()
+        status.errors.iter().filter_map(parse).collect()
     }
 
     pub(crate) fn has_corrupt_alarm(&self, seen: &Seen) -> bool {
-        self.alarms().contains(&("CORRUPT".to_owned(), seen.name()))
+        self.alarms()
+            .iter()
+            .any(|alarm| alarm.kind == "CORRUPT" && alarm.member_name == seen.name())
     }
 }
 
@@ -224,17 +250,24 @@ struct Responses {
     metrics: Option<Reading>,
 }
 
+/// Who has sent a response.
+#[derive(Clone, Copy, PartialEq)]
+struct Ids {
+    cluster: u64,
+    member: u64,
+}
+
 impl Responses {
-    /// Returns the ids of the cluster and the member.
-    fn ids(&self) -> Option<(u64, u64)> {
-        self.status.as_ref().ok()?.header.as_ref().map(|it| (it.cluster_id, it.member_id))
+    fn ids(&self) -> Option<Ids> {
+        let header = self.status.as_ref().ok()?.header.as_ref()?;
+        Some(Ids { cluster: header.cluster_id, member: header.member_id })
     }
 
     /// Returns the start time of the member's process. Returns `None` if the metrics came from
     /// another member than the status, which can happen behind a load balancer.
     fn started(&self) -> Option<f64> {
         let scrape = &self.metrics.as_ref()?.scrape;
-        let id = format!("{:x}", self.ids()?.1);
+        let id = format!("{:x}", self.ids()?.member);
         scrape.sum("etcd_server_id", Some(("server_id", &[&id])))?;
         scrape.value("process_start_time_seconds")
     }
@@ -242,34 +275,35 @@ impl Responses {
     /// Tells whether two responses with the same cluster id come from separate clusters. Clusters
     /// can share an id after restores with the same flags, or after `--force-new-cluster`.
     fn is_split_from(&self, other: &Self) -> bool {
-        if self.ids() == other.ids() {
-            // Both responses claim to be the same member. They are not if the processes started at
-            // different times, or if they list single-member clusters with different client URLs.
-            let urls = |it: &Self| {
-                Some(
-                    it.members
-                        .as_ref()?
-                        .iter()
-                        .map(|it| it.client_urls.clone())
-                        .collect::<Vec<_>>(),
-                )
-            };
-            return self.started().zip(other.started()).is_some_and(|(a, b)| a != b)
-                || urls(self)
-                    .zip(urls(other))
-                    .is_some_and(|(a, b)| a.len() == 1 && b.len() == 1 && a != b);
+        if self.ids() != other.ids() {
+            // A member that was just removed may look the same, but it soon exits.
+            return self.leads_without(other) || other.leads_without(self);
         }
-        // The clusters are separate if one member leads, and the other is neither in its member
-        // list nor follows it. A member that was just removed may look the same, but it soon exits.
-        let disowns = |one: &Self, other: &Self| {
-            let status = one.status.as_ref().ok()?;
-            let members = one.members.as_ref()?;
-            let id = other.ids()?.1;
-            let its_leader = other.status.as_ref().ok()?.leader;
-            let leads = status.leader == one.ids()?.1;
-            Some(leads && its_leader != status.leader && members.iter().all(|it| it.id != id))
+
+        // Both responses claim to be the same member.
+        if let Some(own_start) = self.started()
+            && let Some(other_start) = other.started()
+            && own_start != other_start
+        {
+            return true;
+        }
+        match (self.members.as_deref(), other.members.as_deref()) {
+            (Some([own]), Some([other])) => own.client_urls != other.client_urls,
+            _ => false,
+        }
+    }
+
+    /// Returns `true` if this member leads, and `other` is neither in its member list nor follows
+    /// it.
+    fn leads_without(&self, other: &Self) -> bool {
+        let Some(own_ids) = self.ids() else { return false };
+        let Some(other_ids) = other.ids() else { return false };
+        let Some(members) = &self.members else { return false };
+        let follows_us = |responses: &Self| {
+            responses.status.as_ref().is_ok_and(|status| status.leader == own_ids.member)
         };
-        disowns(self, other) == Some(true) || disowns(other, self) == Some(true)
+        let lists_other = members.iter().any(|member| member.id == other_ids.member);
+        follows_us(self) && !follows_us(other) && !lists_other
     }
 }
 
@@ -298,40 +332,34 @@ impl<'s> Prober<'s> {
     /// Probes the cluster in two rounds: first the known URLs, and then any new ones from the
     /// member list. Metrics are matched to members by `etcd_server_id`.
     pub(crate) async fn probe(&mut self) -> Probe {
-        let for_metrics =
-            join_all(self.metrics_clients.iter().map(|client| read(client, self.limit)));
-        let (mut all, readings) = tokio::join!(biased; self.ask(0), for_metrics);
+        let scrapes = join_all(self.metrics_clients.iter().map(|client| read(client, self.limit)));
+        let (mut all, extra_readings) = tokio::join!(biased; self.ask(0), scrapes);
         let mut foreign_endpoints = self.take_foreign(&mut all);
+
         self.learn_members(&all);
-        let known = self.update_clients(&all);
-        all.extend(self.ask(known).await);
+        let first_new_client = self.update_clients(&all);
+        all.extend(self.ask(first_new_client).await);
         foreign_endpoints.extend(self.take_foreign(&mut all));
-        let readings = all.iter().map(|it| it.metrics.clone()).chain(readings).flatten();
-        let mut readings: BTreeMap<String, Reading> = readings
-            .filter_map(|it| {
-                Some((
-                    it.scrape.by_label("etcd_server_id", "server_id").pop_first()?.0.to_owned(),
-                    it,
-                ))
-            })
-            .collect();
-        let mut members: Vec<Seen> = match self.members.as_slice() {
-            [] => all.iter().map(unlisted).collect(),
-            listed => {
-                listed.iter().map(|member| self.find(member, &all, &foreign_endpoints)).collect()
-            }
+
+        let is_listed = !self.members.is_empty();
+        let mut members: Vec<Seen> = if is_listed {
+            self.members.iter().map(|member| self.find(member, &all, &foreign_endpoints)).collect()
+        } else {
+            all.iter().map(unlisted).collect()
         };
+
+        let readings = all.iter().map(|responses| responses.metrics.clone()).chain(extra_readings);
+        let mut readings = by_member_id(readings.flatten());
         for seen in &mut members {
-            seen.metrics = readings.remove(&seen.id()).or(seen.metrics.take());
-            if seen.runs_without_leader()
-                && let Err(silence) = &mut seen.status
-            {
-                *silence =
-                    Silence { reason: "it runs, but has no leader".to_owned(), is_denied: false };
+            if let Some(reading) = readings.remove(&seen.id()) {
+                seen.metrics = Some(reading);
+            }
+            if seen.status.is_err() && seen.runs_without_leader() {
+                seen.status = Err(Silence::because("it runs, but has no leader"));
             }
         }
         members.sort_by_key(Seen::name);
-        Probe { members, is_listed: !self.members.is_empty(), foreign_endpoints }
+        Probe { members, is_listed, foreign_endpoints }
     }
 
     /// Fetches the status, the member list and the metrics from all of `clients[first..]`
@@ -354,23 +382,32 @@ impl<'s> Prober<'s> {
 
     /// Removes the responses of other clusters, and returns their endpoints.
     fn take_foreign(&mut self, all: &mut Vec<Responses>) -> Vec<String> {
-        self.cluster_id = self.cluster_id.or_else(|| Some(all.iter().find_map(Responses::ids)?.0));
+        if self.cluster_id.is_none() {
+            self.cluster_id = all.iter().find_map(Responses::ids).map(|ids| ids.cluster);
+        }
         let mut foreign = Vec::new();
-        for it in std::mem::take(all) {
-            let is_split = || all.iter().any(|own| own.ids().is_some() && own.is_split_from(&it));
-            if it.ids().is_some_and(|ids| Some(ids.0) != self.cluster_id || is_split()) {
-                foreign.push(it.endpoint);
+        for responses in std::mem::take(all) {
+            if self.is_foreign(&responses, all) {
+                foreign.push(responses.endpoint);
             } else {
-                all.push(it);
+                all.push(responses);
             }
         }
         foreign
     }
 
+    /// Returns `true` if `responses` come from another cluster than the `accepted` ones.
+    fn is_foreign(&self, responses: &Responses, accepted: &[Responses]) -> bool {
+        let Some(ids) = responses.ids() else { return false };
+        Some(ids.cluster) != self.cluster_id
+            || accepted.iter().any(|own| own.ids().is_some() && own.is_split_from(responses))
+    }
+
     /// Adopts the member list from the response with the highest applied index.
     fn learn_members(&mut self, all: &[Responses]) {
-        let lists = all.iter().filter_map(|it| {
-            Some((it.status.as_ref().ok()?.raft_applied_index, it.members.as_ref()?))
+        let lists = all.iter().filter_map(|responses| {
+            let applied = responses.status.as_ref().ok()?.raft_applied_index;
+            Some((applied, responses.members.as_ref()?))
         });
         if let Some((_, members)) = lists.max_by_key(|(applied, _)| *applied) {
             self.members.clone_from(members);
@@ -401,51 +438,67 @@ impl<'s> Prober<'s> {
 
     /// Finds the response that carries `member`'s id, whichever URL it came from.
     fn response_of<'r>(&self, member: &Member, all: &'r [Responses]) -> Option<&'r Responses> {
-        all.iter().find(|it| it.ids() == Some((self.cluster_id.unwrap_or(0), member.id)))
+        let ids = Ids { cluster: self.cluster_id.unwrap_or(0), member: member.id };
+        all.iter().find(|it| it.ids() == Some(ids))
     }
 
     /// Finds a listed member's status among the responses, or works out why there is none.
     /// `foreign` has the URLs at which another cluster responded.
     fn find(&self, member: &Member, all: &[Responses], foreign: &[String]) -> Seen {
-        let silence = |reason: &str| Err(Silence { reason: reason.to_owned(), is_denied: false });
-        let tried = all.iter().find(|it| member.client_urls.contains(&it.endpoint));
-        let (endpoint, status) = match (self.response_of(member, all), tried) {
-            (Some(it), _) | (None, Some(it @ Responses { status: Err(_), .. })) => {
-                (it.endpoint.clone(), it.status.clone())
-            }
-            (None, Some(it)) => {
-                (it.endpoint.clone(), silence("another member responds at its URL"))
-            }
-            (None, None) => match member.client_urls.first() {
-                Some(url) if foreign.contains(url) => {
-                    (url.clone(), silence("another cluster responds at its URL"))
-                }
-                Some(url) => (url.clone(), silence("this client cannot use its URL")),
-                None => (String::new(), silence("it has never started")),
-            },
+        let seen = |endpoint: &str, status| Seen {
+            member: member.clone(),
+            endpoint: endpoint.to_owned(),
+            status,
+            metrics: None,
         };
-        // A member under repair or import may report no id, so match its metrics by URL.
-        let metrics =
-            tried.filter(|_| status.is_err()).and_then(|it| it.metrics.clone()).filter(|it| {
-                it.scrape.value("etcd_server_id").is_none() && Repair::of(&it.scrape).is_some()
+        if let Some(own) = self.response_of(member, all) {
+            return seen(&own.endpoint, own.status.clone());
+        }
+
+        if let Some(tried) = all.iter().find(|it| member.client_urls.contains(&it.endpoint)) {
+            let silence = match &tried.status {
+                Ok(_) => Silence::because("another member responds at its URL"),
+                Err(silence) => silence.clone(),
+            };
+            // A member under repair or import may report no id, so match its metrics by URL.
+            let metrics = tried.metrics.clone().filter(|Reading { scrape, .. }| {
+                scrape.value("etcd_server_id").is_none() && Repair::of(scrape).is_some()
             });
-        Seen { member: member.clone(), endpoint, status, metrics }
+            return Seen { metrics, ..seen(&tried.endpoint, Err(silence)) };
+        }
+
+        match member.client_urls.first() {
+            Some(url) if foreign.contains(url) => {
+                seen(url, Err(Silence::because("another cluster responds at its URL")))
+            }
+            Some(url) => seen(url, Err(Silence::because("this client cannot use its URL"))),
+            None => seen("", Err(Silence::because("it has never started"))),
+        }
     }
 }
 
+/// Indexes metrics by the member id, in hex, that they report. Drops those without one.
+fn by_member_id(readings: impl Iterator<Item = Reading>) -> BTreeMap<String, Reading> {
+    let with_id = |reading: Reading| {
+        let (id, _) = reading.scrape.by_label("etcd_server_id", "server_id").pop_first()?;
+        Some((id.to_owned(), reading))
+    };
+    readings.filter_map(with_id).collect()
+}
+
 /// Makes up a member for an endpoint, for use when the member list is unknown.
-fn unlisted(it: &Responses) -> Seen {
+fn unlisted(responses: &Responses) -> Seen {
     let member = Member {
-        id: it.ids().map_or(0, |ids| ids.1),
-        name: it.endpoint.clone(),
-        is_learner: it.status.as_ref().is_ok_and(|status| status.is_learner),
+        id: responses.ids().map_or(0, |ids| ids.member),
+        name: responses.endpoint.clone(),
+        is_learner: responses.status.as_ref().is_ok_and(|status| status.is_learner),
         ..Member::default()
     };
     Seen {
         member,
-        endpoint: it.endpoint.clone(),
-        status: it.status.clone(),
-        metrics: it.metrics.clone(),
+        endpoint: responses.endpoint.clone(),
+        status: responses.status.clone(),
+        metrics: responses.metrics.clone(),
     }
 }
 
@@ -457,13 +510,25 @@ async fn read(client: &Client, limit: Duration) -> Option<Reading> {
     let at = runtime.now();
     let arrived = runtime.wall().as_secs_f64();
     let scrape = Scrape::parse(&String::from_utf8_lossy(&page.body));
-    let exact = scrape.value("mainstay_time_seconds").map(|time| (time, time));
-    // Fall back on the HTTP `Date` header, which is truncated to whole seconds.
-    let clock = exact.or(page.date.map(|date| (date.as_secs_f64(), date.as_secs_f64() + 1.0)));
+
     // The member read its clock at some time between `asked` and `arrived`, which bounds the
     // offset.
-    let clock_ahead = clock.map(|(earliest, latest)| (earliest - arrived, latest - asked));
+    let offset = |earliest: f64, latest: f64| ClockOffset {
+        least: earliest - arrived,
+        most: latest - asked,
+    };
+    let clock_ahead = match scrape.value("mainstay_time_seconds") {
+        Some(time) => Some(offset(time, time)),
+        // Fall back on the HTTP `Date` header, which is truncated to whole seconds.
+        None => page.date.map(|date| offset(date.as_secs_f64(), date.as_secs_f64() + 1.0)),
+    };
     Some(Reading { at, time: runtime.wall(), scrape, clock_ahead })
+}
+
+impl Silence {
+    fn because(reason: &str) -> Self {
+        Self { reason: reason.to_owned(), is_denied: false }
+    }
 }
 
 impl From<Error> for Silence {

@@ -19,6 +19,12 @@ const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
 /// Where the manifest is moved ("parked") to stop the pod.
 const PARKED: &str = "/etc/kubernetes/etcd.yaml";
 
+/// The log files of the static pod.
+const LOGS: &str = "/var/log/pods/kube-system_etcd-*/etcd/*.log";
+
+/// The arguments with which kubectl finds a pod of the chart.
+const POD: &str = "-n ${NAMESPACE:?} pod/${POD:?}";
+
 /// The timeout of each read that looks for Kubernetes keys to detect the supervisor.
 const LIMIT: Duration = Duration::from_secs(2);
 
@@ -75,8 +81,6 @@ pub(super) fn variable_of(flag: &str) -> String {
 }
 
 impl Supervisor {
-    const ALL: [Self; 2] = [Self::Systemd, Self::StaticPod];
-
     /// Defines `--supervisor`, which overrides the automatic detection.
     pub(crate) fn flag() -> Arg {
         text("supervisor", "what runs the members, for the printed commands; detected by default")
@@ -123,53 +127,33 @@ impl Supervisor {
     /// instruction. A known supervisor (`found`) needs no label. Otherwise, both systemd and a
     /// static pod are returned.
     pub(crate) fn candidates(found: Option<Self>) -> Vec<(Self, &'static str)> {
-        let label = |it| match it {
-            Self::Systemd => (it, " (with systemd)"),
-            Self::StaticPod => (it, " (with a static pod)"),
-            Self::Helm => (it, " (with Helm)"),
-        };
-        found.map_or_else(|| Self::ALL.map(label).to_vec(), |it| vec![(it, "")])
+        match found {
+            Some(supervisor) => vec![(supervisor, "")],
+            None => {
+                vec![(Self::Systemd, " (with systemd)"), (Self::StaticPod, " (with a static pod)")]
+            }
+        }
     }
 
     /// Returns the shell command that performs `action` under this supervisor. `service` is the
     /// name of both the systemd unit and the program: `mainstay` or `etcd`.
     pub(crate) fn command(self, action: Action, service: &str) -> String {
-        const LOGS: &str = "/var/log/pods/kube-system_etcd-*/etcd/*.log";
         let also = |action| self.command(action, service);
-        let file_limit = |unit: &str, files| {
-            let dir = format!("/etc/systemd/system/{unit}.service.d");
-            format!(
-                "mkdir -p {dir} && printf '[Service]\\nLimitNOFILE={files}\\n' | tee \
-                 {dir}/nofile.conf && systemctl daemon-reload"
-            )
-        };
-        let pod = "-n ${NAMESPACE:?} pod/${POD:?}";
         match (self, action) {
-            (Self::Helm, Action::ReadLog) => format!("kubectl logs --tail 50 {pod}"),
-            (Self::Helm, Action::SearchLog(word)) => format!("kubectl logs {pod} | grep {word}"),
+            (Self::Helm, Action::ReadLog) => format!("kubectl logs --tail 50 {POD}"),
+            (Self::Helm, Action::SearchLog(word)) => format!("kubectl logs {POD} | grep {word}"),
             // Only describe the pod: Kubernetes starts it automatically, and its file limit comes
             // from its node.
             (Self::Helm, Action::ShowStatus | Action::Start | Action::AllowFiles(_)) => {
-                format!("kubectl describe {pod}")
+                format!("kubectl describe {POD}")
             }
             (Self::Helm, Action::Stop) => {
-                format!("kubectl describe {pod}   # it cannot stop alone, so snapshot its volume")
+                format!("kubectl describe {POD}   # it cannot stop alone, so snapshot its volume")
             }
-            (Self::Helm, Action::Restart) => format!("kubectl delete {pod}"),
-            (Self::Helm, Action::Rebuild(_)) => {
-                let volume =
-                    "kubectl get -n ${NAMESPACE:?} pvc/data-${POD:?} -o jsonpath={..volumeName}";
-                let retain = "'spec: {persistentVolumeReclaimPolicy: Retain}'";
-                format!(
-                    "kubectl patch pv $({volume}) -p {retain} && kubectl delete --wait=false \
-                     {pod} pvc/data-$POD"
-                )
-            }
-            (Self::Helm, Action::Set(flags)) => {
-                let sets = flags.iter().map(|(flag, value)| format!(" --set flags.{flag}={value}"));
-                "helm upgrade -n ${NAMESPACE:?} ${RELEASE:?} ${CHART:?} --reuse-values".to_owned()
-                    + &String::from_iter(sets)
-            }
+            (Self::Helm, Action::Restart) => format!("kubectl delete {POD}"),
+            (Self::Helm, Action::Rebuild(_)) => replace_volume(),
+            (Self::Helm, Action::Set(flags)) => set_with_helm(flags),
+
             (_, Action::Revive) => format!("{}; {}", also(Action::ReadLog), also(Action::Restart)),
             // Test the directory first, so that a wrong path does not leave the member stopped.
             (_, Action::Rebuild(dir)) => {
@@ -181,6 +165,11 @@ impl Supervisor {
                      {start}"
                 )
             }
+            (_, Action::PrioritiseDisk) => {
+                let program = if self == Self::StaticPod { "etcd" } else { service };
+                format!("ionice -c2 -n0 -p $(ls /proc/$(pidof -s {program})/task)")
+            }
+
             (Self::Systemd, Action::ReadLog) => format!("journalctl -u {service} -n 50"),
             (Self::Systemd, Action::SearchLog(word)) => {
                 format!("journalctl -u {service} -g {word}")
@@ -189,28 +178,11 @@ impl Supervisor {
             (Self::Systemd, Action::Start) => format!("systemctl start {service}"),
             (Self::Systemd, Action::Stop) => format!("systemctl stop {service}"),
             (Self::Systemd, Action::Restart) => format!("systemctl restart {service}"),
-            // Set the variables only if the member's command line has neither these flags nor
-            // `--config-file`. A flag together with its variable prevents the start, and a
-            // configuration file makes the member ignore variables.
-            (Self::Systemd, Action::Set(flags)) => {
-                let names: Vec<_> =
-                    flags.iter().map(|(flag, _)| *flag).chain(["config-file"]).collect();
-                let lines: Vec<_> = flags
-                    .iter()
-                    .map(|(flag, value)| format!("{}={value}", variable_of(flag)))
-                    .collect();
-                format!(
-                    "! grep -aoE '{}' /proc/$(systemctl show -p MainPID --value \
-                     {service})/cmdline && printf '\\n%s\\n' {} | tee -a /etc/default/{service} \
-                     && {}   # if this only prints a flag, change that one",
-                    names.join("|"),
-                    lines.join(" "),
-                    also(Action::Restart)
-                )
-            }
+            (Self::Systemd, Action::Set(flags)) => set_with_systemd(flags, service),
             (Self::Systemd, Action::AllowFiles(files)) => {
-                format!("{} && {}", file_limit(service, files), also(Action::Restart))
+                format!("{} && {}", set_file_limit(service, files), also(Action::Restart))
             }
+
             (Self::StaticPod, Action::ReadLog | Action::ShowStatus) => format!("tail -n 50 {LOGS}"),
             (Self::StaticPod, Action::SearchLog(word)) => format!("grep {word} {LOGS}"),
             // The kubelet restarts a pod by itself, so act only if the manifest was moved away.
@@ -229,15 +201,55 @@ impl Supervisor {
             // Raise containerd's limit, because containers inherit it.
             (Self::StaticPod, Action::AllowFiles(files)) => format!(
                 "{} && systemctl restart containerd && {}",
-                file_limit("containerd", files),
+                set_file_limit("containerd", files),
                 also(Action::Restart)
             ),
-            (_, Action::PrioritiseDisk) => {
-                let program = if self == Self::StaticPod { "etcd" } else { service };
-                format!("ionice -c2 -n0 -p $(ls /proc/$(pidof -s {program})/task)")
-            }
         }
     }
+}
+
+/// Returns the command that gives a pod of the chart a blank volume, and keeps the old one.
+fn replace_volume() -> String {
+    let volume = "kubectl get -n ${NAMESPACE:?} pvc/data-${POD:?} -o jsonpath={..volumeName}";
+    let retain = "'spec: {persistentVolumeReclaimPolicy: Retain}'";
+    format!(
+        "kubectl patch pv $({volume}) -p {retain} && kubectl delete --wait=false {POD} \
+         pvc/data-$POD"
+    )
+}
+
+fn set_with_helm(flags: &[(&str, f64)]) -> String {
+    let mut command =
+        "helm upgrade -n ${NAMESPACE:?} ${RELEASE:?} ${CHART:?} --reuse-values".to_owned();
+    for (flag, value) in flags {
+        command += &format!(" --set flags.{flag}={value}");
+    }
+    command
+}
+
+/// Returns the command that sets the variables for `flags`, and restarts `service`. It does so only
+/// if the member's command line has neither these flags nor `--config-file`. A flag together with
+/// its variable prevents the start, and a configuration file makes the member ignore variables.
+fn set_with_systemd(flags: &[(&str, f64)], service: &str) -> String {
+    let names: Vec<_> = flags.iter().map(|(flag, _)| *flag).chain(["config-file"]).collect();
+    let lines: Vec<_> =
+        flags.iter().map(|(flag, value)| format!("{}={value}", variable_of(flag))).collect();
+    format!(
+        "! grep -aoE '{}' /proc/$(systemctl show -p MainPID --value {service})/cmdline && printf \
+         '\\n%s\\n' {} | tee -a /etc/default/{service} && {}   # if this only prints a flag, \
+         change that one",
+        names.join("|"),
+        lines.join(" "),
+        Supervisor::Systemd.command(Action::Restart, service)
+    )
+}
+
+fn set_file_limit(unit: &str, files: f64) -> String {
+    let dir = format!("/etc/systemd/system/{unit}.service.d");
+    format!(
+        "mkdir -p {dir} && printf '[Service]\\nLimitNOFILE={files}\\n' | tee {dir}/nofile.conf && \
+         systemctl daemon-reload"
+    )
 }
 
 /// Returns the commands that stop the static pod and wait until its peer port is closed, which is

@@ -40,6 +40,9 @@ const PACKED: [&[u8]; 7] = [
     b"Salted__",
 ];
 
+/// How many directories deep the search for the newest backup goes.
+const DEPTH_MAX: u8 = 3;
+
 /// How far a backup's modification time may lie in the future without a warning. This allows for a
 /// file server whose clock is ahead.
 const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(600);
@@ -69,7 +72,9 @@ pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
                 .add(Warning, runbook::BACKUP, format!("{}.", notice.text))
                 .why("A restore loses everything since the last good backup.")
                 .act(facts, seen, "Its log says why", Action::SearchLog("backup"));
-        } else if let Some(age) = stats.backup_delay.and(stats.seconds_since_backup) {
+        } else if stats.backup_delay.is_some()
+            && let Some(age) = stats.seconds_since_backup
+        {
             is_verified |= age <= facts.backup_age_max.as_secs_f64();
             let text = format!("The last backup of {name} is {} old.", units::time(age));
             check
@@ -172,51 +177,40 @@ impl Backups {
     ) -> Result<(), Gap> {
         let place = &self.place;
         let now = shell.runtime.wall();
-        let mut add = |severity, problem| self.problems.push((severity, problem));
-        let (written, path) = match newest_file(place.as_ref(), 3) {
+        let BackupFile { written, path } = match newest_file(place.as_ref(), DEPTH_MAX) {
             Ok(Some(newest)) => newest,
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(Gap::unknown(format!(
-                    "The backups at {place} cannot be read: {error}."
-                )));
+                let reason = format!("The backups at {place} cannot be read: {error}.");
+                return Err(Gap::unknown(reason));
             }
             _ => {
-                add(Warning, format!("There is no backup at {place}."));
+                self.problems.push((Warning, format!("There is no backup at {place}.")));
                 return Ok(());
             }
         };
+
         let newest = format!("The newest backup, {},", path.display());
-        if written > now + CLOCK_AHEAD_MAX {
-            add(Warning, format!("{newest} has a date in the future, so its age is unknown."));
-        } else if now.saturating_sub(written) > age_max {
-            add(
-                Warning,
-                format!("{newest} is {} old.", units::time((now - written).as_secs_f64())),
-            );
+        if let Some(problem) = age_problem(written, now, age_max) {
+            self.problems.push((Warning, format!("{newest} {problem}.")));
         }
+
         let unreadable = |error| Gap::unknown(format!("{newest} cannot be read: {error}."));
         if is_packed(&path).map_err(unreadable)? {
-            return Err(Gap::unknown(format!(
-                "{newest} is compressed or encrypted. Name an unpacked copy."
-            )));
+            let reason = format!("{newest} is compressed or encrypted. Name an unpacked copy.");
+            return Err(Gap::unknown(reason));
         }
         let file = shell.runtime.disk().open(&path, OpenMode::Read).map_err(unreadable)?;
-        match Image::open(file, "it").and_then(|image| Content::read(&image)) {
+        let problem = match Image::open(file, "it").and_then(|image| Content::read(&image)) {
             Err(FileError::Io { error, .. }) => return Err(unreadable(error)),
-            Err(FileError::Hash { .. }) => {
-                add(Error, format!("{newest} does not match its checksum."))
-            }
-            Err(error) => add(Error, format!("{newest} is not a complete backup ({error}).")),
-            Ok(None) => add(
-                Error,
-                format!("{newest} has no checksum. It is cut off, or a copy of a running store."),
-            ),
-            Ok(Some(content)) => {
-                if let Some(reason) = content.why_foreign(shell, probe, client).await? {
-                    add(Error, format!("{newest} is not one of this cluster: {reason}."));
-                }
-            }
-        }
+            Err(FileError::Hash { .. }) => "does not match its checksum".to_owned(),
+            Err(error) => format!("is not a complete backup ({error})"),
+            Ok(None) => "has no checksum. It is cut off, or a copy of a running store".to_owned(),
+            Ok(Some(content)) => match content.why_foreign(shell, probe, client).await? {
+                Some(reason) => format!("is not one of this cluster: {reason}"),
+                None => return Ok(()),
+            },
+        };
+        self.problems.push((Error, format!("{newest} {problem}.")));
         Ok(())
     }
 
@@ -239,10 +233,21 @@ impl Backups {
             let severity = if is_error { Error } else { Warning };
             self.problems.push((severity, format!("In the archive at {url}, {text}.")));
         }
-        report
-            .is_compared
-            .then_some(())
-            .ok_or_else(|| Gap::unknown("The cluster did not say whether the archive is its own."))
+        if !report.is_compared {
+            return Err(Gap::unknown("The cluster did not say whether the archive is its own."));
+        }
+        Ok(())
+    }
+}
+
+fn age_problem(written: Duration, now: Duration, age_max: Duration) -> Option<String> {
+    let age = now.saturating_sub(written);
+    if written > now + CLOCK_AHEAD_MAX {
+        Some("has a date in the future, so its age is unknown".to_owned())
+    } else if age > age_max {
+        Some(format!("is {} old", units::time(age.as_secs_f64())))
+    } else {
+        None
     }
 }
 
@@ -288,8 +293,10 @@ impl Content {
         let unknown = |reason: &str| {
             Gap::unknown(format!("The newest backup was not compared with the cluster: {reason}."))
         };
-        let client =
-            client.filter(|_| probe.is_listed).ok_or_else(|| unknown("no member responds"))?;
+        let client = match client {
+            Some(client) if probe.is_listed => client,
+            _ => return Err(unknown("no member responds")),
+        };
         if !probe.members.iter().any(|seen| self.members.contains(&seen.id())) {
             return Ok(Some("it has none of its members"));
         }
@@ -300,10 +307,8 @@ impl Content {
             ..RangeRequest::default()
         };
         match client.range(request, shell.limit()).await {
-            Ok(response) => {
-                Ok((response.kvs != [put])
-                    .then_some("its last write is not in the cluster's history"))
-            }
+            Ok(response) if response.kvs == [put] => Ok(None),
+            Ok(_) => Ok(Some("its last write is not in the cluster's history")),
             Err(error) => match error.rejection() {
                 Some(Rejection::FutureRevision) => {
                     Ok(Some("it has a later revision than the cluster"))
@@ -322,19 +327,30 @@ fn is_packed(path: &Path) -> io::Result<bool> {
     Ok(PACKED.iter().any(|magic| start.starts_with(magic)))
 }
 
-/// Returns the modification time and the path of the newest file at or below `path`, at most
-/// `depth` directories deep. Within directories, it ignores hidden files and `OTHER_FILES`.
-fn newest_file(path: &Path, depth: u8) -> io::Result<Option<(Duration, PathBuf)>> {
+/// A file that may be a backup. The order is by modification time.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BackupFile {
+    written: Duration,
+    path: PathBuf,
+}
+
+/// Returns the newest file at or below `path`, at most `depth` directories deep. Within
+/// directories, it ignores hidden files and `OTHER_FILES`.
+fn newest_file(path: &Path, depth: u8) -> io::Result<Option<BackupFile>> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_dir() {
         let written = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-        return Ok(metadata.is_file().then(|| (written, path.to_owned())));
+        return Ok(metadata.is_file().then(|| BackupFile { written, path: path.to_owned() }));
     }
-    let is_other = |path: &PathBuf| {
-        path.extension().is_some_and(|end| OTHER_FILES.iter().any(|it| end == *it))
-            || path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
-    };
-    let entries = fs::read_dir(path)?.flatten().map(|entry| entry.path());
-    let candidates = entries.filter(|path| depth > 0 && !is_other(path));
+    let entries = fs::read_dir(path)?;
+    if depth == 0 {
+        return Ok(None);
+    }
+    let candidates = entries.flatten().map(|entry| entry.path()).filter(|path| !is_ignored(path));
     Ok(candidates.filter_map(|path| newest_file(&path, depth - 1).ok()?).max())
+}
+
+fn is_ignored(path: &Path) -> bool {
+    path.extension().is_some_and(|end| OTHER_FILES.iter().any(|other| end == *other))
+        || path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }

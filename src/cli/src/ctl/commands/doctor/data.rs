@@ -4,7 +4,7 @@ use mainstay_metrics::stats::{Verdict, units};
 
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, runbook};
-use crate::ctl::probe::Seen;
+use crate::ctl::probe::{Alarm, Seen};
 use crate::ctl::supervisor::Action;
 
 /// Reports the members whose keys differ from the others', and those that could not be compared.
@@ -23,7 +23,7 @@ pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         repair(facts, finding, wrong);
     }
     for reason in &comparison.left_out {
-        check.attempt(|_| Err(Gap::unknown(reason)));
+        check.miss(Gap::unknown(reason));
     }
     Ok(())
 }
@@ -38,16 +38,17 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
         );
         return;
     };
-    // `None` if no automatic repair has begun, and otherwise whether that repair is blocked.
-    let waits = seen.repair().map(|it| it.obstacle.is_some());
-    if waits == Some(false) || seen.is_away_for_repair() {
+    let repair = seen.repair();
+    let is_progressing = repair.as_ref().is_some_and(|repair| repair.obstacle.is_none());
+    if is_progressing || seen.is_away_for_repair() {
         finding.step("It repairs itself. Watch the progress", facts.command("top"));
         return;
     }
     // A repaired member copies the leader's keys. So if the leader's keys are wrong, move the
     // leadership to a healthy voter first.
-    if let Some((leader, sound)) =
-        facts.now.leader().filter(|it| facts.is_wrong(it)).zip(facts.sound_voter())
+    if let Some(leader) = facts.now.leader()
+        && facts.is_wrong(leader)
+        && let Some(sound) = facts.sound_voter()
         && !facts.is_wrong(sound)
     {
         let command = facts.command_at(&leader.endpoint, &format!("move-leader {}", sound.id()));
@@ -60,7 +61,7 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
     }
     let dir = Facts::flag(seen, "data-dir");
     if facts.service() == "mainstay" {
-        let keep = if waits.is_some() {
+        let keep = if repair.is_some() {
             "Keep"
         } else {
             "If it does not repair itself after the next comparison, keep"
@@ -83,71 +84,74 @@ pub(super) fn alarms(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let alarms = facts.now.alarms();
     // NB: Suggest `alarm disarm` only if all alarms are NOSPACE. It would also clear CORRUPT, and a
     // member with wrong keys would then serve them again.
-    let may_disarm = alarms.iter().all(|(kind, _)| kind == "NOSPACE");
-    for (kind, name) in &alarms {
-        let problem = format!("The alarm {kind} is on for {name}.");
-        let named = facts.now.members.iter().find(|seen| seen.name() == *name);
-        if kind != "NOSPACE" {
-            let finding = check
-                .add(Error, runbook::CORRUPT, problem)
-                .why("The keys of the members differ. The cluster rejects all writes.");
-            repair(facts, finding, named);
-            if facts.service() == "etcd" && named.is_some() {
-                finding.step(
-                    "If the member is replaced, clear the alarm",
-                    facts.command("alarm disarm"),
-                );
-            }
-            continue;
-        }
-        let finding = check
-            .add(Error, runbook::NOSPACE, problem)
-            .why("A quota or a disk was full. The cluster rejects all writes except deletes.");
-        let stats = || facts.now.members.iter().map(|seen| (seen, facts.stats(seen)));
-        if let Some((seen, _)) = stats().find(|(_, it)| it.disk_is_short) {
-            finding.step_at(
-                seen,
-                "Enlarge the disk, or delete files outside the data directory",
-                format!("df -h {}", Facts::flag(seen, "data-dir")),
-            );
-        } else if stats()
-            .any(|(seen, it)| it.store.map_or(seen.status.is_ok(), |it| it.is_nearly_full()))
-        {
-            make_room(facts, finding);
-            if may_disarm {
-                let stays = if facts.service() == "etcd" {
-                    "Clear the alarm"
-                } else {
-                    "If the alarm stays after that, clear it"
-                };
-                finding.step(stays, facts.command("alarm disarm"));
-            }
-        } else if may_disarm {
-            finding.step(
-                "No store is near its quota any more. Clear the alarm",
-                facts.command("alarm disarm"),
-            );
+    let may_disarm = alarms.iter().all(|alarm| alarm.kind == "NOSPACE");
+    for Alarm { kind, member_name } in &alarms {
+        let problem = format!("The alarm {kind} is on for {member_name}.");
+        if kind == "NOSPACE" {
+            no_space(facts, check, problem, may_disarm);
         } else {
-            finding.step("Deal with the other alarm first", facts.command("alarm list"));
+            corrupt(facts, check, problem, member_name);
         }
     }
     Ok(())
 }
 
+fn corrupt(facts: &Facts, check: &mut Check, problem: String, member_name: &str) {
+    let finding = check
+        .add(Error, runbook::CORRUPT, problem)
+        .why("The keys of the members differ. The cluster rejects all writes.");
+    let named = facts.now.members.iter().find(|seen| seen.name() == member_name);
+    repair(facts, finding, named);
+    if facts.service() == "etcd" && named.is_some() {
+        finding.step("If the member is replaced, clear the alarm", facts.command("alarm disarm"));
+    }
+}
+
+fn no_space(facts: &Facts, check: &mut Check, problem: String, may_disarm: bool) {
+    let finding = check
+        .add(Error, runbook::NOSPACE, problem)
+        .why("A quota or a disk was full. The cluster rejects all writes except deletes.");
+    let members = &facts.now.members;
+    let may_be_near_quota = |seen: &Seen| match facts.stats(seen).store {
+        Some(store) => store.is_nearly_full(),
+        None => seen.status.is_ok(),
+    };
+    let disarm = facts.command("alarm disarm");
+
+    if let Some(seen) = members.iter().find(|seen| facts.stats(seen).disk_is_short) {
+        finding.step_at(
+            seen,
+            "Enlarge the disk, or delete files outside the data directory",
+            format!("df -h {}", Facts::flag(seen, "data-dir")),
+        );
+    } else if members.iter().any(may_be_near_quota) {
+        make_room(facts, finding);
+        if may_disarm && facts.service() == "etcd" {
+            finding.step("Clear the alarm", disarm);
+        } else if may_disarm {
+            finding.step("If the alarm stays after that, clear it", disarm);
+        }
+    } else if may_disarm {
+        finding.step("No store is near its quota any more. Clear the alarm", disarm);
+    } else {
+        finding.step("Deal with the other alarm first", facts.command("alarm list"));
+    }
+}
+
 /// Warns of stores that are close to their quota. Also notes if a backup, which is uncompressed,
 /// would exceed the quota.
 pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
-    let has_alarm = facts.now.alarms().iter().any(|(kind, _)| kind == "NOSPACE");
+    let has_alarm = facts.now.alarms().iter().any(|alarm| alarm.kind == "NOSPACE");
     check.each_member(facts, |check, seen| {
         Facts::scrape(seen)?;
         let store = facts
             .stats(seen)
             .store
             .ok_or_else(|| Facts::unreported(seen, "the size of its store"))?;
-        let backup_bytes = seen
-            .metric("mainstay_store_logical_bytes")
-            .filter(|bytes| store.quota_bytes.is_some_and(|quota| *bytes > quota));
-        if let Some(bytes) = backup_bytes {
+
+        if let Some(bytes) = seen.metric("mainstay_store_logical_bytes")
+            && store.quota_bytes.is_some_and(|quota| bytes > quota)
+        {
             let problem = format!(
                 "A backup of {} has about {}, which is more than its quota.",
                 seen.name(),
@@ -158,6 +162,7 @@ pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
                  --quota-backend-bytes.",
             );
         }
+
         if !store.is_nearly_full() {
             return Ok(());
         }
@@ -183,25 +188,30 @@ pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     })
 }
 
+/// Returns the cluster's revision, unless it is unknown or already compacted.
+fn revision_to_compact(facts: &Facts) -> Option<i64> {
+    let revision = facts.now.revision()?;
+    let (newest, _) = facts.now.newest()?;
+    let compacted = newest.metric("etcd_debugging_mvcc_compact_revision");
+    compacted.is_none_or(|compacted| revision as f64 > compacted).then_some(revision)
+}
+
 /// Adds advice on getting the stores below their quota: compacting, defragmenting or raising the
 /// quota. None of the suggested commands deletes a key.
 fn make_room(facts: &Facts, finding: &mut Finding) {
-    let compacted = facts
-        .now
-        .newest()
-        .and_then(|(seen, _)| seen.metric("etcd_debugging_mvcc_compact_revision"));
-    let stores =
-        || facts.now.members.iter().filter_map(|seen| Some((seen, facts.stats(seen).store?)));
-    // The revision to compact at, or `None` if it is unknown or already compacted.
-    let revision = facts.now.revision().filter(|revision| Some(*revision as f64) > compacted);
+    let revision = revision_to_compact(facts);
     if let Some(revision) = revision {
         finding.step(
             "Drop the old revisions. Watchers that still need them must list again",
             facts.command(&format!("compaction --physical {revision}")),
         );
     }
-    let has_free_pages =
-        stores().any(|(_, it)| it.used_bytes < 0.8 * it.counted_bytes.min(it.file_bytes));
+
+    let members = facts.now.members.iter();
+    let stores = Vec::from_iter(members.filter_map(|seen| Some((seen, facts.stats(seen).store?))));
+    let has_free_pages = stores
+        .iter()
+        .any(|(_, store)| store.used_bytes < 0.8 * store.counted_bytes.min(store.file_bytes));
     if facts.service() == "etcd" && (revision.is_some() || has_free_pages) {
         finding.step(
             "Shrink the files. Each member pauses while it does that",
@@ -212,7 +222,7 @@ fn make_room(facts: &Facts, finding: &mut Finding) {
             "No old revisions are left. Look for keys that nobody needs",
             facts.command("du"),
         );
-        for (seen, store) in stores() {
+        for (seen, store) in stores {
             let doubled = 2.0 * store.quota_bytes.unwrap_or(store.counted_bytes);
             let instruction = format!(
                 "If all keys are needed and the disk has {}, raise the quota",

@@ -26,6 +26,7 @@ use crate::ctl::cli::Args;
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::consistency::{Comparison, compare};
 use crate::ctl::failure::Outcome;
+use crate::ctl::globals::Globals;
 use crate::ctl::probe::{Probe, Prober, Seen, Silence};
 use crate::ctl::supervisor::{Supervisor, variable_of};
 use crate::ctl::{NAME, Shell};
@@ -50,8 +51,7 @@ pub(super) struct Facts {
     pub failed_write: Option<Silence>,
     pub comparison: Option<Comparison>,
     /// The validity of each certificate that a member presented in a TLS handshake, or the error.
-    /// The map's key is the member's name and the flag that configures the certificate.
-    pub shown: BTreeMap<(String, &'static str), Result<Validity, String>>,
+    pub shown: BTreeMap<Port, Result<Validity, String>>,
     /// The validity of this client's own certificates, each with its flag: `cert` or `cacert`.
     pub own: Vec<(&'static str, Validity)>,
     /// The paths of this client's TLS files, by flag: `cert`, `key` or `cacert`.
@@ -66,6 +66,15 @@ pub(super) struct Facts {
     pub supervisor: Option<Supervisor>,
 }
 
+/// A member's port for clients or for peers.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Port {
+    /// The member's name.
+    pub member: String,
+    /// The flag that configures the port's certificate.
+    pub flag: &'static str,
+}
+
 impl Facts {
     /// Probes the cluster, sends test requests, and probes it again. Then compares the members'
     /// keys and examines the backups, unless `skipped` names those checks.
@@ -78,14 +87,9 @@ impl Facts {
         let globals = &shell.globals;
         let mut prober = Prober::new(shell, matches, globals.dial_timeout)?;
         let before = prober.probe().await;
+
         let names: Vec<String> = before.members.iter().map(Seen::name).collect();
-        // A corrupt member rejects reads.
-        let readable = before
-            .newest()
-            .into_iter()
-            .chain(before.responding())
-            .find(|(seen, _)| !before.has_corrupt_alarm(seen));
-        let client = readable.and_then(|(seen, _)| prober.client(&seen.endpoint));
+        let client = readable_member(&before).and_then(|seen| prober.client(&seen.endpoint));
         let (failed_reads, failed_write, shown, supervisor) = tokio::join!(
             biased;
             read_everywhere(shell, &prober, &before),
@@ -93,55 +97,44 @@ impl Facts {
             certificates(shell, &before),
             Supervisor::find(matches, environment.get("MAINSTAY_SUPERVISOR"), client, &names),
         );
-        let own = [
-            ("cert", globals.cert.as_deref().and_then(Validity::of_chain_file)),
-            ("cacert", globals.cacert.as_deref().and_then(Validity::of_ca_file)),
-        ];
-        let duration = |name| matches.get_one::<Duration>(name).copied().unwrap_or_default();
+        let own = own_certificates(globals);
+
         let mut now = prober.probe().await;
-        // etcd counts leader changes, but does not report when they happened. If at least one is
-        // known to be recent, and it is unclear whether they are frequent, observe for longer.
-        let is_unclear = |seen: &Seen| {
-            seen.stats([&before])
-                .elections
-                .is_some_and(|it| it.least > 0.0 && !it.are_rare() && it.problem("").is_none())
-        };
-        if now.members.iter().any(is_unclear) {
+        if now.members.iter().any(|seen| are_elections_unclear(seen, &before)) {
             shell.runtime.sleep(WINDOW).await;
             now = prober.probe().await;
         }
         let time = shell.runtime.wall();
-        let comparison = match skipped.contains(&"consistency") {
-            true => None,
-            false => Some(compare(&prober, &now, globals.command_timeout).await),
+        let comparison = if skipped.contains(&"consistency") {
+            None
+        } else {
+            Some(compare(&prober, &now, globals.command_timeout).await)
         };
-        let files = [("cert", &globals.cert), ("key", &globals.key), ("cacert", &globals.cacert)];
+
+        let duration = |name| matches.get_one::<Duration>(name).copied().unwrap_or_default();
         let mut facts = Self {
-            now,
             time,
-            comparison,
-            own_files: files
-                .into_iter()
-                .filter_map(|(flag, path)| Some((flag, path.clone()?)))
-                .collect(),
             before,
+            now,
             failed_reads,
             failed_write,
+            comparison,
             shown,
-            supervisor,
-            own: own.into_iter().filter_map(|(flag, validity)| Some((flag, validity?))).collect(),
+            own,
+            own_files: own_files(globals),
             backups: None,
             backup_age_max: duration("max-backup-age"),
             election_timeout: duration("election-timeout"),
             command_line: CommandLine::new(matches, environment),
+            supervisor,
         };
-        if let Some(place) =
-            matches.get_one::<String>("backups").filter(|_| !skipped.contains(&"backup"))
+        if let Some(place) = matches.get_one::<String>("backups")
+            && !skipped.contains(&"backup")
         {
             let client = facts.sound_voter().and_then(|seen| prober.client(&seen.endpoint));
-            facts.backups = Some(
-                Backups::examine(shell, place, facts.backup_age_max, &facts.now, client).await,
-            );
+            let backups =
+                Backups::examine(shell, place, facts.backup_age_max, &facts.now, client).await;
+            facts.backups = Some(backups);
         }
         Ok(facts)
     }
@@ -154,10 +147,13 @@ impl Facts {
 
     /// Returns a member's metrics, or a `Gap` that explains why they are unavailable.
     pub(crate) fn scrape(seen: &Seen) -> Result<&Scrape, Gap> {
-        seen.scrape().filter(|_| !seen.is_away_for_repair()).ok_or_else(|| match seen.status {
-            Ok(_) => Gap::unknown(format!("{} serves no metrics.", seen.name())),
-            Err(_) => Self::silent(seen),
-        })
+        match seen.scrape() {
+            Some(scrape) if !seen.is_away_for_repair() => Ok(scrape),
+            _ if seen.status.is_ok() => {
+                Err(Gap::unknown(format!("{} serves no metrics.", seen.name())))
+            }
+            _ => Err(Self::silent(seen)),
+        }
     }
 
     /// Returns the member's metric `name`. If it is missing, the error says that the member does
@@ -201,7 +197,7 @@ impl Facts {
     /// Picks the member to send requests to: the most up-to-date one, or, if its keys are known to
     /// be wrong, preferably another working voter.
     pub(crate) fn sound_voter(&self) -> Option<&Seen> {
-        let newest = self.now.newest()?.0;
+        let (newest, _) = self.now.newest()?;
         let working = self.now.responding().filter(|(_, it)| it.leader != 0 && !it.is_learner);
         let mut candidates = [newest].into_iter().chain(working.map(|(seen, _)| seen));
         Some(candidates.find(|seen| !self.is_wrong(seen)).unwrap_or(newest))
@@ -210,16 +206,16 @@ impl Facts {
     /// Tells whether stopping `seen` could cost the quorum because other voters are already
     /// missing.
     pub(crate) fn depends_on(&self, seen: &Seen) -> bool {
-        let others = || {
-            self.now
-                .members
-                .iter()
-                .filter(|it| !it.member.is_learner && it.member.id != seen.member.id)
-        };
-        let working =
-            others().filter(|it| it.status.as_ref().is_ok_and(|it| it.leader != 0)).count();
-        let voters = others().count() + 1;
-        !seen.member.is_learner && working < others().count() && working <= voters / 2
+        if seen.member.is_learner {
+            return false;
+        }
+        let is_other_voter =
+            |other: &&Seen| !other.member.is_learner && other.member.id != seen.member.id;
+        let has_leader = |other: &&Seen| other.status.as_ref().is_ok_and(|it| it.leader != 0);
+        let others = self.now.members.iter().filter(is_other_voter).count();
+        let working = self.now.members.iter().filter(is_other_voter).filter(has_leader).count();
+        let voters = others + 1;
+        working < others && working <= voters / 2
     }
 
     /// Returns a member's statistics, such as rates and latencies, for the time between the two
@@ -273,9 +269,10 @@ impl CommandLine {
     pub(crate) fn at(&self, endpoints: &str, command: &str) -> String {
         let endpoints = quoted(endpoints);
         let flags = &self.access_flags;
-        match self.endpoints_in_environment {
-            true => format!("ETCDCTL_ENDPOINTS={endpoints} {NAME}{flags} {command}"),
-            false => format!("{NAME} --endpoints={endpoints}{flags} {command}"),
+        if self.endpoints_in_environment {
+            format!("ETCDCTL_ENDPOINTS={endpoints} {NAME}{flags} {command}")
+        } else {
+            format!("{NAME} --endpoints={endpoints}{flags} {command}")
         }
     }
 }
@@ -284,21 +281,48 @@ impl CommandLine {
 /// tokens are left out, because reports end up in emails and tickets.
 fn access_flags(matches: &ArgMatches) -> String {
     let names = ["cacert", "cert", "key", "user", "insecure-transport", "insecure-skip-tls-verify"];
-    let flag = |name| match name {
-        "user" => {
-            format!(
-                " --user={}",
-                quoted(matches.string(name).split(':').next().unwrap_or_default())
-            )
+    let mut flags = String::new();
+    for name in names {
+        if matches.value_source(name) != Some(ValueSource::CommandLine) {
+            continue;
         }
-        "cacert" | "cert" | "key" => format!(" --{name}={}", quoted(matches.string(name))),
-        _ => format!(" --{name}={}", matches.flag(name)),
-    };
-    names
-        .into_iter()
-        .filter(|name| matches.value_source(name) == Some(ValueSource::CommandLine))
-        .map(flag)
-        .collect()
+        let value = match name {
+            // The value may be `name:password`.
+            "user" => quoted(matches.string(name).split(':').next().unwrap_or_default()),
+            "cacert" | "cert" | "key" => quoted(matches.string(name)),
+            _ => matches.flag(name).to_string(),
+        };
+        flags += &format!(" --{name}={value}");
+    }
+    flags
+}
+
+/// Returns a responding member without a CORRUPT alarm, which would make it reject reads. Prefers
+/// the most up-to-date one.
+fn readable_member(probe: &Probe) -> Option<&Seen> {
+    let candidates = probe.newest().into_iter().chain(probe.responding());
+    candidates.map(|(seen, _)| seen).find(|seen| !probe.has_corrupt_alarm(seen))
+}
+
+/// Returns `true` if at least one leader change is known to be recent, and only a longer
+/// observation can tell whether they are frequent. etcd counts the changes, but does not report
+/// when they happened.
+fn are_elections_unclear(seen: &Seen, before: &Probe) -> bool {
+    let Some(elections) = seen.stats([before]).elections else { return false };
+    elections.least > 0.0 && !elections.are_rare() && elections.problem("").is_none()
+}
+
+fn own_certificates(globals: &Globals) -> Vec<(&'static str, Validity)> {
+    let by_flag = [
+        ("cert", globals.cert.as_deref().and_then(Validity::of_chain_file)),
+        ("cacert", globals.cacert.as_deref().and_then(Validity::of_ca_file)),
+    ];
+    by_flag.into_iter().filter_map(|(flag, validity)| Some((flag, validity?))).collect()
+}
+
+fn own_files(globals: &Globals) -> BTreeMap<&'static str, PathBuf> {
+    let by_flag = [("cert", &globals.cert), ("key", &globals.key), ("cacert", &globals.cacert)];
+    by_flag.into_iter().filter_map(|(flag, path)| Some((flag, path.clone()?))).collect()
 }
 
 /// Sends a linearizable read to each voter that has a leader. Returns the failures by member id.
@@ -310,10 +334,9 @@ async fn read_everywhere(
     let voters = probe.responding().filter(|(_, status)| !status.is_learner && status.leader != 0);
     let reads = voters.map(|(seen, _)| async move {
         let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-        let failed = Silence::from(
-            prober.client(&seen.endpoint)?.range(request, shell.limit()).await.err()?,
-        );
-        Some((seen.member.id, failed))
+        let client = prober.client(&seen.endpoint)?;
+        let error = client.range(request, shell.limit()).await.err()?;
+        Some((seen.member.id, Silence::from(error)))
     });
     join_all(reads).await.into_iter().flatten().collect()
 }
@@ -327,9 +350,8 @@ async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) ->
     let end = runtime.now() + OBSERVATION;
     let can_write = status.leader != 0 && !status.is_learner;
     while runtime.now() < end {
-        if can_write && let Err(failed) = alarms(client, shell.limit()).await.map_err(Silence::from)
-        {
-            return Some(failed);
+        if can_write && let Err(error) = alarms(client, shell.limit()).await {
+            return Some(Silence::from(error));
         }
         runtime.sleep(PROBE_PAUSE).await;
     }
@@ -337,36 +359,38 @@ async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) ->
 }
 
 /// Fetches the client and peer certificates, by TLS handshake, of the members that do not report
-/// them in their metrics. The result is keyed by the member's name and the certificate's flag.
-async fn certificates(
-    shell: &Shell,
-    probe: &Probe,
-) -> BTreeMap<(String, &'static str), Result<Validity, String>> {
-    let it = &shell.globals;
-    let tls_by_default = it.cacert.is_some()
-        || it.cert.is_some()
-        || it.insecure_skip_tls_verify
-        || !it.insecure_transport;
-    let asked = probe
-        .members
-        .iter()
-        .filter(|seen| seen.metric("mainstay_certificate_not_after_seconds").is_none());
-    let ports = asked.flat_map(|seen| {
-        [
-            (seen, "cert-file", Some(&seen.endpoint)),
-            (seen, "peer-cert-file", seen.member.peer_urls.first()),
-        ]
-    });
-    let each = ports.map(|(seen, flag, url)| async move {
-        let endpoint =
-            url?.parse::<Endpoint>().ok().filter(|it| it.tls.unwrap_or(tls_by_default))?;
-        let shown = timeout(
-            &shell.runtime,
-            it.dial_timeout,
-            Validity::of_server(&shell.runtime, &endpoint.address),
-        );
-        let shown = shown.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        Some(((seen.name(), flag), shown.map_err(|error| format!("{}: {error}", endpoint.address))))
-    });
-    join_all(each).await.into_iter().flatten().collect()
+/// them in their metrics.
+async fn certificates(shell: &Shell, probe: &Probe) -> BTreeMap<Port, Result<Validity, String>> {
+    let mut ports = Vec::new();
+    for seen in &probe.members {
+        if seen.metric("mainstay_certificate_not_after_seconds").is_some() {
+            continue;
+        }
+        ports.push((Port { member: seen.name(), flag: "cert-file" }, &seen.endpoint));
+        if let Some(url) = seen.member.peer_urls.first() {
+            ports.push((Port { member: seen.name(), flag: "peer-cert-file" }, url));
+        }
+    }
+    let handshakes = ports
+        .into_iter()
+        .map(|(port, url)| async move { Some((port, certificate_at(shell, url).await?)) });
+    join_all(handshakes).await.into_iter().flatten().collect()
+}
+
+/// Fetches the certificate of the server at `url`. Returns `None` unless that is a valid TLS URL.
+async fn certificate_at(shell: &Shell, url: &str) -> Option<Result<Validity, String>> {
+    let globals = &shell.globals;
+    let tls_by_default = globals.cacert.is_some()
+        || globals.cert.is_some()
+        || globals.insecure_skip_tls_verify
+        || !globals.insecure_transport;
+    let Endpoint { address, tls } = url.parse().ok()?;
+    if !tls.unwrap_or(tls_by_default) {
+        return None;
+    }
+
+    let handshake = Validity::of_server(&shell.runtime, &address);
+    let shown = timeout(&shell.runtime, globals.dial_timeout, handshake).await;
+    let shown = shown.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    Some(shown.map_err(|error| format!("{address}: {error}")))
 }

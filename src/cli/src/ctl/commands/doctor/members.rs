@@ -16,6 +16,9 @@ use crate::ctl::supervisor::Action;
 /// index is compared with that of the most up-to-date member at the first probe.
 const LAG_ENTRIES: u64 = 1000;
 
+/// A link is judged only once this many round trips were measured.
+const ROUND_TRIPS_MIN: f64 = 100.0;
+
 /// The longest election timeout that a member accepts, in milliseconds.
 const ELECTION_MILLIS_MAX: f64 = 50_000.0;
 
@@ -34,79 +37,82 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             .step("See what the members wait for", facts.command("switch --back"));
         return Ok(());
     }
-    let denied =
-        |what, it: &Silence| Gap::unknown(format!("This user may not {what}: {}.", it.reason));
+
     if probe.newest().is_some() && !probe.has_leader() {
         no_leader(facts, check);
     } else if let Some(failed) = &facts.failed_write {
-        check.attempt(|check| {
-            let (seen, _) = probe
-                .newest()
-                .filter(|_| !failed.is_denied)
-                .ok_or_else(|| denied("list the alarms", failed))?;
-            check
-                .add(
-                    Error,
-                    runbook::SLOW_DISK,
-                    format!(
-                        "The cluster has a leader, but did not commit a request: {}.",
-                        failed.reason
-                    ),
-                )
-                .why("Writes fail. The disks of a quorum may hang, or the leader has just changed.")
-                .act(
-                    facts,
-                    probe.leader().unwrap_or(seen),
-                    "Read the leader's log",
-                    Action::ReadLog,
-                );
-            Ok(())
-        });
+        failed_write(facts, check, failed);
     }
-    let applied_before = facts.before.newest().map_or(0, |(_, status)| status.raft_applied_index);
-    check.each_member(facts, |check, seen| {
-        let status = match &seen.status {
-            Ok(status) => status,
-            Err(_) if seen.is_away_for_repair() => return Ok(()),
-            Err(silence) => {
-                silent(facts, check, seen, silence);
-                return Ok(());
-            }
-        };
-        let name = seen.name();
-        let lag = applied_before.saturating_sub(status.raft_applied_index);
-        if seen.metrics.is_none() {
-            let again = format!("doctor --metrics-endpoints={}", variable("METRICS_URLS"));
-            check
-                .add(
-                    Warning,
-                    runbook::ACCESS,
-                    format!("{name} serves no metrics at {}.", seen.endpoint),
-                )
-                .why("Most checks need them.")
-                .step("Name the members' --listen-metrics-urls", facts.command(&again));
+    check.each_member(facts, |check, seen| member_health(facts, check, seen))
+}
+
+/// Adds the finding that a cluster with a leader did not commit the test request.
+fn failed_write(facts: &Facts, check: &mut Check, failed: &Silence) {
+    let newest = match facts.now.newest() {
+        Some((seen, _)) if !failed.is_denied => seen,
+        _ => return check.miss(denied("list the alarms", failed)),
+    };
+    let leader = facts.now.leader().unwrap_or(newest);
+    let problem =
+        format!("The cluster has a leader, but did not commit a request: {}.", failed.reason);
+    check
+        .add(Error, runbook::SLOW_DISK, problem)
+        .why("Writes fail. The disks of a quorum may hang, or the leader has just changed.")
+        .act(facts, leader, "Read the leader's log", Action::ReadLog);
+}
+
+fn denied(action: &str, silence: &Silence) -> Gap {
+    Gap::unknown(format!("This user may not {action}: {}.", silence.reason))
+}
+
+/// Checks that a member responds, serves metrics and linearizable reads, and keeps up.
+fn member_health(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<(), Gap> {
+    let status = match &seen.status {
+        Ok(status) => status,
+        Err(_) if seen.is_away_for_repair() => return Ok(()),
+        Err(silence) => {
+            silent(facts, check, seen, silence);
+            return Ok(());
         }
-        let (severity, state) = match facts.failed_reads.get(&seen.member.id) {
-            _ if !probe.has_leader() => return Ok(()),
-            _ if status.leader == 0 => {
-                cut_off(facts, check, seen);
-                return Ok(());
-            }
-            Some(failed) if failed.is_denied => return Err(denied("read the key health", failed)),
-            Some(failed) => (Error, format!("fails a consistent read: {}", failed.reason)),
-            None if lag > LAG_ENTRIES => (Warning, format!("is {lag} entries behind")),
-            None => return Ok(()),
-        };
+    };
+    let name = seen.name();
+    if seen.metrics.is_none() {
+        let again = format!("doctor --metrics-endpoints={}", variable("METRICS_URLS"));
         check
-            .add(severity, runbook::LAGGING, format!("{name} {state}."))
-            .why("Its clients wait or get errors, and the cluster cannot rely on it.")
-            .act(facts, seen, "Its log names the reason", Action::ReadLog);
-        Ok(())
-    })
+            .add(
+                Warning,
+                runbook::ACCESS,
+                format!("{name} serves no metrics at {}.", seen.endpoint),
+            )
+            .why("Most checks need them.")
+            .step("Name the members' --listen-metrics-urls", facts.command(&again));
+    }
+
+    if !facts.now.has_leader() {
+        return Ok(());
+    }
+    if status.leader == 0 {
+        cut_off(facts, check, seen);
+        return Ok(());
+    }
+
+    let applied_before = facts.before.newest().map_or(0, |(_, status)| status.raft_applied_index);
+    let lag = applied_before.saturating_sub(status.raft_applied_index);
+    let (severity, state) = match facts.failed_reads.get(&seen.member.id) {
+        Some(failed) if failed.is_denied => return Err(denied("read the key health", failed)),
+        Some(failed) => (Error, format!("fails a consistent read: {}", failed.reason)),
+        None if lag > LAG_ENTRIES => (Warning, format!("is {lag} entries behind")),
+        None => return Ok(()),
+    };
+    check
+        .add(severity, runbook::LAGGING, format!("{name} {state}."))
+        .why("Its clients wait or get errors, and the cluster cannot rely on it.")
+        .act(facts, seen, "Its log names the reason", Action::ReadLog);
+    Ok(())
 }
 
 /// Reports the automatic repairs that are running, are blocked, or have ended recently. Also
-/// reports the members that still have etcd's old files.
+/// reports the members that still have old files.
 fn repairs(facts: &Facts, check: &mut Check) {
     let members = &facts.now.members;
     let lacks_store =
@@ -121,45 +127,50 @@ fn repairs(facts: &Facts, check: &mut Check) {
             .act(facts, first, "The log names the damage", Action::SearchLog("repair"));
     }
     for seen in members {
-        let name = seen.name();
-        let files =
-            seen.scrape().and_then(|it| it.label("mainstay_etcd_files_info", None, "paths"));
-        if let Some(paths) = files.map(units::printable) {
-            check
-                .add(Note, runbook::ETCD_FILES, format!("{name} keeps etcd's old files: {paths}."))
-                .why(
-                    "They hold old values until you delete them, or the member has run for a week.",
-                );
-        }
-        if let Some(notice) = facts.stats(seen).kept(&name) {
-            check
-                .add(Warning, runbook::KEPT, format!("{}.", notice.text))
-                .why("They take disk space until you have checked and deleted them.")
-                .act(facts, seen, "Its log names the folders", Action::SearchLog("quarantine"));
-        }
-        let notice = seen.repair().map(|it| it.notice(&name));
-        let finding = match (notice, facts.stats(seen).repaired(&name)) {
-            (Some(notice), _) if notice.is_error => check
-                .add(Error, runbook::REPAIR_WAITS, format!("{}.", notice.text))
-                .why("The member keeps its data, and goes on by itself when the obstacle is gone."),
-            (Some(notice), _) => check
-                .add(Warning, runbook::REPAIR, format!("{}.", notice.text))
-                .why("It needs no command. Keep the other members running until it serves again."),
-            (None, Some(text)) => check
-                .add(Note, runbook::REPAIR, format!("{text}."))
-                .why("Its disk or its memory may be failing, or its volume may not be mounted."),
-            (None, None) => continue,
-        };
-        finding.act(facts, seen, "Its log names the cause", Action::SearchLog("repair"));
-        if seen.repair().and_then(|it| it.obstacle).is_some_and(|it| ends_with_recover(&it)) {
-            preview_recovery(
-                facts,
-                finding,
-                seen,
-                "If the obstacle is permanent",
-                &peer_urls(facts),
-            );
-        }
+        old_files(facts, check, seen);
+        member_repair(facts, check, seen);
+    }
+}
+
+/// Reports the files that a member keeps from etcd, or from before a repair.
+fn old_files(facts: &Facts, check: &mut Check, seen: &Seen) {
+    let name = seen.name();
+    let files = seen.scrape().and_then(|it| it.label("mainstay_etcd_files_info", None, "paths"));
+    if let Some(paths) = files.map(units::printable) {
+        check
+            .add(Note, runbook::ETCD_FILES, format!("{name} keeps etcd's old files: {paths}."))
+            .why("They hold old values until you delete them, or the member has run for a week.");
+    }
+    if let Some(notice) = facts.stats(seen).kept(&name) {
+        check
+            .add(Warning, runbook::KEPT, format!("{}.", notice.text))
+            .why("They take disk space until you have checked and deleted them.")
+            .act(facts, seen, "Its log names the folders", Action::SearchLog("quarantine"));
+    }
+}
+
+/// Reports a member's repair if it is blocked, is running, or has ended recently.
+fn member_repair(facts: &Facts, check: &mut Check, seen: &Seen) {
+    let name = seen.name();
+    let ongoing = seen.repair().map(|it| it.notice(&name));
+    let ended = facts.stats(seen).repaired(&name);
+    let finding = match (ongoing, ended) {
+        (Some(notice), _) if notice.is_error => check
+            .add(Error, runbook::REPAIR_WAITS, format!("{}.", notice.text))
+            .why("The member keeps its data, and goes on by itself when the obstacle is gone."),
+        (Some(notice), _) => check
+            .add(Warning, runbook::REPAIR, format!("{}.", notice.text))
+            .why("It needs no command. Keep the other members running until it serves again."),
+        (None, Some(text)) => check
+            .add(Note, runbook::REPAIR, format!("{text}."))
+            .why("Its disk or its memory may be failing, or its volume may not be mounted."),
+        (None, None) => return,
+    };
+    finding.act(facts, seen, "Its log names the cause", Action::SearchLog("repair"));
+    if let Some(obstacle) = seen.repair().and_then(|it| it.obstacle)
+        && ends_with_recover(&obstacle)
+    {
+        preview_recovery(facts, finding, seen, "If the obstacle is permanent", &peer_urls(facts));
     }
 }
 
@@ -226,17 +237,16 @@ fn no_leader(facts: &Facts, check: &mut Check) {
     let up = voters().filter(|it| it.status.is_ok()).count();
     let all = voters().count();
     let needed = all / 2 + 1;
-    let (problem, why) = match up >= needed {
-        true => (
-            "The cluster has no leader",
-            "All writes and consistent reads fail. Fix the network or the disks.",
-        ),
-        false => (
-            "The members that respond have no leader",
-            "Their writes and consistent reads fail. The others are down, or they work behind a \
-             broken network.",
-        ),
-    };
+    let problem;
+    let why;
+    if up >= needed {
+        problem = "The cluster has no leader";
+        why = "All writes and consistent reads fail. Fix the network or the disks.";
+    } else {
+        problem = "The members that respond have no leader";
+        why = "Their writes and consistent reads fail. The others are down, or they work behind a \
+               broken network.";
+    }
     let problem = format!("{problem}. {up} of {all} voters respond, and a quorum is {needed}.");
     let finding = check.add(Error, runbook::LOST_QUORUM, problem).why(why);
     for (seen, _) in facts.now.responding() {
@@ -250,72 +260,75 @@ fn no_leader(facts: &Facts, check: &mut Check) {
 /// Adds the finding for a member that did not report its status, with advice for the likely cause.
 fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
     let probe = &facts.now;
-    let name = seen.name();
-    let url = &seen.endpoint;
-    let reason = &silence.reason;
-    if probe.foreign_endpoints.contains(url) {
+    if probe.foreign_endpoints.contains(&seen.endpoint) {
         // Only mark this check as incomplete. The `membership` check reports the other cluster.
-        return check.attempt(|_| {
-            Err(Gap::unknown(format!("Another cluster responds at the URL of {name}.")))
-        });
+        let reason = format!("Another cluster responds at the URL of {}.", seen.name());
+        check.miss(Gap::unknown(reason));
+    } else if seen.runs_without_leader() && probe.has_leader() {
+        cut_off(facts, check, seen);
+    } else if seen.runs_without_leader() {
+        stuck(facts, check, seen);
+    } else if silence.is_denied {
+        rejects_user(facts, check, seen, &silence.reason);
+    } else if probe.is_listed {
+        silent_member(facts, check, seen, &silence.reason);
+    } else {
+        silent_endpoint(facts, check, seen, &silence.reason);
     }
-    if seen.runs_without_leader() && probe.has_leader() {
-        return cut_off(facts, check, seen);
-    }
-    if seen.runs_without_leader() {
-        let finding = check
-            .add(Error, runbook::LOST_QUORUM, format!("{name} runs, but has no leader."))
-            .why(
-                "Nobody can authenticate there. The other members are down, or they work behind a \
-                 broken network.",
-            )
-            .act(
-                facts,
-                seen,
-                "The log names the missing members. Start those that are down, with their data",
-                Action::ReadLog,
-            );
-        return preview_recovery(facts, finding, seen, MAJORITY_IS_LOST, &peer_urls(facts));
-    }
-    if silence.is_denied {
-        let again = if facts.command_line.access_flags.contains("--user=") {
-            "doctor"
-        } else {
-            "doctor --user=root"
-        };
-        check
-            .add(Error, runbook::ACCESS, format!("{name} does not accept this user: {reason}."))
-            .why("The member runs, but it was not examined.")
-            .step("Authenticate as an administrator", facts.command_at(url, again));
-        return;
-    }
-    if !probe.is_listed {
-        check
-            .add(Error, runbook::ACCESS, format!("{url} does not respond: {reason}."))
-            .why(
-                "The member is down or waits for a quorum, or this client has the wrong URL or \
-                 certificates.",
-            )
-            .act(
-                facts,
-                seen,
-                "Check --endpoints, --cacert, --cert and --key. Then look at the member",
-                Action::ShowStatus,
-            )
-            .act(facts, seen, "If it is down, start it", Action::Start);
-        return;
-    }
-    let problem = format!("{name} does not respond at {url}: {reason}.");
-    let reached: Vec<_> =
+}
+
+/// Adds the finding for a member that serves only metrics, in a cluster without a known leader.
+fn stuck(facts: &Facts, check: &mut Check, seen: &Seen) {
+    let advice = "The log names the missing members. Start those that are down, with their data";
+    let finding = check
+        .add(Error, runbook::LOST_QUORUM, format!("{} runs, but has no leader.", seen.name()))
+        .why(
+            "Nobody can authenticate there. The other members are down, or they work behind a \
+             broken network.",
+        )
+        .act(facts, seen, advice, Action::ReadLog);
+    preview_recovery(facts, finding, seen, MAJORITY_IS_LOST, &peer_urls(facts));
+}
+
+fn rejects_user(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
+    let has_user = facts.command_line.access_flags.contains("--user=");
+    let again = if has_user { "doctor" } else { "doctor --user=root" };
+    let problem = format!("{} does not accept this user: {reason}.", seen.name());
+    check
+        .add(Error, runbook::ACCESS, problem)
+        .why("The member runs, but it was not examined.")
+        .step("Authenticate as an administrator", facts.command_at(&seen.endpoint, again));
+}
+
+/// Adds the finding for an endpoint that does not respond, while the member list is unknown.
+fn silent_endpoint(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
+    let advice = "Check --endpoints, --cacert, --cert and --key. Then look at the member";
+    check
+        .add(Error, runbook::ACCESS, format!("{} does not respond: {reason}.", seen.endpoint))
+        .why(
+            "The member is down or waits for a quorum, or this client has the wrong URL or \
+             certificates.",
+        )
+        .act(facts, seen, advice, Action::ShowStatus)
+        .act(facts, seen, "If it is down, start it", Action::Start);
+}
+
+/// Adds the finding for a listed member that does not respond.
+fn silent_member(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
+    let probe = &facts.now;
+    let problem = format!("{} does not respond at {}: {reason}.", seen.name(), seen.endpoint);
+    let reached: Vec<bool> =
         probe.responding().filter_map(|(from, _)| reaches(probe, from, seen)).collect();
-    // `reached` tells whether each responding member is connected to `seen`. Rely on that only if
-    // those members have a leader, because otherwise they may be the ones that are cut off.
+    // Rely on this only if the responding members have a leader, because otherwise they may be the
+    // ones that are cut off.
+    let may_be_connected = reached.is_empty() || reached.contains(&true);
+
     if !probe.has_leader() {
         check
             .add(Error, runbook::LOST_QUORUM, problem)
             .why("When a majority runs with its data, the cluster continues and has lost nothing.")
             .act(facts, seen, "If it is down, start it", Action::Start);
-    } else if reached.is_empty() || reached.contains(&true) {
+    } else if may_be_connected {
         check
             .add(Error, runbook::LAGGING, problem)
             .why(
@@ -335,23 +348,32 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
             .why("It has no vote, so only its own clients are affected.")
             .act(facts, seen, "Find out why, and start it", Action::Revive);
     } else {
-        let finding = check
-            .add(Error, runbook::LOST_MEMBER, problem)
-            .why("The cluster stops when half of its voters are missing.")
-            .act(facts, seen, "Find out why, and start it", Action::Revive);
-        let mut lost = "its machine or its data";
-        if facts.service() == "mainstay" {
-            lost = "its machine";
-            finding.why(
-                "The cluster stops when half of its voters are missing. A member with lost or \
-                 damaged data repairs itself when it starts.",
-            );
-        }
-        finding.step(
-            format!("If {lost} is lost, replace it. This prints how to start the new member"),
-            facts.command(&format!("member replace {}", seen.id())),
+        let finding = check.add(Error, runbook::LOST_MEMBER, problem).act(
+            facts,
+            seen,
+            "Find out why, and start it",
+            Action::Revive,
         );
+        advise_replacement(facts, finding, seen);
     }
+}
+
+/// Explains when a voter that is down has to be replaced, and how.
+fn advise_replacement(facts: &Facts, finding: &mut Finding, seen: &Seen) {
+    let lost = if facts.service() == "mainstay" {
+        finding.why(
+            "The cluster stops when half of its voters are missing. A member with lost or damaged \
+             data repairs itself when it starts.",
+        );
+        "its machine"
+    } else {
+        finding.why("The cluster stops when half of its voters are missing.");
+        "its machine or its data"
+    };
+    finding.step(
+        format!("If {lost} is lost, replace it. This prints how to start the new member"),
+        facts.command(&format!("member replace {}", seen.id())),
+    );
 }
 
 /// Tells whether `from` can open connections to `to`. Returns `None` if `from` has no metrics.
@@ -364,43 +386,52 @@ fn reaches(probe: &Probe, from: &Seen, to: &Seen) -> Option<bool> {
 /// Reports the peer links that were down in both probes, and the slowest link if its round trip
 /// exceeds a fifth of the election timeout.
 pub(super) fn network(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
-    let mut slowest: Option<(f64, String)> = None;
+    let mut slowest: Option<SlowLink> = None;
     let listed = check.each_member(facts, |check, from| {
         let scrape = Facts::scrape(from)?;
         for (to, _) in facts.now.responding().filter(|(to, _)| to.member.id != from.member.id) {
             let Some(url) = to.member.peer_urls.first() else { continue };
-            let source = from.name();
-            let target = to.name();
-            if [&facts.before, &facts.now].iter().all(|it| reaches(it, from, to) == Some(false)) {
+            let is_down = |probe| reaches(probe, from, to) == Some(false);
+            if is_down(&facts.before) && is_down(&facts.now) {
+                let problem = format!("{} cannot reach {} at {url}.", from.name(), to.name());
                 let finding = check
-                    .add(
-                        Error,
-                        runbook::NETWORK,
-                        format!("{source} cannot reach {target} at {url}."),
-                    )
+                    .add(Error, runbook::NETWORK, problem)
                     .why("Members need both directions for snapshots and for calls to the leader.");
                 unreachable(facts, finding, from, to);
             }
-            let round_trip = scrape
+
+            let round_trips = scrape
                 .latency("etcd_network_peer_round_trip_time_seconds", Some(("To", &[&to.id()])));
-            let least = slowest.as_ref().map_or(facts.election_seconds(from) / 5.0, |it| it.0);
-            if let Some(slow) = round_trip.filter(|it| it.count >= 100.0 && it.mean > least) {
-                slowest = Some((slow.mean, format!("from {source} to {target}")));
+            let threshold = match &slowest {
+                Some(link) => link.seconds,
+                None => facts.election_seconds(from) / 5.0,
+            };
+            if let Some(round_trips) = round_trips
+                && round_trips.count >= ROUND_TRIPS_MIN
+                && round_trips.mean > threshold
+            {
+                slowest = Some(SlowLink { from, to, seconds: round_trips.mean });
             }
         }
         Ok(())
     });
-    if let Some((seconds, way)) = slowest {
+
+    if let Some(SlowLink { from, to, seconds }) = slowest {
+        let time = units::time(seconds);
+        let problem = format!("A round trip from {} to {} takes {time}.", from.name(), to.name());
         let finding = check
-            .add(
-                Warning,
-                runbook::ELECTIONS,
-                format!("A round trip {way} takes {}.", units::time(seconds)),
-            )
+            .add(Warning, runbook::ELECTIONS, problem)
             .why("An election timeout of only a few round trips causes needless elections.");
         set_timeouts(facts, finding, "Lengthen the timeouts", 10.0 * seconds);
     }
     listed
+}
+
+struct SlowLink<'a> {
+    from: &'a Seen,
+    to: &'a Seen,
+    /// The mean round trip.
+    seconds: f64,
 }
 
 /// Adds the advice for a member `from` that cannot connect to its peer `to`.
@@ -440,7 +471,12 @@ fn set_timeouts(facts: &Facts, finding: &mut Finding, instruction: &str, seconds
 /// Warns if the leader changes too often. Only the member that has seen the most changes is
 /// reported.
 pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
-    let mut worst: Option<(f64, String, &Seen)> = None;
+    struct Worst<'a> {
+        seen: &'a Seen,
+        changes: f64,
+        problem: String,
+    }
+    let mut worst: Option<Worst> = None;
     let listed = check.each_member(facts, |_, seen| {
         Facts::scrape(seen)?;
         let elections = facts
@@ -448,8 +484,8 @@ pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             .elections
             .ok_or_else(|| Facts::unreported(seen, "changes of the leader"))?;
         match elections.problem(&seen.name()) {
-            Some(problem) if worst.as_ref().is_none_or(|it| it.0 < elections.least) => {
-                worst = Some((elections.least, problem, seen))
+            Some(problem) if worst.as_ref().is_none_or(|worst| worst.changes < elections.least) => {
+                worst = Some(Worst { seen, changes: elections.least, problem });
             }
             // There may have been too many recent changes, but the member reports only a total.
             None if !elections.are_rare() => {
@@ -462,7 +498,7 @@ pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         }
         Ok(())
     });
-    if let Some((_, problem, seen)) = worst {
+    if let Some(Worst { seen, problem, .. }) = worst {
         let finding = check
             .add(Warning, runbook::ELECTIONS, format!("{problem}."))
             .why(
@@ -482,8 +518,20 @@ pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 
 /// Checks for split clusters, unfinished membership changes, and an even number of voters.
 pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    split_clusters(facts, check);
+    two_histories(facts, check);
+    facts.listed()?;
+    placement(facts, check);
+    for seen in &facts.now.members {
+        unfinished_change(facts, check, seen);
+    }
+    even_voters(facts, check);
+    Ok(())
+}
+
+fn split_clusters(facts: &Facts, check: &mut Check) {
     let probe = &facts.now;
-    let mut split = |problem: String, url: &str| {
+    let mut report = |problem: String, url: &str| {
         let finding = check
             .add(Error, runbook::SPLIT, problem)
             .why("Separate clusters accept different writes, and their clients see different keys.")
@@ -495,14 +543,17 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
         }
     };
     for url in &probe.foreign_endpoints {
-        split(format!("{url} belongs to another cluster than the first endpoint."), url);
+        report(format!("{url} belongs to another cluster than the first endpoint."), url);
     }
     for seen in &probe.members {
         if let Some(notice) = facts.stats(seen).split(&seen.name()) {
-            split(format!("{}. They may be separate clusters.", notice.text), &seen.endpoint);
+            report(format!("{}. They may be separate clusters.", notice.text), &seen.endpoint);
         }
     }
-    for seen in &probe.members {
+}
+
+fn two_histories(facts: &Facts, check: &mut Check) {
+    for seen in &facts.now.members {
         if let Some(notice) = facts.stats(seen).conflict(&seen.name()) {
             let finding = check
                 .add(Error, runbook::TWO_HISTORIES, format!("{}.", notice.text))
@@ -512,69 +563,53 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             preview_recovery(facts, finding, seen, condition, &peer_urls(facts));
         }
     }
-    facts.listed()?;
-    placement(facts, check);
-    for seen in &probe.members {
-        let name = seen.name();
-        let id = seen.id();
-        if seen.endpoint.is_empty() {
-            check
-                .add(
-                    Warning,
-                    runbook::MEMBERSHIP,
-                    format!(
-                        "Member {id} at {} was added and has never started.",
-                        seen.member.peer_urls.join(",")
-                    ),
-                )
-                .why(
-                    "It takes the place of a member. If it is a voter, it counts like one that \
-                     has failed.",
-                )
-                .step(
-                    "If nobody is going to start it, remove it",
-                    facts.command(&format!("member remove {id}")),
-                );
-        } else if seen.member.is_learner && seen.status.is_ok() && !seen.is_read_replica() {
-            check
-                .add(Warning, runbook::MEMBERSHIP, format!("{name} is still a learner."))
-                .why(
-                    "A learner does not vote, so it does not help the cluster to survive a \
-                     failure. With --read-replica, a learner of Mainstay serves clients.",
-                )
-                .step("Promote it", facts.command(&format!("member promote {id}")));
-        } else if !seen.member.is_learner && seen.flag("read-replica").is_some() {
-            check
-                .add(
-                    Warning,
-                    runbook::MEMBERSHIP,
-                    format!("{name} is a voter with --read-replica."),
-                )
-                .why("The flag affects only learners. If the member should vote, drop the flag.")
-                .step(
-                    "Otherwise, remove it, and add it with --learner",
-                    facts.command(&format!("member remove {id}")),
-                );
-        }
-    }
-    let others = || probe.members.iter().filter(|it| !it.is_read_replica());
-    let is_settled = others().all(|it| !it.member.is_learner && it.status.is_ok());
-    if is_settled && others().count() % 2 == 0 {
-        let add = format!(
-            "member add {} --learner --peer-urls={}",
-            variable("NAME"),
-            variable("PEER_URL")
-        );
+}
+
+/// Warns of a member that has never started, was not promoted, or was promoted by mistake.
+fn unfinished_change(facts: &Facts, check: &mut Check, seen: &Seen) {
+    let name = seen.name();
+    let id = seen.id();
+    let remove = facts.command(&format!("member remove {id}"));
+    if seen.endpoint.is_empty() {
+        let urls = seen.member.peer_urls.join(",");
+        let problem = format!("Member {id} at {urls} was added and has never started.");
         check
-            .add(
-                Warning,
-                runbook::MEMBERSHIP,
-                format!("The cluster has {} voters, an even number.", others().count()),
+            .add(Warning, runbook::MEMBERSHIP, problem)
+            .why(
+                "It takes the place of a member. If it is a voter, it counts like one that has \
+                 failed.",
             )
-            .why("It survives no more failures than a cluster with one voter less.")
-            .step("Add a member. This prints how to start it", facts.command(&add));
+            .step("If nobody is going to start it, remove it", remove);
+    } else if seen.member.is_learner && seen.status.is_ok() && !seen.is_read_replica() {
+        check
+            .add(Warning, runbook::MEMBERSHIP, format!("{name} is still a learner."))
+            .why(
+                "A learner does not vote, so it does not help the cluster to survive a failure. \
+                 With --read-replica, a learner of Mainstay serves clients.",
+            )
+            .step("Promote it", facts.command(&format!("member promote {id}")));
+    } else if !seen.member.is_learner && seen.flag("read-replica").is_some() {
+        check
+            .add(Warning, runbook::MEMBERSHIP, format!("{name} is a voter with --read-replica."))
+            .why("The flag affects only learners. If the member should vote, drop the flag.")
+            .step("Otherwise, remove it, and add it with --learner", remove);
     }
-    Ok(())
+}
+
+/// Warns of an even number of voters, unless the membership may be about to change.
+fn even_voters(facts: &Facts, check: &mut Check) {
+    let members = Vec::from_iter(facts.now.members.iter().filter(|it| !it.is_read_replica()));
+    let is_settled = members.iter().all(|it| !it.member.is_learner && it.status.is_ok());
+    if !is_settled || members.len() % 2 != 0 {
+        return;
+    }
+    let problem = format!("The cluster has {} voters, an even number.", members.len());
+    let add =
+        format!("member add {} --learner --peer-urls={}", variable("NAME"), variable("PEER_URL"));
+    check
+        .add(Warning, runbook::MEMBERSHIP, problem)
+        .why("It survives no more failures than a cluster with one voter less.")
+        .step("Add a member. This prints how to start it", facts.command(&add));
 }
 
 /// Warns if the loss of one `--failure-domain` with several voters would end the quorum.
@@ -582,65 +617,33 @@ fn placement(facts: &Facts, check: &mut Check) {
     let voters = Vec::from_iter(facts.now.members.iter().filter(|it| !it.member.is_learner));
     let mut domains = Vec::from_iter(voters.iter().filter_map(|it| it.flag("failure-domain")));
     domains.sort_unstable();
-    for equal in
-        domains.chunk_by(|a, b| a == b).filter(|it| it.len() > 1.max((voters.len() - 1) / 2))
-    {
-        let domain = units::printable(equal[0]);
+    for equal in domains.chunk_by(|a, b| a == b) {
         let count = equal.len();
-        check
-            .add(
-                Warning,
-                runbook::PLACEMENT,
-                format!("{count} of {} voters run on {domain}.", voters.len()),
-            )
-            .why("If it fails, the cluster has no quorum.");
+        let tolerated_failures = (voters.len() - 1) / 2;
+        if count > 1 && count > tolerated_failures {
+            let domain = units::printable(equal[0]);
+            let problem = format!("{count} of {} voters run on {domain}.", voters.len());
+            check
+                .add(Warning, runbook::PLACEMENT, problem)
+                .why("If it fails, the cluster has no quorum.");
+        }
     }
 }
 
 /// Checks for mixed versions, for an upgrade that is not finalized, and for etcd versions that are
 /// known to lose data.
 pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
-    let mut members = BTreeMap::<String, Vec<&Seen>>::new();
+    let mut by_version = BTreeMap::<String, Vec<&Seen>>::new();
     let listed = check.each_member(facts, |_, seen| {
         Facts::scrape(seen)?;
-        members.entry(seen.version().ok_or_else(|| Facts::silent(seen))?).or_default().push(seen);
+        let version = seen.version().ok_or_else(|| Facts::silent(seen))?;
+        by_version.entry(version).or_default().push(seen);
         Ok(())
     });
-    let names =
-        |members: &[&Seen]| members.iter().map(|it| it.name()).collect::<Vec<_>>().join(", ");
-    let upgrade = |finding: &mut Finding, members: &[&Seen]| {
-        for seen in members {
-            finding.act(
-                facts,
-                seen,
-                "If a later version is installed, restart one member after the other",
-                Action::Restart,
-            );
-        }
-    };
-    if members.len() > 1 {
-        let each: Vec<_> =
-            members.iter().map(|(version, it)| format!("{version} at {}", names(it))).collect();
-        let finding = check.add(
-            Warning,
-            runbook::VERSIONS,
-            format!("The members run different versions: {}.", each.join("; ")),
-        );
-        if ["etcd", "Mainstay"].iter().all(|server| members.keys().any(|it| it.starts_with(server)))
-        {
-            finding
-                .why("Mainstay and etcd do not talk to each other, so only one side serves.")
-                .step("Finish the replacement. This names the next step", facts.command("switch"));
-        } else {
-            finding.why("Mixed versions are only meant for the time of an upgrade.");
-            upgrade(finding, &members.values().flatten().copied().collect::<Vec<_>>());
-        }
-    }
-    let is_ahead = |seen: &&Seen| {
-        let level = |name| Facts::scrape(seen).ok()?.value(name);
-        level("mainstay_format_level_supported") > level("mainstay_format_level_cluster")
-    };
-    if members.len() == 1 && members.values().flatten().any(is_ahead) {
+
+    if by_version.len() > 1 {
+        mixed_versions(facts, check, &by_version);
+    } else if by_version.values().flatten().any(|seen| supports_newer_format(seen)) {
         check
             .add(Note, runbook::UPGRADE, "An upgrade is not finalized.")
             .why(
@@ -652,13 +655,50 @@ pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
                 facts.command("upgrade finalize"),
             );
     }
+
     for version in ["etcd 3.5.0", "etcd 3.5.1", "etcd 3.5.2"] {
-        if let Some(members) = members.get(version) {
+        if let Some(members) = by_version.get(version) {
             let finding = check
                 .add(Warning, runbook::VERSIONS, format!("{version} runs at {}.", names(members)))
                 .why("This version can lose committed writes in a crash (etcd issue 13766).");
-            upgrade(finding, members);
+            advise_upgrade(facts, finding, members);
         }
     }
     listed
+}
+
+fn mixed_versions(facts: &Facts, check: &mut Check, by_version: &BTreeMap<String, Vec<&Seen>>) {
+    let places: Vec<String> = by_version
+        .iter()
+        .map(|(version, members)| format!("{version} at {}", names(members)))
+        .collect();
+    let problem = format!("The members run different versions: {}.", places.join("; "));
+    let finding = check.add(Warning, runbook::VERSIONS, problem);
+
+    let runs = |server: &str| by_version.keys().any(|version| version.starts_with(server));
+    if runs("etcd") && runs("Mainstay") {
+        finding
+            .why("Mainstay and etcd do not talk to each other, so only one side serves.")
+            .step("Finish the replacement. This names the next step", facts.command("switch"));
+    } else {
+        finding.why("Mixed versions are only meant for the time of an upgrade.");
+        for members in by_version.values() {
+            advise_upgrade(facts, finding, members);
+        }
+    }
+}
+
+fn supports_newer_format(seen: &Seen) -> bool {
+    seen.metric("mainstay_format_level_supported") > seen.metric("mainstay_format_level_cluster")
+}
+
+fn advise_upgrade(facts: &Facts, finding: &mut Finding, members: &[&Seen]) {
+    let advice = "If a later version is installed, restart one member after the other";
+    for seen in members {
+        finding.act(facts, seen, advice, Action::Restart);
+    }
+}
+
+fn names(members: &[&Seen]) -> String {
+    Vec::from_iter(members.iter().map(|seen| seen.name())).join(", ")
 }

@@ -41,8 +41,10 @@ use crate::ctl::probe::metrics_flag;
 use crate::ctl::supervisor::Supervisor;
 use crate::ctl::{Shell, print};
 
+type RunCheck = fn(&Facts, &mut Check) -> Result<(), Gap>;
+
 /// All checks with their names, ordered so that the report lists causes before their effects.
-const CHECKS: [(&str, fn(&Facts, &mut Check) -> Result<(), Gap>); 14] = [
+const CHECKS: [(&str, RunCheck); 14] = [
     ("certificates", machines::certificates),
     ("clocks", machines::clocks),
     ("disk", machines::disk),
@@ -110,14 +112,17 @@ pub(super) async fn run(
 
 /// Runs all checks on `facts`, except those that `skipped` names.
 fn examine(facts: &Facts, skipped: &[&str]) -> Report {
-    Report(Vec::from(CHECKS.map(|(name, run)| {
+    let mut checks = Vec::new();
+    for (name, run) in CHECKS {
         let mut check = Check::new(name);
-        check.attempt(|check| match skipped.contains(&name) {
-            true => Err(Gap::skipped("--skip names it.")),
-            false => run(facts, check),
-        });
-        check
-    })))
+        if skipped.contains(&name) {
+            check.miss(Gap::skipped("--skip names it."));
+        } else {
+            check.attempt(|check| run(facts, check));
+        }
+        checks.push(check);
+    }
+    Report(checks)
 }
 
 /// Quotes a word for a shell, if necessary. Names and URLs come from the cluster, so they must not

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use mainstay_metrics::stats::units::printable;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Facts;
 use super::runbook::Runbook;
@@ -106,6 +106,34 @@ pub(super) struct Step {
 }
 
 impl Finding {
+    fn has_advice_of(&self, other: &Self) -> bool {
+        self.why == other.why && self.steps == other.steps
+    }
+
+    /// Formats why the problem matters, the steps, and the link to the runbook.
+    fn advice(&self) -> String {
+        let mut text = format!("  {}\n", self.why);
+        for Step { instruction, member, command } in &self.steps {
+            let place = member.as_ref().map(|name| format!(" [at {name}]")).unwrap_or_default();
+            text += &format!("  {instruction}{place}:\n    $ {command}\n");
+        }
+        text + &format!("  Runbook: {}\n\n", self.runbook)
+    }
+
+    fn json(&self, check: &str) -> Value {
+        let steps = self.steps.iter().map(|Step { instruction, member, command }| {
+            json!({"instruction": instruction, "member": member, "command": command})
+        });
+        json!({
+            "check": check,
+            "severity": self.severity.name(),
+            "problem": self.problem,
+            "why": self.why,
+            "steps": Vec::from_iter(steps),
+            "runbook": self.runbook.to_string(),
+        })
+    }
+
     /// Sets the explanation of why the problem matters.
     pub(crate) fn why(&mut self, why: &'static str) -> &mut Self {
         self.why = why;
@@ -186,9 +214,14 @@ impl Check {
     /// Runs one part of the check. If that part cannot be completed, its `Gap` is recorded instead
     /// of returned, so that the other parts still run.
     pub(crate) fn attempt(&mut self, part: impl FnOnce(&mut Self) -> Result<(), Gap>) {
-        if let Err(gap) = part(self)
-            && !self.gaps.contains(&gap)
-        {
+        if let Err(gap) = part(self) {
+            self.miss(gap);
+        }
+    }
+
+    /// Records that a part of the check did not run.
+    pub(crate) fn miss(&mut self, gap: Gap) {
+        if !self.gaps.contains(&gap) {
             self.gaps.push(gap);
         }
     }
@@ -247,36 +280,39 @@ impl Report {
     /// so that a cron job stays silent.
     pub(crate) fn text(&self, is_verbose: bool) -> String {
         let mut text = String::new();
-        let findings = self.findings();
         if !is_verbose && self.exit_code() == 0 {
             return text;
         }
-        for (at, (check, Finding { severity, runbook, problem, why, steps })) in
-            findings.iter().enumerate()
-        {
-            text += &format!("{} [{check}] {problem}\n", severity.name().to_uppercase());
+
+        let findings = self.findings();
+        for (at, (check, finding)) in findings.iter().enumerate() {
+            let severity = finding.severity.name().to_uppercase();
+            text += &format!("{severity} [{check}] {}\n", finding.problem);
             // If consecutive findings have the same advice, print it only after the last one.
-            if findings
-                .get(at + 1)
-                .is_some_and(|(_, next)| next.why == *why && next.steps == *steps)
-            {
-                continue;
+            let next = findings.get(at + 1);
+            if !next.is_some_and(|(_, next)| next.has_advice_of(finding)) {
+                text += &finding.advice();
             }
-            text += &format!("  {why}\n");
-            for Step { instruction, member, command } in steps {
-                let place = member.as_ref().map(|name| format!(" [at {name}]")).unwrap_or_default();
-                text += &format!("  {instruction}{place}:\n    $ {command}\n");
-            }
-            text += &format!("  Runbook: {runbook}\n\n");
         }
-        let mut gaps = BTreeMap::<_, Vec<_>>::new();
+        text += &self.gap_lines();
+
+        let problems = findings.iter().filter(|(_, it)| it.severity > Severity::Note).count();
+        text + &self.summary(problems)
+    }
+
+    /// Returns one line for each gap, with the checks that it affects. The worst come first.
+    fn gap_lines(&self) -> String {
+        let mut checks_by_gap = BTreeMap::<&Gap, Vec<&str>>::new();
         for check in &self.0 {
-            check.gaps.iter().for_each(|gap| gaps.entry(gap).or_default().push(check.name));
+            for gap in &check.gaps {
+                checks_by_gap.entry(gap).or_default().push(check.name);
+            }
         }
-        for (Gap { status, reason }, checks) in gaps.into_iter().rev() {
+        let mut text = String::new();
+        for (Gap { status, reason }, checks) in checks_by_gap.into_iter().rev() {
             text += &format!("{} [{}] {reason}\n", status.name().to_uppercase(), checks.join(", "));
         }
-        text + &self.summary(findings.iter().filter(|(_, it)| it.severity > Severity::Note).count())
+        text
     }
 
     fn summary(&self, problems: usize) -> String {
@@ -298,30 +334,19 @@ impl Report {
     }
 
     pub(crate) fn json(&self) -> String {
-        let findings = self.findings().into_iter().map(|(check, it)| {
-            let steps = it.steps.iter().map(|Step { instruction, member, command }| {
-                json!({"instruction": instruction, "member": member, "command": command})
-            });
-            json!({
-                "check": check,
-                "severity": it.severity.name(),
-                "problem": it.problem,
-                "why": it.why,
-                "steps": Vec::from_iter(steps),
-                "runbook": it.runbook.to_string(),
-            })
-        });
-        let unchecked = self.0.iter().flat_map(|check| {
-            let gaps = check.gaps.iter();
-            gaps.map(
-                |it| json!({"check": check.name, "status": it.status.name(), "reason": it.reason}),
-            )
-        });
+        let findings = self.findings().into_iter().map(|(check, finding)| finding.json(check));
+        let mut unchecked = Vec::new();
+        for check in &self.0 {
+            for Gap { status, reason } in &check.gaps {
+                unchecked
+                    .push(json!({"check": check.name, "status": status.name(), "reason": reason}));
+            }
+        }
         let checks = self.0.iter().map(|it| (it.name.to_owned(), json!(it.status().name())));
         let report = json!({
             "status": self.status().name(),
             "findings": Vec::from_iter(findings),
-            "unchecked": Vec::from_iter(unchecked),
+            "unchecked": unchecked,
             "checks": serde_json::Map::from_iter(checks),
         });
         format!("{report}\n")

@@ -11,7 +11,7 @@ use mainstay_runtime::Instant;
 use super::report::Status;
 use super::{Facts, Report, examine, quoted};
 use crate::ctl::consistency::Comparison;
-use crate::ctl::probe::{Probe, Reading, Seen, Silence};
+use crate::ctl::probe::{ClockOffset, Probe, Reading, Seen, Silence};
 use crate::ctl::supervisor::Supervisor;
 
 /// Returns the facts of three members after a change to each of them. Their metrics are empty.
@@ -190,7 +190,10 @@ fn recover_is_named_only_for_the_waits_that_it_can_end() {
 
 #[test]
 fn the_clock_that_differs_from_the_others_gets_the_blame() {
-    let clocks = |ahead: [(f64, f64); 3]| problems(|at, _, it| it.clock_ahead = Some(ahead[at]));
+    let clocks = |ahead: [(f64, f64); 3]| {
+        let offsets = ahead.map(|(least, most)| ClockOffset { least, most });
+        problems(|at, _, it| it.clock_ahead = Some(offsets[at]))
+    };
     assert_eq!(clocks([(9.0, 9.0); 3]), ["The clock of this machine is 9s behind that of m2."]);
     assert_eq!(
         clocks([(0.0, 0.0), (0.0, 0.0), (5.0, 5.0)]),

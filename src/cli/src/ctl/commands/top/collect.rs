@@ -58,17 +58,30 @@ pub(super) struct Collector<'s> {
     watched: WatchSpec,
     /// The recent polls of the cluster, oldest first. The rates are computed over them.
     rounds: VecDeque<Round>,
-    /// A cached lease count for etcd, which has no metric for it: when the leases were last listed,
-    /// and how many there were (`None` if that request failed).
-    listed_leases: Option<(Instant, Option<f64>)>,
+    /// A cached lease count for etcd, which has no metric for it.
+    listed_leases: Option<ListedLeases>,
     keys: Keys,
+}
+
+#[derive(Clone, Copy)]
+struct ListedLeases {
+    at: Instant,
+    /// `None` if the request failed.
+    count: Option<f64>,
+}
+
+/// One run of a member's process.
+#[derive(PartialEq)]
+struct Process {
+    member: u64,
+    start_time: Option<f64>,
 }
 
 /// The state of the background check that all members have the same keys.
 #[derive(Default)]
 struct Keys {
-    /// The id and process start time of each compared member. Any change discards the result.
-    processes: Vec<(u64, Option<f64>)>,
+    /// The processes of the compared members. Any change discards the result.
+    processes: Vec<Process>,
     /// The comparison in progress. It yields its result and how long it took.
     running: Option<BoxFuture<'static, (Comparison, Duration)>>,
     result: Option<Comparison>,
@@ -102,7 +115,10 @@ impl Keys {
     fn update(&mut self, shell: &Shell, prober: &Prober<'_>, probe: &Probe) {
         let working = probe.responding().filter(|(_, status)| status.leader != 0);
         let processes: Vec<_> = working
-            .map(|(seen, _)| (seen.member.id, seen.metric("process_start_time_seconds")))
+            .map(|(seen, _)| Process {
+                member: seen.member.id,
+                start_time: seen.metric("process_start_time_seconds"),
+            })
             .collect();
         let runtime = shell.runtime.clone();
         let now = shell.runtime.now();
@@ -117,6 +133,14 @@ impl Keys {
 }
 
 /// The result of one poll of the cluster.
+struct Polled {
+    probe: Probe,
+    writes: Prefixes,
+    /// Why the watch that samples the writes failed, if it did.
+    unwatched: Option<String>,
+}
+
+/// What is kept of a poll, for the rates.
 struct Round {
     at: Instant,
     probe: Probe,
@@ -149,27 +173,17 @@ impl<'s> Collector<'s> {
     /// before it polls.
     pub(crate) async fn next(&mut self) -> View {
         let runtime = &self.shell.runtime;
-        let shell = self.shell;
-        let mut keys = std::mem::take(&mut self.keys);
-        let (probe, writes, unwatched) = {
-            let mut round = pin!(self.round());
-            loop {
-                tokio::select! {
-                    biased;
-                    () = keys.finish(shell) => {}
-                    round = &mut round => break round,
-                }
-            }
-        };
-        keys.update(shell, &self.prober, &probe);
-        let comparison = keys.result.clone();
-        self.keys = keys;
+        let Polled { probe, writes, unwatched } = self.poll_while_comparing().await;
+        self.keys.update(self.shell, &self.prober, &probe);
+        let comparison = self.keys.result.clone();
+
         let at = runtime.now();
         // Drop old rounds as long as the remaining ones still span `WINDOW`.
         while self.rounds.get(1).is_some_and(|second| at - second.at >= WINDOW) {
             self.rounds.pop_front();
         }
         self.rounds.push_back(Round { at, probe: probe.clone(), writes });
+
         let window = at - self.rounds[0].at;
         let earlier = || self.rounds.iter().map(|round| &round.probe);
         let stats = probe.members.iter().map(|seen| seen.stats(earlier())).collect();
@@ -179,39 +193,57 @@ impl<'s> Collector<'s> {
         View { time: runtime.wall(), window, probe, stats, leases, busiest, unwatched, comparison }
     }
 
-    /// Samples the writes for one interval, and then probes the cluster. The third result is the
-    /// reason why the watch failed, if it did.
-    async fn round(&mut self) -> (Probe, Prefixes, Option<String>) {
-        let mut writes = Prefixes::default();
-        let mut unwatched = None;
-        let Some(last) = self.rounds.back() else {
-            return (self.prober.probe().await, writes, None);
+    /// Runs `poll`, and meanwhile drives the comparison of the keys.
+    async fn poll_while_comparing(&mut self) -> Polled {
+        let shell = self.shell;
+        // `poll` borrows all of `self`.
+        let mut keys = std::mem::take(&mut self.keys);
+        let polled = {
+            let mut poll = pin!(self.poll());
+            loop {
+                tokio::select! {
+                    biased;
+                    () = keys.finish(shell) => {}
+                    polled = &mut poll => break polled,
+                }
+            }
         };
-        let client =
-            last.probe.newest().and_then(|(seen, _)| self.prober.client(&seen.endpoint)).cloned();
+        self.keys = keys;
+        polled
+    }
+
+    /// Samples the writes for one interval, and then probes the cluster.
+    async fn poll(&mut self) -> Polled {
+        let mut writes = Prefixes::default();
+        let Some(previous) = self.rounds.back() else {
+            return Polled { probe: self.prober.probe().await, writes, unwatched: None };
+        };
+        let newest = previous.probe.newest();
+        let client = newest.and_then(|(seen, _)| self.prober.client(&seen.endpoint)).cloned();
+
         let mut probe = pin!(async {
             self.shell.runtime.sleep(self.interval).await;
             self.prober.probe().await
         });
         let sampled = tokio::select! {
             biased;
-            probe = &mut probe => return (probe, writes, None),
+            probe = &mut probe => return Polled { probe, writes, unwatched: None },
             sampled = sample(client.as_ref(), &self.watched, &mut writes) => sampled,
         };
         let probe = probe.await;
-        match (sampled, client) {
-            (Ok((first, last)), Some(client)) => {
-                // The sample filled up early, so extrapolate it to the current revision. NB: Fetch
-                // that revision again. The one in `probe` may be seconds old, because a probe waits
-                // for dead members.
-                let status =
-                    client.status(Default::default(), Some(self.shell.globals.dial_timeout)).await;
-                let end = status.ok().and_then(|it| it.header).map_or(last, |it| it.revision);
-                writes.extrapolate(last - first, end - first);
-            }
-            (sampled, _) => unwatched = sampled.err(),
+
+        if let Ok(Sampled { first, last }) = sampled
+            && let Some(client) = client
+        {
+            // The sample filled up early, so extrapolate it to the current revision. NB: Fetch that
+            // revision again. The one in `probe` may be seconds old, because a probe waits for dead
+            // members.
+            let limit = Some(self.shell.globals.dial_timeout);
+            let status = client.status(Default::default(), limit).await;
+            let end = status.ok().and_then(|it| it.header).map_or(last, |it| it.revision);
+            writes.extrapolate(last - first, end - first);
         }
-        (probe, writes, unwatched)
+        Polled { probe, writes, unwatched: sampled.err() }
     }
 
     /// Returns the number of leases. Mainstay reports it as a metric. etcd must list all its leases
@@ -222,29 +254,38 @@ impl<'s> Collector<'s> {
         if let Some(leases) = seen.metric("mainstay_leases") {
             return Some(leases);
         }
-        if self.listed_leases.is_none_or(|(at, _)| now - at >= WINDOW) {
+        if self.listed_leases.is_none_or(|listed| now - listed.at >= WINDOW) {
             let client = self.prober.client(&seen.endpoint)?;
             let limit = self.shell.globals.dial_timeout;
             let listed = client.lease_leases(LeaseLeasesRequest {}, Some(limit)).await;
-            self.listed_leases = Some((now, listed.ok().map(|it| it.leases.len() as f64)));
+            let count = listed.ok().map(|it| it.leases.len() as f64);
+            self.listed_leases = Some(ListedLeases { at: now, count });
         }
-        self.listed_leases?.1
+        self.listed_leases?.count
     }
 }
 
-/// Watches `watched`, and records the events in `writes` until that sample is full. Returns the
-/// revisions at which the sampling began and ended, or why the watch failed.
+/// The revisions at which a sample began and ended.
+struct Sampled {
+    first: i64,
+    last: i64,
+}
+
+/// Watches `watched`, and records the events in `writes` until that sample is full. The error says
+/// why the watch failed.
 async fn sample(
     client: Option<&Client>,
     watched: &WatchSpec,
     writes: &mut Prefixes,
-) -> Result<(i64, i64), String> {
+) -> Result<Sampled, String> {
     let mut watch = client.ok_or("no member responds")?.watch(watched.clone());
     let mut first = 0;
     let mut last = 0;
     // With `--prefix`, never stop: the cluster's revision says nothing about the writes to one
     // prefix, so a sample could not be extrapolated.
-    while !writes.is_full() || watched.key != prefix_range("").0 {
+    let (first_of_all_keys, _) = prefix_range("");
+    let has_prefix = watched.key != first_of_all_keys;
+    while has_prefix || !writes.is_full() {
         let response = watch.next().await.map_err(|error| Silence::from(error).reason)?;
         if response.canceled {
             return Err(units::printable(&response.cancel_reason));
@@ -258,5 +299,5 @@ async fn sample(
             last = revision[0].mod_revision;
         }
     }
-    Ok((first, last))
+    Ok(Sampled { first, last })
 }

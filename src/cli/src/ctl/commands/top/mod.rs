@@ -50,12 +50,12 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         collector.finish_comparison().await;
         let view = collector.next().await;
         print(screen::plain(&view).as_bytes())?;
-        return view
-            .probe
-            .newest()
-            .map(drop)
-            .ok_or_else(|| Failure::new(exit::ERROR, "no member responds"));
+        return match view.probe.newest() {
+            Some(_) => Ok(()),
+            None => Err(Failure::new(exit::ERROR, "no member responds")),
+        };
     }
+
     let signal = shell.signal()?;
     let failed = |error| Failure::new(exit::ERROR, format!("the terminal cannot be used: {error}"));
     let mut terminal = ratatui::try_init().map_err(failed)?;

@@ -10,7 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Row, Table, Widget};
 
 use super::collect::View;
-use crate::ctl::probe::Seen;
+use crate::ctl::probe::{Alarm, Probe, Seen};
 
 /// From this terminal width on, two tables of prefixes fit side by side: by writes and by bytes.
 const WIDE: u16 = 130;
@@ -39,12 +39,10 @@ impl Widget for Screen<'_> {
         self.content(content, buffer);
         let sort = if area.width < WIDE { "  s sort" } else { "" };
         let seconds = self.view.window.as_secs();
-        let line = match self.is_paused {
-            true => format!("PAUSED  q quit  p continue{sort}").yellow().bold(),
-            false => {
-                format!("q quit  p pause{sort}    last {seconds}s    advice: mainstayctl doctor")
-                    .dim()
-            }
+        let line = if self.is_paused {
+            format!("PAUSED  q quit  p continue{sort}").yellow().bold()
+        } else {
+            format!("q quit  p pause{sort}    last {seconds}s    advice: mainstayctl doctor").dim()
         };
         line.render(footer, buffer);
     }
@@ -84,15 +82,6 @@ fn summary(view: &View) -> Vec<Line<'static>> {
     let sum = |of: fn(&Stats) -> Option<f64>| {
         units::number(view.stats.iter().filter_map(of).reduce(|a, b| a + b))
     };
-    let line = |pairs: [(&str, String); 4]| {
-        // Each pair of numbers has the column widths for one name and its value.
-        let spans = pairs.into_iter().zip([(7, 19), (10, 8), (9, 11), (9, 0)]).flat_map(
-            |((name, value), (left, right))| {
-                [format!("{name:left$}").dim(), format!("{value:right$}").bold()]
-            },
-        );
-        spans.collect::<Line>()
-    };
     let leader = match probe.leader() {
         Some(leader) => shortened(&leader.name(), 18),
         None if probe.has_leader() => format!("{:x}", status.leader),
@@ -102,19 +91,19 @@ fn summary(view: &View) -> Vec<Line<'static>> {
     let version = newest.version().unwrap_or_else(|| units::printable(&status.version));
     vec![
         format!("{version}   cluster {:x}   {time}", header.cluster_id).into(),
-        line([
+        summary_line([
             ("leader", leader),
             ("term", status.raft_term.to_string()),
             ("revision", header.revision.to_string()),
             ("members", format!("{}/{}", probe.responding().count(), probe.members.len())),
         ]),
-        line([
+        summary_line([
             ("puts/s", units::number(stats.puts)),
             ("deletes/s", units::number(stats.deletes)),
             ("reads/s", sum(|it| it.reads)),
             ("events/s", sum(|it| it.events)),
         ]),
-        line([
+        summary_line([
             ("quota", units::bytes(stats.store.and_then(|store| store.quota_bytes))),
             ("keys", units::number(stats.keys)),
             ("leases", units::number(view.leases)),
@@ -122,6 +111,18 @@ fn summary(view: &View) -> Vec<Line<'static>> {
         ]),
         budget(view),
     ]
+}
+
+/// Aligns four names, each followed by its value.
+fn summary_line(pairs: [(&str, String); 4]) -> Line<'static> {
+    const NAME_WIDTHS: [usize; 4] = [7, 10, 9, 9];
+    const VALUE_WIDTHS: [usize; 4] = [19, 8, 11, 0];
+    let mut line = Line::default();
+    for (column, (name, value)) in pairs.into_iter().enumerate() {
+        line.push_span(format!("{name:width$}", width = NAME_WIDTHS[column]).dim());
+        line.push_span(format!("{value:width$}", width = VALUE_WIDTHS[column]).bold());
+    }
+    line
 }
 
 /// Describes the memory budget of the member that uses the most, and its heaviest client.
@@ -132,14 +133,17 @@ fn budget(view: &View) -> Line<'static> {
         .iter()
         .zip(&view.stats)
         .filter_map(|(seen, stats)| Some((seen, stats.budget.as_ref()?)));
-    let Some((seen, budget)) = budgets.max_by(|a, b| a.1.used_bytes.total_cmp(&b.1.used_bytes))
-    else {
-        return Line::default();
-    };
-    let [used, all] = [budget.used_bytes, budget.bytes].map(|bytes| units::bytes(Some(bytes)));
-    let used = format!("{used} of {all} at {}", shortened(&seen.name(), 12));
-    let heaviest = heaviest(budget).map(|it| ["   heaviest client ".dim(), it.bold()]);
-    ["budget ".dim(), used.bold()].into_iter().chain(heaviest.into_iter().flatten()).collect()
+    let fullest = budgets.max_by(|(_, a), (_, b)| a.used_bytes.total_cmp(&b.used_bytes));
+    let Some((seen, budget)) = fullest else { return Line::default() };
+
+    let used = units::bytes(Some(budget.used_bytes));
+    let all = units::bytes(Some(budget.bytes));
+    let usage = format!("{used} of {all} at {}", shortened(&seen.name(), 12));
+    let mut spans = vec!["budget ".dim(), usage.bold()];
+    if let Some(client) = heaviest(budget) {
+        spans.extend(["   heaviest client ".dim(), client.bold()]);
+    }
+    Line::from(spans)
 }
 
 fn heaviest(budget: &Budget) -> Option<String> {
@@ -151,50 +155,11 @@ fn heaviest(budget: &Budget) -> Option<String> {
 /// Returns one line for each problem of the cluster, errors first, or a single HEALTHY line. Each
 /// line starts with a label, so that it is also clear without colours.
 fn notices(view: &View) -> Vec<Line<'static>> {
-    let probe = &view.probe;
-    let mut all = Vec::new();
-    if probe.newest().is_some() && !probe.has_leader() {
-        all.push(Notice::error("NO LEADER", "writes and consistent reads fail"));
-    }
-    for (kind, name) in probe.alarms() {
-        all.push(Notice::error("ALARM", format!("{kind} at {name}: the cluster rejects writes")));
-    }
-    all.extend(
-        probe
-            .foreign_endpoints
-            .iter()
-            .map(|url| Notice::error("OTHER CLUSTER", format!("at {url}"))),
-    );
-    all.extend(view.comparison.iter().flat_map(|it| it.verdict.notices(|id| probe.name_of(id.0))));
-    for (seen, stats) in probe.members.iter().zip(&view.stats) {
-        let name = seen.name();
-        all.extend(match &seen.status {
-            Err(_) if stats.repair.is_some() => None,
-            Err(it) => Some(Notice::error(role(seen), format!("{name}: {}", it.reason))),
-            Ok(it) if it.leader == 0 && probe.has_leader() => {
-                Some(Notice::error("CUT OFF", format!("{name} has no leader")))
-            }
-            Ok(_) if !probe.is_listed => {
-                Some(Notice::warning("INCOMPLETE", format!("{name} does not list the members")))
-            }
-            Ok(_) if seen.metrics.is_none() => {
-                Some(Notice::warning("NO METRICS", format!("from {name}: try --metrics-endpoints")))
-            }
-            Ok(_) => None,
-        });
-        all.extend(stats.notices(&name));
-    }
+    let mut all = problems(view);
     if all.is_empty() {
-        let reason = match view.comparison.as_ref().map(|it| it.left_out.first()) {
-            None => "the keys of the members have not been compared yet".to_owned(),
-            Some(Some(reason)) => format!("keys not compared: {reason}"),
-            Some(None) => {
-                return vec![
-                    "HEALTHY  all members respond with the same keys, and no alarm is on"
-                        .green()
-                        .into(),
-                ];
-            }
+        let Some(reason) = why_unchecked(view) else {
+            let healthy = "HEALTHY  all members respond with the same keys, and no alarm is on";
+            return vec![healthy.green().into()];
         };
         all.push(Notice::warning("UNCHECKED", reason));
     }
@@ -204,6 +169,56 @@ fn notices(view: &View) -> Vec<Line<'static>> {
         Line::from(if is_error { text.light_red().bold() } else { text.yellow() })
     };
     all.into_iter().map(line).collect()
+}
+
+fn problems(view: &View) -> Vec<Notice> {
+    let probe = &view.probe;
+    let mut all = Vec::new();
+    if probe.newest().is_some() && !probe.has_leader() {
+        all.push(Notice::error("NO LEADER", "writes and consistent reads fail"));
+    }
+    for Alarm { kind, member_name } in probe.alarms() {
+        let text = format!("{kind} at {member_name}: the cluster rejects writes");
+        all.push(Notice::error("ALARM", text));
+    }
+    for url in &probe.foreign_endpoints {
+        all.push(Notice::error("OTHER CLUSTER", format!("at {url}")));
+    }
+    if let Some(comparison) = &view.comparison {
+        all.extend(comparison.verdict.notices(|id| probe.name_of(id.0)));
+    }
+    for (seen, stats) in probe.members.iter().zip(&view.stats) {
+        all.extend(status_problem(probe, seen, stats));
+        all.extend(stats.notices(&seen.name()));
+    }
+    all
+}
+
+/// Returns a notice if a member does not respond in full, or has lost the leader.
+fn status_problem(probe: &Probe, seen: &Seen, stats: &Stats) -> Option<Notice> {
+    let name = seen.name();
+    match &seen.status {
+        Err(_) if stats.repair.is_some() => None,
+        Err(silence) => Some(Notice::error(role(seen), format!("{name}: {}", silence.reason))),
+        Ok(status) if status.leader == 0 && probe.has_leader() => {
+            Some(Notice::error("CUT OFF", format!("{name} has no leader")))
+        }
+        Ok(_) if !probe.is_listed => {
+            Some(Notice::warning("INCOMPLETE", format!("{name} does not list the members")))
+        }
+        Ok(_) if seen.metrics.is_none() => {
+            Some(Notice::warning("NO METRICS", format!("from {name}: try --metrics-endpoints")))
+        }
+        Ok(_) => None,
+    }
+}
+
+/// Returns `None` if the keys of all voters were compared.
+fn why_unchecked(view: &View) -> Option<String> {
+    let Some(comparison) = &view.comparison else {
+        return Some("the keys of the members have not been compared yet".to_owned());
+    };
+    comparison.left_out.first().map(|reason| format!("keys not compared: {reason}"))
 }
 
 /// Returns a NOTE line for each member that has repaired itself within the last day.
@@ -227,54 +242,84 @@ fn role(seen: &Seen) -> &'static str {
     }
 }
 
-/// A column of the members' table. The fields are its two heading lines, its width, its rank, and
-/// the function that formats a cell. A narrow terminal drops the columns with the highest rank
-/// first.
-struct Column([&'static str; 2], u16, u8, fn(&Seen, &Stats) -> String);
+/// A column of the members' table.
+struct Column {
+    /// The two lines of the heading.
+    head: [&'static str; 2],
+    width: u16,
+    /// A narrow terminal drops the columns with the highest rank first.
+    rank: u8,
+    cell: fn(&Seen, &Stats) -> String,
+}
+
+const RANK_MAX: u8 = 8;
 
 const COLUMNS: [Column; 16] = [
-    Column(["", "ROLE"], 8, 0, |seen, _| role(seen).to_owned()),
-    Column(["READS", "/s"], 6, 2, |_, it| units::number(it.reads)),
-    Column(["PUT", "mean"], 7, 5, |_, it| units::mean(it.put)),
-    Column(["PUT", "p99"], 7, 1, |_, it| units::p99(it.put)),
-    Column(["SYNC", "mean"], 7, 5, |_, it| units::mean(it.sync)),
-    Column(["SYNC", "p99"], 7, 1, |_, it| units::p99(it.sync)),
-    Column(["APPLY", "mean"], 7, 5, |_, it| units::mean(it.apply)),
-    Column(["APPLY", "p99"], 7, 1, |_, it| units::p99(it.apply)),
-    Column(["STORE", "in use"], 7, 0, |seen, _| {
-        units::bytes(seen.status.as_ref().ok().map(|it| it.db_size_in_use as f64))
-    }),
-    Column(["STORE", "file"], 7, 3, |seen, _| {
-        units::bytes(seen.status.as_ref().ok().map(|it| it.db_size as f64))
-    }),
-    Column(["QUOTA", "used"], 6, 0, |_, it| units::percent(it.store.and_then(|it| it.share()))),
-    Column(["", "WATCHERS"], 9, 4, |_, it| units::number(it.watchers)),
-    Column(["APPLIED", "index"], 11, 7, |seen, _| {
-        seen.status
-            .as_ref()
-            .map_or(units::UNKNOWN.to_owned(), |it| it.raft_applied_index.to_string())
-    }),
-    Column(["", "CPU"], 5, 6, |_, it| units::percent(it.cpus)),
-    Column(["", "MEMORY"], 7, 6, |_, it| units::bytes(it.memory_bytes)),
-    Column(["", "ID"], 17, 8, |seen, _| seen.id()),
+    Column { head: ["", "ROLE"], width: 8, rank: 0, cell: |seen, _| role(seen).to_owned() },
+    Column { head: ["READS", "/s"], width: 6, rank: 2, cell: |_, it| units::number(it.reads) },
+    Column { head: ["PUT", "mean"], width: 7, rank: 5, cell: |_, it| units::mean(it.put) },
+    Column { head: ["PUT", "p99"], width: 7, rank: 1, cell: |_, it| units::p99(it.put) },
+    Column { head: ["SYNC", "mean"], width: 7, rank: 5, cell: |_, it| units::mean(it.sync) },
+    Column { head: ["SYNC", "p99"], width: 7, rank: 1, cell: |_, it| units::p99(it.sync) },
+    Column { head: ["APPLY", "mean"], width: 7, rank: 5, cell: |_, it| units::mean(it.apply) },
+    Column { head: ["APPLY", "p99"], width: 7, rank: 1, cell: |_, it| units::p99(it.apply) },
+    Column {
+        head: ["STORE", "in use"],
+        width: 7,
+        rank: 0,
+        cell: |seen, _| units::bytes(seen.status.as_ref().ok().map(|it| it.db_size_in_use as f64)),
+    },
+    Column {
+        head: ["STORE", "file"],
+        width: 7,
+        rank: 3,
+        cell: |seen, _| units::bytes(seen.status.as_ref().ok().map(|it| it.db_size as f64)),
+    },
+    Column {
+        head: ["QUOTA", "used"],
+        width: 6,
+        rank: 0,
+        cell: |_, it| units::percent(it.store.and_then(|it| it.share())),
+    },
+    Column { head: ["", "WATCHERS"], width: 9, rank: 4, cell: |_, it| units::number(it.watchers) },
+    Column {
+        head: ["APPLIED", "index"],
+        width: 11,
+        rank: 7,
+        cell: |seen, _| {
+            seen.status
+                .as_ref()
+                .map_or(units::UNKNOWN.to_owned(), |it| it.raft_applied_index.to_string())
+        },
+    },
+    Column { head: ["", "CPU"], width: 5, rank: 6, cell: |_, it| units::percent(it.cpus) },
+    Column { head: ["", "MEMORY"], width: 7, rank: 6, cell: |_, it| units::bytes(it.memory_bytes) },
+    Column { head: ["", "ID"], width: 17, rank: 8, cell: |seen, _| seen.id() },
 ];
 
 /// Builds the table of members, with as many of `COLUMNS` as fit into `width`.
 fn members(view: &View, width: u16) -> Table<'static> {
-    let longest = view.probe.members.iter().map(|seen| seen.name().chars().count()).max();
-    let for_names = cells(longest.unwrap_or(0).clamp(6, 24));
-    let upto = |rank: u8| COLUMNS.iter().filter(move |column| column.2 <= rank);
-    let needed = |rank| upto(rank).map(|column| column.1 + 1).sum::<u16>();
-    let rank = (0..=8).rfind(|rank| for_names + needed(*rank) <= width).unwrap_or(0);
-    let name = |seen: &Seen| shortened(&seen.name(), width.saturating_sub(needed(rank)));
-    let heads = ["", "MEMBER"].into_iter().enumerate().map(|(line, first)| {
-        row(first.to_owned(), upto(rank).map(|column| column.0[line].to_owned())).reversed()
-    });
-    let rows = view.probe.members.iter().zip(&view.stats).map(|(seen, stats)| {
-        let row = row(name(seen), upto(rank).map(|column| column.3(seen, stats)));
-        if seen.status.is_err() { row.light_red() } else { row }
-    });
-    Table::new(heads.chain(rows), [Fill(1)].into_iter().chain(upto(rank).map(|it| Length(it.1))))
+    let longest_name = view.probe.members.iter().map(|seen| seen.name().chars().count()).max();
+    let name_width_min = cells(longest_name.unwrap_or(0).clamp(6, 24));
+    let up_to = |rank: u8| COLUMNS.iter().filter(move |column| column.rank <= rank);
+    let width_up_to = |rank| up_to(rank).map(|column| column.width + 1).sum::<u16>();
+    let fits = |rank: &u8| name_width_min + width_up_to(*rank) <= width;
+    let rank = (0..=RANK_MAX).rfind(fits).unwrap_or(0);
+    let columns: Vec<&Column> = up_to(rank).collect();
+    let name_width = width.saturating_sub(width_up_to(rank));
+
+    let mut rows = Vec::new();
+    for (line, name_head) in ["", "MEMBER"].into_iter().enumerate() {
+        let heads = columns.iter().map(|column| column.head[line].to_owned());
+        rows.push(row(name_head.to_owned(), heads).reversed());
+    }
+    for (seen, stats) in view.probe.members.iter().zip(&view.stats) {
+        let values = columns.iter().map(|column| (column.cell)(seen, stats));
+        let row = row(shortened(&seen.name(), name_width), values);
+        rows.push(if seen.status.is_err() { row.light_red() } else { row });
+    }
+    let widths = columns.iter().map(|column| Length(column.width));
+    Table::new(rows, [Fill(1)].into_iter().chain(widths))
 }
 
 /// Builds the table of the busiest key prefixes, sorted by bytes or else by writes.
@@ -285,8 +330,11 @@ fn prefixes(view: &View, by_bytes: bool, width: u16) -> Table<'static> {
     }
     let rows =
         busiest.iter().map(|it| row(shortened(&it.prefix, width.saturating_sub(20)), it.rates()));
-    let nothing = if view.window.is_zero() { "measuring…" } else { "no recent writes" };
-    let rows = rows.chain(busiest.is_empty().then(|| Row::new([nothing]).dim()));
+    let mut rows = Vec::from_iter(rows);
+    if rows.is_empty() {
+        let nothing = if view.window.is_zero() { "measuring…" } else { "no recent writes" };
+        rows.push(Row::new([nothing]).dim());
+    }
     let title = format!("BUSIEST PREFIXES by {}", if by_bytes { "bytes" } else { "writes" });
     let head = row(title, ["WRITES/s", "BYTES/s"].map(str::to_owned));
     Table::new(rows, [Fill(1), Length(9), Length(9)]).header(head.reversed())
