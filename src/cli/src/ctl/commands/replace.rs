@@ -21,10 +21,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
-use mainstay_client::Rejection;
+use mainstay_client::{Client, Rejection};
 use mainstay_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    StatusRequest,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberPromoteRequest,
+    MemberRemoveRequest, StatusRequest,
 };
 
 use super::cluster::settings;
@@ -73,6 +73,21 @@ struct Wanted {
 }
 
 impl Wanted {
+    fn of(matches: &ArgMatches) -> Outcome<Self> {
+        let args = matches.arguments();
+        let [old] = args.as_slice() else {
+            return Err(Failure::bad_args(
+                "member replace needs 1 argument: the dead member's ID or name",
+            ));
+        };
+        let urls = matches.string("peer-urls").split(',').filter(|url| !url.is_empty());
+        Ok(Self {
+            old: lossy(old),
+            name: matches.string("name").to_owned(),
+            urls: urls.map(str::to_owned).collect(),
+        })
+    }
+
     /// Returns the successor's name from the command line alone, for when the old member is no
     /// longer listed: `--name`, or else the argument unless that is an id.
     fn name_alone(&self) -> Option<&str> {
@@ -87,79 +102,29 @@ impl Wanted {
 fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Result<Step, String> {
     let id = hex_id(wanted.old.as_bytes()).ok();
     let is_old = |member: &&Member| Some(member.id) == id || member.name == wanted.old;
-    let successor = members.iter().find(|member| {
-        !wanted.urls.is_empty() && member.peer_urls == wanted.urls && Some(member.id) != id
-    });
-    // Look for an unfinished change: a learner that never started, and so has no name. A started
-    // learner does not count, because it may be a read replica.
-    let learner = members.iter().find(|member| member.is_learner && member.name.is_empty());
-    let old = match (members.iter().find(is_old), successor) {
-        // The successor may reuse the old member's name, so take a matching learner that responds
-        // to be the successor.
-        (Some(old), _) if old.is_learner && alive.contains(&old.id) => {
-            return Ok(Step::Promote { id: old.id });
-        }
-        (Some(old), _) if old.is_learner && Some(old.id) != id => {
-            return Err(format!(
-                "member {:x} ({}) is a learner that does not respond yet: wait until it serves. \
-                 If it is dead, replace it by its ID",
-                old.id, old.name
-            ));
-        }
-        (Some(old), _) => old,
-        (None, Some(it)) if !it.is_learner => return Ok(Step::Done { id: it.id }),
-        (None, Some(it)) if it.name.is_empty() => return Ok(Step::Start { id: it.id }),
-        (None, Some(it)) => return Ok(Step::Promote { id: it.id }),
-        (None, None) => {
-            return match (learner, wanted.name_alone()) {
-                (Some(learner), _) if !wanted.urls.is_empty() => Err(format!(
-                    "a learner with other peer URLs was never started. To correct them, run: \
-                     mainstayctl member update {:x} --peer-urls={}",
-                    learner.id,
-                    wanted.urls.join(",")
-                )),
-                (Some(learner), _) => Ok(Step::Start { id: learner.id }),
-                (None, Some(name)) if !wanted.urls.is_empty() => {
-                    let name = name.to_owned();
-                    let urls = wanted.urls.clone();
-                    Ok(Step::Replace { id: None, name, urls })
-                }
-                _ => Err(format!(
-                    "there is no member {}; see member list. If an earlier run has removed it, \
-                     give --name and --peer-urls of its successor",
-                    wanted.old
-                )),
-            };
-        }
+    let Some(old) = members.iter().find(is_old) else {
+        return step_after_removal(members, wanted);
     };
-    let shown = format!("{:x} ({})", old.id, old.name);
-    if alive.contains(&old.id) {
+
+    // The successor may reuse the old member's name, so take a matching learner that responds to be
+    // the successor.
+    if old.is_learner && alive.contains(&old.id) {
+        return Ok(Step::Promote { id: old.id });
+    }
+    if old.is_learner && Some(old.id) != id {
         return Err(format!(
-            "member {shown} responds, so it is not dead. If it is the replacement, continue with \
-             the old member's ID instead of the name. Otherwise, stop it first"
+            "member {:x} ({}) is a learner that does not respond yet: wait until it serves. If it \
+             is dead, replace it by its ID",
+            old.id, old.name
         ));
     }
-    let others: Vec<&Member> = members.iter().filter(|member| member.id != old.id).collect();
-    let voters = others.iter().filter(|member| !member.is_learner);
-    let all = voters.clone().count();
-    let healthy = voters.filter(|member| alive.contains(&member.id)).count();
-    if healthy < all / 2 + 1 {
-        return Err(format!(
-            "without member {shown}, {} of {all} voters must respond, and only {healthy} do: \
-             bring others back first",
-            all / 2 + 1
-        ));
-    }
-    if let Some(learner) = learner.filter(|learner| learner.id != old.id) {
-        return Err(format!(
-            "member {:x} is a learner that was never started: start or remove it first",
-            learner.id
-        ));
-    }
+    check_removable(old, members, alive)?;
+
     let urls = if wanted.urls.is_empty() { &old.peer_urls } else { &wanted.urls };
-    if let Some(other) =
-        others.iter().find(|other| other.peer_urls.iter().any(|u| urls.contains(u)))
-    {
+    let clashes = |other: &&Member| {
+        other.id != old.id && other.peer_urls.iter().any(|url| urls.contains(url))
+    };
+    if let Some(other) = members.iter().find(clashes) {
         return Err(format!("member {:x} ({}) has one of these peer URLs", other.id, other.name));
     }
     let name = if wanted.name.is_empty() { &old.name } else { &wanted.name };
@@ -169,26 +134,87 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     Ok(Step::Replace { id: Some(old.id), name: name.clone(), urls: urls.clone() })
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let args = matches.arguments();
-    let [old] = args.as_slice() else {
-        return Err(Failure::bad_args(
-            "member replace needs 1 argument: the dead member's ID or name",
+/// Chooses the next step if the old member is not among `members`.
+fn step_after_removal(members: &[Member], wanted: &Wanted) -> Result<Step, String> {
+    let has_urls = !wanted.urls.is_empty();
+    if has_urls && let Some(successor) = members.iter().find(|it| it.peer_urls == wanted.urls) {
+        let id = successor.id;
+        return Ok(if !successor.is_learner {
+            Step::Done { id }
+        } else if successor.name.is_empty() {
+            Step::Start { id }
+        } else {
+            Step::Promote { id }
+        });
+    }
+
+    match (unstarted_learner(members), wanted.name_alone()) {
+        (Some(learner), _) if has_urls => Err(format!(
+            "a learner with other peer URLs was never started. To correct them, run: mainstayctl \
+             member update {:x} --peer-urls={}",
+            learner.id,
+            wanted.urls.join(",")
+        )),
+        (Some(learner), _) => Ok(Step::Start { id: learner.id }),
+        (None, Some(name)) if has_urls => {
+            Ok(Step::Replace { id: None, name: name.to_owned(), urls: wanted.urls.clone() })
+        }
+        (None, _) => Err(format!(
+            "there is no member {}; see member list. If an earlier run has removed it, give \
+             --name and --peer-urls of its successor",
+            wanted.old
+        )),
+    }
+}
+
+/// Fails unless `old` is dead, the other voters are a quorum without it, and no other change of the
+/// membership is unfinished.
+fn check_removable(old: &Member, members: &[Member], alive: &BTreeSet<u64>) -> Result<(), String> {
+    let shown = format!("{:x} ({})", old.id, old.name);
+    if alive.contains(&old.id) {
+        return Err(format!(
+            "member {shown} responds, so it is not dead. If it is the replacement, continue with \
+             the old member's ID instead of the name. Otherwise, stop it first"
         ));
-    };
-    let urls = matches.string("peer-urls").split(',').filter(|url| !url.is_empty());
-    let mut wanted = Wanted {
-        old: lossy(old),
-        name: matches.string("name").to_owned(),
-        urls: urls.map(str::to_owned).collect(),
-    };
+    }
+
+    let voters = members.iter().filter(|member| member.id != old.id && !member.is_learner);
+    let all = voters.clone().count();
+    let healthy = voters.filter(|member| alive.contains(&member.id)).count();
+    let quorum = all / 2 + 1;
+    if healthy < quorum {
+        return Err(format!(
+            "without member {shown}, {quorum} of {all} voters must respond, and only {healthy} do: \
+             bring others back first"
+        ));
+    }
+
+    if let Some(learner) = unstarted_learner(members)
+        && learner.id != old.id
+    {
+        return Err(format!(
+            "member {:x} is a learner that was never started: start or remove it first",
+            learner.id
+        ));
+    }
+    Ok(())
+}
+
+/// Looks for an unfinished change: a learner that never started, and so has no name. A started
+/// learner does not count, because it may be a read replica.
+fn unstarted_learner(members: &[Member]) -> Option<&Member> {
+    members.iter().find(|member| member.is_learner && member.name.is_empty())
+}
+
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let wanted = Wanted::of(matches)?;
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await.map_err(|error| {
         let after = ": a member can be replaced only while a quorum of the others serves. Ask \
                      another member, and see /usr/share/doc/mainstay/runbooks/lost-quorum.md";
         Failure::from(error).with_context("the cluster does not list its members: ", after)
     })?;
-    let (alive, replicas) = alive(shell, &listed.members).await?;
+    let Liveness { alive, replicas } = liveness(shell, &listed.members).await?;
 
     let rejected = |why| Failure::new(exit::ERROR, why);
     let step = next_step(&listed.members, &alive, &wanted).map_err(rejected)?;
@@ -201,16 +227,19 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         );
         return print(text.as_bytes());
     }
-    if let Step::Replace { name, urls, .. } = &step {
-        wanted.name = name.clone();
-        wanted.urls = urls.clone();
-    }
     if matches.flag("dry-run") {
         return print(format!("{}\n", planned(&step)).as_bytes());
     }
-    let text = match step {
-        Step::Replace { id, .. } => {
-            let old = listed.members.iter().find(|old| Some(old.id) == id);
+    let text = execute(shell, step, &listed.members, wanted).await?;
+    print(text.as_bytes())
+}
+
+/// Carries out `step`, and returns the instructions for the operator.
+async fn execute(shell: &Shell, step: Step, members: &[Member], wanted: Wanted) -> Outcome<String> {
+    Ok(match step {
+        Step::Replace { id, name, urls } => {
+            let wanted = Wanted { name, urls, ..wanted };
+            let old = members.iter().find(|old| Some(old.id) == id);
             let mut text = replace(shell, old, &wanted).await?;
             if old.is_some_and(|old| old.is_learner) {
                 text += "\nThe old member had no vote. For a read replica, add --read-replica in \
@@ -219,13 +248,13 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
             text
         }
         Step::Start { id } => {
-            let successor = listed.members.iter().find(|member| member.id == id);
+            let successor = members.iter().find(|member| member.id == id);
             let urls = successor.map(|member| member.peer_urls.join(",")).unwrap_or_default();
             let name = wanted.name_alone().unwrap_or("NAME");
             format!(
                 "Member {id:x} is a learner that was never started. Start it with an empty data \
                  directory and these settings, and run this command again.\n{}",
-                settings(name, id, &listed.members, &urls)
+                settings(name, id, members, &urls)
             )
         }
         Step::Promote { id } => {
@@ -241,8 +270,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         Step::Done { id } => {
             format!("Member {id:x} is already a voting member. The replacement is complete.\n")
         }
-    };
-    print(text.as_bytes())
+    })
 }
 
 /// Describes a step for `--dry-run`.
@@ -260,12 +288,14 @@ fn planned(step: &Step) -> String {
     }
 }
 
-/// Returns two sets of ids: the members that respond to clients and know a leader, and the read
-/// replicas among them.
-pub(super) async fn alive(
-    shell: &Shell,
-    members: &[Member],
-) -> Outcome<(BTreeSet<u64>, BTreeSet<u64>)> {
+pub(super) struct Liveness {
+    /// The ids of the members that respond to clients and know a leader.
+    pub alive: BTreeSet<u64>,
+    /// The read replicas among them.
+    pub replicas: BTreeSet<u64>,
+}
+
+pub(super) async fn liveness(shell: &Shell, members: &[Member]) -> Outcome<Liveness> {
     let mut alive = BTreeSet::new();
     let mut replicas = BTreeSet::new();
     for member in members.iter().filter(|member| !member.client_urls.is_empty()) {
@@ -283,7 +313,7 @@ pub(super) async fn alive(
             }
         }
     }
-    Ok((alive, replicas))
+    Ok(Liveness { alive, replicas })
 }
 
 /// Removes the old member, if it is still there, and adds the new one. Returns the instructions for
@@ -308,44 +338,54 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
         print(format!("If this command is interrupted, continue with: {again}\n").as_bytes())?;
         client.member_remove(MemberRemoveRequest { id }, shell.limit()).await.map_err(failed)?;
     }
+
     let mut request = MemberAddRequest { peer_urls: wanted.urls.clone(), is_learner: true };
-    let deadline = shell.runtime.now() + SETTLE_TIME;
-    let added = loop {
-        match client.member_add(request.clone(), shell.limit()).await {
-            Err(error)
-                if error.rejection() == Some(Rejection::UnhealthyCluster)
-                    && shell.runtime.now() < deadline =>
-            {
-                shell.runtime.sleep(SETTLE_TIME / 10).await
-            }
-            // Read replicas occupy all learner slots, so add the successor as a voter. Until it
-            // starts, it counts like the dead voter, so the quorum is no weaker than before.
-            Err(error)
-                if was_voter
-                    && request.is_learner
-                    && error.rejection() == Some(Rejection::TooManyLearners) =>
-            {
-                request.is_learner = false;
-            }
-            added => break added.map_err(failed)?,
-        }
-    };
+    let added =
+        add(shell, &client, &mut request, /* may_vote */ was_voter).await.map_err(failed)?;
     let new = added.member.as_ref().map_or(0, |member| member.id);
+    let settings = settings(&wanted.name, new, &added.members, &urls);
+
     if !request.is_learner {
         return Ok(format!(
             "Member {old} is removed. Its replacement {new:x} was added as a voter, because \
              --max-learners\nallows no further learner. Start it with an empty data directory and \
-             these settings:\n{}",
-            settings(&wanted.name, new, &added.members, &urls)
+             these settings:\n{settings}"
         ));
     }
     Ok(format!(
         "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote \
          yet.\n\nNext steps:\n1. Start the new member with an empty data directory and these \
-         settings:\n{}\n2. Unless it has --join or `unanimous`, run this command again to \
-         make it a voter:\n{again}\n",
-        settings(&wanted.name, new, &added.members, &urls),
+         settings:\n{settings}\n2. Unless it has --join or `unanimous`, run this command again to \
+         make it a voter:\n{again}\n"
     ))
+}
+
+/// Adds a member, retrying for `SETTLE_TIME` while the cluster is unhealthy.
+///
+/// Read replicas may occupy all learner slots. With `may_vote`, it then changes `request` to add a
+/// voter. Until that starts, it counts like the dead voter, so the quorum is no weaker than before.
+async fn add(
+    shell: &Shell,
+    client: &Client,
+    request: &mut MemberAddRequest,
+    may_vote: bool,
+) -> Result<MemberAddResponse, mainstay_client::Error> {
+    let deadline = shell.runtime.now() + SETTLE_TIME;
+    loop {
+        let error = match client.member_add(request.clone(), shell.limit()).await {
+            Ok(added) => return Ok(added),
+            Err(error) => error,
+        };
+        match error.rejection() {
+            Some(Rejection::UnhealthyCluster) if shell.runtime.now() < deadline => {
+                shell.runtime.sleep(SETTLE_TIME / 10).await;
+            }
+            Some(Rejection::TooManyLearners) if may_vote && request.is_learner => {
+                request.is_learner = false;
+            }
+            _ => return Err(error),
+        }
+    }
 }
 
 #[cfg(test)]

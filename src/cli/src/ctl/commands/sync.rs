@@ -15,13 +15,23 @@ use mainstay_proto::etcdserverpb::{
 };
 
 use super::lossy;
-use super::replace::alive;
+use super::replace::{Liveness, liveness};
 use crate::ctl::cli::{Args, arguments, command, duration, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, print, prompt};
 
-/// The name and the peer URLs of a member.
-pub(super) type Wanted = (String, Vec<String>);
+/// A member that the cluster should have.
+#[derive(Debug, PartialEq)]
+pub(super) struct Wanted {
+    pub name: String,
+    pub peer_urls: Vec<String>,
+}
+
+impl Wanted {
+    fn is(&self, member: &Member) -> bool {
+        member.peer_urls.iter().any(|url| self.peer_urls.contains(url))
+    }
+}
 
 pub(super) fn definition() -> Command {
     command("sync", "Adds and removes members until the cluster has the listed voters")
@@ -53,27 +63,30 @@ pub(super) fn next_step<'a>(
     wanted: &'a [Wanted],
     waits_for_all: bool,
 ) -> Step<'a> {
-    let is_same =
-        |member: &Member, (_, urls): &Wanted| member.peer_urls.iter().any(|url| urls.contains(url));
     let mut healthy = BTreeSet::new();
     let mut unhealthy = Vec::new();
     let mut missing = None;
     for entry in wanted {
-        match members.iter().find(|member| is_same(member, entry)) {
+        match members.iter().find(|member| entry.is(member)) {
             None => missing = missing.or(Some(entry)),
-            Some(it) if !it.is_learner && alive.contains(&it.id) => drop(healthy.insert(it.id)),
-            Some(_) => unhealthy.push(entry.0.as_str()),
+            Some(member) if !member.is_learner && alive.contains(&member.id) => {
+                healthy.insert(member.id);
+            }
+            Some(_) => unhealthy.push(entry.name.as_str()),
         }
     }
+
     // Pick the unwanted member to remove next. Learners and then dead voters go first (`false`
     // sorts first), because they do not help the quorum.
     let surplus = members
         .iter()
-        .filter(|member| !wanted.iter().any(|entry| is_same(member, entry)))
+        .filter(|member| !wanted.iter().any(|entry| entry.is(member)))
         .min_by_key(|member| (!member.is_learner, alive.contains(&member.id)));
     // Add before removing, except that an unwanted learner must go first: it may occupy the only
     // learner slot.
-    if let Some(entry) = missing.filter(|_| surplus.is_none_or(|member| !member.is_learner)) {
+    if let Some(entry) = missing
+        && surplus.is_none_or(|member| !member.is_learner)
+    {
         return Step::Add(entry);
     }
     match (surplus, healthy.first()) {
@@ -97,27 +110,15 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let mut reported = String::new();
     loop {
         let result = match survey(shell).await {
-            Err(failure) => Err(failure),
-            Ok((members, alive)) => {
-                match next_step(&members, &alive, &wanted, matches.flag("wait")) {
-                    Step::Done => return print(b"The cluster has the listed members.\n"),
-                    Step::WaitFor(names) => Err(unhealthy(&names)),
-                    Step::Add((name, _)) if members.iter().any(|it| it.name == *name) => {
-                        return Err(failed(format!(
-                            "{name} has other peer URLs: see `member list`"
-                        )));
-                    }
-                    Step::Add(entry) => add(shell, entry).await,
-                    Step::Remove { member, successor } => {
-                        if !matches.flag("yes") {
-                            prompt::confirm(&format!("Remove {}?", member.peer_urls.join(",")))?;
-                        }
-                        remove(shell, member, successor).await
-                    }
-                }
-            }
+            Ok(survey) => advance(shell, matches, &survey, &wanted).await?,
+            Err(failure) => Progress::Blocked(failure),
         };
-        let Err(failure) = result else { continue };
+        let failure = match result {
+            Progress::Done => return print(b"The cluster has the listed members.\n"),
+            Progress::Changed => continue,
+            Progress::Blocked(failure) => failure,
+        };
+
         if shell.runtime.now() - began >= limit {
             return Err(failure.with_context("", ". Correct that, and repeat the command"));
         } else if failure.text != reported {
@@ -128,6 +129,37 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     }
 }
 
+enum Progress {
+    Done,
+    Changed,
+    /// The step may succeed later.
+    Blocked(Failure),
+}
+
+/// Takes the next step. An error ends the command.
+async fn advance(
+    shell: &Shell,
+    matches: &ArgMatches,
+    Survey { members, alive }: &Survey,
+    wanted: &[Wanted],
+) -> Outcome<Progress> {
+    let changed = match next_step(members, alive, wanted, matches.flag("wait")) {
+        Step::Done => return Ok(Progress::Done),
+        Step::WaitFor(names) => Err(unhealthy(&names)),
+        Step::Add(Wanted { name, .. }) if members.iter().any(|it| it.name == *name) => {
+            return Err(failed(format!("{name} has other peer URLs: see `member list`")));
+        }
+        Step::Add(entry) => add(shell, entry).await,
+        Step::Remove { member, successor } => {
+            if !matches.flag("yes") {
+                prompt::confirm(&format!("Remove {}?", member.peer_urls.join(",")))?;
+            }
+            remove(shell, member, successor).await
+        }
+    };
+    Ok(changed.map_or_else(Progress::Blocked, |()| Progress::Changed))
+}
+
 pub(super) fn unhealthy(names: &[&str]) -> Failure {
     failed(format!("these are not healthy voters: {}", names.join(", ")))
 }
@@ -135,22 +167,29 @@ pub(super) fn unhealthy(names: &[&str]) -> Failure {
 fn parse(list: &str) -> Outcome<Vec<Wanted>> {
     let members = parse_initial_cluster(list)
         .map_err(|why| Failure::bad_args(format!("expected NAME=PEER_URL: {why}")))?;
-    Ok(members.into_iter().map(|(name, urls)| (name, texts(&urls))).collect())
+    Ok(members.into_iter().map(|(name, urls)| Wanted { name, peer_urls: texts(&urls) }).collect())
 }
 
-/// Returns the members except for running read replicas, and the ids of those that are alive.
-pub(super) async fn survey(shell: &Shell) -> Outcome<(Vec<Member>, BTreeSet<u64>)> {
+pub(super) struct Survey {
+    /// The members, except for running read replicas.
+    pub members: Vec<Member>,
+    /// The ids of the members that respond and know a leader.
+    pub alive: BTreeSet<u64>,
+}
+
+pub(super) async fn survey(shell: &Shell) -> Outcome<Survey> {
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await;
-    let members = listed
+    let mut members = listed
         .map_err(|error| Failure::from(error).with_context("no quorum responds: ", ""))?
         .members;
-    let (alive, replicas) = alive(shell, &members).await?;
-    Ok((members.into_iter().filter(|it| !replicas.contains(&it.id)).collect(), alive))
+    let Liveness { alive, replicas } = liveness(shell, &members).await?;
+    members.retain(|member| !replicas.contains(&member.id));
+    Ok(Survey { members, alive })
 }
 
-pub(super) async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {
-    let request = MemberAddRequest { peer_urls: urls.clone(), is_learner: true };
+pub(super) async fn add(shell: &Shell, Wanted { name, peer_urls }: &Wanted) -> Outcome {
+    let request = MemberAddRequest { peer_urls: peer_urls.clone(), is_learner: true };
     shell.client()?.member_add(request, shell.limit()).await?;
     print(
         format!("Added {name} as a learner. With --join or `unanimous`, it gets a vote.\n")

@@ -45,29 +45,20 @@ impl Accounts {
         let limit = shell.limit();
         let users = client.user_list(pb::AuthUserListRequest {}, limit).await?.users;
         let roles = client.role_list(pb::AuthRoleListRequest {}, limit).await?.roles;
-        for name in users.iter().filter(|it| !self.users.contains_key(*it)).cloned() {
-            if managed.users.contains_key(&name) {
-                client.user_delete(pb::AuthUserDeleteRequest { name }, limit).await?;
-            }
-        }
-        for role in roles.iter().filter(|it| !self.roles.contains_key(*it)).cloned() {
-            if managed.roles.contains(&role) {
-                client.role_delete(pb::AuthRoleDeleteRequest { role }, limit).await?;
-            }
-        }
-        managed.users.retain(|name, _| self.users.contains_key(name));
-        managed.roles = self.roles.keys().cloned().collect();
-        // A mistake in another account must not leave the cluster open, so root comes first.
+        self.delete_dropped(shell, &client, &users, &roles, managed).await?;
+
         let mut apply_user = async |name: &String, user: &User| {
             let version = managed.users.entry(name.clone()).or_default();
-            user.set_password(shell, api, (name, users.contains(name)), version).await?;
+            user.set_password(shell, api, name, /* exists */ users.contains(name), version).await?;
             user.set_roles(shell, &client, name).await
         };
+        // A mistake in another account must not leave the cluster open, so root comes first.
         let (root, user) = self.users.get_key_value("root").ok_or_else(|| failed("no root"))?;
         apply_user(root, user).await?;
         if !client.auth_status(pb::AuthStatusRequest {}, limit).await?.enabled {
             client.auth_enable(pb::AuthEnableRequest {}, limit).await?;
         }
+
         for (name, role) in &self.roles {
             if !roles.contains(name) {
                 client.role_add(pb::AuthRoleAddRequest { name: name.clone() }, limit).await?;
@@ -81,6 +72,31 @@ impl Accounts {
         }
         outcome
     }
+
+    /// Deletes those of the cluster's `users` and `roles` that came from the values, but are no
+    /// longer in them.
+    async fn delete_dropped(
+        &self,
+        shell: &Shell,
+        client: &Client,
+        users: &[String],
+        roles: &[String],
+        managed: &mut Managed,
+    ) -> Outcome {
+        for name in users.iter().cloned() {
+            if managed.users.contains_key(&name) && !self.users.contains_key(&name) {
+                client.user_delete(pb::AuthUserDeleteRequest { name }, shell.limit()).await?;
+            }
+        }
+        for role in roles.iter().cloned() {
+            if managed.roles.contains(&role) && !self.roles.contains_key(&role) {
+                client.role_delete(pb::AuthRoleDeleteRequest { role }, shell.limit()).await?;
+            }
+        }
+        managed.users.retain(|name, _| self.users.contains_key(name));
+        managed.roles = self.roles.keys().cloned().collect();
+        Ok(())
+    }
 }
 
 impl User {
@@ -89,7 +105,8 @@ impl User {
         &self,
         shell: &Shell,
         api: &Api,
-        (name, exists): (&str, bool),
+        name: &str,
+        exists: bool,
         version: &mut String,
     ) -> Outcome {
         let (password, newest) = if self.password_secret.is_empty() {

@@ -17,24 +17,46 @@ const DAYS: u32 = 3650;
 /// The annotation that says for what we have issued a certificate. A secret without it stays.
 const ISSUED_FOR: &str = "mainstay/issued-for";
 
-/// The subject and the usage of each certificate of one CA, by the name of its secret.
-pub(super) type Leaves = BTreeMap<String, (String, Usage)>;
+/// The certificates of one CA, by the name of their secret.
+pub(super) type Leaves = BTreeMap<String, Leaf>;
+
+/// The chart writes this as a list, so the order of the fields matters.
+#[derive(serde::Deserialize)]
+pub(super) struct Leaf {
+    subject: String,
+    usage: Usage,
+}
+
+impl Leaf {
+    /// Returns the value of the annotation `ISSUED_FOR`.
+    fn annotation(&self) -> String {
+        json!([self.subject, self.usage]).to_string()
+    }
+}
+
+/// A certificate that has to be issued.
+struct Due<'a> {
+    name: &'a str,
+    leaf: &'a Leaf,
+    /// The present secret, or null.
+    old: Value,
+}
 
 pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leaves) -> Outcome {
     let mut due = Vec::new();
     let mut is_in_use = false;
     for (name, leaf) in leaves {
         let old = api.get(&format!("secrets/{name}")).await?;
-        let inputs = json!(leaf).to_string();
         is_in_use |= !old.is_null();
         let issued_for = old["metadata"]["annotations"][ISSUED_FOR].as_str();
-        if old.is_null() || issued_for.is_some_and(|it| it != inputs) {
-            due.push((name, leaf, inputs, old));
+        if old.is_null() || issued_for.is_some_and(|it| it != leaf.annotation()) {
+            due.push(Due { name, leaf, old });
         }
     }
     if due.is_empty() {
         return Ok(());
     }
+
     let mut stored = api.get(&format!("secrets/{ca}")).await?;
     if stored.is_null() && is_in_use {
         let names = Vec::from_iter(leaves.keys().map(String::as_str)).join(" ");
@@ -47,15 +69,17 @@ pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leave
         let own = ca_params(runtime, ca, DAYS)?.self_signed(&key).map_err(failed)?;
         stored = api.save("secrets", &stored, secret(ca, &own.pem(), &key)).await?;
     }
+
     let ca_file = entry(&stored, ca, "tls.crt")?;
     let key = entry(&stored, ca, "tls.key")?;
     let issuer = Issuer::from_ca_cert_pem(&ca_file, parse_key(&key)?).map_err(failed)?;
-    for (name, (subject, usage), inputs, old) in due {
+    for Due { name, leaf, old } in due {
         let key = KeyPair::generate().map_err(failed)?;
-        let signed = leaf_params(runtime, subject, usage.clone(), DAYS)?.signed_by(&key, &issuer);
+        let signed =
+            leaf_params(runtime, &leaf.subject, leaf.usage.clone(), DAYS)?.signed_by(&key, &issuer);
         let mut new = secret(name, &signed.map_err(failed)?.pem(), &key);
         new["stringData"]["ca.crt"] = json!(ca_file);
-        new["metadata"]["annotations"] = json!({ ISSUED_FOR: inputs });
+        new["metadata"]["annotations"] = json!({ ISSUED_FOR: leaf.annotation() });
         api.save("secrets", &old, new).await?;
         println!("Issued a certificate in the secret {name}.");
     }

@@ -20,14 +20,14 @@ use mainstay_client::Rejection;
 use mainstay_identity::pods::{Facts, Layout, Pod, Start, lay_out, next_restart};
 use mainstay_net as net;
 use mainstay_proto::etcdserverpb::Member;
-use mainstay_runtime::{Address, timeout};
+use mainstay_runtime::{Address, Instant, timeout};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use self::api::{Api, entry, text};
 use super::setup::authority::{read, write};
-use super::sync::{self, Step, Wanted};
+use super::sync::{self, Step, Survey, Wanted};
 use crate::ctl::cli::{self, Args};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives, buckets};
@@ -86,44 +86,65 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let api = Api::of_pod()?;
     let is_done = Arc::new(AtomicBool::new(false));
     let _serving = serve_readiness(shell, is_done.clone()).await?;
-    let runtime = &shell.runtime;
-    let path = format!("statefulsets/{}", matches.string("statefulset"));
-    let rounds = async {
-        let mut reported = String::new();
-        let mut done = None;
-        loop {
-            let round = async {
-                let set = api.get(&path).await?;
-                if done.as_ref().is_none_or(|(old, due)| *old != set || *due <= runtime.now()) {
-                    done = None;
-                    Round::read(shell, &api, &set, matches.string("checksum")).await?.run().await?;
-                    done = Some((set, runtime.now() + IDLE_PAUSE));
-                }
-                Outcome::Ok(())
-            };
-            let outcome = round.await;
-            if outcome.as_ref().is_err_and(|it| it.rejection == Some(Rejection::WrongPassword)) {
-                // Only a new container gets root's new password.
-                let advice = ". If this repeats, put root's previous password back into its secret";
-                return outcome.map_err(|it| it.with_context("", advice));
-            }
-            is_done.store(outcome.is_ok(), Ordering::Relaxed);
-            let state = outcome.map_or_else(
-                |failure| format!("Waiting: {}", failure.text),
-                |()| "The cluster matches its values.".to_owned(),
-            );
-            if state != reported {
-                println!("{state}");
-                reported = state;
-            }
-            runtime.sleep(PAUSE).await;
-        }
-    };
     tokio::select! {
         biased;
         _ = shell.signal()? => Ok(()),
-        outcome = rounds => outcome,
+        outcome = run_rounds(shell, &api, matches, &is_done) => outcome,
     }
+}
+
+/// Runs one round after the other, and reports each new state on stdout and in `is_done`. Returns
+/// only if the container has to restart.
+async fn run_rounds(
+    shell: &Shell,
+    api: &Api,
+    matches: &ArgMatches,
+    is_done: &AtomicBool,
+) -> Outcome {
+    let mut reported = String::new();
+    let mut idle = None;
+    loop {
+        let outcome = run_unless_idle(shell, api, matches, &mut idle).await;
+        if outcome.as_ref().is_err_and(|it| it.rejection == Some(Rejection::WrongPassword)) {
+            // Only a new container gets root's new password.
+            let advice = ". If this repeats, put root's previous password back into its secret";
+            return outcome.map_err(|it| it.with_context("", advice));
+        }
+
+        is_done.store(outcome.is_ok(), Ordering::Relaxed);
+        let state = match outcome {
+            Ok(()) => "The cluster matches its values.".to_owned(),
+            Err(failure) => format!("Waiting: {}", failure.text),
+        };
+        if state != reported {
+            println!("{state}");
+            reported = state;
+        }
+        shell.runtime.sleep(PAUSE).await;
+    }
+}
+
+/// The last round has left nothing to do, so none is needed `until` then, unless `set` changes.
+struct Idle {
+    set: Value,
+    until: Instant,
+}
+
+async fn run_unless_idle(
+    shell: &Shell,
+    api: &Api,
+    matches: &ArgMatches,
+    idle: &mut Option<Idle>,
+) -> Outcome {
+    let set = api.get(&format!("statefulsets/{}", matches.string("statefulset"))).await?;
+    if idle.as_ref().is_some_and(|idle| idle.set == set && shell.runtime.now() < idle.until) {
+        return Ok(());
+    }
+    *idle = None;
+    let round = Round::read(shell, api, &set, matches.string("checksum")).await?;
+    round.run().await?;
+    *idle = Some(Idle { set, until: shell.runtime.now() + IDLE_PAUSE });
+    Ok(())
 }
 
 /// Lets `helm --wait`, `kubectl rollout status` and others see when a change is complete.
@@ -150,6 +171,15 @@ struct Round<'a> {
     record: Record,
 }
 
+/// What the volume claims tell of an earlier installation.
+#[derive(Default)]
+struct Claims {
+    /// The highest number of a claim, plus 1.
+    count: usize,
+    /// Whether any claim has the annotation `FOUNDED`.
+    is_founded: bool,
+}
+
 impl<'a> Round<'a> {
     async fn read(shell: &'a Shell, api: &'a Api, set: &'a Value, checksum: &str) -> Outcome<Self> {
         let name = text(&set["metadata"]["name"]);
@@ -161,6 +191,7 @@ impl<'a> Round<'a> {
                         the data, and install again";
             return Err(failed(text));
         }
+
         let plan = text(&notes["mainstay/plan"]).replace("$(NAMESPACE)", &api.namespace);
         let plan = serde_json::from_str(&plan).map_err(failed)?;
         let stored = api.get(&format!("configmaps/{name}-members")).await?;
@@ -169,8 +200,10 @@ impl<'a> Round<'a> {
             record => serde_json::from_str(record)
                 .map_err(|it| failed(format!("the ConfigMap {name}-members is not ours: {it}")))?,
         };
+
         let round = Self { shell, api, set, name, plan, stored, record };
-        if set["spec"]["replicas"].as_u64() < Some(round.record.size as u64) {
+        let replicas = set["spec"]["replicas"].as_u64();
+        if replicas.is_none_or(|replicas| replicas < round.record.size as u64) {
             // An operator or a tool has scaled or replaced the StatefulSet, which may have cost the
             // quorum.
             Err(round.scale().await)
@@ -185,34 +218,24 @@ impl<'a> Round<'a> {
     /// Succeeds only if nothing is left to do. An obstacle to one part does not hold up the others.
     async fn run(mut self) -> Outcome {
         let certificates = self.provide_certificates().await;
-        let mut survey = match self.set["status"]["readyReplicas"].as_u64() {
-            Some(1..) => sync::survey(self.shell).await,
-            _ => Err(failed("no member is ready. Their logs say why")),
-        };
-        if let Ok((members, _)) = &mut survey {
-            members.retain(|it| self.number_of(it).is_some());
-        }
-        let hint = self.provide_pods(survey.as_ref().ok().map(|it| &it.0[..])).await?;
+        let survey = self.survey().await;
+        let members = survey.as_ref().ok().map(|survey| &survey.members[..]);
+        let hint = self.provide_pods(members).await?;
         let claims = self.mark_claims().await;
-        let (members, alive) = match survey {
+        let Survey { members, alive } = match survey {
             Ok(survey) => survey,
             Err(failure) => {
-                let restarts = self.restart_next(self.all_serve().await).await;
+                let is_stable = self.all_serve().await;
+                let restarts = self.restart_next(is_stable).await;
                 return all([certificates, claims, Err(failure.with_context("", &hint)), restarts]);
             }
         };
-        let wanted = Vec::from_iter((0..self.plan.members).map(|it| self.seat(it)));
-        let changed = Err(failed("the membership is changing"));
-        let step = sync::next_step(&members, &alive, &wanted, true);
+
+        let wanted = Vec::from_iter((0..self.plan.members).map(|number| self.seat(number)));
+        let step = sync::next_step(&members, &alive, &wanted, /* waits_for_all */ true);
         let is_waiting = matches!(step, Step::WaitFor(_));
-        let membership = match step {
-            Step::Done => Ok(()),
-            Step::WaitFor(names) => Err(sync::unhealthy(&names)),
-            Step::Add(seat) => sync::add(self.shell, seat).await.and(changed),
-            Step::Remove { member, successor } => {
-                sync::remove(self.shell, member, successor).await.and(changed)
-            }
-        };
+        let membership = self.change_membership(step).await;
+
         let is_stable = membership.is_ok() || (is_waiting && self.all_serve().await);
         let restarts = self.restart_next(is_stable).await;
         let content = self.provide_content().await;
@@ -220,12 +243,42 @@ impl<'a> Round<'a> {
         all([certificates, claims, membership, restarts, content])
     }
 
+    /// Lists the members that run in this StatefulSet.
+    async fn survey(&self) -> Outcome<Survey> {
+        if !self.has_ready_pod() {
+            return Err(failed("no member is ready. Their logs say why"));
+        }
+        let mut survey = sync::survey(self.shell).await?;
+        survey.members.retain(|member| self.number_of(member).is_some());
+        Ok(survey)
+    }
+
+    fn has_ready_pod(&self) -> bool {
+        self.set["status"]["readyReplicas"].as_u64().is_some_and(|count| count > 0)
+    }
+
+    /// Carries out `step`. Succeeds only if the membership needed no change.
+    async fn change_membership(&self, step: Step<'_>) -> Outcome {
+        match step {
+            Step::Done => return Ok(()),
+            Step::WaitFor(names) => return Err(sync::unhealthy(&names)),
+            Step::Add(seat) => sync::add(self.shell, seat).await?,
+            Step::Remove { member, successor } => {
+                sync::remove(self.shell, member, successor).await?
+            }
+        }
+        Err(failed("the membership is changing"))
+    }
+
     fn claim(&self, number: usize) -> String {
         format!("persistentvolumeclaims/data-{}-{number}", self.name)
     }
 
     async fn mark_claims(&self) -> Outcome {
-        for number in (0..self.record.size).filter(|_| self.record.is_founded) {
+        if !self.record.is_founded {
+            return Ok(());
+        }
+        for number in 0..self.record.size {
             let claim = self.api.get(&self.claim(number)).await?;
             if !claim.is_null() && claim["metadata"]["annotations"][FOUNDED].is_null() {
                 let patch = json!({"metadata": {"annotations": {FOUNDED: "true"}}});
@@ -254,95 +307,131 @@ impl<'a> Round<'a> {
         format!("{0}-{number}.{0}-peers.{1}.svc", self.name, self.api.namespace)
     }
 
+    fn pod_name(&self, number: usize) -> String {
+        format!("{}-{number}", self.name)
+    }
+
+    fn peer_url(&self, number: usize) -> String {
+        format!("https://{}:2380", self.host(number))
+    }
+
     fn seat(&self, number: usize) -> Wanted {
-        (format!("{}-{number}", self.name), vec![format!("https://{}:2380", self.host(number))])
+        Wanted { name: self.pod_name(number), peer_urls: vec![self.peer_url(number)] }
     }
 
     /// Returns the number of a member's pod, or `None` if it runs elsewhere.
     fn number_of(&self, member: &Member) -> Option<usize> {
-        (0..MEMBERS_MAX).find(|it| member.peer_urls.contains(&self.seat(*it).1[0]))
+        (0..MEMBERS_MAX).find(|number| member.peer_urls.contains(&self.peer_url(*number)))
     }
 
     /// Issues certificates, and copies root's to this pod, which had to start without it.
     async fn provide_certificates(&self) -> Outcome {
         let mut issued = Ok(());
-        let own = &self.shell.globals;
         for (ca, leaves) in &self.plan.authorities {
-            issued =
-                issued.and(certificates::issue(&self.shell.runtime, self.api, ca, leaves).await);
+            let outcome = certificates::issue(&self.shell.runtime, self.api, ca, leaves).await;
+            issued = issued.and(outcome);
         }
-        let copied = async {
-            let secret = self.api.get(&format!("secrets/{}", self.plan.root)).await?;
-            for (key, path) in
-                [("ca.crt", &own.cacert), ("tls.crt", &own.cert), ("tls.key", &own.key)]
+        let copied = self.copy_root_certificate().await;
+        issued.and(copied)
+    }
+
+    async fn copy_root_certificate(&self) -> Outcome {
+        let secret = self.api.get(&format!("secrets/{}", self.plan.root)).await?;
+        let own = &self.shell.globals;
+        for (key, path) in [("ca.crt", &own.cacert), ("tls.crt", &own.cert), ("tls.key", &own.key)]
+        {
+            let content = entry(&secret, &self.plan.root, key)?;
+            if let Some(path) = path
+                && read(path)?.as_ref() != Some(&content)
             {
-                let content = entry(&secret, &self.plan.root, key)?;
-                if let Some(path) = path
-                    && read(path)?.as_ref() != Some(&content)
-                {
-                    write(path, content)?;
-                }
+                write(path, content)?;
             }
-            Ok(())
-        };
-        issued.and(copied.await)
+        }
+        Ok(())
     }
 
     /// Sets the number of pods and their variables. Returns a sentence on why blank pods wait.
     async fn provide_pods(&mut self, members: Option<&[Member]>) -> Outcome<String> {
-        let name = self.name;
-        let Record { size, mut is_founded, .. } = self.record.clone();
+        let Record { size, is_founded, .. } = self.record;
         let before = (size > 0).then_some(Layout { size, is_founded });
         let numbers = members.into_iter().flatten().filter_map(|it| self.number_of(it));
-        let members = numbers.max().map(|it| it + 1);
-        let mut volumes = 0;
-        for number in (0..MEMBERS_MAX).filter(|_| before.is_none()) {
-            let claim = self.api.get(&self.claim(number)).await?;
-            is_founded |= claim["metadata"]["annotations"][FOUNDED].is_string();
-            volumes = if claim.is_null() { volumes } else { number + 1 };
-        }
-        let objection = match is_founded || members.is_some() {
-            true => Some("this release has had a cluster".to_owned()),
-            false => self.objection().await,
+        let members = numbers.max().map(|highest| highest + 1);
+        // Without a record, only the claims tell of an earlier installation.
+        let claims = if before.is_none() { self.read_claims().await? } else { Claims::default() };
+        let was_founded = is_founded || claims.is_founded;
+        let objection = if was_founded || members.is_some() {
+            Some("this release has had a cluster".to_owned())
+        } else {
+            self.objection().await
         };
-        let restores = !self.plan.restore.is_empty();
-        let exists = objection.is_some();
-        let facts = Facts { wanted: self.plan.members, restores, exists, volumes, members };
+
+        let facts = Facts {
+            wanted: self.plan.members,
+            restores: !self.plan.restore.is_empty(),
+            exists: objection.is_some(),
+            volumes: claims.count,
+            members,
+        };
         let (layout, start) = lay_out(before, facts);
-        let size = layout.size;
-        let is_founded = is_founded || layout.is_founded;
-        self.record.size = size;
-        self.record.is_founded = is_founded;
+        self.record.size = layout.size;
+        self.record.is_founded = was_founded || layout.is_founded;
         if start == Start::Restore {
             self.record.restore = self.plan.restore.clone();
         }
+
         let variables = self.variables(start);
         let has_changed = before.is_some() && variables != self.stored["data"];
-        self.record.has_stale_pods = !is_founded && (has_changed || self.record.has_stale_pods);
+        self.record.has_stale_pods =
+            !self.record.is_founded && (has_changed || self.record.has_stale_pods);
+        self.update_pods(variables).await?;
+        Ok(self.why_pods_wait(start, objection.as_deref()))
+    }
+
+    async fn read_claims(&self) -> Outcome<Claims> {
+        let mut claims = Claims::default();
+        for number in 0..MEMBERS_MAX {
+            let claim = self.api.get(&self.claim(number)).await?;
+            claims.is_founded |= claim["metadata"]["annotations"][FOUNDED].is_string();
+            if !claim.is_null() {
+                claims.count = number + 1;
+            }
+        }
+        Ok(claims)
+    }
+
+    /// Stores the record and the `variables`, and makes the pods match them.
+    async fn update_pods(&mut self, variables: Value) -> Outcome {
         // NB: The variables come first, so that no further pod starts with the old ones.
         self.save(variables.clone()).await?;
-        if self.set["spec"]["replicas"] != size {
+        if self.set["spec"]["replicas"] != self.record.size {
             return Err(self.scale().await);
         }
-        if std::mem::take(&mut self.record.has_stale_pods) {
-            for number in 0..size {
-                self.api
-                    .call(Method::DELETE, &format!("pods/{name}-{number}"), &Value::Null)
-                    .await?;
+        if self.record.has_stale_pods {
+            self.record.has_stale_pods = false;
+            for number in 0..self.record.size {
+                let path = format!("pods/{}", self.pod_name(number));
+                self.api.call(Method::DELETE, &path, &Value::Null).await?;
             }
             self.save(variables).await?;
         }
-        let why = objection.as_deref().unwrap_or("old volumes rule out a restore");
-        Ok(match start {
-            _ if self.set["status"]["readyReplicas"].as_u64() > Some(0) => String::new(),
+        Ok(())
+    }
+
+    fn why_pods_wait(&self, start: Start, objection: Option<&str>) -> String {
+        if self.has_ready_pod() {
+            return String::new();
+        }
+        match start {
             Start::Join => {
+                let why = objection.unwrap_or("old volumes rule out a restore");
                 format!(". Blank pods wait, because {why}. If all are blank, see helm.md")
             }
             Start::Restore => ". The first pod has to restore the backup".to_owned(),
             Start::Unanimous => {
+                let size = self.record.size;
                 format!(". The cluster begins once all {size} pods run, unless one has backups")
             }
-        })
+        }
     }
 
     /// Gives the StatefulSet the recorded size, which ends the round.
@@ -381,12 +470,12 @@ impl<'a> Round<'a> {
     }
 
     fn variables(&self, start: Start) -> Value {
-        let seats = (0..self.record.size).map(|it| self.seat(it));
-        let list = Vec::from_iter(seats.map(|(name, urls)| format!("{name}={}", urls[0])));
+        let seat = |number| format!("{}={}", self.pod_name(number), self.peer_url(number));
+        let list = Vec::from_iter((0..self.record.size).map(seat));
         let mut variables = json!({});
         if start == Start::Restore {
             variables = json!(self.plan.restore);
-            variables["ETCD_FOUNDER"] = json!(self.seat(0).0);
+            variables["ETCD_FOUNDER"] = json!(self.pod_name(0));
         }
         variables["ETCD_INITIAL_CLUSTER"] = json!(list.join(","));
         variables["ETCD_JOIN"] = json!((start != Start::Unanimous).to_string());
@@ -418,56 +507,68 @@ impl<'a> Round<'a> {
 
     /// Replaces one outdated pod if that is safe. Succeeds if all pods are new and ready.
     async fn restart_next(&self, is_stable: bool) -> Outcome {
-        let api = self.api;
-        let name = self.name;
-        let status = &self.set["status"];
-        let mut pods = Vec::new();
-        let mut ids = Vec::new();
-        let mut homeless = String::new();
+        let mut objects = Vec::new();
         for number in 0..self.record.size {
-            let pod = api.get(&format!("pods/{name}-{number}")).await?;
-            let conditions = || pod["status"]["conditions"].as_array().into_iter().flatten();
-            let is_ready = conditions().any(|it| it["type"] == "Ready" && it["status"] == "True");
-            let is_running = !pod["status"]["containerStatuses"][0]["state"]["running"].is_null();
-            if let Some(it) = conditions().find(|it| it["reason"] == "Unschedulable") {
-                homeless =
-                    format!(". {name}-{number} has no node (see `spread`): {}", it["message"]);
-            }
-            let revision = &pod["metadata"]["labels"]["controller-revision-hash"];
-            pods.push(match pod.is_null() || is_stopping(&pod) {
-                true => Pod::default(),
-                false => {
-                    Pod { is_outdated: *revision != status["updateRevision"], is_running, is_ready }
-                }
-            });
-            ids.push(pod["metadata"]["uid"].clone());
+            objects.push(self.api.get(&format!("pods/{}", self.pod_name(number))).await?);
         }
         // The survey may have taken long, and a new pod would get values that this round has not
         // checked.
-        let newest = api.get(&format!("statefulsets/{name}")).await?;
-        if status["observedGeneration"] != newest["metadata"]["generation"] {
+        let newest = self.api.get(&format!("statefulsets/{}", self.name)).await?;
+        if self.set["status"]["observedGeneration"] != newest["metadata"]["generation"] {
             return Err(failed("the StatefulSet has just changed"));
         }
-        let Some(number) = next_restart(&pods, is_stable) else {
-            let late = pods.iter().position(|it| !it.is_ready);
-            return late
-                .map_or(Ok(()), |it| Err(failed(format!("{name}-{it} is not ready{homeless}"))));
-        };
-        let pod = self.seat(number).0;
-        let options = json!({"preconditions": {"uid": ids[number]}});
+
+        let pods = Vec::from_iter(objects.iter().map(|object| self.state_of(object)));
+        if let Some(number) = next_restart(&pods, is_stable) {
+            let name = self.pod_name(number);
+            self.replace_pod(&name, &objects[number]["metadata"]["uid"], pods[number].is_ready)
+                .await?;
+            return Err(failed(format!("{name} restarts with the new values")));
+        }
+        let Some(late) = pods.iter().position(|pod| !pod.is_ready) else { return Ok(()) };
+        let hint = self.scheduling_hint(&objects);
+        Err(failed(format!("{} is not ready{hint}", self.pod_name(late))))
+    }
+
+    fn state_of(&self, pod: &Value) -> Pod {
+        if pod.is_null() || is_stopping(pod) {
+            return Pod::default();
+        }
+        let revision = &pod["metadata"]["labels"]["controller-revision-hash"];
+        Pod {
+            is_outdated: *revision != self.set["status"]["updateRevision"],
+            is_running: !pod["status"]["containerStatuses"][0]["state"]["running"].is_null(),
+            is_ready: conditions(pod).any(|it| it["type"] == "Ready" && it["status"] == "True"),
+        }
+    }
+
+    /// Returns a sentence on the last of `pods` that has no node, or an empty string.
+    fn scheduling_hint(&self, pods: &[Value]) -> String {
+        for (number, pod) in pods.iter().enumerate().rev() {
+            if let Some(condition) = conditions(pod).find(|it| it["reason"] == "Unschedulable") {
+                let name = self.pod_name(number);
+                return format!(". {name} has no node (see `spread`): {}", condition["message"]);
+            }
+        }
+        String::new()
+    }
+
+    /// Evicts or deletes the pod `name`, provided that it still has this `uid`.
+    async fn replace_pod(&self, name: &str, uid: &Value, is_ready: bool) -> Outcome {
+        let options = json!({"preconditions": {"uid": uid}});
         // An eviction cannot race with a drain. But it never succeeds if no controller keeps the
         // disruption budget up to date.
-        let budget = api.get(&format!("poddisruptionbudgets/{name}")).await?;
-        if pods[number].is_ready && !budget["status"]["observedGeneration"].is_null() {
+        let budget = self.api.get(&format!("poddisruptionbudgets/{}", self.name)).await?;
+        if is_ready && !budget["status"]["observedGeneration"].is_null() {
             let eviction = json!({
                 "apiVersion": "policy/v1", "kind": "Eviction",
-                "metadata": {"name": pod}, "deleteOptions": options,
+                "metadata": {"name": name}, "deleteOptions": options,
             });
-            api.call(Method::POST, &format!("pods/{pod}/eviction"), &eviction).await?;
+            self.api.call(Method::POST, &format!("pods/{name}/eviction"), &eviction).await?;
         } else {
-            api.call(Method::DELETE, &format!("pods/{pod}"), &options).await?;
+            self.api.call(Method::DELETE, &format!("pods/{name}"), &options).await?;
         }
-        Err(failed(format!("{pod} restarts with the new values")))
+        Ok(())
     }
 
     /// Provides the accounts and the archive, and notes that in the record.
@@ -497,6 +598,10 @@ impl<'a> Round<'a> {
 fn all(outcomes: impl IntoIterator<Item = Outcome>) -> Outcome {
     let failures = outcomes.into_iter().filter_map(Result::err);
     failures.reduce(|all, it| all.with_context("", &format!("; {}", it.text))).map_or(Ok(()), Err)
+}
+
+fn conditions(pod: &Value) -> impl Iterator<Item = &Value> {
+    pod["status"]["conditions"].as_array().into_iter().flatten()
 }
 
 fn is_stopping(object: &Value) -> bool {

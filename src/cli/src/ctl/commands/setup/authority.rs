@@ -70,7 +70,9 @@ impl<'a> Authority<'a> {
 
     /// Returns the CA's own certificate. Writes a new one if there is none, or if `renews` is set.
     pub(crate) fn certificate(&self, renews: bool) -> Outcome<String> {
-        if let Some(pem) = read(&self.path)?.filter(|_| !renews) {
+        if let Some(pem) = read(&self.path)?
+            && !renews
+        {
             return Ok(pem);
         }
         let pem = self.params.self_signed(&self.key).map_err(failed)?.pem();

@@ -84,6 +84,12 @@ struct Address {
     port: u16,
 }
 
+enum Port {
+    Client,
+    Peer,
+    Metrics,
+}
+
 /// Runs `setup`: applies the command line to the cluster in `setup.json`, and creates or updates
 /// the files of each member and client.
 pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
@@ -106,35 +112,86 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let peer_ca = Authority::open(runtime, &dir, "peer-ca", &new, days, is_first)?;
     let ca_file = ca.certificate(renews)?;
     let peer_ca_file = peer_ca.certificate(renews)?;
-    // A member without an audit log would be a way around those of the others.
-    let configs =
-        old.members.keys().filter_map(|it| read(&dir.join(it).join("mainstay.yaml")).ok()?);
-    let audit = configs.map(|it| audit_settings(&it)).max_by_key(String::len).unwrap_or_default();
+
     // The second setting would lock out a member whose name or certificate was changed by hand.
-    let is_edited = |name: &String| {
-        let config = read(&dir.join(name).join("mainstay.yaml")).ok().flatten();
-        config.is_some_and(|it| {
-            !it.contains(&format!("\nname: {}", json!(name))) || !it.contains("/peer.crt")
-        })
+    let has_edits = new.members.keys().any(|name| is_edited(&dir, name));
+    let folders = MemberFolders {
+        dir: &dir,
+        old: &old,
+        new: &new,
+        renews,
+        ca: &ca,
+        peer_ca: &peer_ca,
+        ca_file,
+        peer_ca_file,
+        audit: old.audit_settings(&dir),
+        added: if has_edits { &ADDED[..1] } else { &ADDED },
     };
-    let added = &ADDED[..if new.members.keys().any(is_edited) { 1 } else { 2 }];
     for (name, address) in &new.members {
-        let folder = dir.join(name);
-        let is_new = old.members.get(name) != Some(address);
-        let reissues = renews || is_new || new.alternative_names != old.alternative_names;
-        let mut hosts = new.alternative_names.clone();
+        folders.write_certificates(name, address)?;
+        folders.write_config(name, address)?;
+    }
+
+    for name in &new.clients {
+        ca.issue(&dir, name, name, Usage::Client, renews)?;
+        write(&dir.join(format!("{name}.env")), new.client_variables(&dir, name))?;
+    }
+    for name in &new.gateway_clients {
+        ca.issue(&dir, name, name, Usage::Gateway, renews)?;
+    }
+
+    new.note_certificates(&dir)?;
+    new.save(&dir)?;
+    print(new.next_steps(&old, &dir).as_bytes())?;
+    Ok(0)
+}
+
+/// Writes the members' folders in `dir`, for the change from the `old` cluster to the `new` one.
+struct MemberFolders<'a> {
+    dir: &'a Path,
+    old: &'a Cluster,
+    new: &'a Cluster,
+    renews: bool,
+    ca: &'a Authority<'a>,
+    peer_ca: &'a Authority<'a>,
+    /// The CAs' own certificates, as PEM.
+    ca_file: String,
+    peer_ca_file: String,
+    /// The lines that configure the audit log in a fresh `mainstay.yaml`.
+    audit: String,
+    /// The part of `ADDED` that is safe for this cluster.
+    added: &'a [&'a str],
+}
+
+impl MemberFolders<'_> {
+    /// Returns `true` if the member is added or has moved.
+    fn is_new(&self, name: &str, address: &Address) -> bool {
+        self.old.members.get(name) != Some(address)
+    }
+
+    fn write_certificates(&self, name: &str, address: &Address) -> Outcome {
+        let folder = self.dir.join(name);
+        let reissues = self.renews
+            || self.is_new(name, address)
+            || self.new.alternative_names != self.old.alternative_names;
+        let mut hosts = self.new.alternative_names.clone();
         hosts.extend([&address.host, "localhost", "127.0.0.1"].map(str::to_owned));
-        ca.issue(&folder, "server", name, Usage::Server(hosts), reissues)?;
-        peer_ca.issue(&folder, "peer", name, Usage::Peer(address.host.clone()), reissues)?;
-        write(&folder.join("ca.crt"), &ca_file)?;
-        write(&folder.join("peer-ca.crt"), &peer_ca_file)?;
-        write(&folder.join("ca.crl"), ca.revocation_list()?)?;
-        write(&folder.join("peer-ca.crl"), peer_ca.revocation_list()?)?;
-        let path = folder.join("mainstay.yaml");
-        let fresh = new.config(&dir, name);
+        self.ca.issue(&folder, "server", name, Usage::Server(hosts), reissues)?;
+        self.peer_ca.issue(&folder, "peer", name, Usage::Peer(address.host.clone()), reissues)?;
+
+        write(&folder.join("ca.crt"), &self.ca_file)?;
+        write(&folder.join("peer-ca.crt"), &self.peer_ca_file)?;
+        write(&folder.join("ca.crl"), self.ca.revocation_list()?)?;
+        write(&folder.join("peer-ca.crl"), self.peer_ca.revocation_list()?)
+    }
+
+    fn write_config(&self, name: &str, address: &Address) -> Outcome {
+        let path = self.dir.join(name).join("mainstay.yaml");
+        let is_new = self.is_new(name, address);
+        let fresh = self.new.config(self.dir, name);
         // Patch an existing file, to keep the operator's edits. Rewrite it if the member moves to
         // or from a loopback address, because all its paths change.
-        let config = match (read(&path)?, old.members.get(name)) {
+        let config = match (read(&path)?, self.old.members.get(name)) {
             (Some(config), Some(before)) if before.is_loopback() == address.is_loopback() => {
                 updated(&config, &fresh, |key| match key {
                     // Always update this line, because restores and repairs need the current
@@ -143,28 +200,25 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
                     _ => is_new && key.ends_with("-urls:"),
                 })
             }
-            _ => fresh + &audit,
+            _ => fresh + &self.audit,
         };
-        let (config, needs_restart) = completed(&config, &address.folder(&dir, name), added);
-        if needs_restart && !is_new {
+
+        let mut lines = Vec::from_iter(config.lines().map(str::to_owned));
+        let folder = address.folder(self.dir, name);
+        let has_new_client_list = add_revocation_list(&mut lines, "client", &folder.join("ca.crl"));
+        let has_new_peer_list =
+            add_revocation_list(&mut lines, "peer", &folder.join("peer-ca.crl"));
+        add_missing(&mut lines, self.added);
+        let config = lines.join("\n") + "\n";
+
+        if (has_new_client_list || has_new_peer_list) && !is_new {
             eprintln!("Note: restart {name} once, or it ignores the lists of revoked certificates");
         }
-        if config.matches("ca.crl").count() < 2 && !new.revoked.is_empty() {
+        if config.matches("ca.crl").count() < 2 && !self.new.revoked.is_empty() {
             eprintln!("Warning: {} must name ca.crl and peer-ca.crl as `crl-file`", path.display());
         }
-        write(&path, &config)?;
+        write(&path, &config)
     }
-    for name in &new.clients {
-        ca.issue(&dir, name, name, Usage::Client, renews)?;
-        write(&dir.join(format!("{name}.env")), new.client_variables(&dir, name))?;
-    }
-    for name in &new.gateway_clients {
-        ca.issue(&dir, name, name, Usage::Gateway, renews)?;
-    }
-    new.note_certificates(&dir)?;
-    new.save(&dir)?;
-    print(new.next_steps(&old, &dir).as_bytes())?;
-    Ok(0)
 }
 
 impl Cluster {
@@ -216,6 +270,13 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the longest audit settings of any member. A member without an audit log would be a
+    /// way around those of the others.
+    fn audit_settings(&self, dir: &Path) -> String {
+        let configs = self.members.keys().filter_map(|name| config_of(dir, name));
+        configs.map(|config| audit_lines(&config)).max_by_key(String::len).unwrap_or_default()
+    }
+
     /// Revokes all certificates that these files have had. Returns `false` if there are none.
     fn revoke(&mut self, files: &[String]) -> bool {
         self.revoked.extend(files.iter().filter_map(|it| self.issued.get(it)).flatten());
@@ -229,72 +290,100 @@ impl Cluster {
     /// Returns a copy of this cluster with the command line's changes applied. Fails if the result
     /// is invalid.
     fn changed_by(&self, matches: &ArgMatches) -> Outcome<Self> {
-        let values = |flag| matches.get_many::<String>(flag).unwrap_or_default().cloned();
-        let reject = |text: String| Err(Failure::bad_args(text));
         let mut new = self.clone();
-        let mut given = BTreeSet::new();
+        new.change_clients(matches).map_err(Failure::bad_args)?;
+        new.change_members(matches).map_err(Failure::bad_args)?;
+        new.check_names().map_err(Failure::bad_args)?;
+        new.check_addresses().map_err(Failure::bad_args)?;
+        Ok(new)
+    }
+
+    /// Applies `--revoke`, `--client`, `--gateway-client` and `--san`.
+    fn change_clients(&mut self, matches: &ArgMatches) -> Result<(), String> {
+        let values = |flag| matches.get_many::<String>(flag).unwrap_or_default().cloned();
         for name in values("revoke") {
-            if !new.revoke(&certificate_files(&name)) {
-                return reject(format!("this directory has issued no certificate for {name:?}"));
+            let was_issued = self.revoke(&certificate_files(&name));
+            if !was_issued {
+                return Err(format!("this directory has issued no certificate for {name:?}"));
             }
-            new.clients.retain(|it| *it != name || it == "root");
-            new.gateway_clients.remove(&name);
+            if name != "root" {
+                self.clients.remove(&name);
+            }
+            self.gateway_clients.remove(&name);
         }
-        new.clients.extend(values("client"));
-        new.gateway_clients.extend(values("gateway-client"));
-        if let Some(name) = new.clients.intersection(&new.gateway_clients).next() {
-            return reject(format!("{name} cannot be both a --client and a --gateway-client"));
+
+        self.clients.extend(values("client"));
+        self.gateway_clients.extend(values("gateway-client"));
+        if let Some(name) = self.clients.intersection(&self.gateway_clients).next() {
+            return Err(format!("{name} cannot be both a --client and a --gateway-client"));
         }
-        new.alternative_names.extend(values("san"));
-        for name in values("remove") {
-            let [_client, of_member @ ..] = certificate_files(&name);
-            new.revoke(&of_member);
-            if new.members.remove(&name).is_none() {
+        self.alternative_names.extend(values("san"));
+        Ok(())
+    }
+
+    /// Applies `--remove`, the arguments and `--read-replica`.
+    fn change_members(&mut self, matches: &ArgMatches) -> Result<(), String> {
+        for name in matches.get_many::<String>("remove").unwrap_or_default() {
+            let [_client, of_member @ ..] = certificate_files(name);
+            self.revoke(&of_member);
+            let removed = self.members.remove(name);
+            if removed.is_none() {
                 eprintln!("Note: there is no member {name}. For a client, use --revoke");
             }
         }
+
+        let mut given = BTreeSet::new();
         for argument in matches.arguments().iter().map(|it| lossy(it)) {
-            let member =
-                argument.split_once('=').and_then(|(name, at)| Some((name, Address::parse(at)?)));
-            let Some((name, address)) = member else {
-                return reject(format!("{argument:?} is not NAME=HOST or NAME=HOST:PORT"));
-            };
-            if !given.insert(name.to_owned()) {
-                return reject(format!("{name} is named twice"));
+            let malformed = || format!("{argument:?} is not NAME=HOST or NAME=HOST:PORT");
+            let (name, address) = argument.split_once('=').ok_or_else(malformed)?;
+            let address = Address::parse(address).ok_or_else(malformed)?;
+            if given.contains(name) {
+                return Err(format!("{name} is named twice"));
             }
-            new.members.insert(name.to_owned(), address);
+            given.insert(name.to_owned());
+            self.members.insert(name.to_owned(), address);
         }
-        new.replicas.retain(|name| new.members.contains_key(name));
-        new.replicas.extend(given.into_iter().filter(|_| matches.flag("read-replica")));
-        if new.voters().next().is_none() {
-            return reject(
-                "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned(),
+
+        self.replicas.retain(|name| self.members.contains_key(name));
+        if matches.flag("read-replica") {
+            self.replicas.extend(given);
+        }
+        if self.voters().next().is_none() {
+            return Err(
+                "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned()
             );
         }
-        let mut names = new.members.keys().chain(&new.clients).chain(&new.gateway_clients);
-        if let Some(name) = names.find(|it| !is_name(it) || matches!(it.as_str(), "ca" | "peer-ca"))
-        {
-            return reject(format!(
-                "{name:?} is reserved, or has other characters than a-z 0-9 . _ -"
-            ));
+        Ok(())
+    }
+
+    fn check_names(&self) -> Result<(), String> {
+        for name in self.members.keys().chain(&self.clients).chain(&self.gateway_clients) {
+            if !is_name(name) || name == "ca" || name == "peer-ca" {
+                return Err(format!(
+                    "{name:?} is reserved, or has other characters than a-z 0-9 . _ -"
+                ));
+            }
         }
-        if let Some(name) =
-            new.alternative_names.iter().find(|it| !is_host(it.trim_start_matches("*.")))
-        {
-            return reject(format!("{name:?} is neither a DNS name nor an IP address"));
+        for name in &self.alternative_names {
+            if !is_host(name.trim_start_matches("*.")) {
+                return Err(format!("{name:?} is neither a DNS name nor an IP address"));
+            }
         }
-        for (name, a) in &new.members {
-            for (other, b) in new.members.range::<String, _>(..name) {
+        Ok(())
+    }
+
+    fn check_addresses(&self) -> Result<(), String> {
+        for (name, a) in &self.members {
+            for (other, b) in self.members.range::<String, _>(..name) {
                 if a.host == b.host && a.port.abs_diff(b.port) < 3 {
-                    return reject(format!("{other} and {name} overlap: each needs three ports"));
-                } else if a.is_loopback() != b.is_loopback() {
-                    return reject(format!(
-                        "only one of {other} and {name} has a loopback address"
-                    ));
+                    return Err(format!("{other} and {name} overlap: each needs three ports"));
+                }
+                if a.is_loopback() != b.is_loopback() {
+                    return Err(format!("only one of {other} and {name} has a loopback address"));
                 }
             }
         }
-        Ok(new)
+        Ok(())
     }
 
     fn voters(&self) -> impl Iterator<Item = (&String, &Address)> {
@@ -302,7 +391,7 @@ impl Cluster {
     }
 
     fn initial_cluster_line(&self) -> String {
-        let members = self.voters().map(|(name, at)| format!("{name}={}", at.url(1)));
+        let members = self.voters().map(|(name, at)| format!("{name}={}", at.url(Port::Peer)));
         format!("initial-cluster: {}", Vec::from_iter(members).join(","))
     }
 
@@ -310,16 +399,20 @@ impl Cluster {
     /// files in `dir`. Any other member uses the paths of the Debian package.
     fn config(&self, dir: &Path, name: &str) -> String {
         let at = &self.members[name];
-        let any = if at.host.contains(':') { "::" } else { "0.0.0.0" };
-        let (data_dir, host) = match at.is_loopback() {
-            true => (dir.join(format!("{name}.etcd")), at.host.as_str()),
-            false => ("/var/lib/mainstay/default".into(), any),
-        };
-        let listen = Address { host: host.to_owned(), port: at.port };
-        let metrics = Address {
-            host: if at.is_loopback() { host } else { "127.0.0.1" }.to_owned(),
-            port: at.port,
-        };
+        let data_dir;
+        let listen;
+        let metrics;
+        if at.is_loopback() {
+            data_dir = dir.join(format!("{name}.etcd"));
+            listen = at.clone();
+            metrics = at.clone();
+        } else {
+            let any = if at.host.contains(':') { "::" } else { "0.0.0.0" };
+            data_dir = PathBuf::from("/var/lib/mainstay/default");
+            listen = Address { host: any.to_owned(), port: at.port };
+            metrics = Address { host: "127.0.0.1".to_owned(), port: at.port };
+        }
+
         // Quote paths as JSON strings, which are also valid YAML.
         let quoted = |path: PathBuf| json!(path.to_string_lossy());
         let file = |file| quoted(at.folder(dir, name).join(file));
@@ -328,11 +421,14 @@ impl Cluster {
             format!("name: {}", json!(name)),
             format!("data-dir: {}", quoted(data_dir.clone())),
             format!("backup-dir: {}", quoted(data_dir.with_extension("backups"))),
-            format!("listen-client-urls: {}", listen.url(0)),
-            format!("listen-peer-urls: {}", listen.url(1)),
-            format!("listen-metrics-urls: {}", metrics.url(2).replacen("https", "http", 1)),
-            format!("advertise-client-urls: {}", at.url(0)),
-            format!("initial-advertise-peer-urls: {}", at.url(1)),
+            format!("listen-client-urls: {}", listen.url(Port::Client)),
+            format!("listen-peer-urls: {}", listen.url(Port::Peer)),
+            format!(
+                "listen-metrics-urls: {}",
+                metrics.url(Port::Metrics).replacen("https", "http", 1)
+            ),
+            format!("advertise-client-urls: {}", at.url(Port::Client)),
+            format!("initial-advertise-peer-urls: {}", at.url(Port::Peer)),
             self.initial_cluster_line(),
             format!("initial-cluster-token: {}", self.token),
             ADDED[0].to_owned(),
@@ -356,7 +452,7 @@ impl Cluster {
 
     /// Returns a shell script that exports the `ETCDCTL_*` variables for the client `name`.
     fn client_variables(&self, dir: &Path, name: &str) -> String {
-        let endpoints = self.voters().map(|(_, at)| at.url(0));
+        let endpoints = self.voters().map(|(_, at)| at.url(Port::Client));
         let dir = dir.display();
         let variables = [
             ("ENDPOINTS", Vec::from_iter(endpoints).join(",")),
@@ -383,21 +479,22 @@ impl Cluster {
                 Some(_) => lines.push(format!(
                     "If its old machine is not in your hands: mainstayctl setup --revoke {name}\n\
                      If the cluster has run: mainstayctl member replace {name} --peer-urls={}",
-                    at.url(1)
+                    at.url(Port::Peer)
                 )),
 
                 None => lines.push(format!(
                     "If the cluster has run: mainstayctl member add {name} --learner \
                      --peer-urls={}",
-                    at.url(1)
+                    at.url(Port::Peer)
                 )),
             }
-            lines.push(match at.is_loopback() {
-                true => format!("Start {name}: mainstay --config-file {dir}/{name}/mainstay.yaml"),
-                false => format!(
+            lines.push(if at.is_loopback() {
+                format!("Start {name}: mainstay --config-file {dir}/{name}/mainstay.yaml")
+            } else {
+                format!(
                     "Start {name}: copy {name}/* to {}:/etc/mainstay, and start the service",
                     at.host
-                ),
+                )
             });
         }
 
@@ -406,7 +503,8 @@ impl Cluster {
                 "This cuts {name} off. If it is still a member: mainstayctl member remove {name}"
             ));
         }
-        if let count @ 1.. = self.revoked.len() - old.revoked.len() {
+        let count = self.revoked.len() - old.revoked.len();
+        if count > 0 {
             lines
                 .push(format!("Revoked certificates: {count}. Each member's folder has the list."));
         }
@@ -433,11 +531,13 @@ impl Address {
         Some(Self { host: url.host().to_owned(), port })
     }
 
-    /// Returns the URL for the client port plus `offset`: 0 for clients, 1 for peers, 2 for
-    /// metrics.
-    fn url(&self, offset: u16) -> String {
+    fn url(&self, port: Port) -> String {
         let host = &self.host;
-        let port = self.port + offset;
+        let port = match port {
+            Port::Client => self.port,
+            Port::Peer => self.port + 1,
+            Port::Metrics => self.port + 2,
+        };
         if host.contains(':') {
             format!("https://[{host}]:{port}")
         } else {
@@ -455,16 +555,31 @@ impl Address {
     }
 }
 
+/// Returns a member's `mainstay.yaml`, if it can be read.
+fn config_of(dir: &Path, name: &str) -> Option<String> {
+    read(&dir.join(name).join("mainstay.yaml")).ok()?
+}
+
+/// Returns `true` if the operator has changed a member's name or its peer certificate.
+fn is_edited(dir: &Path, name: &str) -> bool {
+    let Some(config) = config_of(dir, name) else { return false };
+    !config.contains(&format!("\nname: {}", json!(name))) || !config.contains("/peer.crt")
+}
+
 /// Returns the lines of `config` that belong to keys beginning with `audit-`.
-fn audit_settings(config: &str) -> String {
+fn audit_lines(config: &str) -> String {
+    let mut lines = String::new();
     let mut is_wanted = false;
-    let lines = config.lines().filter(|line| {
+    for line in config.lines() {
         if line.starts_with(char::is_alphabetic) {
             is_wanted = line.starts_with("audit-");
         }
-        is_wanted
-    });
-    lines.flat_map(|line| [line, "\n"]).collect()
+        if is_wanted {
+            lines += line;
+            lines.push('\n');
+        }
+    }
+    lines
 }
 
 /// Returns the file of a client with this name, and then the two of a member.
@@ -472,31 +587,32 @@ fn certificate_files(name: &str) -> [String; 3] {
     [".crt", "/server.crt", "/peer.crt"].map(|end| format!("{name}{end}"))
 }
 
-/// Adds the missing settings to `config`. Returns `true` if that includes a revocation list.
-fn completed(config: &str, folder: &Path, added: &[&str]) -> (String, bool) {
-    let mut lines = Vec::from_iter(config.lines().map(str::to_owned));
-    let mut has_new_list = false;
-    for (side, file) in [("client", "ca.crl"), ("peer", "peer-ca.crl")] {
-        let heading = format!("{side}-transport-security:");
-        let Some(at) = lines.iter().position(|it| it.trim_end() == heading) else { continue };
-        let settings =
-            lines[at + 1..].iter().filter(|it| it.trim().starts_with(char::is_alphabetic));
-        let section = Vec::from_iter(settings.take_while(|it| it.starts_with(' ')));
-        if let Some(first) = section.first()
-            && !section.iter().any(|it| it.contains("crl-file:"))
-        {
-            let indent = &first[..first.len() - first.trim_start().len()];
-            let line = format!("{indent}crl-file: {}", json!(folder.join(file).to_string_lossy()));
-            lines.insert(at + 1, line);
-            has_new_list = true;
-        }
+/// Adds `file` as `crl-file` to the section `SIDE-transport-security`, if that section has other
+/// settings and lacks this one. Returns `true` if it did.
+fn add_revocation_list(lines: &mut Vec<String>, side: &str, file: &Path) -> bool {
+    let heading = format!("{side}-transport-security:");
+    let Some(at) = lines.iter().position(|it| it.trim_end() == heading) else { return false };
+    let settings = lines[at + 1..].iter().filter(|it| it.trim().starts_with(char::is_alphabetic));
+    let section = Vec::from_iter(settings.take_while(|it| it.starts_with(' ')));
+    let Some(first) = section.first() else { return false };
+    if section.iter().any(|it| it.contains("crl-file:")) {
+        return false;
     }
-    for &setting in added {
-        if !lines.iter().any(|it| it.split(':').next() == setting.split(':').next()) {
+
+    let indent = &first[..first.len() - first.trim_start().len()];
+    let line = format!("{indent}crl-file: {}", json!(file.to_string_lossy()));
+    lines.insert(at + 1, line);
+    true
+}
+
+/// Appends those `settings` whose keys are not in `lines`.
+fn add_missing(lines: &mut Vec<String>, settings: &[&str]) {
+    for &setting in settings {
+        let key = setting.split(':').next();
+        if !lines.iter().any(|line| line.split(':').next() == key) {
             lines.push(setting.to_owned());
         }
     }
-    (lines.join("\n") + "\n", has_new_list)
 }
 
 /// Returns the YAML text `config` with selected lines replaced by their counterparts in `fresh`.
@@ -529,7 +645,7 @@ mod tests {
 
     #[test]
     fn an_address_has_a_host_and_perhaps_a_port() {
-        let peer_url = |text| Address::parse(text).map(|at| at.url(1));
+        let peer_url = |text| Address::parse(text).map(|at| at.url(Port::Peer));
         assert_eq!(peer_url("a.example").as_deref(), Some("https://a.example:2380"));
         assert_eq!(peer_url("2001:db8::1").as_deref(), Some("https://[2001:db8::1]:2380"));
         assert_eq!(peer_url("[::1]:7").as_deref(), Some("https://[::1]:8"));
