@@ -26,19 +26,29 @@ pub(super) const RESTORE_POINT_HELP: &str =
 /// Parses a restore point: a revision, an RFC 3339 time, or an age such as `10m ago`, which counts
 /// back from `now`. A time must include its zone, because a guess could restore the wrong hour.
 pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestorePoint> {
-    let time =
-        || chrono::DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok();
-    let age = || {
-        Some(millis(now.checked_sub(humantime::parse_duration(text.strip_suffix("ago")?).ok()?)?))
+    let revision = text.parse().ok().filter(|revision| *revision > 0);
+    let point = match revision {
+        Some(revision) => Some(RestorePoint::Revision(revision)),
+        None => parse_time(text).or_else(|| parse_age(text, now)).map(RestorePoint::Time),
     };
-    let revision = text.parse().ok().filter(|revision| *revision > 0).map(RestorePoint::Revision);
-    let point = revision.or_else(|| time().or_else(age).map(RestorePoint::Time));
     point.ok_or_else(|| {
         Failure::bad_args(format!(
             "{text:?} is not {RESTORE_POINT_HELP}. A time ends with Z or with an offset such as \
              +01:00"
         ))
     })
+}
+
+/// Converts an RFC 3339 time to Unix milliseconds.
+fn parse_time(text: &str) -> Option<u64> {
+    let time = chrono::DateTime::parse_from_rfc3339(text).ok()?;
+    time.timestamp_millis().try_into().ok()
+}
+
+/// Converts an age such as `10m ago` to Unix milliseconds.
+fn parse_age(text: &str, now: Duration) -> Option<u64> {
+    let age = humantime::parse_duration(text.strip_suffix("ago")?).ok()?;
+    Some(millis(now.checked_sub(age)?))
 }
 
 /// Parses the value of `flag` as a restore point. Returns `None` if the flag is absent. An empty
@@ -64,13 +74,14 @@ pub(super) fn scratch() -> Scratch {
 pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
     let Some(path) = &shell.globals.archive_key_file else {
         let is_bucket = ["s3://", "gs://", "az://"].iter().any(|scheme| url.starts_with(scheme));
-        return match is_bucket && !shell.globals.allows_unencrypted {
-            true => Err(Failure::bad_args(
+        return if is_bucket && !shell.globals.allows_unencrypted {
+            Err(Failure::bad_args(
                 "an archive in a bucket needs --archive-key-file, and `archive keygen` makes one. \
                  With --allow-unencrypted instead, whoever can read the bucket has all secrets, \
                  and whoever can write it controls a restore",
-            )),
-            false => Ok(Keys::default()),
+            ))
+        } else {
+            Ok(Keys::default())
         };
     };
     if path.to_string_lossy().to_ascii_uppercase().contains("AGE-SECRET-KEY-") {
@@ -106,7 +117,8 @@ pub(super) async fn examine(
 pub(super) async fn living_cluster(shell: &Shell) -> Outcome<Option<Client>> {
     let client = shell.client()?;
     let status = client.status(Default::default(), Some(shell.globals.dial_timeout)).await;
-    Ok(status.err().is_none_or(|error| Silence::from(error).is_denied).then(|| client.patient()))
+    let responds = status.err().is_none_or(|error| Silence::from(error).is_denied);
+    Ok(responds.then(|| client.patient()))
 }
 
 /// Opens an archive that must exist. With `shows_progress`, long work reports on standard error.

@@ -40,26 +40,23 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
         ..RetryConfig::default()
     };
     let (s3, gs, az) = builders();
+
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-    let store = match (scheme, name.is_empty()) {
-        ("s3", false) => below(s3.with_bucket_name(name).with_retry(retry).build(), prefix),
-        ("gs", false) => below(gs.with_bucket_name(name).with_retry(retry).build(), prefix),
-        ("az", false) => below(az.with_container_name(name).with_retry(retry).build(), prefix),
-        ("file", true) if !prefix.is_empty() => {
-            // `object_store` has no setting for file modes, so keep its files private with the
-            // umask.
-            rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
-            let found = match creates {
-                true => std::fs::DirBuilder::new().recursive(true).mode(0o700).create(rest),
-                false => std::fs::read_dir(rest).map(drop),
-            };
-            found.map_err(|error| failed(format!("{url}: {error}")))?;
-            below(
-                LocalFileSystem::new_with_prefix(rest)
-                    .map(|it| it.with_fsync(true).with_automatic_cleanup(true)),
-                "",
-            )
+    let store = match scheme {
+        "s3" if !name.is_empty() => {
+            below(s3.with_bucket_name(name).with_retry(retry).build(), prefix)
+        }
+        "gs" if !name.is_empty() => {
+            below(gs.with_bucket_name(name).with_retry(retry).build(), prefix)
+        }
+        "az" if !name.is_empty() => {
+            below(az.with_container_name(name).with_retry(retry).build(), prefix)
+        }
+        "file" if name.is_empty() && !prefix.is_empty() => {
+            prepare_directory(rest, creates).map_err(|error| failed(format!("{url}: {error}")))?;
+            let files = LocalFileSystem::new_with_prefix(rest);
+            below(files.map(|it| it.with_fsync(true).with_automatic_cleanup(true)), "")
         }
         _ => {
             let forms = "s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///PATH";
@@ -70,6 +67,17 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
     };
     let objects = store.map_err(|error| failed(format!("{url}: {error}")))?;
     Ok(Arc::new(Store { objects, runtime: runtime.clone() }))
+}
+
+/// Checks that a local directory is readable, or with `creates`, creates it if it is missing.
+fn prepare_directory(path: &str, creates: bool) -> io::Result<()> {
+    // `object_store` has no setting for file modes, so keep its files private with the umask.
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    if creates {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    } else {
+        std::fs::read_dir(path).map(drop)
+    }
 }
 
 /// Reads each provider's settings from the environment, and lifts the library's time limit for a
@@ -119,10 +127,8 @@ impl Bucket for Store {
     async fn create(&self, name: &str, content: Bytes) -> io::Result<bool> {
         let path = name.into();
         let bytes = content.len();
-        match self
-            .step(name, bytes, self.objects.put_opts(&path, content.into(), PutMode::Create.into()))
-            .await?
-        {
+        let put = self.objects.put_opts(&path, content.into(), PutMode::Create.into());
+        match self.step(name, bytes, put).await? {
             Ok(_) => Ok(true),
             Err(Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(explained(error)),

@@ -20,7 +20,6 @@ use mainstay_store::machine::backup::{RestoreError, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::FormatLevel;
 use mainstay_wal::{WalOptions, is_without_data};
-use serde_json::Value;
 
 use self::bump::Seen;
 use super::cli::{Args, integer, switch, text};
@@ -122,11 +121,12 @@ impl Restore {
         let requested_bump = (!is_default).then_some(given);
         // A revision bump and `--mark-compacted` must go together. With `--config-file`, the latter
         // flag may be omitted.
-        if (requested_bump != Some(0)) != matches.flag("mark-compacted")
-            && (!is_configured || is_given(matches, "mark-compacted"))
-        {
+        let bumps = requested_bump != Some(0);
+        let is_compaction_implied = is_configured && !is_given(matches, "mark-compacted");
+        if bumps != matches.flag("mark-compacted") && !is_compaction_implied {
             return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
         }
+
         let config = member_config(matches, overrides)?;
         check_level(matches)?;
         // The token is not final yet, but mistakes in the list of members should show now.
@@ -137,9 +137,10 @@ impl Restore {
         let paths = DataDirPaths::new(&config.data_dir, wal_dir);
         datadir::check_format(disk, &paths).map_err(failed)?;
         check_room(disk, &paths, &config.data_dir, wal_dir, replaces).map_err(|failure| {
-            match is_configured && !replaces {
-                true => failure.with_context("", ". With --replace, the old data is moved aside"),
-                false => failure,
+            if is_configured && !replaces {
+                failure.with_context("", ". With --replace, the old data is moved aside")
+            } else {
+                failure
             }
         })?;
         Ok(Self {
@@ -201,18 +202,13 @@ impl Restore {
         let data_dir = self.config.data_dir.clone();
         let wal_dir = self.config.wal_dir.clone();
         let paths = DataDirPaths::new(&data_dir, wal_dir.as_deref());
-        let facts = |more: Value| {
-            let mut facts = serde_json::json!({
-                "path": image.path(),
-                "wal-dir": paths.log.display().to_string(),
-                "data-dir": data_dir.display().to_string(),
-            });
-            if let (Some(facts), Value::Object(more)) = (facts.as_object_mut(), more) {
-                facts.extend(more);
-            }
-            facts
-        };
-        log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
+        let mut facts = serde_json::json!({
+            "path": image.path(),
+            "wal-dir": paths.log.display().to_string(),
+            "data-dir": data_dir.display().to_string(),
+        });
+        log(runtime, LogLevel::Info, "restoring snapshot", &facts);
+
         if !skips_hash && !image.has_hash() {
             return Err(failed("snapshot missing hash but --skip-hash-check=false"));
         }
@@ -221,6 +217,7 @@ impl Restore {
         if !skips_hash && self.replaces {
             image.check_hash().map_err(failed)?;
         }
+
         let _owner =
             if self.is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
         let old_lock = if self.replaces { lock_old(&*runtime.disk(), &paths)? } else { None };
@@ -230,44 +227,55 @@ impl Restore {
             config.initial_cluster_token += &format!("-{digest}-{bump_revision}");
         }
         let member = new_member(&config)?;
+
         if let Some(_lock) = old_lock {
             move_aside(runtime, &paths, &mut unfinished.hold())?;
         }
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
         note_fork(runtime, &data_dir, &fork_note, &mut unfinished.hold()).map_err(failed)?;
-        let (revision, alarms) =
+        let Made { revision, alarms } =
             make(runtime, &paths, &member, image, bump_revision, checks_hash, unfinished)
                 .map_err(failed)?;
+
         if bump_revision > 0 {
-            let fields = serde_json::json!({
-                "latest-revision": i128::from(revision) - i128::from(bump_revision),
-                "bump-amount": bump_revision,
-                "new-latest-revision": revision,
-            });
-            log(runtime, LogLevel::Info, "bumping latest revision", &fields);
-            let fields = serde_json::json!({ "revision": revision });
-            log(runtime, LogLevel::Info, "marking revision compacted", &fields);
+            log_bump(runtime, bump_revision, revision);
         }
-        let cluster = format!("{:x}", member.cluster_id.0);
-        let own = format!("{:x}", member.id.0);
-        for (_, urls) in &config.initial_cluster {
-            let id = bootstrap_member_id(&texts(urls), &config.initial_cluster_token);
-            let fields = serde_json::json!({
-                "cluster-id": cluster, "local-member-id": own,
-                "added-peer-id": format!("{:x}", id.0), "added-peer-peer-urls": texts(urls),
-                "added-peer-is-learner": false,
-            });
-            log(runtime, LogLevel::Info, "added member", &fields);
-        }
-        let fields = serde_json::json!({
-            "cluster-id": cluster, "local-member-id": own, "revision": revision,
-        });
-        log(runtime, LogLevel::Info, "restored snapshot", &facts(fields));
+        log_members(runtime, &config, &member);
+        facts["cluster-id"] = format!("{:x}", member.cluster_id.0).into();
+        facts["local-member-id"] = format!("{:x}", member.id.0).into();
+        facts["revision"] = revision.into();
+        log(runtime, LogLevel::Info, "restored snapshot", &facts);
         if alarms > 0 {
             let text = "the backup has alarms, which stay on until they are disarmed";
             log(runtime, LogLevel::Warn, text, &serde_json::json!({ "alarms": alarms }));
         }
         Ok(())
+    }
+}
+
+/// Logs that a bump by `amount` has led to `revision`.
+fn log_bump(runtime: &Runtime, amount: u64, revision: i64) {
+    let fields = serde_json::json!({
+        "latest-revision": i128::from(revision) - i128::from(amount),
+        "bump-amount": amount,
+        "new-latest-revision": revision,
+    });
+    log(runtime, LogLevel::Info, "bumping latest revision", &fields);
+    let fields = serde_json::json!({ "revision": revision });
+    log(runtime, LogLevel::Info, "marking revision compacted", &fields);
+}
+
+fn log_members(runtime: &Runtime, config: &Config, own: &NewMember) {
+    for (_, urls) in &config.initial_cluster {
+        let id = bootstrap_member_id(&texts(urls), &config.initial_cluster_token);
+        let fields = serde_json::json!({
+            "cluster-id": format!("{:x}", own.cluster_id.0),
+            "local-member-id": format!("{:x}", own.id.0),
+            "added-peer-id": format!("{:x}", id.0),
+            "added-peer-peer-urls": texts(urls),
+            "added-peer-is-learner": false,
+        });
+        log(runtime, LogLevel::Info, "added member", &fields);
     }
 }
 
@@ -293,7 +301,8 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
         Some(path) if path.is_empty() => return Err(Failure::bad_args("--config-file is empty")),
         path => path.map(|path| parse([format!("--config-file={path}")])).transpose()?,
     };
-    let settings: [(&str, fn(&Config) -> String); 6] = [
+    type ReadSetting = fn(&Config) -> String;
+    let settings: [(&str, ReadSetting); 6] = [
         ("name", |it| it.name.clone()),
         ("data-dir", |it| it.data_dir.display().to_string()),
         ("wal-dir", |it| it.wal_dir.clone().unwrap_or_default().display().to_string()),
@@ -301,14 +310,19 @@ fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config>
         ("initial-cluster-token", |it| it.initial_cluster_token.clone()),
         ("initial-advertise-peer-urls", |it| texts(&it.initial_advertise_peer_urls).join(",")),
     ];
-    let mut config = parse(settings.into_iter().filter_map(|(flag, read)| {
-        let configured = file.as_ref().filter(|_| !is_given(matches, flag)).map(read);
-        let value = overrides
-            .get(flag)
-            .or(configured.as_ref())
-            .map_or(matches.string(flag), String::as_str);
-        (!value.is_empty()).then(|| format!("--{flag}={value}"))
-    }))?;
+    let mut flags = Vec::new();
+    for (flag, read) in settings {
+        let value = match (overrides.get(flag), &file) {
+            (Some(value), _) => value.clone(),
+            (None, Some(file)) if !is_given(matches, flag) => read(file),
+            (None, _) => matches.string(flag).to_owned(),
+        };
+        if !value.is_empty() {
+            flags.push(format!("--{flag}={value}"));
+        }
+    }
+
+    let mut config = parse(flags)?;
     if config.initial_cluster_follows {
         // `--initial-cluster` has its default value, which the server's parser replaces with the
         // member's own name and URLs. etcdutl does not, so undo that.
@@ -431,7 +445,14 @@ fn note_fork(runtime: &Runtime, dir: &Path, note: &str, removals: &mut Removals)
     disk.sync_dir(dir)
 }
 
-/// Makes the data directory. Returns the revision of the store, and how many alarms are on.
+#[derive(Default)]
+struct Made {
+    revision: i64,
+    /// How many alarms are on.
+    alarms: usize,
+}
+
+/// Makes the data directory.
 fn make(
     runtime: &Runtime,
     paths: &DataDirPaths,
@@ -440,8 +461,8 @@ fn make(
     bump_revision: u64,
     checks_hash: bool,
     unfinished: &Unfinished,
-) -> Result<(i64, usize), MakeError> {
-    let mut summary = (0, 0);
+) -> Result<Made, MakeError> {
+    let mut made = Made::default();
     // Block the signal handler's cleanup, except during the long call of `restore`. That call
     // writes only inside the store's directory, so the files can safely be removed while it runs.
     let mut held = Some(unfinished.hold());
@@ -449,22 +470,25 @@ fn make(
         held = None;
         let mut hashed = Ok(());
         let mut restored = None;
-        let mut jobs: [&mut (dyn FnMut() + Send); 2] =
-            [&mut || hashed = if checks_hash { image.check_hash() } else { Ok(()) }, &mut || {
-                restored = Some(restore(image, dir, bump_revision))
-            }];
+        let mut hash_job = || {
+            if checks_hash {
+                hashed = image.check_hash();
+            }
+        };
+        let mut restore_job = || restored = Some(restore(image, dir, bump_revision));
+        let mut jobs: [&mut (dyn FnMut() + Send); 2] = [&mut hash_job, &mut restore_job];
         mainstay_runtime::parallel::for_each(&mut jobs, |job| job());
         let restored = hashed.map_err(Into::into).and(restored.expect("it has run"));
         held = Some(unfinished.hold());
         let Restored { storage, revision, alarms } = restored?;
-        summary = (revision.0, alarms);
+        made = Made { revision: revision.0, alarms };
         Ok(storage)
     };
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);
     let log = WalOptions::default();
     datadir::restore(&*runtime.disk(), paths, member, log, random, crash_point, fill)?;
-    Ok(summary)
+    Ok(made)
 }
 
 /// Prints a log line on standard error, with etcdutl's columns. `fields` is a JSON object.

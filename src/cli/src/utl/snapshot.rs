@@ -99,6 +99,7 @@ pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u
         image if image.has_hash() => image.check_hash().map_err(failed),
         _ => Err(failed("the backup is incomplete, or is not from `snapshot save`")),
     };
+
     let mut source: Box<dyn io::Read> = if from == Path::new("-") {
         Box::new(io::stdin())
     } else if let Ok(names) = disk.list(from) {
@@ -110,6 +111,7 @@ pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u
     if to == Path::new("-") {
         return io::copy(&mut source, &mut io::stdout()).map(|_| Vec::new()).map_err(failed);
     }
+
     let to = std::path::absolute(to).map_err(failed)?;
     let unfinished = Unfinished::new(runtime)?;
     let dir = to.parent().unwrap_or(&to);
@@ -213,6 +215,7 @@ fn salvage(
              and add the others with `mainstayctl member add`",
         ));
     }
+
     let mut removals = unfinished.hold();
     let disk = runtime.disk();
     let scratch = tempfile::tempdir().map_err(failed)?;
@@ -225,13 +228,11 @@ fn salvage(
         .map_err(|error| unsalvaged(path, error))?;
     // Release the source's lock, because `--replace` may be about to move that very directory.
     drop(source);
+
     let file = disk.open(&backup, OpenMode::Read).map_err(failed)?;
-    restore.run(
-        runtime,
-        &Image::open(file, path.display().to_string()).map_err(failed)?,
-        /* skips_hash */ false,
-        unfinished,
-    )?;
+    let image = Image::open(file, path.display().to_string()).map_err(failed)?;
+    restore.run(runtime, &image, /* skips_hash */ false, unfinished)?;
+
     let fields = serde_json::json!({
         "store-index": salvaged.store.0,
         "entries-from-log": salvaged.last.0 - salvaged.store.0,
@@ -266,6 +267,7 @@ pub(super) fn run_export(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec
              give an empty directory",
         ));
     }
+
     let folder = std::path::absolute(target).map_err(failed)?.with_file_name("");
     let scratch = tempfile::tempdir_in(&folder).map_err(failed)?;
     let backup = scratch.path().join("backup");

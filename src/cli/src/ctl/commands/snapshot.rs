@@ -46,6 +46,7 @@ pub(super) async fn run_save(
         return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
     };
     let path = PathBuf::from(std::ffi::OsString::from_vec(path.clone()));
+
     let endpoint = choose_endpoint(shell).await?;
     let unfinished = Unfinished::new(&shell.runtime)?;
     let saving = fetch(shell, endpoint, &path, &unfinished);
@@ -58,6 +59,7 @@ pub(super) async fn run_save(
     let version = saved?;
     publish(shell, &path)?;
     unfinished.keep();
+
     log("saved", serde_json::json!({ "path": path.display().to_string() }));
     let mut text = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
@@ -140,6 +142,7 @@ pub(super) async fn fetch(
     let file = opened
         .map_err(|error| interrupted(format!("could not open {} ({error})", part.display())))?;
     log("created temporary db file", serde_json::json!({ "path": part.display().to_string() }));
+
     let mut stream = client.snapshot(shell.globals.command_timeout).await.map_err(interrupted)?;
     log("fetching snapshot", serde_json::json!({ "endpoint": endpoint }));
     let mut download =
@@ -154,6 +157,7 @@ pub(super) async fn fetch(
         version = piece.version;
         log_progress(&mut logged_at, shell.runtime.now(), download.bytes, piece.remaining_bytes);
     }
+
     let bytes = download.finish().map_err(interrupted)?;
     let took = shell.runtime.now() - began;
     log(

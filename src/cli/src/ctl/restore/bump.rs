@@ -105,9 +105,14 @@ impl Seen {
 /// Returns `dir`, if it is a folder, and the folders up to `depth` levels below it.
 fn folders(disk: &dyn Disk, dir: &Path, depth: usize) -> Vec<PathBuf> {
     let Ok(names) = disk.list(dir) else { return Vec::new() };
-    let children = names.iter().filter(|_| depth > 0);
-    let below = children.flat_map(|name| folders(disk, &dir.join(name), depth - 1));
-    below.chain([dir.to_owned()]).collect()
+    let mut found = Vec::new();
+    if depth > 0 {
+        for name in names {
+            found.extend(folders(disk, &dir.join(name), depth - 1));
+        }
+    }
+    found.push(dir.to_owned());
+    found
 }
 
 /// Estimates the last revision of the member that had `store`. After a crash, the store lags behind

@@ -64,8 +64,26 @@ pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
 /// and 2 if the restore fails or differs.
 pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let wants_json = shell.wants_json()?;
-    let work = async {
-        let archive = archives::open(shell, matches.string("from"), true).await?;
+    let verification = Verification::run(shell, matches.string("from"))
+        .await
+        .map_err(|failure| Failure { code: 2, ..failure })?;
+    let text = if wants_json { verification.json() } else { verification.text() };
+    print(format!("{text}\n").as_bytes())?;
+    Ok(verification.exit_code())
+}
+
+/// The result of a test restore that has succeeded.
+struct Verification {
+    verified: Verified,
+    /// Whether the cluster has responded.
+    has_cluster: bool,
+    /// Why comparing the restored state with the cluster failed, if it did.
+    objection: Option<Error>,
+}
+
+impl Verification {
+    async fn run(shell: &Shell, url: &str) -> Outcome<Self> {
+        let archive = archives::open(shell, url, /* shows_progress */ true).await?;
         let client = archives::living_cluster(shell).await?;
         let scratch = archives::scratch();
         let worker = shell.runtime.worker("verification");
@@ -75,42 +93,46 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
         }
         let (verified, objection) =
             archives::explain(&archive, RestorePoint::Latest, result).await?;
-        Ok((verified, client.is_some(), objection))
-    };
-    let (verified, has_cluster, objection) =
-        work.await.map_err(|failure| Failure { code: 2, ..failure })?;
-    let Verified { revision, time_ms, checked_revision, keys, leases, users, skipped } = verified;
-    let time = date(time_ms);
-    let text = if wants_json {
+        Ok(Self { verified, has_cluster: client.is_some(), objection })
+    }
+
+    fn json(&self) -> String {
+        let Verified { revision, time_ms, checked_revision, keys, leases, users, skipped } =
+            &self.verified;
         let report = json!({
-            "revision": revision, "time": time, "checked_revision": checked_revision, "keys": keys,
-            "leases": leases, "users": users,
-            "cluster_responded": has_cluster, "skipped": skipped,
+            "revision": revision, "time": date(*time_ms), "checked_revision": checked_revision,
+            "keys": keys, "leases": leases, "users": users,
+            "cluster_responded": self.has_cluster, "skipped": skipped,
         });
         report.to_string()
-    } else {
-        let comparison = match (has_cluster, skipped.is_empty()) {
-            (false, _) => {
-                "The cluster does not respond, so nothing was compared with it.".to_owned()
-            }
-            (true, true) => "Keys, leases, users and roles match the cluster.".to_owned(),
-            (true, false) => format!("Warning: {}", skipped.join("\nWarning: ")),
+    }
+
+    fn text(&self) -> String {
+        let Verified { revision, time_ms, checked_revision, keys, leases, users, skipped } =
+            &self.verified;
+        let time = date(*time_ms);
+        let comparison = if !self.has_cluster {
+            "The cluster does not respond, so nothing was compared with it.".to_owned()
+        } else if skipped.is_empty() {
+            "Keys, leases, users and roles match the cluster.".to_owned()
+        } else {
+            format!("Warning: {}", skipped.join("\nWarning: "))
         };
         format!(
             "Restored revision {revision}, the state at {time}: {keys} keys, {leases} leases, \
              {users} users.\n{}\n{comparison}",
-            hash_sentence(checked_revision)
+            hash_sentence(*checked_revision)
         )
-    };
-    print(format!("{text}\n").as_bytes())?;
-    // `objection` is set if the archive could be restored, but comparing it with the cluster
-    // failed.
-    if let Some(Error::Mismatch(_) | Error::Rejected(_)) = objection {
-        return Ok(2);
     }
-    // Exit with 1 if a comparison was skipped, or if there was neither a cluster nor an archived
-    // hash to compare with.
-    Ok((!skipped.is_empty() || (!has_cluster && checked_revision.is_none())).into())
+
+    fn exit_code(&self) -> u8 {
+        let had_reference = self.has_cluster || self.verified.checked_revision.is_some();
+        match self.objection {
+            Some(Error::Mismatch(_) | Error::Rejected(_)) => 2,
+            _ if !self.verified.skipped.is_empty() || !had_reference => 1,
+            _ => 0,
+        }
+    }
 }
 
 /// Runs `archive expire`: deletes the bases (full backups) and segments (batches of changes) that
@@ -130,13 +152,12 @@ pub(super) async fn expire(shell: &Shell, matches: &ArgMatches) -> Outcome {
         json!({"bases": bases, "segments": segments, "oldest_time": oldest, "dry_run": is_dry_run})
             .to_string()
     } else {
-        format!(
-            "{} {bases} bases and {segments} segments. {}",
-            if is_dry_run { "Would delete" } else { "Deleted" },
-            oldest.map_or("There is no usable base.".to_owned(), |it| format!(
-                "The oldest base that stays is of {it}."
-            ))
-        )
+        let verb = if is_dry_run { "Would delete" } else { "Deleted" };
+        let rest = match oldest {
+            Some(time) => format!("The oldest base that stays is of {time}."),
+            None => "There is no usable base.".to_owned(),
+        };
+        format!("{verb} {bases} bases and {segments} segments. {rest}")
     };
     print(format!("{text}\n").as_bytes())
 }

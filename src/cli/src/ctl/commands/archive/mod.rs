@@ -67,12 +67,18 @@ fn period(name: &'static str, help: &'static str) -> Arg {
     text(name, help).value_parser(read).value_name("duration")
 }
 
-/// Renders metrics in the Prometheus text format. Each tuple has the name after
-/// `mainstay_archive_`, the help text and the value.
-fn prometheus(url: &str, metrics: &[(&str, &str, u64)]) -> String {
+struct Metric {
+    /// The name after `mainstay_archive_`.
+    name: &'static str,
+    help: &'static str,
+    value: u64,
+}
+
+/// Renders metrics in the Prometheus text format.
+fn prometheus(url: &str, metrics: &[Metric]) -> String {
     let url =
         url.trim_end_matches('/').replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    let lines = metrics.iter().map(|(name, help, value)| {
+    let lines = metrics.iter().map(|Metric { name, help, value }| {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let name = format!("mainstay_archive_{name}");
         format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name}{{archive=\"{url}\"}} {value}\n")

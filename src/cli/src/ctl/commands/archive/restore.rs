@@ -50,14 +50,7 @@ pub(super) fn definition() -> Command {
 pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let runtime = &shell.runtime;
     let wants_json = shell.wants_json()?;
-    let point = match (
-        archives::restore_point_of(shell, matches, "at")?,
-        matches.get_one::<i64>("revision"),
-    ) {
-        (Some(_), Some(_)) => return Err(Failure::bad_args("use either --at or --revision")),
-        (_, Some(revision)) => RestorePoint::Revision(*revision),
-        (point, None) => point.unwrap_or(RestorePoint::Latest),
-    };
+    let point = chosen_point(shell, matches)?;
     let unfinished = Unfinished::new(runtime)?;
     // Validate the flags and the destinations first, because the download can take minutes.
     let output = output(matches)?;
@@ -65,15 +58,17 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     for member in &members {
         Restore::plan(runtime, matches, member)?;
     }
-    let archive = archives::open(shell, matches.string("from"), true).await?;
-    let (state, checked) = if matches.flag("skip-hash-check") {
+
+    let archive = archives::open(shell, matches.string("from"), /* shows_progress */ true).await?;
+    let skips_hash = matches.flag("skip-hash-check");
+    let state = if skips_hash {
         let fetched = archive.unchecked_state(point, &archives::scratch()).await;
-        (archives::explain(&archive, point, fetched).await?, None)
+        archives::explain(&archive, point, fetched).await?
     } else {
-        let state = archives::state(shell, &archive, point).await?;
-        let checked = state.checked_revision();
-        (state, checked)
+        archives::state(shell, &archive, point).await?
     };
+    let checked = if skips_hash { None } else { state.checked_revision() };
+
     let Written { hash, guessed_ttls } = match output {
         Some(path) => save(&state, path, &unfinished)
             .map_err(|error| failed(format!("{}: {error}", path.display())))?,
@@ -84,18 +79,42 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
         }
     };
     unfinished.keep();
+
     if guessed_ttls > 0 {
         eprintln!(
             "Warning: the archive lacks the TTL of {guessed_ttls} leases with keys. They get one \
              minute."
         );
     }
+    let text = summary(&state, archive.cluster_id().unwrap_or(0), &hash, checked, wants_json);
+    print(format!("{text}\n").as_bytes())
+}
+
+/// Returns the restore point of `--at` or `--revision`, or else the latest.
+fn chosen_point(shell: &Shell, matches: &ArgMatches) -> Outcome<RestorePoint> {
+    let at = archives::restore_point_of(shell, matches, "at")?;
+    match (at, matches.get_one::<i64>("revision")) {
+        (Some(_), Some(_)) => Err(Failure::bad_args("use either --at or --revision")),
+        (None, Some(revision)) => Ok(RestorePoint::Revision(*revision)),
+        (at, None) => Ok(at.unwrap_or(RestorePoint::Latest)),
+    }
+}
+
+/// Describes a finished restore. `checked` is the revision at which the keys were compared with a
+/// hash from the cluster.
+fn summary(
+    state: &State,
+    cluster_id: u64,
+    hash: &[u8; 32],
+    checked: Option<i64>,
+    wants_json: bool,
+) -> String {
     let revision = state.revision;
     let time = date(state.time_ms);
     let users = date(state.base_ms);
-    let hash = digits(&hash);
-    let cluster = format!("{:x}", archive.cluster_id().unwrap_or(0));
-    let text = if wants_json {
+    let hash = digits(hash);
+    let cluster = format!("{cluster_id:x}");
+    if wants_json {
         serde_json::json!({
             "cluster_id": cluster, "revision": revision, "time": time, "users_time": users,
             "hash": hash, "checked_revision": checked,
@@ -108,8 +127,7 @@ pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
              new cluster need the same one.\nThe new cluster needs an archive at a new URL.",
             super::hash_sentence(checked)
         )
-    };
-    print(format!("{text}\n").as_bytes())
+    }
 }
 
 /// Abbreviates a hash to its first 16 hex digits.

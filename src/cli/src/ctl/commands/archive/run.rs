@@ -13,7 +13,7 @@ use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use super::{period, prometheus, url};
+use super::{Metric, period, prometheus, url};
 use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::probe::Silence;
@@ -117,17 +117,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
             Some(serve_metrics(shell, address, url.to_owned(), interval, archiver.metrics()).await?)
         }
     };
-    let (lines, _last_lines) = tracing_appender::non_blocking(std::io::stderr());
-    let log =
-        tracing_subscriber::fmt::layer().with_writer(lines).with_ansi(false).with_target(false);
-    tracing_subscriber::registry()
-        .with(log)
-        .with(
-            Targets::new()
-                .with_target("mainstay_archive", Level::INFO)
-                .with_target("mainstay_net::tls", Level::INFO),
-        )
-        .init();
+    let _last_lines = log_to_stderr();
+
     let signal = shell.signal()?;
     archiver
         .run(pin!(async {
@@ -135,6 +126,18 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         }))
         .await
         .map_err(failed)
+}
+
+/// Installs the logger. Dropping the result flushes the last lines.
+fn log_to_stderr() -> tracing_appender::non_blocking::WorkerGuard {
+    let (lines, guard) = tracing_appender::non_blocking(std::io::stderr());
+    let log =
+        tracing_subscriber::fmt::layer().with_writer(lines).with_ansi(false).with_target(false);
+    let targets = Targets::new()
+        .with_target("mainstay_archive", Level::INFO)
+        .with_target("mainstay_net::tls", Level::INFO);
+    tracing_subscriber::registry().with(log).with(targets).init();
+    guard
 }
 
 /// Starts an HTTP server for the archiver's `/metrics` at `address`. `url` is the archive's URL,
@@ -155,49 +158,37 @@ async fn serve_metrics(
         .listen(&address)
         .await
         .map_err(|error| failed(format!("{address}: {error}")))?;
-    let page = move || {
-        std::future::ready(prometheus(
-            &url,
-            &[
-                ("interval_seconds", "The time between two segments.", interval.as_secs()),
-                ("is_writer", "1 while this archiver writes.", metrics.is_writer.get()),
-                (
-                    "restorable_timestamp_seconds",
-                    "The latest restore point that this archiver has written.",
-                    metrics.restorable.get(),
-                ),
-                ("base_timestamp_seconds", "The time of the newest base.", metrics.last_base.get()),
-                ("base_overdue", "1 while the next base is late.", metrics.is_base_overdue.get()),
-                (
-                    "verified_timestamp_seconds",
-                    "The time of the last successful test restore.",
-                    metrics.verified.get(),
-                ),
-                (
-                    "status",
-                    "0 if all is well, 1 with warnings, 2 with errors.",
-                    metrics.status.get(),
-                ),
-                ("revision", "The last revision in the archive.", metrics.revision.get()),
-                (
-                    "cluster_revision",
-                    "The last known revision of the cluster.",
-                    metrics.cluster_revision.get(),
-                ),
-                (
-                    "stored_bytes_total",
-                    "Bytes that this archiver has stored.",
-                    metrics.stored_bytes.get(),
-                ),
-                ("failures_total", "Failed attempts.", metrics.failures.get()),
-            ],
-        ))
-    };
+    let page = move || std::future::ready(metrics_page(&url, interval, &metrics));
     let options = net::Options::new(net::Endpoint::Metrics, net::Security::Plain);
-    Ok(net::serve(
-        &shell.runtime,
-        listener,
-        options,
-        axum::Router::new().route("/metrics", axum::routing::get(page)),
-    ))
+    let routes = axum::Router::new().route("/metrics", axum::routing::get(page));
+    Ok(net::serve(&shell.runtime, listener, options, routes))
+}
+
+fn metrics_page(url: &str, interval: Duration, metrics: &Metrics) -> String {
+    let mut all = Vec::new();
+    let mut add = |name, help, value| all.push(Metric { name, help, value });
+    add("interval_seconds", "The time between two segments.", interval.as_secs());
+    add("is_writer", "1 while this archiver writes.", metrics.is_writer.get());
+    add(
+        "restorable_timestamp_seconds",
+        "The latest restore point that this archiver has written.",
+        metrics.restorable.get(),
+    );
+    add("base_timestamp_seconds", "The time of the newest base.", metrics.last_base.get());
+    add("base_overdue", "1 while the next base is late.", metrics.is_base_overdue.get());
+    add(
+        "verified_timestamp_seconds",
+        "The time of the last successful test restore.",
+        metrics.verified.get(),
+    );
+    add("status", "0 if all is well, 1 with warnings, 2 with errors.", metrics.status.get());
+    add("revision", "The last revision in the archive.", metrics.revision.get());
+    add(
+        "cluster_revision",
+        "The last known revision of the cluster.",
+        metrics.cluster_revision.get(),
+    );
+    add("stored_bytes_total", "Bytes that this archiver has stored.", metrics.stored_bytes.get());
+    add("failures_total", "Failed attempts.", metrics.failures.get());
+    prometheus(url, &all)
 }

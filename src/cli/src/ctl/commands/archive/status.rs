@@ -8,7 +8,7 @@ use mainstay_archive::{Depth, Inventory, Problem, Report, date, millis};
 use mainstay_metrics::stats::units;
 use serde_json::json;
 
-use super::{period, prometheus, url};
+use super::{Metric, period, prometheus, url};
 use crate::ctl::cli::{Args, OPTIONS_HINT, command, switch};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::{Shell, archives, print};
@@ -55,10 +55,12 @@ pub(super) async fn status(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     };
     let lag_seconds =
         known(report.restorable_ms).map(|ms| now_ms.saturating_sub(ms) as f64 / 1000.0);
-    let text = match matches.flag("prometheus") {
-        true => metrics(&report, url),
-        false if wants_json => json(&report, lag_seconds, checked),
-        false => text(&report, lag_seconds, checked),
+    let text = if matches.flag("prometheus") {
+        metrics(&report, url)
+    } else if wants_json {
+        json(&report, lag_seconds, checked)
+    } else {
+        text(&report, lag_seconds, checked)
     };
     print(text.as_bytes())?;
     Ok(Problem::code(&report.problems))
@@ -87,11 +89,9 @@ fn text(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
     lines.push(("Verified", known(report.verified_ms).map_or("not yet".to_owned(), date)));
     let cluster = if report.is_compared { "and the cluster" } else { "but not the cluster" };
     lines.push(("Checked", format!("{checked}, {cluster}")));
-    let problems = report.problems.iter();
-    lines.extend(
-        problems
-            .map(|it| (if it.is_error { "ERROR" } else { "WARNING" }, units::printable(&it.text))),
-    );
+    for Problem { is_error, text } in &report.problems {
+        lines.push((if *is_error { "ERROR" } else { "WARNING" }, units::printable(text)));
+    }
     lines.iter().map(|(name, text)| format!("{name:12}{text}\n")).collect()
 }
 
@@ -103,16 +103,20 @@ fn json(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
             "first_time": date(it.first_ms), "last_time": date(it.last_ms),
         })
     });
-    let name = ["ok", "warning", "error"][usize::from(Problem::code(&report.problems))];
-    let [base, users, verified] =
-        [report.base_ms, report.users_ms, report.verified_ms].map(|ms| known(ms).map(date));
+    let name = match Problem::code(&report.problems) {
+        0 => "ok",
+        1 => "warning",
+        _ => "error",
+    };
+    let time = |ms| known(ms).map(date);
     let status = json!({
         "status": name, "checked": checked, "cluster_checked": report.is_compared,
         "cluster_id": format!("{:x}", report.cluster_id),
         "lag_seconds": lag_seconds, "lag_revisions": report.lag_revisions,
         "bases": it.bases, "base_bytes": it.base_bytes,
         "segments": it.segments, "segment_bytes": it.segment_bytes,
-        "base_time": base, "users_time": users, "verified_time": verified,
+        "base_time": time(report.base_ms), "users_time": time(report.users_ms),
+        "verified_time": time(report.verified_ms),
         "restorable": Vec::from_iter(windows),
         "problems": Vec::from_iter(report.problems.iter().map(|it| &it.text)),
     });
@@ -122,27 +126,22 @@ fn json(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
 fn metrics(report: &Report, url: &str) -> String {
     let it = &report.inventory;
     let oldest_ms = it.windows.first().map_or(0, |it| it.first_ms);
-    let mut metrics = vec![
-        (
-            "status",
-            "0 if all is well, 1 with warnings, 2 with errors.",
-            Problem::code(&report.problems).into(),
-        ),
-        ("restorable_timestamp_seconds", "The latest restore point.", report.restorable_ms / 1000),
-        ("oldest_timestamp_seconds", "The oldest restore point.", oldest_ms / 1000),
-        ("base_timestamp_seconds", "The time of the newest base.", report.base_ms / 1000),
-        ("base_overdue", "1 while the next base is late.", report.is_base_overdue.into()),
-        (
-            "verified_timestamp_seconds",
-            "The time of the last successful test restore.",
-            report.verified_ms / 1000,
-        ),
-        ("size_bytes", "The stored size.", it.base_bytes + it.segment_bytes),
-    ];
-    metrics.extend(
-        report.lag_revisions.map(|lag| {
-            ("lag_revisions", "Revisions that only the cluster has.", lag.unsigned_abs())
-        }),
+    let status = Problem::code(&report.problems);
+    let mut metrics = Vec::new();
+    let mut add = |name, help, value| metrics.push(Metric { name, help, value });
+    add("status", "0 if all is well, 1 with warnings, 2 with errors.", status.into());
+    add("restorable_timestamp_seconds", "The latest restore point.", report.restorable_ms / 1000);
+    add("oldest_timestamp_seconds", "The oldest restore point.", oldest_ms / 1000);
+    add("base_timestamp_seconds", "The time of the newest base.", report.base_ms / 1000);
+    add("base_overdue", "1 while the next base is late.", report.is_base_overdue.into());
+    add(
+        "verified_timestamp_seconds",
+        "The time of the last successful test restore.",
+        report.verified_ms / 1000,
     );
+    add("size_bytes", "The stored size.", it.base_bytes + it.segment_bytes);
+    if let Some(lag) = report.lag_revisions {
+        add("lag_revisions", "Revisions that only the cluster has.", lag.unsigned_abs());
+    }
     prometheus(url, &metrics)
 }
