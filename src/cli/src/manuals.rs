@@ -26,20 +26,23 @@ pub fn write(dir: &Path) -> io::Result<()> {
     let ctl = globals::names().into_iter().fold(cli::root(), visible);
     for (program, alias) in [(server(), "etcd"), (ctl, "etcdctl"), (utl::definition(), "etcdutl")] {
         clap_mangen::generate_to(program.clone(), dir.join("man"))?;
-        for name in [program.get_name(), alias] {
-            let files = [
-                (Shell::Bash, format!("bash/{name}")),
-                (Shell::Zsh, format!("zsh/_{name}")),
-                (Shell::Fish, format!("fish/{name}.fish")),
-            ];
-            for (shell, file) in files {
-                let mut renamed =
-                    if name == alias { program.clone().name(alias) } else { program.clone() };
-                let mut script = Vec::new();
-                generate(shell, &mut renamed, name, &mut script);
-                fs::write(dir.join(file), script)?;
-            }
-        }
+        write_completions(dir, &program)?;
+        write_completions(dir, &program.name(alias))?;
+    }
+    Ok(())
+}
+
+fn write_completions(dir: &Path, program: &Command) -> io::Result<()> {
+    let name = program.get_name();
+    let files = [
+        (Shell::Bash, format!("bash/{name}")),
+        (Shell::Zsh, format!("zsh/_{name}")),
+        (Shell::Fish, format!("fish/{name}.fish")),
+    ];
+    for (shell, file) in files {
+        let mut script = Vec::new();
+        generate(shell, &mut program.clone(), name, &mut script);
+        fs::write(dir.join(file), script)?;
     }
     Ok(())
 }

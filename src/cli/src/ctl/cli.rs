@@ -33,34 +33,29 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
     let mut root = root();
     let ordered = command_first(&root, args);
     let matches = root.try_get_matches_from_mut(ordered).map_err(|error| stop(&error, args))?;
-    match matches.subcommand() {
-        None => Err(Stop { code: 0, text: root.render_help().to_string() }),
-        Some((name, _)) if root.find_subcommand(name).is_none() => Err(Stop {
-            code: 1,
-            text: format!(
-                "Error: unknown command {} for \"{NAME}\"\n{}Run '{NAME} --help' for usage.\n",
-                goflag::quote(name),
-                help::suggestion(&root, name)
-            ),
-        }),
-        Some((name, below)) => {
-            let Some(parent) = root.find_subcommand_mut(name) else { return Ok(matches) };
-            if !parent.has_subcommands() {
-                return Ok(matches);
-            }
-            // If a command group such as `member` has a missing or unknown subcommand, print the
-            // group's help and exit with code 0.
-            match below.subcommand() {
-                Some((child, _)) if parent.find_subcommand(child).is_some() => Ok(matches),
-                unknown => {
-                    let hint = unknown
-                        .map(|(child, _)| help::suggestion(parent, child))
-                        .unwrap_or_default();
-                    Err(Stop { code: 0, text: format!("{}{hint}", parent.render_help()) })
-                }
-            }
-        }
+    let Some((name, below)) = matches.subcommand() else {
+        return Err(Stop { code: 0, text: root.render_help().to_string() });
+    };
+    let Some(command) = root.find_subcommand_mut(name) else {
+        let text = format!(
+            "Error: unknown command {} for \"{NAME}\"\n{}Run '{NAME} --help' for usage.\n",
+            goflag::quote(name),
+            help::suggestion(&root, name)
+        );
+        return Err(Stop { code: 1, text });
+    };
+    if !command.has_subcommands() {
+        return Ok(matches);
     }
+
+    // If a command group such as `member` has a missing or unknown subcommand, print the group's
+    // help and exit with code 0.
+    let hint = match below.subcommand_name() {
+        Some(child) if command.find_subcommand(child).is_some() => return Ok(matches),
+        Some(child) => help::suggestion(command, child),
+        None => String::new(),
+    };
+    Err(Stop { code: 0, text: format!("{}{hint}", command.render_help()) })
 }
 
 /// Defines a command whose help text ends with `OPTIONS_HINT`.

@@ -172,6 +172,13 @@ impl<'a> Merged<'a> {
         from_environment.or_else(|| self.matches.get_one::<T>(name).cloned())
     }
 
+    /// Returns the text of a flag from the command line, or its default.
+    fn raw_flag(&self, name: &str) -> Option<String> {
+        let values = self.matches.get_raw(name)?;
+        let text = Vec::from_iter(values.map(|value| value.to_string_lossy())).join(",");
+        Some(if name == "endpoints" { format!("[{text}]") } else { text })
+    }
+
     /// Tells whether a flag was set explicitly, on the command line or in the environment.
     pub(crate) fn is_set(&self, name: &str) -> bool {
         Self::is_given(self.matches, name) || self.variable(name).is_some()
@@ -280,16 +287,10 @@ impl Globals {
     pub(crate) fn explain(merged: &Merged<'_>, names: &[&str]) {
         for name in names {
             let variable = format!("ETCDCTL_{}", name.to_ascii_uppercase().replace('-', "_"));
-            let raw = || {
-                let values = merged.matches.get_raw(name)?;
-                let texts: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
-                Some(if *name == "endpoints" {
-                    format!("[{}]", texts.join(","))
-                } else {
-                    texts.join(",")
-                })
+            let value = match merged.variable(name) {
+                Some(value) => value.to_owned(),
+                None => merged.raw_flag(name).unwrap_or_default(),
             };
-            let value = merged.variable(name).map(str::to_owned).or_else(raw).unwrap_or_default();
             eprintln!("{}", setting(&variable, &value));
         }
     }

@@ -57,42 +57,37 @@ pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 /// Decodes one escape sequence and appends it to `value`. `text` starts after the backslash.
 /// Returns the remaining text, or `None` if the sequence is invalid.
 fn escape<'a>(text: &'a [u8], value: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let (byte, rest) = text.split_first()?;
-    let digits = |count: usize, radix: u32| {
-        let digits = std::str::from_utf8(text.get(..count)?).ok()?;
-        u32::from_str_radix(digits, radix).ok()
-    };
-    // Either the escape stands for the byte `simple`, or `length` hex digits follow.
-    let (simple, length) = match byte {
-        b'a' => (7, 0),
-        b'b' => (8, 0),
-        b'f' => (12, 0),
-        b'n' => (b'\n', 0),
-        b'r' => (b'\r', 0),
-        b't' => (b'\t', 0),
-        b'v' => (11, 0),
-        b'\\' | b'"' => (*byte, 0),
+    let (kind, mut rest) = text.split_first()?;
+    match kind {
+        b'a' => value.push(0x07),
+        b'b' => value.push(0x08),
+        b'f' => value.push(0x0c),
+        b'n' => value.push(b'\n'),
+        b'r' => value.push(b'\r'),
+        b't' => value.push(b'\t'),
+        b'v' => value.push(0x0b),
+        b'\\' | b'"' => value.push(*kind),
         b'0'..=b'7' => {
-            value.push(u8::try_from(digits(3, 8)?).ok()?);
-            return text.get(3..);
+            // `kind` is the first of the three digits.
+            rest = text;
+            value.push(u8::try_from(take_number(&mut rest, 3, 8)?).ok()?);
         }
-        b'x' => (0, 2),
-        b'u' => (0, 4),
-        b'U' => (0, 8),
+        b'x' => value.push(u8::try_from(take_number(&mut rest, 2, 16)?).ok()?),
+        b'u' | b'U' => {
+            let digits = if *kind == b'u' { 4 } else { 8 };
+            let character = char::from_u32(take_number(&mut rest, digits, 16)?)?;
+            value.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+        }
         _ => return None,
-    };
-    if length == 0 {
-        value.push(simple);
-        return Some(rest);
     }
-    let number = u32::from_str_radix(std::str::from_utf8(rest.get(..length)?).ok()?, 16).ok()?;
-    if length == 2 {
-        value.push(u8::try_from(number).ok()?);
-    } else {
-        let mut buffer = [0; 4];
-        value.extend_from_slice(char::from_u32(number)?.encode_utf8(&mut buffer).as_bytes());
-    }
-    rest.get(length..)
+    Some(rest)
+}
+
+/// Parses a number with exactly this many `digits`, and advances `text` past it.
+fn take_number(text: &mut &[u8], digits: usize, radix: u32) -> Option<u32> {
+    let (number, rest) = text.split_at_checked(digits)?;
+    *text = rest;
+    u32::from_str_radix(std::str::from_utf8(number).ok()?, radix).ok()
 }
 
 #[cfg(test)]

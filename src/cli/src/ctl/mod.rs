@@ -125,15 +125,20 @@ impl Shell {
         if let Some(known) = self.credentials.get() {
             return Ok(known.clone());
         }
-        let it = &self.globals;
-        let (user, password) = match it.user.split_once(':') {
-            _ if !it.password.is_empty() => (it.user.clone(), it.password.clone()),
-            Some((user, password)) => (user.to_owned(), password.to_owned()),
-            None if it.user.is_empty() || !it.auth_jwt_token.is_empty() => Default::default(),
-            None => (it.user.clone(), prompt::password("Password: ")?),
+        let globals = &self.globals;
+        let may_prompt = !globals.user.is_empty() && globals.auth_jwt_token.is_empty();
+        let (user, password) = if !globals.password.is_empty() {
+            (globals.user.clone(), globals.password.clone())
+        } else if let Some((user, password)) = globals.user.split_once(':') {
+            (user.to_owned(), password.to_owned())
+        } else if may_prompt {
+            (globals.user.clone(), prompt::password("Password: ")?)
+        } else {
+            (String::new(), String::new())
         };
-        let credentials = if !it.auth_jwt_token.is_empty() {
-            Credentials::Token(it.auth_jwt_token.clone())
+
+        let credentials = if !globals.auth_jwt_token.is_empty() {
+            Credentials::Token(globals.auth_jwt_token.clone())
         } else if user.is_empty() || password.is_empty() {
             // As in etcd's client, a user without a password, or a password without a user, means
             // no credentials.
@@ -153,17 +158,17 @@ impl Shell {
     fn client_of(&self, endpoints: Vec<String>) -> Outcome<Client> {
         let credentials = self.credentials()?;
 
-        let it = &self.globals;
+        let globals = &self.globals;
         let security = Security {
-            cert: it.cert.clone(),
-            key: it.key.clone(),
-            cacert: it.cacert.clone(),
-            insecure_transport: it.insecure_transport,
-            insecure_skip_tls_verify: it.insecure_skip_tls_verify,
+            cert: globals.cert.clone(),
+            key: globals.key.clone(),
+            cacert: globals.cacert.clone(),
+            insecure_transport: globals.insecure_transport,
+            insecure_skip_tls_verify: globals.insecure_skip_tls_verify,
             // With `--insecure-discovery=false`, the servers' certificates must be valid for the
             // discovery domain.
-            domain: (!it.insecure_discovery && !it.discovery_srv.is_empty())
-                .then(|| it.discovery_srv.clone()),
+            domain: (!globals.insecure_discovery && !globals.discovery_srv.is_empty())
+                .then(|| globals.discovery_srv.clone()),
         };
         self.connect(endpoints, credentials, security)
     }
@@ -194,7 +199,7 @@ impl Shell {
             || cert_and_key_files.is_some()
             || security.insecure_skip_tls_verify
             || security.domain.is_some();
-        let it = &self.globals;
+        let globals = &self.globals;
         let options = Options {
             endpoints,
             credentials,
@@ -206,14 +211,14 @@ impl Shell {
                 ..ClientTlsOptions::default()
             },
             tls_by_default: configured || !security.insecure_transport,
-            dial_timeout: it.dial_timeout,
-            keepalive_time: it.keepalive_time,
-            keepalive_timeout: it.keepalive_timeout,
+            dial_timeout: globals.dial_timeout,
+            keepalive_time: globals.keepalive_time,
+            keepalive_timeout: globals.keepalive_timeout,
             ..Options::default()
         };
         let options = Options {
-            send_bytes_max: it.max_request_bytes.unwrap_or(options.send_bytes_max),
-            receive_bytes_max: it.max_recv_bytes.unwrap_or(options.receive_bytes_max),
+            send_bytes_max: globals.max_request_bytes.unwrap_or(options.send_bytes_max),
+            receive_bytes_max: globals.max_recv_bytes.unwrap_or(options.receive_bytes_max),
             ..options
         };
         Ok(Client::new(&self.runtime, &options)?)

@@ -44,12 +44,12 @@ const LIGHT: TableStyle = TableStyle::new()
 pub(crate) fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = Table::new();
     table.load_style(LIGHT).set_content_arrangement(ContentArrangement::Disabled);
-    let wide = |text: &str| text.chars().count();
+    let width_of = |text: &str| text.chars().count();
     let heads = heads.iter().enumerate().map(|(column, text)| {
         let text = text.replace('_', " ").to_uppercase();
-        let width = rows.iter().map(|row| wide(&row[column])).max().unwrap_or(0).max(wide(&text));
+        let widest_cell = rows.iter().map(|row| width_of(&row[column])).max().unwrap_or(0);
         // Centre the heading by hand, so that the extra space of uneven padding goes on the right.
-        let left = (width - wide(&text)) / 2;
+        let left = widest_cell.saturating_sub(width_of(&text)) / 2;
         Cell::new(format!("{:left$}{text}", "")).set_alignment(CellAlignment::Left)
     });
     table.set_header(heads);

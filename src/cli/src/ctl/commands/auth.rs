@@ -1,12 +1,12 @@
 //! `auth …`, `user …`, `role …`.
 
 use clap::{ArgMatches, Command};
-use mainstay_client::Rejection;
+use mainstay_client::{Client, Rejection};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb::*;
 
-use super::{lossy, prefix_end};
+use super::lossy;
 use crate::ctl::cli::{Args, arguments, command, group, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::printer::auth::{Done, RolePermissions, UserRoles};
@@ -103,35 +103,42 @@ fn done(sentence: String, header: Option<ResponseHeader>) -> Done {
 pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth enable command does not accept any arguments")?;
     let client = shell.client()?;
-    let limit = shell.limit();
     if matches.flag("create-root") {
-        if shell.globals.cert.is_none() {
-            return Err(Failure::bad_args("without a certificate for root, nobody could log in"));
-        }
-        let options = Some(UserAddOptions { no_password: true });
-        let request = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
-        if let Err(error) = client.user_add(request, limit).await
-            && error.rejection() != Some(Rejection::UserExists)
-        {
-            return Err(error.into());
-        }
+        add_root_user(shell, &client).await?;
     }
-    let mut enabled = client.auth_enable(AuthEnableRequest {}, limit).await;
-    if let Err(error) = &enabled
-        && error.rejection() == Some(Rejection::RootLacksRole)
-    {
-        match client.role_add(AuthRoleAddRequest { name: ROOT.to_owned() }, limit).await {
-            Err(error) if error.rejection() != Some(Rejection::RoleExists) => {
-                return Err(error.into());
-            }
-            _ => {}
-        }
-        let grant = AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
-        client.user_grant_role(grant, limit).await?;
-        enabled = client.auth_enable(AuthEnableRequest {}, limit).await;
+    let mut enabled = client.auth_enable(AuthEnableRequest {}, shell.limit()).await;
+    if enabled.as_ref().is_err_and(|error| error.rejection() == Some(Rejection::RootLacksRole)) {
+        grant_root_role(shell, &client).await?;
+        enabled = client.auth_enable(AuthEnableRequest {}, shell.limit()).await;
     }
     enabled?;
     print(b"Authentication Enabled\n")
+}
+
+/// Adds the user `root` without a password, unless it exists.
+async fn add_root_user(shell: &Shell, client: &Client) -> Outcome {
+    if shell.globals.cert.is_none() {
+        return Err(Failure::bad_args("without a certificate for root, nobody could log in"));
+    }
+    let options = Some(UserAddOptions { no_password: true });
+    let request = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
+    match client.user_add(request, shell.limit()).await {
+        Err(error) if error.rejection() != Some(Rejection::UserExists) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Adds the role `root` unless it exists, and grants it to the user `root`.
+async fn grant_root_role(shell: &Shell, client: &Client) -> Outcome {
+    let added = client.role_add(AuthRoleAddRequest { name: ROOT.to_owned() }, shell.limit()).await;
+    if let Err(error) = added
+        && error.rejection() != Some(Rejection::RoleExists)
+    {
+        return Err(error.into());
+    }
+    let grant = AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
+    client.user_grant_role(grant, shell.limit()).await?;
+    Ok(())
 }
 
 pub(super) async fn run_disable(shell: &Shell, matches: &ArgMatches) -> Outcome {
@@ -186,13 +193,13 @@ pub(super) async fn run_user_get(shell: &Shell, matches: &ArgMatches) -> Outcome
     let client = shell.client()?;
     let response = client.user_get(AuthUserGetRequest { name: name.clone() }, None).await?;
     if !matches.flag("detail") {
-        return shell.print(&UserRoles(name, response));
+        return shell.print(&UserRoles { name, response });
     }
     print(format!("User: {name}\n").as_bytes())?;
     for role in response.roles {
         print(b"\n")?;
         let response = client.role_get(AuthRoleGetRequest { role: role.clone() }, None).await?;
-        shell.print(&RolePermissions(role, response))?;
+        shell.print(&RolePermissions { name: role, response })?;
     }
     Ok(())
 }
@@ -244,7 +251,7 @@ pub(super) async fn run_role_get(shell: &Shell, matches: &ArgMatches) -> Outcome
     let [role] = names(matches, "role get command requires role name as its argument")?;
     let request = AuthRoleGetRequest { role: role.clone() };
     let response = shell.client()?.role_get(request, None).await?;
-    shell.print(&RolePermissions(role, response))
+    shell.print(&RolePermissions { name: role, response })
 }
 
 pub(super) async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
@@ -257,27 +264,24 @@ pub(super) async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcom
 fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)> {
     let prefix = matches.flag("prefix");
     let from_key = matches.flag("from-key");
-    let (key, end) = match words {
-        [key] => (key.clone(), None),
-        [key, end, ..] => (key.clone(), Some(end.clone())),
-        [] => unreachable!("the caller has counted"),
-    };
+    let (key, rest) = words.split_first().expect("the caller has counted");
+    let end = rest.first().cloned();
+
     let bad = |text| Err(Failure::bad_args(text));
-    match (end, prefix, from_key) {
-        (None, true, true) => bad("--from-key and --prefix flags are mutually exclusive"),
-        (_, any, from) if key.is_empty() => {
-            Ok((vec![0], if any || from { vec![0] } else { Vec::new() }))
-        }
-        (Some(_), true, _) => bad("unexpected endkey argument with --prefix flag"),
-        (Some(_), _, true) => bad("unexpected endkey argument with --from-key flag"),
-        (Some(end), ..) => Ok((key, end)),
-        (None, true, _) => {
-            let end = prefix_end(&key);
-            Ok((key, end))
-        }
-        (None, _, true) => Ok((key, vec![0])),
-        (None, ..) => Ok((key, Vec::new())),
+    if end.is_none() && prefix && from_key {
+        return bad("--from-key and --prefix flags are mutually exclusive");
     }
+    if key.is_empty() {
+        let end = if prefix || from_key { vec![0] } else { Vec::new() };
+        return Ok((vec![0], end));
+    }
+    if end.is_some() && prefix {
+        return bad("unexpected endkey argument with --prefix flag");
+    }
+    if end.is_some() && from_key {
+        return bad("unexpected endkey argument with --from-key flag");
+    }
+    Ok(super::range(key.clone(), end, prefix, from_key))
 }
 
 pub(super) async fn run_grant_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {

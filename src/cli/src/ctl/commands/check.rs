@@ -20,7 +20,7 @@ use mainstay_metrics::stats::Scrape;
 use mainstay_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
-use mainstay_runtime::Executor;
+use mainstay_runtime::{Executor, Instant};
 use tokio::sync::mpsc;
 
 use super::{defrag, prefix_range};
@@ -128,27 +128,23 @@ impl Report {
     /// target, in writes per second.
     fn verdict(&self, rate: u32) -> (String, bool) {
         let writes = self.rate() as u64 + 1;
-        let checks = [
-            (
-                self.rate() / f64::from(rate) > THROUGHPUT_MIN,
-                format!("PASS: Throughput is {writes} writes/s\n"),
-                format!("FAIL: Throughput too low: {writes} writes/s\n"),
-            ),
-            (
-                self.slowest() <= SLOWEST_MAX,
-                format!("PASS: Slowest request took {:.6}s\n", self.slowest()),
-                format!("Slowest request took too long: {:.6}s\n", self.slowest()),
-            ),
-            (
-                self.deviation() <= DEVIATION_MAX,
-                format!("PASS: Stddev is {:.6}s\n", self.deviation()),
-                format!("Stddev too high: {:.6}s\n", self.deviation()),
-            ),
-        ];
-        let passed = self.errors.is_empty() && checks.iter().all(|(passed, ..)| *passed);
-        let lines = checks.map(|(passed, good, bad)| if passed { good } else { bad });
-        let end = if passed { "PASS\n" } else { "FAIL\n" };
-        (self.error_lines() + &lines.concat() + end, passed)
+        let slowest = self.slowest();
+        let deviation = self.deviation();
+        let is_fast = self.rate() / f64::from(rate) > THROUGHPUT_MIN;
+        let is_prompt = slowest <= SLOWEST_MAX;
+        let is_steady = deviation <= DEVIATION_MAX;
+        let passed = self.errors.is_empty() && is_fast && is_prompt && is_steady;
+
+        let throughput = if is_fast { "PASS: Throughput is" } else { "FAIL: Throughput too low:" };
+        let latency =
+            if is_prompt { "PASS: Slowest request took" } else { "Slowest request took too long:" };
+        let spread = if is_steady { "PASS: Stddev is" } else { "Stddev too high:" };
+        let mut text = self.error_lines();
+        text += &format!("{throughput} {writes} writes/s\n");
+        text += &format!("{latency} {slowest:.6}s\n");
+        text += &format!("{spread} {deviation:.6}s\n");
+        text += if passed { "PASS\n" } else { "FAIL\n" };
+        (text, passed)
     }
 }
 
@@ -157,7 +153,7 @@ pub(super) async fn run_perf(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let rate = check.load.rate;
     let pause = Duration::from_secs(1) / rate;
     let most = PERF_SECONDS * u64::from(rate);
-    let report = check.write(most, pause, 256, 1024).await?;
+    let report = check.write(most, pause, /* key_bytes */ 256, /* value_bytes */ 1024).await?;
     check.clean_up(Some(CLEANUP_MAX)).await?;
     let (lines, passed) = report.verdict(rate);
     print(lines.as_bytes())?;
@@ -173,7 +169,8 @@ pub(super) async fn run_datascale(shell: &Shell, matches: &ArgMatches) -> Outcom
          {clients} concurrent clients].\n"
     );
     print(heading.as_bytes())?;
-    let report = check.write(keys, Duration::ZERO, 512, 512).await?;
+    let report =
+        check.write(keys, Duration::ZERO, /* key_bytes */ 512, /* value_bytes */ 512).await?;
     let after = check.resident_bytes("after").await;
     check.clean_up(None).await?;
     let used = (after? - before) / f64::from(1 << 20);
@@ -222,46 +219,23 @@ impl<'s> Check<'s> {
         let runtime = &self.shell.runtime;
         let mut signal = self.shell.signal()?;
         let begun = runtime.now();
-        // The clients share this counter. Each write takes the next number, which sets its start
-        // time.
-        let tickets = Arc::new(AtomicU64::new(0));
+        let workload = Arc::new(Workload {
+            prefix: self.prefix.clone(),
+            key_bytes,
+            value: Bytes::from(vec![0; value_bytes]),
+            most,
+            pause,
+            begun,
+            tickets: AtomicU64::new(0),
+        });
         let (tell, mut results) = mpsc::unbounded_channel();
-        let value = Bytes::from(vec![0; value_bytes]);
         let mut tasks = Vec::new();
         for client in &self.clients {
-            let client = client.clone();
-            let tickets = tickets.clone();
-            let tell = tell.clone();
-            let prefix = self.prefix.clone();
-            let value = value.clone();
-            tasks.push(runtime.spawn(Executor::Serve, "check", async move {
-                let runtime = client.runtime().clone();
-                loop {
-                    let ticket = tickets.fetch_add(1, Ordering::Relaxed);
-                    // With a rate limit (a nonzero `pause`), stop when the planned duration is
-                    // over, even if a slow cluster has not received all writes yet.
-                    let is_over = !pause.is_zero()
-                        && runtime.now().saturating_since(begun) > pause.mul_f64(most as f64);
-                    if ticket >= most || is_over {
-                        return;
-                    }
-                    let start = pause.saturating_mul(u32::try_from(ticket).unwrap_or(u32::MAX));
-                    let early = start.saturating_sub(runtime.now().saturating_since(begun));
-                    if early > Duration::ZERO {
-                        runtime.sleep(early).await;
-                    }
-                    let key = format!("{prefix}{:0key_bytes$x}", runtime.random_u64()).into();
-                    let request = PutRequest { key, value: value.clone(), ..Default::default() };
-                    let sent = runtime.now();
-                    let result = client.put(request, None).await;
-                    let took = runtime.now().saturating_since(sent).as_secs_f64();
-                    let result = result.map(|_| took).map_err(|error| error.to_string());
-                    // Sending fails only after a signal, when the results no longer matter.
-                    let _ = tell.send(result);
-                }
-            }));
+            let writes = workload.clone().write_through(client.clone(), tell.clone());
+            tasks.push(runtime.spawn(Executor::Serve, "check", writes));
         }
         drop(tell);
+
         let mut report = Report::default();
         let mut progress = Box::pin(runtime.sleep(PROGRESS_INTERVAL));
         loop {
@@ -330,6 +304,58 @@ impl<'s> Check<'s> {
                 Err(Failure::new(exit::ERROR, ""))
             }
         }
+    }
+}
+
+/// The writes of one check, which all its clients share.
+struct Workload {
+    prefix: String,
+    key_bytes: usize,
+    value: Bytes,
+    most: u64,
+    /// The time between the starts of two writes. Zero means no rate limit.
+    pause: Duration,
+    begun: Instant,
+    /// Each write takes the next number, which sets its start time.
+    tickets: AtomicU64,
+}
+
+impl Workload {
+    /// Writes until no ticket is left. Sends each latency in seconds, or the error, to `results`.
+    async fn write_through(
+        self: Arc<Self>,
+        client: Client,
+        results: mpsc::UnboundedSender<Result<f64, String>>,
+    ) {
+        let runtime = client.runtime();
+        while let Some(early) = self.take_ticket(runtime.now()) {
+            if early > Duration::ZERO {
+                runtime.sleep(early).await;
+            }
+            let key =
+                format!("{}{:0width$x}", self.prefix, runtime.random_u64(), width = self.key_bytes);
+            let request =
+                PutRequest { key: key.into(), value: self.value.clone(), ..Default::default() };
+            let sent = runtime.now();
+            let result = client.put(request, None).await;
+            let took = runtime.now().saturating_since(sent).as_secs_f64();
+            // Sending fails only after a signal, when the results no longer matter.
+            let _ = results.send(result.map(|_| took).map_err(|error| error.to_string()));
+        }
+    }
+
+    /// Returns how long to wait before the next write, or `None` if the workload is over.
+    fn take_ticket(&self, now: Instant) -> Option<Duration> {
+        let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
+        let elapsed = now.saturating_since(self.begun);
+        // With a rate limit, stop when the planned duration is over, even if a slow cluster has not
+        // received all writes yet.
+        let is_late = !self.pause.is_zero() && elapsed > self.pause.mul_f64(self.most as f64);
+        if ticket >= self.most || is_late {
+            return None;
+        }
+        let start = self.pause.saturating_mul(u32::try_from(ticket).unwrap_or(u32::MAX));
+        Some(start.saturating_sub(elapsed))
     }
 }
 

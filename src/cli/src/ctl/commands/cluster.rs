@@ -166,23 +166,26 @@ async fn named_member(shell: &Shell, matches: &ArgMatches) -> Outcome<Option<u64
 }
 
 pub(super) async fn run_remove(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let id = named_member(shell, matches).await?.map_or_else(|| member_id(matches), Ok)?;
+    let id = match named_member(shell, matches).await? {
+        Some(id) => id,
+        None => member_id(matches)?,
+    };
     let response = shell.client()?.member_remove(MemberRemoveRequest { id }, shell.limit()).await?;
-    shell.print(&Changed(id, response))
+    shell.print(&Changed { id, response })
 }
 
 pub(super) async fn run_update(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = member_id(matches)?;
     let request = MemberUpdateRequest { id, peer_urls: peer_urls(matches)? };
     let response = shell.client()?.member_update(request, shell.limit()).await?;
-    shell.print(&Changed(id, response))
+    shell.print(&Changed { id, response })
 }
 
 pub(super) async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let id = member_id(matches)?;
     let response =
         shell.client()?.member_promote(MemberPromoteRequest { id }, shell.limit()).await?;
-    shell.print(&Changed(id, response))
+    shell.print(&Changed { id, response })
 }
 
 /// Runs `move-leader`. The request must go to the current leader, so this first asks all endpoints

@@ -236,34 +236,50 @@ async fn follow(shell: &Shell, client: &Client, name: &[u8]) -> Outcome<std::con
     loop {
         let found = client.leader(name).await?;
         let revision = found.header.as_ref().map_or(0, |header| header.revision + 1);
-        let spec = match found.kvs.first() {
-            Some(leader) => {
-                let key = leader.key.clone();
-                let leader = RangeResponse { count: 0, more: false, ..found };
-                shell.print(&leader)?;
-                WatchSpec { key, revision, ..WatchSpec::default() }
+        if let Some(leader) = found.kvs.first() {
+            let key = leader.key.clone();
+            shell.print(&RangeResponse { count: 0, more: false, ..found })?;
+            print_proposals(shell, client, key, revision).await?;
+        } else {
+            wait_for_candidate(client, name, revision).await?;
+        }
+    }
+}
+
+/// Prints the leader's proposals from `revision` on, until its `key` is deleted or the watch is
+/// cancelled.
+async fn print_proposals(shell: &Shell, client: &Client, key: Bytes, revision: i64) -> Outcome {
+    let mut watcher = client.watch(WatchSpec { key, revision, ..WatchSpec::default() });
+    loop {
+        let changes = watcher.next().await?;
+        for event in changes.events {
+            if event.r#type == i32::from(EventType::Delete) {
+                return Ok(());
             }
-            None => {
-                let key = [name, b"/"].concat();
-                let range_end = super::prefix_end(&key).into();
-                WatchSpec { key: key.into(), range_end, revision, ..WatchSpec::default() }
-            }
-        };
-        let has_leader = spec.range_end.is_empty();
-        let mut watcher = client.watch(spec);
-        'watch: loop {
-            let changes = watcher.next().await?;
-            for event in changes.events {
-                if event.r#type == i32::from(EventType::Delete) || !has_leader {
-                    break 'watch;
-                }
-                let kvs = event.kv.into_iter().collect();
-                let header = changes.header;
-                shell.print(&RangeResponse { header, kvs, ..RangeResponse::default() })?;
-            }
-            if changes.canceled {
-                break;
-            }
+            let kvs = event.kv.into_iter().collect();
+            shell.print(&RangeResponse {
+                header: changes.header,
+                kvs,
+                ..RangeResponse::default()
+            })?;
+        }
+        if changes.canceled {
+            return Ok(());
+        }
+    }
+}
+
+/// Waits until a key of the election `name` changes at or after `revision`, or the watch is
+/// cancelled.
+async fn wait_for_candidate(client: &Client, name: &[u8], revision: i64) -> Outcome {
+    let key = [name, b"/"].concat();
+    let range_end = super::prefix_end(&key).into();
+    let spec = WatchSpec { key: key.into(), range_end, revision, ..WatchSpec::default() };
+    let mut watcher = client.watch(spec);
+    loop {
+        let changes = watcher.next().await?;
+        if !changes.events.is_empty() || changes.canceled {
+            return Ok(());
         }
     }
 }

@@ -87,7 +87,9 @@ async fn health(client: &Client, endpoint: String, limit: Option<std::time::Dura
     let response = client.range(request, limit).await;
     let took = client.runtime().now().saturating_since(began);
     let took = format_duration(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
-    response.as_ref().err().into_iter().for_each(explain);
+    if let Err(error) = &response {
+        explain(error);
+    }
     // "Permission denied" counts as a successful read, because the endpoint has responded.
     let error = match response {
         Err(error) if error.code() != Code::PermissionDenied => Some(error.to_string()),

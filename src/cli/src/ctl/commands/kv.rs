@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
 };
 
 use super::{decimal, hex_lease, range};
@@ -94,33 +94,10 @@ pub(super) fn range_request(matches: &ArgMatches) -> Outcome<RangeRequest> {
     if end.is_some() && (prefix || from_key) {
         return Err(Failure::bad_args(ONE_ARGUMENT));
     }
-    let order = match matches.string("order").to_ascii_uppercase().as_str() {
-        "" => SortOrder::None,
-        "ASCEND" => SortOrder::Ascend,
-        "DESCEND" => SortOrder::Descend,
-        _ => return Err(bad_feature(format!("bad sort order {}", matches.string("order")))),
-    };
-    let target = match matches.string("sort-by").to_ascii_uppercase().as_str() {
-        "" | "KEY" => SortTarget::Key,
-        "CREATE" => SortTarget::Create,
-        "MODIFY" => SortTarget::Mod,
-        "VALUE" => SortTarget::Value,
-        "VERSION" => SortTarget::Version,
-        _ => return Err(bad_feature(format!("bad sort target {}", matches.string("sort-by")))),
-    };
-    // Ascending by key is the server's natural order, so do not ask it to sort.
-    let is_natural = target == SortTarget::Key && order == SortOrder::Ascend;
-    let order = if is_natural { SortOrder::None } else { order };
-    for (what, least, most) in [
-        ("CreateRev", "min-create-rev", "max-create-rev"),
-        ("ModRev", "min-mod-rev", "max-mod-rev"),
-    ] {
-        let least = matches.number(least);
-        let most = matches.number(most);
-        if least > 0 && most > 0 && least > most {
-            return Err(bad_feature(format!("getMin{what}(={least}) > getMax{what}(={most})")));
-        }
-    }
+    let (order, target) = sorting(matches)?;
+    check_bounds("CreateRev", matches.number("min-create-rev"), matches.number("max-create-rev"))?;
+    check_bounds("ModRev", matches.number("min-mod-rev"), matches.number("max-mod-rev"))?;
+
     let (key, range_end) = range(key, end, prefix, from_key);
     Ok(RangeRequest {
         key: key.into(),
@@ -137,6 +114,35 @@ pub(super) fn range_request(matches: &ArgMatches) -> Outcome<RangeRequest> {
         min_create_revision: matches.number("min-create-rev"),
         max_create_revision: matches.number("max-create-rev"),
     })
+}
+
+/// Parses `--order` and `--sort-by`.
+fn sorting(matches: &ArgMatches) -> Outcome<(SortOrder, SortTarget)> {
+    let order = match matches.string("order").to_ascii_uppercase().as_str() {
+        "" => SortOrder::None,
+        "ASCEND" => SortOrder::Ascend,
+        "DESCEND" => SortOrder::Descend,
+        _ => return Err(bad_feature(format!("bad sort order {}", matches.string("order")))),
+    };
+    let target = match matches.string("sort-by").to_ascii_uppercase().as_str() {
+        "" | "KEY" => SortTarget::Key,
+        "CREATE" => SortTarget::Create,
+        "MODIFY" => SortTarget::Mod,
+        "VALUE" => SortTarget::Value,
+        "VERSION" => SortTarget::Version,
+        _ => return Err(bad_feature(format!("bad sort target {}", matches.string("sort-by")))),
+    };
+    // Ascending by key is the server's natural order, so do not ask it to sort.
+    let is_natural = target == SortTarget::Key && order == SortOrder::Ascend;
+    Ok((if is_natural { SortOrder::None } else { order }, target))
+}
+
+/// Rejects a filter whose bounds are both set and in the wrong order.
+fn check_bounds(what: &str, least: i64, most: i64) -> Outcome {
+    if least > 0 && most > 0 && least > most {
+        return Err(bad_feature(format!("getMin{what}(={least}) > getMax{what}(={most})")));
+    }
+    Ok(())
 }
 
 fn bad_feature(text: String) -> Failure {
@@ -193,7 +199,7 @@ pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest
     if prefix && from_key {
         return Err(Failure::bad_args(EITHER));
     }
-    let end = (args.len() == 2).then(|| args.remove(1));
+    let end = if args.len() == 2 { args.pop() } else { None };
     if end.is_some() && (prefix || from_key) {
         return Err(Failure::bad_args(ONE_ARGUMENT));
     }
@@ -215,16 +221,19 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
             "--decode cannot be used with --keys-only, --count-only or --print-value-only",
         ));
     }
+
     let has_namespace = matches.contains_id("namespace");
-    let object = match has_namespace || decoder.is_some() {
-        true => super::history::object_key(shell, matches).await?,
-        false => None,
+    let object = if has_namespace || decoder.is_some() {
+        super::history::object_key(shell, matches).await?
+    } else {
+        None
     };
     match &object {
         Some(key) => request.key = key.clone().into(),
         None if has_namespace => return Err(Failure::bad_args("--namespace needs one TYPE/NAME")),
         None => {}
     }
+
     let client = shell.client()?;
     let response = if matches.contains_id("at") || matches.contains_id("archive") {
         super::history::get(shell, matches, request).await?
@@ -233,12 +242,19 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     } else {
         client.range(request, shell.limit()).await?
     };
-    if let Some(key) = object.filter(|_| response.count == 0) {
+    if let Some(key) = object
+        && response.count == 0
+    {
         return Err(crate::ctl::failure::failed(format!("the object {key} does not exist")));
     }
-    if let Some(decoder) = decoder {
-        return decoder.print_values(shell, &response.kvs);
+
+    match decoder {
+        Some(decoder) => decoder.print_values(shell, &response.kvs),
+        None => print_range(shell, matches, response),
     }
+}
+
+fn print_range(shell: &Shell, matches: &ArgMatches, response: RangeResponse) -> Outcome {
     // As in etcdctl, check these two flags against the output format only after sending the
     // request.
     if matches.flag("count-only") && shell.style.format != Format::Fields {

@@ -63,7 +63,7 @@ pub(super) async fn run_revoke(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let response = shell.client()?.lease_revoke(LeaseRevokeRequest { id }, shell.limit()).await;
     let response = response
         .map_err(|error| Failure::from(error).with_context("failed to revoke lease (", ")"))?;
-    shell.print(&Revoked(id, response))
+    shell.print(&Revoked { id, response })
 }
 
 pub(super) async fn run_timetolive(shell: &Shell, matches: &ArgMatches) -> Outcome {
@@ -72,7 +72,7 @@ pub(super) async fn run_timetolive(shell: &Shell, matches: &ArgMatches) -> Outco
     let request = LeaseTimeToLiveRequest { id, keys };
     let response =
         shell.client()?.lease_time_to_live(request, None).await.map_err(not_connected)?;
-    shell.print(&TimeToLive(response, keys))
+    shell.print(&TimeToLive { response, with_keys: keys })
 }
 
 pub(super) async fn run_list(shell: &Shell) -> Outcome {

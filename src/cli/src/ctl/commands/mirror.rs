@@ -88,15 +88,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         ops_max: usize::try_from(matches.number("max-txn-ops")).unwrap_or(1).max(1),
         written: Arc::default(),
     };
-    let runtime = shell.runtime.clone();
-    let written = mirror.written.clone();
-    drop(shell.runtime.spawn(Executor::Serve, "report", async move {
-        loop {
-            runtime.sleep(REPORT_INTERVAL).await;
-            // Keep mirroring even if stdout is closed.
-            let _ = print(format!("{}\n", written.load(Ordering::Relaxed)).as_bytes());
-        }
-    }));
+    report_regularly(shell, mirror.written.clone());
+
     let mut keys = Keys::new();
     // As in etcdctl, `--rev=1` is the same as no `--rev`: the mirror starts with a full copy.
     let first = matches.number("rev");
@@ -118,21 +111,35 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     }
 }
 
+/// Spawns a task that prints `written` every `REPORT_INTERVAL`.
+fn report_regularly(shell: &Shell, written: Arc<AtomicU64>) {
+    let runtime = shell.runtime.clone();
+    drop(shell.runtime.spawn(Executor::Serve, "report", async move {
+        loop {
+            runtime.sleep(REPORT_INTERVAL).await;
+            // Keep mirroring even if stdout is closed.
+            let _ = print(format!("{}\n", written.load(Ordering::Relaxed)).as_bytes());
+        }
+    }));
+}
+
 /// Makes the client for the destination.
 fn connect(shell: &Shell, matches: &ArgMatches, endpoint: &str) -> Outcome<Client> {
     let user = matches.string("dest-user");
     let password = matches.string("dest-password");
-    let (user, password) = match user.split_once(':') {
-        _ if user.is_empty() => (user, String::new()),
-        _ if !password.is_empty() => (user, password.to_owned()),
-        Some((user, password)) => (user, password.to_owned()),
-        None => (user, prompt::password("Destination Password: ")?),
+    let (user, password) = if user.is_empty() || !password.is_empty() {
+        (user, password.to_owned())
+    } else if let Some((user, password)) = user.split_once(':') {
+        (user, password.to_owned())
+    } else {
+        (user, prompt::password("Destination Password: ")?)
     };
     let credentials = if user.is_empty() || password.is_empty() {
         Credentials::None
     } else {
         Credentials::Password { user: user.to_owned(), password }
     };
+
     let file = |name| Some(matches.string(name)).filter(|path| !path.is_empty()).map(Into::into);
     let security = Security {
         cert: file("dest-cert"),
@@ -186,6 +193,7 @@ impl Mirror {
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);
             }
+
             let gone = missing(keys, &key, &page.kvs, page.more);
             for gone in gone.chunks(self.ops_max) {
                 self.write(gone.iter().map(|key| self.delete(key)).collect()).await?;
@@ -233,10 +241,10 @@ impl Mirror {
                 for event in batch {
                     let key = event.kv.as_ref().map(|kv| kv.key.to_vec()).unwrap_or_default();
                     if is_put(event) {
-                        keys.insert(key)
+                        keys.insert(key);
                     } else {
-                        keys.remove(&key)
-                    };
+                        keys.remove(&key);
+                    }
                 }
             }
         }
@@ -289,7 +297,7 @@ fn is_put(event: &Event) -> bool {
 /// source has deleted them. The range begins at `first`. It ends at the page's last key if there
 /// are `more` pages, and is unbounded otherwise.
 fn missing(keys: &Keys, first: &[u8], page: &[KeyValue], more: bool) -> Vec<Vec<u8>> {
-    let last = page.last().filter(|_| more).map(|kv| &kv.key[..]);
+    let last = if more { page.last().map(|kv| &kv.key[..]) } else { None };
     let covered = keys.range(first.to_vec()..);
     let covered = covered.take_while(|key| last.is_none_or(|last| &key[..] <= last));
     let is_missing = |key: &&Vec<u8>| page.binary_search_by(|kv| kv.key[..].cmp(key)).is_err();

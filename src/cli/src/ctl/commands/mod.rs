@@ -103,6 +103,7 @@ pub(crate) async fn dispatch(
         "options" => return basic::print_options(),
         _ => {}
     }
+
     let (child, deepest) = below.subcommand().unwrap_or(("", below));
     let names = globals::names();
     let mut names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -116,77 +117,86 @@ pub(crate) async fn dispatch(
     }
     globals.discover(runtime.names()).await?;
     let shell = Shell::new(runtime, globals, signals)?;
-    let sub_matches = deepest;
-    match (name, child) {
-        ("get", _) => kv::run_get(&shell, sub_matches).await?,
-        ("put", _) => kv::run_put(&shell, sub_matches).await?,
-        ("del", _) => kv::run_del(&shell, sub_matches).await?,
-        ("compaction", _) => kv::run_compaction(&shell, sub_matches).await?,
-        ("txn", _) => txn::run(&shell, sub_matches).await?,
-        ("watch", _) => return watch::run(&shell, sub_matches, args, environment).await,
-        ("lease", "grant") => lease::run_grant(&shell, sub_matches).await?,
-        ("lease", "revoke") => lease::run_revoke(&shell, sub_matches).await?,
-        ("lease", "timetolive") => lease::run_timetolive(&shell, sub_matches).await?,
-        ("lease", "list") => lease::run_list(&shell).await?,
-        ("lease", "keep-alive") => lease::run_keep_alive(&shell, sub_matches).await?,
-        ("check", "perf") => check::run_perf(&shell, sub_matches).await?,
-        ("check", "datascale") => check::run_datascale(&shell, sub_matches).await?,
-        ("lock", _) => concurrency::run_lock(&shell, sub_matches).await?,
-        ("elect", _) => concurrency::run_elect(&shell, sub_matches).await?,
-        ("member", "list") => cluster::run_list(&shell, sub_matches).await?,
-        ("member", "add") => cluster::run_add(&shell, sub_matches).await?,
-        ("member", "remove") => cluster::run_remove(&shell, sub_matches).await?,
-        ("member", "update") => cluster::run_update(&shell, sub_matches).await?,
-        ("member", "promote") => cluster::run_promote(&shell, sub_matches).await?,
-        ("member", "replace") => replace::run(&shell, sub_matches).await?,
-        ("member", "sync") => sync::run(&shell, sub_matches).await?,
-        ("reconcile", _) => reconcile::run(&shell, sub_matches).await?,
-        ("archive", _) => return archive::dispatch(&shell, child, sub_matches).await,
-        ("history", _) => history::run_history(&shell, sub_matches).await?,
-        ("du", _) => history::run_du(&shell, sub_matches).await?,
-        ("diff", _) => history::run_diff(&shell, sub_matches).await?,
-        ("undelete", _) => history::run_undelete(&shell, sub_matches).await?,
-        ("top", _) => top::run(&shell, sub_matches).await?,
-        ("doctor", _) => return doctor::run(&shell, sub_matches, environment).await,
-        ("switch", _) => switch::run(&shell, sub_matches).await?,
-        ("make-mirror", _) => mirror::run(&shell, sub_matches).await?,
-        ("move-leader", _) => cluster::run_move_leader(&shell, sub_matches).await?,
-        ("downgrade", action) => cluster::run_downgrade(&shell, sub_matches, action).await?,
-        ("upgrade", action) => upgrade::run(&shell, action).await?,
-        ("alarm", "list") => cluster::run_alarm_list(&shell).await?,
-        ("alarm", "disarm") => cluster::run_alarm_disarm(&shell).await?,
-        ("auth", "enable") => auth::run_enable(&shell, sub_matches).await?,
-        ("auth", "disable") => auth::run_disable(&shell, sub_matches).await?,
-        ("auth", "status") => auth::run_status(&shell, sub_matches).await?,
-        ("user", "add") => auth::run_user_add(&shell, sub_matches).await?,
-        ("user", "delete") => auth::run_user_delete(&shell, sub_matches).await?,
-        ("user", "get") => auth::run_user_get(&shell, sub_matches).await?,
-        ("user", "list") => auth::run_user_list(&shell, sub_matches).await?,
-        ("user", "passwd") => auth::run_passwd(&shell, sub_matches).await?,
-        ("user", "grant-role") => auth::run_grant_role(&shell, sub_matches).await?,
-        ("user", "revoke-role") => auth::run_revoke_role(&shell, sub_matches).await?,
-        ("role", "add") => auth::run_role_add(&shell, sub_matches).await?,
-        ("role", "delete") => auth::run_role_delete(&shell, sub_matches).await?,
-        ("role", "get") => auth::run_role_get(&shell, sub_matches).await?,
-        ("role", "list") => auth::run_role_list(&shell, sub_matches).await?,
-        ("role", "grant-permission") => auth::run_grant_permission(&shell, sub_matches).await?,
-        ("role", "revoke-permission") => auth::run_revoke_permission(&shell, sub_matches).await?,
-        ("endpoint", "health") => endpoint::run_health(&shell, merged.flag("cluster")).await?,
-        ("endpoint", "status") => endpoint::run_status(&shell, merged.flag("cluster")).await?,
-        ("endpoint", "hashkv") => {
-            endpoint::run_hashkv(&shell, merged.flag("cluster"), sub_matches).await?;
-        }
-        ("defrag", _) => {
-            let limit = merged.is_set("command-timeout").then_some(shell.globals.command_timeout);
-            defrag::run(&shell, sub_matches, limit).await?;
-        }
-        ("snapshot", "save") => {
-            let limit = merged.is_set("command-timeout").then_some(shell.globals.command_timeout);
-            snapshot::run_save(&shell, sub_matches, limit).await?;
-        }
-        _ => return Err(Failure::new(exit::ERROR, format!("{name} {child} is not there"))),
+
+    // These commands choose their own exit code.
+    match name {
+        "watch" => watch::run(&shell, deepest, args, environment).await,
+        "archive" => archive::dispatch(&shell, child, deepest).await,
+        "doctor" => doctor::run(&shell, deepest, environment).await,
+        _ => run(&shell, name, child, deepest, &merged).await.map(|()| 0),
     }
-    Ok(0)
+}
+
+/// Runs the command `name`. `child` is the subcommand of a group, and empty otherwise.
+#[expect(clippy::cognitive_complexity, reason = "a flat table with one `await` for each command")]
+async fn run(
+    shell: &Shell,
+    name: &str,
+    child: &str,
+    matches: &ArgMatches,
+    merged: &Merged<'_>,
+) -> Outcome {
+    let explicit_limit = merged.is_set("command-timeout").then_some(shell.globals.command_timeout);
+    match (name, child) {
+        ("get", _) => kv::run_get(shell, matches).await,
+        ("put", _) => kv::run_put(shell, matches).await,
+        ("del", _) => kv::run_del(shell, matches).await,
+        ("compaction", _) => kv::run_compaction(shell, matches).await,
+        ("txn", _) => txn::run(shell, matches).await,
+        ("lease", "grant") => lease::run_grant(shell, matches).await,
+        ("lease", "revoke") => lease::run_revoke(shell, matches).await,
+        ("lease", "timetolive") => lease::run_timetolive(shell, matches).await,
+        ("lease", "list") => lease::run_list(shell).await,
+        ("lease", "keep-alive") => lease::run_keep_alive(shell, matches).await,
+        ("check", "perf") => check::run_perf(shell, matches).await,
+        ("check", "datascale") => check::run_datascale(shell, matches).await,
+        ("lock", _) => concurrency::run_lock(shell, matches).await,
+        ("elect", _) => concurrency::run_elect(shell, matches).await,
+        ("member", "list") => cluster::run_list(shell, matches).await,
+        ("member", "add") => cluster::run_add(shell, matches).await,
+        ("member", "remove") => cluster::run_remove(shell, matches).await,
+        ("member", "update") => cluster::run_update(shell, matches).await,
+        ("member", "promote") => cluster::run_promote(shell, matches).await,
+        ("member", "replace") => replace::run(shell, matches).await,
+        ("member", "sync") => sync::run(shell, matches).await,
+        ("reconcile", _) => reconcile::run(shell, matches).await,
+        ("history", _) => history::run_history(shell, matches).await,
+        ("du", _) => history::run_du(shell, matches).await,
+        ("diff", _) => history::run_diff(shell, matches).await,
+        ("undelete", _) => history::run_undelete(shell, matches).await,
+        ("top", _) => top::run(shell, matches).await,
+        ("switch", _) => switch::run(shell, matches).await,
+        ("make-mirror", _) => mirror::run(shell, matches).await,
+        ("move-leader", _) => cluster::run_move_leader(shell, matches).await,
+        ("downgrade", action) => cluster::run_downgrade(shell, matches, action).await,
+        ("upgrade", action) => upgrade::run(shell, action).await,
+        ("alarm", "list") => cluster::run_alarm_list(shell).await,
+        ("alarm", "disarm") => cluster::run_alarm_disarm(shell).await,
+        ("auth", "enable") => auth::run_enable(shell, matches).await,
+        ("auth", "disable") => auth::run_disable(shell, matches).await,
+        ("auth", "status") => auth::run_status(shell, matches).await,
+        ("user", "add") => auth::run_user_add(shell, matches).await,
+        ("user", "delete") => auth::run_user_delete(shell, matches).await,
+        ("user", "get") => auth::run_user_get(shell, matches).await,
+        ("user", "list") => auth::run_user_list(shell, matches).await,
+        ("user", "passwd") => auth::run_passwd(shell, matches).await,
+        ("user", "grant-role") => auth::run_grant_role(shell, matches).await,
+        ("user", "revoke-role") => auth::run_revoke_role(shell, matches).await,
+        ("role", "add") => auth::run_role_add(shell, matches).await,
+        ("role", "delete") => auth::run_role_delete(shell, matches).await,
+        ("role", "get") => auth::run_role_get(shell, matches).await,
+        ("role", "list") => auth::run_role_list(shell, matches).await,
+        ("role", "grant-permission") => auth::run_grant_permission(shell, matches).await,
+        ("role", "revoke-permission") => auth::run_revoke_permission(shell, matches).await,
+        ("endpoint", "health") => endpoint::run_health(shell, merged.flag("cluster")).await,
+        ("endpoint", "status") => endpoint::run_status(shell, merged.flag("cluster")).await,
+        ("endpoint", "hashkv") => {
+            endpoint::run_hashkv(shell, merged.flag("cluster"), matches).await
+        }
+        ("defrag", _) => defrag::run(shell, matches, explicit_limit).await,
+        ("snapshot", "save") => snapshot::run_save(shell, matches, explicit_limit).await,
+        _ => Err(Failure::new(exit::ERROR, format!("{name} {child} is not there"))),
+    }
 }
 
 fn lossy(bytes: &[u8]) -> String {
@@ -244,15 +254,17 @@ fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
 /// Returns the `(key, range_end)` of a request. `end` is an explicit range end, and `prefix` and
 /// `from_key` are the flags of those names. With either flag, an empty key selects all keys.
 fn range(key: Vec<u8>, end: Option<Vec<u8>>, prefix: bool, from_key: bool) -> (Vec<u8>, Vec<u8>) {
-    match (key.is_empty(), prefix, from_key) {
-        (true, true, _) | (true, _, true) => (vec![0], vec![0]),
-        (false, true, _) => {
-            let end = prefix_end(&key);
-            (key, end)
-        }
-        (false, _, true) => (key, vec![0]),
-        (_, false, false) => (key, end.unwrap_or_default()),
+    if key.is_empty() && (prefix || from_key) {
+        return (vec![0], vec![0]);
     }
+    let end = if prefix {
+        prefix_end(&key)
+    } else if from_key {
+        vec![0]
+    } else {
+        end.unwrap_or_default()
+    };
+    (key, end)
 }
 
 #[cfg(test)]

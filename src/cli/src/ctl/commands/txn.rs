@@ -66,7 +66,7 @@ fn read(stdin: &mut dyn BufRead, interactive: bool) -> Outcome<TxnRequest> {
 fn next_line(stdin: &mut dyn BufRead) -> Outcome<Option<Vec<u8>>> {
     let mut line = Vec::new();
     stdin.read_until(b'\n', &mut line).map_err(|error| invalid(error.to_string()))?;
-    if line.pop() != Some(b'\n') {
+    if !line.ends_with(b"\n") {
         return Err(invalid("EOF"));
     }
     let line = line.trim_ascii().to_vec();
@@ -84,12 +84,12 @@ fn compare(line: &[u8]) -> Outcome<Compare> {
     let open = line.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
     let target = &line[..open];
     let rest = &line[open + 1..];
-    let (key, operator, value) = operands(rest).map_err(|(key, operator)| {
-        let target = lossy(target);
-        let key = quote(&key);
-        let operator = lossy(&operator);
-        invalid(format!("malformed comparison: {shown}; got {target}({key}) {operator} \"\""))
-    })?;
+    let Operands { key, operator, value } = operands(rest);
+    let Some(value) = value else {
+        let parsed = format!("{}({}) {} \"\"", lossy(target), quote(&key), lossy(&operator));
+        return Err(invalid(format!("malformed comparison: {shown}; got {parsed}")));
+    };
+
     let number =
         || decimal(&value).map_err(|_| invalid(format!("invalid txn compare request: {shown}")));
     let (target, operand) = match target {
@@ -122,19 +122,23 @@ fn compare(line: &[u8]) -> Outcome<Compare> {
     })
 }
 
-/// Parses `"key") op "value"` into `(key, operator, value)`. The error has the key and the operator
-/// as far as they could be parsed, for the error message.
-fn operands(text: &[u8]) -> Result<(Vec<u8>, Vec<u8>, Vec<u8>), (Vec<u8>, Vec<u8>)> {
-    let Some((key, rest)) = quoted(text) else { return Err((Vec::new(), Vec::new())) };
-    let Some(rest) = rest.strip_prefix(b")") else { return Err((key, Vec::new())) };
+/// The parts of `"key") op "value"`. Those after a syntax error are empty.
+#[derive(Default)]
+struct Operands {
+    key: Vec<u8>,
+    operator: Vec<u8>,
+    value: Option<Vec<u8>>,
+}
+
+fn operands(text: &[u8]) -> Operands {
+    let Some((key, rest)) = quoted(text) else { return Operands::default() };
+    let Some(rest) = rest.strip_prefix(b")") else {
+        return Operands { key, ..Operands::default() };
+    };
     let rest = rest.trim_ascii_start();
     let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-    let operator = rest[..end].to_vec();
-    let rest = rest[end..].trim_ascii_start();
-    match quoted(rest) {
-        Some((value, _)) => Ok((key, operator, value)),
-        None => Err((key, operator)),
-    }
+    let value = quoted(rest[end..].trim_ascii_start()).map(|(value, _)| value);
+    Operands { key, operator: rest[..end].to_vec(), value }
 }
 
 /// Parses one operation, which has the syntax of the command `get`, `put` or `del`. A `put` without

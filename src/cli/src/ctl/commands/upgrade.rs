@@ -36,11 +36,11 @@ pub(super) async fn run(shell: &Shell, action: &str) -> Outcome {
         ),
         _ => error.into(),
     };
-    match action {
-        "finalize" => shell.print(
-            &client.finalize_upgrade(FinalizeUpgradeRequest {}, limit).await.map_err(explain)?,
-        ),
-        _ => shell
-            .print(&client.upgrade_status(UpgradeStatusRequest {}, limit).await.map_err(explain)?),
+    if action == "finalize" {
+        let response = client.finalize_upgrade(FinalizeUpgradeRequest {}, limit).await;
+        shell.print(&response.map_err(explain)?)
+    } else {
+        let response = client.upgrade_status(UpgradeStatusRequest {}, limit).await;
+        shell.print(&response.map_err(explain)?)
     }
 }

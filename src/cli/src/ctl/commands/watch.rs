@@ -73,13 +73,11 @@ fn keys(
     if words.last().is_some_and(|word| word == "--") {
         return Err("bad number of arguments (found separator --, but no commands)".to_owned());
     }
-    match (args.is_empty(), environment.is_empty()) {
-        (false, false) => {
-            Err("bad number of arguments (found conflicting environment key)".to_owned())
-        }
-        (true, true) => Err("bad number of arguments".to_owned()),
-        (false, true) => Ok(args),
-        (true, false) => Ok(environment.to_vec()),
+    match (&args[..], environment) {
+        ([], []) => Err("bad number of arguments".to_owned()),
+        (_, []) => Ok(args),
+        ([], _) => Ok(environment.to_vec()),
+        _ => Err("bad number of arguments (found conflicting environment key)".to_owned()),
     }
 }
 
@@ -87,7 +85,7 @@ fn keys(
 fn wanted(matches: &ArgMatches, mut args: Vec<Vec<u8>>) -> Result<Wanted, String> {
     let exec = matches.get_many::<OsString>("exec").unwrap_or_default().cloned().collect();
     // NB: If there is a third argument, the second one is ignored, as in etcdctl.
-    let end = (args.len() == 2).then(|| args.remove(1));
+    let end = if args.len() == 2 { args.pop() } else { None };
     if end.is_some() && matches.flag("prefix") {
         return Err("`range_end` and `--prefix` are mutually exclusive".to_owned());
     }
@@ -343,7 +341,7 @@ mod tests {
             read("watch -- echo", &[(KEY, "k"), (RANGE_END, "z")]),
             Ok((end("k"), end("z"), 1))
         );
-        let cases: [(&str, &[(&str, &str)], &str); 5] = [
+        let cases: [(&str, &[_], &str); 5] = [
             ("watch", &[], "bad number of arguments"),
             ("watch a --", &[], "bad number of arguments (found separator --, but no commands)"),
             (

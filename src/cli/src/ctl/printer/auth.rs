@@ -81,17 +81,20 @@ impl Printable for AuthUserListResponse {
     }
 }
 
-pub(crate) struct UserRoles(pub String, pub AuthUserGetResponse);
+pub(crate) struct UserRoles {
+    pub name: String,
+    pub response: AuthUserGetResponse,
+}
 
 impl Printable for UserRoles {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let Self(name, response) = self;
+        let Self { name, response } = self;
         let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
         format!("User: {name}\nRoles:{roles}\n").into_bytes()
     }
 
     fn json(&self, _style: &Style) -> Value {
-        let Self(_, response) = self;
+        let response = &self.response;
         Object::default()
             .header(response.header.as_ref())
             .list("roles", names(&response.roles))
@@ -99,7 +102,7 @@ impl Printable for UserRoles {
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
-        encoded(&self.1)
+        encoded(&self.response)
     }
 }
 
@@ -126,7 +129,10 @@ impl Printable for AuthRoleListResponse {
     }
 }
 
-pub(crate) struct RolePermissions(pub String, pub AuthRoleGetResponse);
+pub(crate) struct RolePermissions {
+    pub name: String,
+    pub response: AuthRoleGetResponse,
+}
 
 /// Formats a permission's range as `key`, `[key, end)` or `[key, <open ended>`. Appends
 /// `(prefix key)` if the range covers exactly that prefix.
@@ -148,7 +154,7 @@ fn range(permission: &Permission) -> Vec<u8> {
 
 impl Printable for RolePermissions {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let Self(name, response) = self;
+        let Self { name, response } = self;
         let everything = Permission {
             perm_type: Type::Readwrite.into(),
             key: Default::default(),
@@ -170,7 +176,7 @@ impl Printable for RolePermissions {
     }
 
     fn fields(&self, style: &Style) -> Option<String> {
-        let Self(_, response) = self;
+        let response = &self.response;
         let mut lines = Lines::default();
         lines.header(response.header.as_ref(), style);
         for permission in &response.perm {
@@ -187,7 +193,7 @@ impl Printable for RolePermissions {
     }
 
     fn json(&self, _style: &Style) -> Value {
-        let Self(_, response) = self;
+        let response = &self.response;
         let one = |permission: &Permission| {
             Object::default()
                 .number("permType", permission.perm_type)
@@ -200,6 +206,6 @@ impl Printable for RolePermissions {
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
-        encoded(&self.1)
+        encoded(&self.response)
     }
 }

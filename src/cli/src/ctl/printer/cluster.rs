@@ -136,23 +136,26 @@ impl Printable for MemberAddResponse {
     }
 }
 
-/// A member's id, and the response to removing, updating or promoting that member.
-pub(crate) struct Changed<T>(pub u64, pub T);
+/// The result of removing, updating or promoting the member `id`.
+pub(crate) struct Changed<T> {
+    pub id: u64,
+    pub response: T,
+}
 
 macro_rules! changed {
     ($($response:ty: $words:literal;)*) => {$(
         impl Printable for Changed<$response> {
             fn simple(&self, _style: &Style) -> Vec<u8> {
-                let cluster = cluster_id(self.1.header.as_ref());
-                format!("Member {:16x} {} cluster {cluster:16x}\n", self.0, $words).into_bytes()
+                let cluster = cluster_id(self.response.header.as_ref());
+                format!("Member {:16x} {} cluster {cluster:16x}\n", self.id, $words).into_bytes()
             }
 
             fn json(&self, style: &Style) -> Value {
-                members_response(self.1.header.as_ref(), None, &self.1.members, style)
+                members_response(self.response.header.as_ref(), None, &self.response.members, style)
             }
 
             fn protobuf(&self) -> Result<Vec<u8>, String> {
-                encoded(&self.1)
+                encoded(&self.response)
             }
         }
     )*};

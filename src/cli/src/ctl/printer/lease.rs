@@ -54,21 +54,24 @@ impl Printable for LeaseGrantResponse {
     }
 }
 
-pub(crate) struct Revoked(pub i64, pub LeaseRevokeResponse);
+pub(crate) struct Revoked {
+    pub id: i64,
+    pub response: LeaseRevokeResponse,
+}
 
 impl Printable for Revoked {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        format!("lease {:016x} revoked\n", self.0).into_bytes()
+        format!("lease {:016x} revoked\n", self.id).into_bytes()
     }
 
     fn fields(&self, style: &Style) -> Option<String> {
         let mut lines = Lines::default();
-        lines.header(self.1.header.as_ref(), style);
+        lines.header(self.response.header.as_ref(), style);
         Some(lines.0)
     }
 
     fn json(&self, _style: &Style) -> Value {
-        Object::default().header(self.1.header.as_ref()).done()
+        Object::default().header(self.response.header.as_ref()).done()
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
@@ -76,12 +79,15 @@ impl Printable for Revoked {
     }
 }
 
-/// The remaining time of a lease, and whether its keys were requested.
-pub(crate) struct TimeToLive(pub LeaseTimeToLiveResponse, pub bool);
+pub(crate) struct TimeToLive {
+    pub response: LeaseTimeToLiveResponse,
+    /// Whether the lease's keys were requested.
+    pub with_keys: bool,
+}
 
 impl Printable for TimeToLive {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let Self(response, with_keys) = self;
+        let Self { response, with_keys } = self;
         if response.granted_ttl == 0 && response.ttl == -1 {
             return format!("lease {:016x} already expired\n", response.id).into_bytes();
         }
@@ -100,7 +106,7 @@ impl Printable for TimeToLive {
     }
 
     fn fields(&self, style: &Style) -> Option<String> {
-        let Self(response, _) = self;
+        let response = &self.response;
         let mut lines = Lines::default();
         lines.header(response.header.as_ref(), style);
         put_id(&mut lines, response.id, style);
@@ -112,7 +118,7 @@ impl Printable for TimeToLive {
     }
 
     fn json(&self, _style: &Style) -> Value {
-        let Self(response, _) = self;
+        let response = &self.response;
         let keys: Vec<Value> = response.keys.iter().map(|key| super::base64(key).into()).collect();
         flat(response.header.as_ref())
             .always("id", response.id)
@@ -123,7 +129,7 @@ impl Printable for TimeToLive {
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
-        header_bytes(self.0.header.as_ref())
+        header_bytes(self.response.header.as_ref())
     }
 }
 

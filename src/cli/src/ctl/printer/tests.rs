@@ -131,7 +131,7 @@ fn a_role_prints_as_etcdctl_prints_it() {
     };
     let perm = vec![one(2, "a", "z"), one(0, "foo", ""), one(1, "k", "l"), one(0, "zz", "\0")];
     let response = AuthRoleGetResponse { header: None, perm };
-    let role = super::auth::RolePermissions("r1".to_owned(), response);
+    let role = super::auth::RolePermissions { name: "r1".to_owned(), response };
     let print = |format| {
         let printed = render(&role, &Style { format, hex: false }).expect("a known format");
         String::from_utf8(printed).expect("text")

@@ -27,22 +27,20 @@ fn advice(status: &UpgradeStatusResponse) -> String {
              {level}."
         );
     }
-    let rollback = match may_roll_back(status) {
-        true => format!(
+    let rollback = if may_roll_back(status) {
+        format!(
             "Rollback is possible: each member can go back to a release that supports level \
              {level}."
-        ),
-        false => {
-            "Rollback is not possible for members whose stores have a higher level.".to_owned()
-        }
+        )
+    } else {
+        "Rollback is not possible for members whose stores have a higher level.".to_owned()
     };
-    let next = match members.iter().all(|it| it.supported_level == newest) {
-        true => format!(
+    let next = if members.iter().all(|it| it.supported_level == newest) {
+        format!(
             "All members support level {newest}. To use it, run `mainstayctl upgrade finalize`."
-        ),
-        false => format!(
-            "The upgrade can be finalized when all members respond and support level {newest}."
-        ),
+        )
+    } else {
+        format!("The upgrade can be finalized when all members respond and support level {newest}.")
     };
     format!("{rollback}\n{next}")
 }
