@@ -209,7 +209,7 @@ async fn write(
         let done = kv.put(put(key)).await;
         longest = longest.max(completed.elapsed());
         if done.is_ok() {
-            responses = responses + 1;
+            responses += 1;
             completed = Instant::now();
         } else {
             errors += 1;

@@ -564,8 +564,8 @@ mod tests {
 
     #[test]
     fn damaged_files_of_etcd_give_an_error_or_the_right_result() {
-        let readers: [(fn(&mut StdRng) -> Result<bool, String>, u64); 2] =
-            [(database, 1_500), (log, 6_000)];
+        type RunCase = fn(&mut StdRng) -> Result<bool, String>;
+        let readers: [(RunCase, u64); 2] = [(database, 1_500), (log, 6_000)];
         for (run_case, cases) in readers {
             let mut rejected = 0;
             for case in 0..cases {

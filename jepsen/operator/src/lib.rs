@@ -162,8 +162,8 @@ pub fn shrink(mut sequence: Sequence, mut fails: impl FnMut(&Sequence) -> bool) 
             sequence = candidate;
             passed = 0;
         } else {
-            position = position + 1;
-            passed = passed + 1;
+            position += 1;
+            passed += 1;
         }
     }
 }

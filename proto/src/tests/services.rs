@@ -17,6 +17,7 @@ const GENERATED: [&str; 6] = [
 
 /// Each service with its unary methods, its methods that stream responses, and its methods that
 /// stream in both directions.
+#[expect(clippy::type_complexity, reason = "a table, whose columns the comment names")]
 const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 11] = [
     ("etcdserverpb.KV", &["Range", "Put", "DeleteRange", "Txn", "Compact"], &["RangeStream"], &[]),
     ("etcdserverpb.Watch", &[], &[], &["Watch"]),

@@ -129,7 +129,7 @@ impl Operator {
                 self.oracle().report("heals-by-itself", &trouble);
             } else if remedies_left > 0 && self.follow_remedies(sequence).await {
                 exit = exit.max(Exit::Remedy);
-                remedies_left = remedies_left - 1;
+                remedies_left -= 1;
             } else if exit == Exit::Recover {
                 self.oracle().report("wait-has-exit", &format!("after recover, {trouble}"));
             } else if self.recover_if_asked().await {

@@ -25,6 +25,7 @@ use crate::world::Phase;
 const CRASH_LOOP: [u64; 5] = [100, 300, 600, 1_000, 2_000];
 
 impl Operator {
+    #[expect(clippy::cognitive_complexity, reason = "a flat match with one arm for each action")]
     pub(super) async fn execute(&mut self, step: &Step) {
         let Step { action, ref members, pace } = *step;
         match action {

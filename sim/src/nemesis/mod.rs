@@ -145,14 +145,10 @@ impl Nemesis {
         sleep(length.min(left)).await;
     }
 
-    /// Injects faults for the plan's `fault_duration`, then heals the cluster and waits for the
-    /// remaining injections. Healing comes first because a membership change in progress may need a
-    /// healthy cluster to finish.
-    pub async fn run(self: &Arc<Self>) {
-        let plan = self.world.plan.clone();
-        let mut rng = Rng::new(plan.seed, "nemesis");
+    /// Begins the fault phase, and returns the injections of the plan's rare faults.
+    async fn begin(self: &Arc<Self>) -> Vec<madsim::task::JoinHandle<()>> {
+        let plan = &self.world.plan;
         let mut injections = Vec::new();
-        let mut number = 0;
         if plan.fault_level != FaultLevel::Brutal {
             self.wait_for_members().await;
         }
@@ -176,6 +172,17 @@ impl Nemesis {
         for fault in plan.rare.faults(plan.members) {
             injections.push(crate::runtime::spawn(self.clone().inject_once(fault)));
         }
+        injections
+    }
+
+    /// Injects faults for the plan's `fault_duration`, then heals the cluster and waits for the
+    /// remaining injections. Healing comes first because a membership change in progress may need a
+    /// healthy cluster to finish.
+    pub async fn run(self: &Arc<Self>) {
+        let plan = self.world.plan.clone();
+        let mut rng = Rng::new(plan.seed, "nemesis");
+        let mut injections = self.begin().await;
+        let mut number = 0;
         while self.world.time.elapsed() < self.faults_end() && !self.found.any() {
             let pause = rng.between(plan.fault_pause.0, plan.fault_pause.1);
             self.hold(Duration::from_millis(pause)).await;
@@ -386,6 +393,7 @@ impl Injection {
     /// if it took effect. Scheduled crashes return `false`; `judge_end` counts them when they
     /// trigger.
     #[expect(clippy::too_many_lines, reason = "a flat match with one arm for each fault")]
+    #[expect(clippy::cognitive_complexity, reason = "each arm has an `.await`")]
     async fn inject(&mut self, fault: Fault) -> bool {
         match fault {
             Fault::IsolateOne => {

@@ -54,8 +54,10 @@ use crate::world::{End, Phase, World};
 /// The report of a scenario that passed, or its failure.
 pub type Held = Result<Report, Box<Failure>>;
 
+pub type Scenario = fn(&Options) -> Held;
+
 /// The scenarios that `scripts/check` runs, by name.
-pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
+pub const ALL: &[(&str, Scenario)] = &[
     ("leader-kill", leader_kill::run),
     ("disk-loss", disks::disk_loss::run),
     ("disk-loss-leader", disks::disk_loss::run_leader),
@@ -135,7 +137,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
 ];
 
 /// The scenarios that take too long even for `scripts/check`.
-pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("maintenance-week", disks::maintenance::week)];
+pub const LONG: &[(&str, Scenario)] = &[("maintenance-week", disks::maintenance::week)];
 
 /// Runs the scenario called `name`. Returns `None` if there is no such scenario.
 pub fn run(name: &str, options: &Options) -> Option<Held> {

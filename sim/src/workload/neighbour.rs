@@ -60,6 +60,7 @@ pub struct Neighbour {
 impl Neighbour {
     /// Performs `abuse` once. Returns `None` if it stopped early, usually because the member closed
     /// a connection.
+    #[expect(clippy::cognitive_complexity, reason = "a flat match with one arm for each abuse")]
     pub async fn run(mut self, abuse: Abuse) -> Option<()> {
         sleep(Duration::from_millis(self.rng.below(1_000))).await;
         match abuse {

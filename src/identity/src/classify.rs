@@ -336,6 +336,7 @@ fn taken(own: &Report, peer: &Report, seat: &Seat) -> Class {
 }
 
 /// Classifies a peer by the flags alone, as a member without data must.
+#[expect(clippy::too_many_lines, reason = "one list of rules, whose order decides")]
 fn as_blank(own: &Report, settings: &Settings, peer: &Report) -> Class {
     let seat = peer.seat_at(&own.peer_urls);
     let predecessor = seat.filter(|it| it.has_run() && (it.name == own.name || it.name.is_empty()));

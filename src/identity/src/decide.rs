@@ -63,6 +63,7 @@ pub fn decide<'a>(
 }
 
 /// Like [`decide`], with another table. The model checker uses it to show that each row matters.
+#[expect(clippy::too_many_lines, reason = "it gathers all columns of the table of cases")]
 pub fn decide_with<'a>(
     cases: &'a [Case],
     own: &Report,
@@ -335,7 +336,8 @@ mod tests {
 
     #[test]
     fn any_sign_of_a_missing_write_stops_the_last_complete_voter() {
-        let doubts: [(_, _, fn(&mut Report, &mut Report)); 6] = [
+        type ChangeOwnAndPeer = fn(&mut Report, &mut Report);
+        let doubts: [(_, _, ChangeOwnAndPeer); 6] = [
             ("a missing mount", Holds::Lost, |_, peer| peer.place = "the root disk".to_owned()),
             ("no recorded place", Holds::Lost, |own, _| own.seats[1].place.clear()),
             ("an unknown voter", Holds::Lost, |own, _| log(own).last_change = Index(10)),

@@ -18,6 +18,7 @@ const KEY: &str = "guarded";
 
 /// Creates a user, invalidates its access first by revoking its role and then by changing its
 /// password, and deletes it.
+#[expect(clippy::cognitive_complexity, reason = "a straight script, in which each `.await` counts")]
 pub(crate) async fn round(client: &mut Client) -> Option<()> {
     client.switch_member();
     let user = format!("user{}", client.unique());

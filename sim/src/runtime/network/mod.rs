@@ -309,7 +309,7 @@ impl State {
             let takes =
                 Duration::from_nanos(bytes as u64 * 1_000_000_000 / link.bandwidth.rate as u64);
             link.is_busy = true;
-            link.sent = link.sent + bytes;
+            link.sent += bytes;
             self.launch(id, side, payload, takes);
             self.schedule(self.now() + takes, Due::Free(from, to));
             return;

@@ -287,6 +287,10 @@ impl Run {
     /// two histories together. In cases 0 and 1, the cluster reuses the lost revisions for
     /// different writes, except that the last ones are identical. In case 2, the keys are the same,
     /// but the roles differ at the same auth revision.
+    #[expect(
+        clippy::cognitive_complexity,
+        reason = "a straight script, in which each `.await` counts"
+    )]
     pub(super) async fn restore_source(&mut self, scene: &mut Scene, case: u64) -> Act {
         let backup = self.source.save().await?;
         let has_other_keys = case != 2;

@@ -102,6 +102,7 @@ impl World {
     }
 
     /// An action that is not possible does nothing.
+    #[expect(clippy::too_many_lines, reason = "a flat match with one arm for each action")]
     fn act_on(&mut self, action: Action, host: usize) -> Verdict {
         let leader = self.leaders().next();
         let machine = &mut self.hosts[host];

@@ -362,6 +362,7 @@ pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError
 
 /// Performs the steps of a start, in the order given in the module docs.
 #[expect(clippy::too_many_lines, reason = "it shows the order of a whole start in one place")]
+#[expect(clippy::cognitive_complexity, reason = "each step of the start has an `.await`")]
 async fn assemble_server(
     mut config: Config,
     runtime: Runtime,

@@ -305,9 +305,11 @@ pub(crate) struct KeyScan<'t> {
     order: Order,
 }
 
+type KeyAndValue<'t> = (Vec<u8>, &'t [u8]);
+
 impl<'t> KeyScan<'t> {
     #[inline]
-    pub(crate) fn next(&mut self) -> Result<Option<(Vec<u8>, &'t [u8])>, StorageError> {
+    pub(crate) fn next(&mut self) -> Result<Option<KeyAndValue<'t>>, StorageError> {
         while self.left.is_empty() {
             let Some(blocks) = &mut self.blocks else { return Ok(None) };
             let Some((name, stored)) = blocks.next()? else { return Ok(None) };

@@ -9,7 +9,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 
 use super::super::data::Data;
 use super::super::error::StorageError;
-use super::super::lmdb::{Cursor, Order};
+use super::super::lmdb::{Cursor, Entry, Order};
 use super::block::{Block, Builder, Memo};
 use super::heads::{Detail, RowFormat};
 use super::{BLOCKS, DELETED, PhysicalRows, RowKey, physical, unseal};
@@ -88,10 +88,7 @@ impl<'t> PhysicalRows<'t> {
     /// Returns the LMDB key and value of the first block that ends at or after the row `key`.
     /// Nothing is verified.
     #[inline]
-    pub(crate) fn block_from(
-        self,
-        key: &RowKey,
-    ) -> Result<Option<(&'t [u8], &'t [u8])>, StorageError> {
+    pub(crate) fn block_from(self, key: &RowKey) -> Result<Option<Entry<'t>>, StorageError> {
         let mut start = [BLOCKS; 13];
         start[1..].copy_from_slice(key);
         Ok(self.tree.seek(&start)?.filter(|(name, _)| name.first() == Some(&BLOCKS)))

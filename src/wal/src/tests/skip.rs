@@ -20,7 +20,7 @@ fn history(seed: u64) -> Session {
             7 if seed.is_multiple_of(3) => s.install(last + 3, term),
             8..10 => {
                 s.log = None;
-                s.boots = s.boots + 1;
+                s.boots += 1;
                 Wal::open(&s.disk, dir(), OPTIONS).map(|(log, _)| s.log = Some(log))
             }
             _ => s.append(&[entry(last + 1, term, 150)]),

@@ -177,7 +177,7 @@ fn a_verification_finds_nothing_beside_writes_compactions_copies_and_snapshots()
         }
         if between.advance(&reader.store(), 40).unwrap() {
             between = Verification::new(&reader);
-            rounds = rounds + 1;
+            rounds += 1;
         }
     }
     is_done.store(true, Ordering::Relaxed);

@@ -168,7 +168,6 @@ impl Source {
             }
         };
 
-        let (end_revision, end_ms) = end;
         let doubt = match cluster {
             Ok(header) => {
                 let staleness = archive.staleness(&shell.runtime, end.revision, &header).await;
