@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_net::tls::Platform;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_store::auth::jwt::Jwt;
-use mainstay_store::auth::{Identity, token_index};
+use mainstay_store::auth::{Requester, token_index};
 
 const RSA: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/rsa.pem");
 const RSA_PUBLIC: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/rsa.pub");
@@ -39,9 +39,9 @@ static SIGNERS: LazyLock<Vec<Jwt>> = LazyLock::new(|| {
 });
 
 /// Every token that [`SIGNERS`] have issued, with the identity that it stands for.
-static VALID: LazyLock<BTreeMap<String, Identity>> = LazyLock::new(|| {
+static VALID: LazyLock<BTreeMap<String, Requester>> = LazyLock::new(|| {
     let users = (1..).zip(["root", "a\"b\\", ""]);
-    let users = users.map(|(revision, user)| Identity { user: user.to_owned(), revision });
+    let users = users.map(|(revision, user)| Requester { user: user.to_owned(), revision });
     let signed = users.flat_map(|who| {
         SIGNERS.iter().map(move |jwt| (jwt.sign(&who, 0, NOW).expect("a private key"), who.clone()))
     });
@@ -85,7 +85,7 @@ pub(crate) fn keys() -> Vec<Vec<u8>> {
 /// Loads the input as a key for several signing methods. If it is accepted as a private key, the
 /// tokens that it signs must verify.
 pub(crate) fn read_key(input: &[u8]) -> Result<(), String> {
-    let who = Identity { user: "root".to_owned(), revision: 3 };
+    let who = Requester { user: "root".to_owned(), revision: 3 };
     for method in ["HS384", "RS256", "PS512", "ES256", "ES384", "ES512", "EdDSA"] {
         // A public key can't sign, so we only check that loading it doesn't panic.
         drop(jwt(method, Some(input), None));

@@ -12,7 +12,7 @@ use mainstay_command::{AuthOp, KeyRange, Op, Outcome, Permission, Rejection, Sec
 use mainstay_member::frontend::Caller;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::auth_server::Auth;
-use mainstay_store::auth::Identity;
+use mainstay_store::auth::Requester;
 use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Request, Response, Status};
 
@@ -218,7 +218,7 @@ impl Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let name = request.into_inner().name;
         let check =
-            |auth: &mainstay_store::auth::Auth, who: &Identity| auth.permits_user_get(who, &name);
+            |auth: &mainstay_store::auth::Auth, who: &Requester| auth.permits_user_get(who, &name);
         let auth = self.handle.auth(&caller, check).await.map_err(fail)?;
         let user = auth.user(&name).ok_or_else(|| rejected(&Rejection::UserNotFound))?;
         let roles = user.roles.iter().cloned().collect();
@@ -242,7 +242,7 @@ impl Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let name = request.into_inner().role;
         let check =
-            |auth: &mainstay_store::auth::Auth, who: &Identity| auth.permits_role_get(who, &name);
+            |auth: &mainstay_store::auth::Auth, who: &Requester| auth.permits_role_get(who, &name);
         let auth = self.handle.auth(&caller, check).await.map_err(fail)?;
         let permissions = auth.role(&name).ok_or_else(|| rejected(&Rejection::RoleNotFound))?;
         let perm = permissions.iter().map(Permission::to_wire).collect();

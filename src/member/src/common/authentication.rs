@@ -15,7 +15,7 @@ use std::time::Duration;
 use mainstay_command::{Rejection, Secret};
 use mainstay_runtime::{Instant, Runtime};
 use mainstay_store::auth::jwt::{Jwt, JwtError, Verified};
-use mainstay_store::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
+use mainstay_store::auth::{Auth, Change, Known, Requester, TOKEN_LETTERS, Tokens, token_index};
 use mainstay_types::{Index, Origin, Revision};
 
 use super::error::ServeError;
@@ -130,14 +130,14 @@ impl Authentication {
         credentials: &Credentials,
         auth: &Auth,
         runtime: &Runtime,
-    ) -> Result<Identity, ServeError> {
+    ) -> Result<Requester, ServeError> {
         if !auth.is_enabled() {
-            return Ok(Identity::default());
+            return Ok(Requester::default());
         }
 
-        let at_current_revision = |user: String| Identity { user, revision: auth.revision() };
+        let at_current_revision = |user: String| Requester { user, revision: auth.revision() };
         let token = match credentials {
-            Credentials::Nothing => return Ok(Identity::default()),
+            Credentials::Nothing => return Ok(Requester::default()),
             Credentials::Certificate(name) => return Ok(at_current_revision(name.clone())),
             Credentials::Known(known) => return Ok(auth.renewed(known)),
             Credentials::Token(token) => token,
@@ -167,7 +167,7 @@ impl Authentication {
     /// Signs a token for a user. Returns `None` if tokens are created through the log instead.
     pub(crate) fn signed(
         &self,
-        who: &Identity,
+        who: &Requester,
         auth: &Auth,
         runtime: &Runtime,
     ) -> Option<Result<Secret, ServeError>> {

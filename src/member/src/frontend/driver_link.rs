@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mainstay_budget::Charge;
 use mainstay_command::{Command, Op, Outcome, Sender};
 use mainstay_runtime::{Executor, Instant, Runtime};
-use mainstay_store::auth::Identity;
+use mainstay_store::auth::Requester;
 use mainstay_store::datadir::findings::Finding;
 use mainstay_types::{Index, LeaseId, NodeId, Origin};
 use mainstay_wal::{Wal, WalError};
@@ -100,13 +100,13 @@ impl DriverLink {
 
     /// Builds a command with a new request id. It carries `who`, so that the state machine can
     /// check the client's permissions when it applies the command.
-    pub(super) fn command(&self, sender: Sender, who: Identity, op: Op) -> Command {
+    pub(super) fn command(&self, sender: Sender, who: Requester, op: Op) -> Command {
         Command { id: self.ids.next(), sender, user: who.user, auth_revision: who.revision, op }
     }
 
     /// Proposes a command of the member itself.
     pub(super) async fn submit_own(&self, op: Op) -> Result<Outcome, ServeError> {
-        let command = self.command(Sender::Member, Identity::default(), op);
+        let command = self.command(Sender::Member, Requester::default(), op);
         let data = command.encode();
         let outcome =
             self.submit(Origin::Internal, &command, data, Charge::default(), None).await?;

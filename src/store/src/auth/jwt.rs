@@ -27,7 +27,7 @@ use sha2::{Sha256, Sha384, Sha512};
 use x509_parser::asn1_rs::{FromDer, Integer, Sequence};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use super::Identity;
+use super::Requester;
 
 /// The reasons why tokens cannot be signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -93,7 +93,7 @@ fn ecdsa_half_bytes(scheme: Scheme) -> Option<usize> {
 /// What a valid token says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified {
-    pub who: Identity,
+    pub who: Requester,
     /// The fingerprint of the password ([`Auth::credential`](super::Auth::credential)). Tokens that
     /// other programs have signed have none.
     pub credential: Option<u32>,
@@ -172,7 +172,7 @@ impl Jwt {
     /// If there is only a public key.
     pub fn sign(
         &self,
-        who: &Identity,
+        who: &Requester,
         credential: u32,
         wall: Duration,
     ) -> Result<String, JwtError> {
@@ -209,7 +209,7 @@ impl Jwt {
         let is_valid = claims.exp.is_none_or(|end| now < end)
             && claims.nbf.is_none_or(|start| now >= start)
             && claims.revision >= 0.0;
-        let who = Identity { revision: claims.revision(), user: claims.username };
+        let who = Requester { revision: claims.revision(), user: claims.username };
         is_valid.then_some(Verified { who, credential: claims.credential })
     }
 

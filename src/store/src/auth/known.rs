@@ -1,12 +1,12 @@
 //! Keeps a user authenticated for the duration of a long call, such as a watch.
 //!
-//! An [`Identity`] is valid for one auth revision. But watches and waits for locks go on while
+//! An [`Requester`] is valid for one auth revision. But watches and waits for locks go on while
 //! administrators change users and roles, and while tokens expire. So a long call keeps a [`Known`]
 //! user, and gets a new identity from it for each check.
 
 use mainstay_command::{KeyRange, Rejection, Secret};
 
-use super::Identity;
+use super::Requester;
 use super::table::Auth;
 
 /// A user who passed a permission check at the start of a long call, with the password hash of that
@@ -14,7 +14,7 @@ use super::table::Auth;
 #[derive(Clone, Debug)]
 pub struct Known {
     /// The identity that was checked.
-    who: Identity,
+    who: Requester,
     password: Secret,
 }
 
@@ -25,7 +25,7 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
-    pub fn recognise(&self, who: &Identity, range: &KeyRange) -> Result<Option<Known>, Rejection> {
+    pub fn recognise(&self, who: &Requester, range: &KeyRange) -> Result<Option<Known>, Rejection> {
         self.permits_read(who, range)?;
         let Some(user) = self.user(&who.user) else { return Ok(None) };
         Ok(Some(Known { who: who.clone(), password: user.password.clone() }))
@@ -41,11 +41,11 @@ impl Auth {
     /// Returns the identity of `known`, updated to the current auth revision. If the password has
     /// changed, it returns the outdated identity instead, so key checks fail with
     /// `AuthOldRevision`.
-    pub fn renewed(&self, known: &Known) -> Identity {
+    pub fn renewed(&self, known: &Known) -> Requester {
         if self.has_new_password(known) {
             known.who.clone()
         } else {
-            Identity { user: known.who.user.clone(), revision: self.revision() }
+            Requester { user: known.who.user.clone(), revision: self.revision() }
         }
     }
 }

@@ -12,14 +12,14 @@
 //! ```text
 //!   password ─bcrypt──→ entry ──→ Auth ──Change──→ Tokens ←── token of a request
 //!                                  ↑                  │
-//!   request, entry ──permits?──────┘←─── Identity ←───┘
+//!   request, entry ──permits?──────┘←─── Requester ←───┘
 //! ```
 //!
 //! # Invariants
 //!
 //! - **Every request is checked where it takes effect.** A read is checked against the table that
 //!   the member has when it reads. A write is checked again when its entry is applied.
-//! - **An identity is valid for one auth revision.** An [`Identity`] contains the auth revision at
+//! - **An identity is valid for one auth revision.** An [`Requester`] contains the auth revision at
 //!   which the user was recognised. After a later change of the table, the identity gives no access
 //!   to keys, and the member determines the user again. It cannot do this for a signed token, so
 //!   the client authenticates again.
@@ -62,7 +62,7 @@ pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};
 /// The sender of a request, as identified by the member that received it. The default value means
 /// that no user has authenticated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct Requester {
     /// The user's name. It is empty if no user has authenticated.
     pub user: String,
     /// The auth revision at which the user was identified. It is 0 if no user has authenticated.
@@ -71,7 +71,7 @@ pub struct Identity {
 
 /// A user, with a fingerprint of the password that the user had when a request was checked.
 ///
-/// Unlike an [`Identity`], it remains valid while other users and roles change. Every member can
+/// Unlike an [`Requester`], it remains valid while other users and roles change. Every member can
 /// verify it, so log entries contain it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]

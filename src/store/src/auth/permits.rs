@@ -12,7 +12,7 @@ use mainstay_types::LeaseId;
 
 use super::permissions::{Permissions, Ranges};
 use super::table::{Auth, ROOT};
-use super::{Identity, Principal};
+use super::{Principal, Requester};
 
 /// Returns the first key of a lease at or after the given key. A lease that does not exist has no
 /// keys.
@@ -41,12 +41,12 @@ impl Auth {
     ///
     /// # Errors
     /// [`Rejection::AuthOldRevision`] if the user has been deleted or has another password.
-    pub fn verify(&self, principal: &Principal) -> Result<Identity, Rejection> {
+    pub fn verify(&self, principal: &Principal) -> Result<Requester, Rejection> {
         self.permits_credential(&principal.user, principal.credential)?;
         if principal.user.is_empty() {
-            return Ok(Identity::default());
+            return Ok(Requester::default());
         }
-        Ok(Identity { user: principal.user.clone(), revision: self.revision() })
+        Ok(Requester { user: principal.user.clone(), revision: self.revision() })
     }
 
     /// Rejects a request if `credential` is not the fingerprint of the user's current password.
@@ -59,7 +59,7 @@ impl Auth {
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`].
-    pub fn permits_anybody(&self, who: &Identity) -> Permitted {
+    pub fn permits_anybody(&self, who: &Requester) -> Permitted {
         if self.is_enabled() && who.user.is_empty() { Err(Rejection::UserEmpty) } else { Ok(()) }
     }
 
@@ -71,7 +71,7 @@ impl Auth {
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`], [`Rejection::UserNotFound`] or [`Rejection::PermissionDenied`].
-    pub fn permits_admin(&self, who: &Identity) -> Permitted {
+    pub fn permits_admin(&self, who: &Requester) -> Permitted {
         if !self.is_enabled() {
             return Ok(());
         }
@@ -84,7 +84,7 @@ impl Auth {
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`], [`Rejection::AuthOldRevision`] or [`Rejection::PermissionDenied`].
-    pub fn permits_read(&self, who: &Identity, range: &KeyRange) -> Permitted {
+    pub fn permits_read(&self, who: &Requester, range: &KeyRange) -> Permitted {
         self.permits_keys(who, range, |permissions| &permissions.read)
     }
 
@@ -92,11 +92,11 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
-    pub fn permits_write(&self, who: &Identity, range: &KeyRange) -> Permitted {
+    pub fn permits_write(&self, who: &Requester, range: &KeyRange) -> Permitted {
         self.permits_keys(who, range, |permissions| &permissions.write)
     }
 
-    fn permits_keys(&self, who: &Identity, range: &KeyRange, pick: Pick) -> Permitted {
+    fn permits_keys(&self, who: &Requester, range: &KeyRange, pick: Pick) -> Permitted {
         match self.permitted(who, pick)? {
             Some(ranges) if !ranges.cover(range) => Err(Rejection::PermissionDenied),
             _ => Ok(()),
@@ -105,7 +105,7 @@ impl Auth {
 
     /// Returns the ranges that `who` may read or write, depending on `pick`. `None` means that all
     /// keys are permitted, because authentication is off or the user has the `root` role.
-    fn permitted(&self, who: &Identity, pick: Pick) -> Result<Option<&Ranges>, Rejection> {
+    fn permitted(&self, who: &Requester, pick: Pick) -> Result<Option<&Ranges>, Rejection> {
         if !self.is_enabled() {
             return Ok(None);
         }
@@ -125,19 +125,19 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
-    pub fn permits_put(&self, who: &Identity, put: &Put, lease_keys: LeaseKeys<'_>) -> Permitted {
+    pub fn permits_put(&self, who: &Requester, put: &Put, lease_keys: LeaseKeys<'_>) -> Permitted {
         self.permits_put_alone(who, put)?;
         if put.lease.0 == 0 { Ok(()) } else { self.permits_lease_end(who, put.lease, lease_keys) }
     }
 
     /// Checks a put, but not its lease.
-    fn permits_put_alone(&self, who: &Identity, put: &Put) -> Permitted {
+    fn permits_put_alone(&self, who: &Requester, put: &Put) -> Permitted {
         let key = KeyRange::One(put.key.clone());
         self.permits_write(who, &key)?;
         if put.prev_kv { self.permits_read(who, &key) } else { Ok(()) }
     }
 
-    fn permits_delete(&self, who: &Identity, delete: &DeleteRange) -> Permitted {
+    fn permits_delete(&self, who: &Requester, delete: &DeleteRange) -> Permitted {
         self.permits_write(who, &delete.range)?;
         if delete.prev_kv { self.permits_read(who, &delete.range) } else { Ok(()) }
     }
@@ -147,7 +147,7 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
-    pub fn permits_txn(&self, who: &Identity, txn: &Txn, lease_keys: LeaseKeys<'_>) -> Permitted {
+    pub fn permits_txn(&self, who: &Requester, txn: &Txn, lease_keys: LeaseKeys<'_>) -> Permitted {
         let mut leases = BTreeSet::new();
         self.permits_txn_alone(who, txn, &mut leases)?;
         leases.into_iter().try_for_each(|lease| self.permits_lease_end(who, lease, lease_keys))
@@ -160,7 +160,7 @@ impl Auth {
     /// passed, any later failure is `PermissionDenied`.
     fn permits_txn_alone(
         &self,
-        who: &Identity,
+        who: &Requester,
         txn: &Txn,
         leases: &mut BTreeSet<LeaseId>,
     ) -> Permitted {
@@ -190,7 +190,7 @@ impl Auth {
     /// As [`Auth::permits_read`].
     pub fn permits_lease_end(
         &self,
-        who: &Identity,
+        who: &Requester,
         lease: LeaseId,
         lease_keys: LeaseKeys<'_>,
     ) -> Permitted {
@@ -203,7 +203,7 @@ impl Auth {
     /// As [`Auth::permits_read`].
     pub fn permits_lease_read(
         &self,
-        who: &Identity,
+        who: &Requester,
         lease: LeaseId,
         lease_keys: LeaseKeys<'_>,
     ) -> Permitted {
@@ -213,7 +213,7 @@ impl Auth {
     /// Checks that all keys of `lease` are within the user's ranges that `pick` selects.
     fn permits_lease_keys(
         &self,
-        who: &Identity,
+        who: &Requester,
         lease: LeaseId,
         lease_keys: LeaseKeys<'_>,
         pick: Pick,
@@ -240,7 +240,7 @@ impl Auth {
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`].
-    pub fn permits_anybody_to(&self, who: &Identity, op: &Op) -> Permitted {
+    pub fn permits_anybody_to(&self, who: &Requester, op: &Op) -> Permitted {
         match op {
             Op::Compact { .. } | Op::Alarm { .. } => self.permits_anybody(who),
             _ => Ok(()),
@@ -251,7 +251,7 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_admin`].
-    pub fn permits_user_get(&self, who: &Identity, name: &str) -> Permitted {
+    pub fn permits_user_get(&self, who: &Requester, name: &str) -> Permitted {
         if who.user == name { Ok(()) } else { self.permits_admin(who) }
     }
 
@@ -260,7 +260,7 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_admin`].
-    pub fn permits_role_get(&self, who: &Identity, role: &str) -> Permitted {
+    pub fn permits_role_get(&self, who: &Requester, role: &str) -> Permitted {
         let has_role = self.user(&who.user).is_some_and(|user| user.roles.contains(role));
         if has_role { Ok(()) } else { self.permits_admin(who) }
     }
@@ -272,7 +272,7 @@ impl Auth {
     /// As [`Auth::permits_op`] and [`Auth::verify`].
     pub fn permits_client(
         &self,
-        who: &Identity,
+        who: &Requester,
         credential: u32,
         op: &Op,
         lease_keys: LeaseKeys<'_>,
@@ -292,7 +292,7 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_admin`] and [`Auth::permits_read`].
-    pub fn permits_op(&self, who: &Identity, op: &Op, lease_keys: LeaseKeys<'_>) -> Permitted {
+    pub fn permits_op(&self, who: &Requester, op: &Op, lease_keys: LeaseKeys<'_>) -> Permitted {
         if !self.is_enabled() {
             return Ok(());
         }

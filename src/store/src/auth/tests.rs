@@ -19,14 +19,14 @@ use mainstay_types::{Index, LeaseId};
 use proptest::prelude::*;
 
 use super::permissions::Ranges;
-use super::{Auth, Change, Identity, Known};
+use super::{Auth, Change, Known, Requester};
 
 #[derive(Default)]
 struct World {
     auth: Auth,
     rows: BTreeMap<(Table, Bytes), Bytes>,
     index: u64,
-    who: Identity,
+    who: Requester,
     known: Option<Known>,
     leases: BTreeMap<i64, Vec<Bytes>>,
 }
@@ -199,8 +199,8 @@ impl Interpreter for World {
             "as" => {
                 let revision = line.number("at", self.auth.revision());
                 self.who = match line.arg(0) {
-                    "nobody" => Identity::default(),
-                    user => Identity { user: user.to_owned(), revision },
+                    "nobody" => Requester::default(),
+                    user => Requester { user: user.to_owned(), revision },
                 };
                 String::new()
             }
@@ -266,7 +266,7 @@ fn the_check_of_a_lease_reads_one_key_for_each_permission() {
     };
     apply("user_add root hash, grant root root, user_add a hash, role_add r, grant a r");
     apply("permit r write a..c, permit r write k..l, permit r write x..z, enable");
-    let who = Identity { user: "a".to_owned(), revision: auth.revision() };
+    let who = Requester { user: "a".to_owned(), revision: auth.revision() };
     let keys: Vec<String> = (0..10_000).map(|n| format!("{}{n:04}", ["k", "x"][n % 2])).collect();
     let mut keys: Vec<Bytes> = keys.into_iter().map(Bytes::from).collect();
     keys.sort_unstable();

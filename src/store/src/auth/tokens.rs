@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_types::Index;
 
-use super::Identity;
+use super::Requester;
 use super::table::{Auth, Change};
 
 /// The letters in the random part of a token.
@@ -59,7 +59,7 @@ impl Epoch {
 impl Auth {
     /// Tells whether a JWT is revoked: it was issued before its user's current `Epoch` began (for
     /// example, before a password change), or before the user was deleted.
-    pub fn has_revoked(&self, token: &Identity) -> bool {
+    pub fn has_revoked(&self, token: &Requester) -> bool {
         let began = self.user(&token.user).and_then(|user| user.epoch.began);
         token.revision < began.unwrap_or(self.revision())
     }
@@ -233,7 +233,7 @@ mod tests {
             (vec![add("c"), AuthOp::UserDelete { user: "b".into() }], false),
         ] {
             let mut member = Member::new();
-            let token = Identity { user: "a".into(), revision: member.auth.revision() };
+            let token = Requester { user: "a".into(), revision: member.auth.revision() };
             assert!(!member.auth.has_revoked(&token));
             for op in &ops {
                 member.apply(op);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstay_budget::Claim;
 use mainstay_command::{Command, KeyRange, Op, Rejection, Txn};
 use mainstay_runtime::timeout;
-use mainstay_store::auth::{Auth, Identity, Principal};
+use mainstay_store::auth::{Auth, Principal, Requester};
 use mainstay_types::Origin;
 
 use super::Handle;
@@ -134,7 +134,7 @@ impl Handle {
         &self,
         caller: &Caller,
         auth: &Auth,
-    ) -> Result<Identity, ServeError> {
+    ) -> Result<Requester, ServeError> {
         let authentication = self.local.resources().authentication();
         let who = authentication.identify(&caller.credentials, auth, self.local.runtime())?;
         caller.trail.identify(&who.user);
@@ -165,7 +165,7 @@ impl Handle {
     pub(super) fn permit(
         &self,
         caller: &Caller,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
+        check: impl FnOnce(&Auth, &Requester) -> Result<(), Rejection>,
     ) -> Result<Arc<Auth>, ServeError> {
         let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
@@ -225,7 +225,7 @@ impl Handle {
         &self,
         caller: &Caller,
         auth: &Auth,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
+        check: impl FnOnce(&Auth, &Requester) -> Result<(), Rejection>,
     ) -> Result<(), ServeError> {
         if self.local.reader().auth().version() == auth.version() {
             return Ok(());
@@ -247,7 +247,7 @@ impl Handle {
     fn principal(
         &self,
         caller: &Caller,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
+        check: impl FnOnce(&Auth, &Requester) -> Result<(), Rejection>,
     ) -> Result<Principal, ServeError> {
         let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
@@ -340,7 +340,7 @@ impl StreamGuard {
     /// When the response must end.
     pub fn check(
         &self,
-        check: impl Fn(&Auth, &Identity) -> Result<(), Rejection>,
+        check: impl Fn(&Auth, &Requester) -> Result<(), Rejection>,
     ) -> Result<(), ServeError> {
         let auth = self.handle.local.reader().auth();
         if auth.verify(&self.user).and_then(|who| check(&auth, &who)).is_ok() {

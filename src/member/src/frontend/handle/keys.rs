@@ -10,7 +10,7 @@ use mainstay_command::{
     KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender, Txn, TxnOutcome,
 };
 use mainstay_command::{KeyValue, LongRange};
-use mainstay_store::auth::{Auth, Identity};
+use mainstay_store::auth::{Auth, Requester};
 use mainstay_store::mvcc::{Read, Store};
 
 use super::access::Caller;
@@ -64,7 +64,7 @@ impl Handle {
         }
         self.check_serves_keys()?;
         self.local.metrics().ranges.inc();
-        let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
+        let check = |auth: &Auth, who: &Requester| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
         announce(entry).await?;
         let store = self.local.reader().store();
@@ -154,7 +154,7 @@ impl Handle {
         let (permitted, auth) = self.permit_reads(caller, &txn)?;
         announce(entry).await?;
         proposing::check_compares(&self.local, caller, permitted).await?;
-        let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
+        let check = |auth: &Auth, who: &Requester| auth.permits_txn(who, &txn, &|_, _| None);
         let store = self.local.reader().store();
         loop {
             let outcome = if txn.has_only_single_keys() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mainstay_budget::Charge;
 use mainstay_command::KeyValue;
 use mainstay_command::{Op, Outcome, Rejection};
-use mainstay_store::auth::{Auth, Identity, LeaseKeys, Permissions};
+use mainstay_store::auth::{Auth, LeaseKeys, Permissions, Requester};
 use mainstay_store::machine::{LeaseInfo, Reader};
 use mainstay_types::LeaseId;
 
@@ -28,7 +28,7 @@ const LOOKUPS_PER_CHUNK: usize = 10 * LEASE_KEYS_MAX;
 const INLINE_LEASE_BYTES: usize = 32 << 10;
 
 /// Checks that a user may do something with all keys of a lease.
-type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rejection>;
+type LeaseCheck = fn(&Auth, &Requester, LeaseId, LeaseKeys<'_>) -> Result<(), Rejection>;
 
 /// A lease with its remaining time by the leader's clock.
 pub struct LiveLease {

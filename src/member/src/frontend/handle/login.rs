@@ -1,7 +1,7 @@
 //! Checks passwords and issues tokens.
 
 use mainstay_command::{AuthOp, Op, Outcome, Rejection, Secret};
-use mainstay_store::auth::{Auth, Identity};
+use mainstay_store::auth::{Auth, Requester};
 
 use super::Handle;
 use super::access::Caller;
@@ -33,7 +33,7 @@ impl Handle {
                 return Err(self.rejected(Rejection::AuthFailed));
             }
 
-            let who = Identity { user: user.clone(), revision: auth.revision() };
+            let who = Requester { user: user.clone(), revision: auth.revision() };
             // A JWT is signed locally. A simple token goes through the log, so that all members
             // learn it.
             let (token, revision) = match authentication.signed(&who, &auth, runtime) {

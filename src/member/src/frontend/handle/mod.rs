@@ -15,7 +15,7 @@ use std::sync::Arc;
 use mainstay_command::{AlarmAction, Op, Outcome, Rejection};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Runtime, latest};
-use mainstay_store::auth::{Auth, Identity};
+use mainstay_store::auth::{Auth, Requester};
 use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
 use mainstay_store::cluster::{Alarm, Member, Membership};
 use mainstay_types::{ClusterId, NodeId, Revision, Term};
@@ -224,7 +224,7 @@ impl Handle {
     pub async fn auth(
         &self,
         caller: &Caller,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
+        check: impl FnOnce(&Auth, &Requester) -> Result<(), Rejection>,
     ) -> Result<Arc<Auth>, ServeError> {
         self.local.read_barrier().await?;
         self.permit(caller, check)

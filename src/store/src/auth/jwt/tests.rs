@@ -37,8 +37,8 @@ fn keys(method: &str) -> (Vec<u8>, Vec<u8>) {
 const TTL: Duration = Duration::from_secs(300);
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 
-fn who() -> Identity {
-    Identity { user: "alice".to_owned(), revision: 17 }
+fn who() -> Requester {
+    Requester { user: "alice".to_owned(), revision: 17 }
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn every_method_accepts_its_own_tokens_and_no_others() {
         }
         let (signed, signature) = token.rsplit_once('.').expect("three parts");
         let other =
-            signer.sign(&Identity { user: "root".to_owned(), revision: 17 }, 0, NOW).unwrap();
+            signer.sign(&Requester { user: "root".to_owned(), revision: 17 }, 0, NOW).unwrap();
         let (forged, _) = other.rsplit_once('.').expect("three parts");
         assert_eq!(signer.verify(&format!("{forged}.{signature}"), NOW), None, "{}", signer.name);
         assert_eq!(signer.verify(&format!("{signed}."), NOW), None, "{}", signer.name);

@@ -15,7 +15,7 @@ use mainstay_types::{HistoryName, LeaseId, LogPosition};
 
 use super::reader::{lease_key_from, lease_keys_up_to};
 use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, terms};
-use crate::auth::{self, Auth, Identity};
+use crate::auth::{self, Auth, Requester};
 use crate::cluster::{Alarm, ChangeError, alarms, level};
 use crate::lease::Change;
 use crate::mvcc::{CostWalk, Finished, Store, Writer};
@@ -183,7 +183,7 @@ impl Rules {
         if !auth.is_enabled() {
             return Ok(());
         }
-        let who = Identity { user: command.user.clone(), revision: command.auth_revision };
+        let who = Requester { user: command.user.clone(), revision: command.auth_revision };
         let keys = |lease, from: &[u8]| or_halt(store, lease_key_from(store, lease, from));
         match command.sender {
             Sender::Member => Ok(()),
