@@ -115,10 +115,10 @@ impl Restore {
         overrides: &Overrides,
     ) -> Outcome<Self> {
         let is_configured = matches.contains_id("config-file");
-        let is_default = is_configured && !is_given(matches, "bump-revision");
-        let given = u64::try_from(matches.number("bump-revision"))
+        let chooses_bump = is_configured && !is_given(matches, "bump-revision");
+        let flag_bump = u64::try_from(matches.number("bump-revision"))
             .map_err(|_| Failure::bad_args("--bump-revision must not be negative"))?;
-        let requested_bump = (!is_default).then_some(given);
+        let requested_bump = if chooses_bump { None } else { Some(flag_bump) };
         // A revision bump and `--mark-compacted` must go together. With `--config-file`, the latter
         // flag may be omitted.
         let bumps = requested_bump != Some(0);
@@ -228,6 +228,7 @@ impl Restore {
         }
         let member = new_member(&config)?;
 
+        // The old member stays locked until it has been moved.
         if let Some(_lock) = old_lock {
             move_aside(runtime, &paths, &mut unfinished.hold())?;
         }
@@ -452,7 +453,7 @@ struct Made {
     alarms: usize,
 }
 
-/// Makes the data directory.
+/// Makes the data directory: the store from `image`, and the log and identity of `member`.
 fn make(
     runtime: &Runtime,
     paths: &DataDirPaths,
@@ -462,33 +463,51 @@ fn make(
     checks_hash: bool,
     unfinished: &Unfinished,
 ) -> Result<Made, MakeError> {
+    // Block the signal handler's cleanup while `datadir::restore` creates files.
+    let mut cleanup_block = Some(unfinished.hold());
     let mut made = Made::default();
-    // Block the signal handler's cleanup, except during the long call of `restore`. That call
-    // writes only inside the store's directory, so the files can safely be removed while it runs.
-    let mut held = Some(unfinished.hold());
-    let fill = |dir: &Path| -> Result<_, MakeError> {
-        held = None;
-        let mut hashed = Ok(());
-        let mut restored = None;
-        let mut hash_job = || {
-            if checks_hash {
-                hashed = image.check_hash();
-            }
-        };
-        let mut restore_job = || restored = Some(restore(image, dir, bump_revision));
-        let mut jobs: [&mut (dyn FnMut() + Send); 2] = [&mut hash_job, &mut restore_job];
-        mainstay_runtime::parallel::for_each(&mut jobs, |job| job());
-        let restored = hashed.map_err(Into::into).and(restored.expect("it has run"));
-        held = Some(unfinished.hold());
+    let fill_store = |dir: &Path| -> Result<_, MakeError> {
+        // Allow the cleanup during this long step. It writes only inside `dir`, so the files can
+        // safely be removed while it runs.
+        drop(cleanup_block.take());
+        let restored = restore_and_check(image, dir, bump_revision, checks_hash);
+        cleanup_block = Some(unfinished.hold());
+
+        // `datadir::restore` takes only the store, so the rest leaves through `made`.
         let Restored { storage, revision, alarms } = restored?;
         made = Made { revision: revision.0, alarms };
         Ok(storage)
     };
+
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);
     let log = WalOptions::default();
-    datadir::restore(&*runtime.disk(), paths, member, log, random, crash_point, fill)?;
+    datadir::restore(&*runtime.disk(), paths, member, log, random, crash_point, fill_store)?;
     Ok(made)
+}
+
+/// Builds a store from `image` in `dir`. With `checks_hash`, also checks the image's hash in
+/// parallel. If both fail, returns the error about the hash.
+fn restore_and_check(
+    image: &Image,
+    dir: &Path,
+    bump_revision: u64,
+    checks_hash: bool,
+) -> Result<Restored, RestoreError> {
+    let mut hash_result = Ok(());
+    let mut hash_job = || {
+        if checks_hash {
+            hash_result = image.check_hash();
+        }
+    };
+    let mut restore_result = None;
+    let mut restore_job = || restore_result = Some(restore(image, dir, bump_revision));
+
+    let mut jobs: [&mut (dyn FnMut() + Send); 2] = [&mut hash_job, &mut restore_job];
+    mainstay_runtime::parallel::for_each(&mut jobs, |job| job());
+
+    hash_result?;
+    restore_result.expect("it has run")
 }
 
 /// Prints a log line on standard error, with etcdutl's columns. `fields` is a JSON object.

@@ -57,6 +57,7 @@ impl Seen {
         let bump = requested.unwrap_or(DEFAULT);
         // A client resumes at `revision + 1`, and a watch may start at the compact revision itself.
         let margin = if requested.is_some() { 2 } else { MARGIN };
+        // The smallest round bump that passes the old revision by `MARGIN`.
         let enough = (revision + MARGIN).saturating_sub(base).next_multiple_of(DEFAULT);
         let fields = serde_json::json!({ "old-revision": revision, "source": source });
         if bump == 0 {

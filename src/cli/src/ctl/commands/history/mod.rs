@@ -87,7 +87,8 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
 
     let mut history = History { from, decoder, values: BTreeMap::new(), events: Vec::new() };
     let note = |change, kv: &KeyValue| history.note(change, kv);
-    let gaps = source.changes(shell, &selection, from, decoder.is_some(), note).await?;
+    let needs_state = decoder.is_some();
+    let gaps = source.changes(shell, &selection, from, needs_state, note).await?;
     for gap in gaps {
         eprintln!("Note: {gap}");
     }
@@ -343,6 +344,7 @@ pub(super) async fn get(
 /// Applies the filters, sort order and limit of `request` to keys that were read from an archive,
 /// as a server would.
 fn narrowed(mut response: RangeResponse, request: &RangeRequest) -> RangeResponse {
+    // A maximum of 0 means that there is none.
     let is_within = |value, least, most| value >= least && (most == 0 || value <= most);
     let kvs = &mut response.kvs;
     kvs.retain(|kv| {

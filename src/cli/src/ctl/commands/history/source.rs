@@ -46,6 +46,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// A search of the server's history fails if its watch receives nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
+/// The revision of a store's first write. An empty store has revision 1.
+const FIRST_WRITE_REVISION: i64 = 2;
+
 /// The width of a progress bar, in characters.
 const BAR_WIDTH: usize = 40;
 
@@ -388,8 +391,13 @@ struct Span {
     last: Vec<u8>,
 }
 
-/// Implements `Source::changes` for a server: replays its history with a watch, up to the current
-/// revision.
+/// Implements `Source::changes` for a server: replays its history with a watch, from revision
+/// `from` up to the current one.
+///
+/// If `needs_state` is set, or if the replay must start late because `from` is compacted, `each`
+/// first gets the version that each key had before the replay.
+///
+/// Returns warnings for the user: one if `from` is compacted, and otherwise none.
 async fn server_changes(
     shell: &Shell,
     client: &Client,
@@ -401,23 +409,26 @@ async fn server_changes(
     let compacted = compact_revision(client, selection.first_key(), 0).await.map_err(failed)?;
     let status = client.status(StatusRequest {}, shell.limit()).await.unwrap_or_default();
     let last = archives::present(shell, client, selection.first_key()).await?.revision;
-    // Start at the oldest requested revision that still exists. A store's first write has revision
-    // 2.
-    let first = from.max(compacted).max(2);
+    // Start at the oldest requested revision that still exists.
+    let first = from.max(compacted).max(FIRST_WRITE_REVISION);
     let has_gap = from < compacted;
 
     if (has_gap || needs_state) && first <= last {
-        // Report only the versions before `first`. The replay below delivers the rest, including
-        // the changes at the compact revision itself.
-        let older = |kv: KeyValue| {
+        // The state before the replay is at `first - 1`. If that is compacted, read the state at
+        // the compact revision, and skip the changes of that revision, which the replay delivers.
+        let state_revision = (first - 1).max(compacted);
+        let report_if_older = |kv: KeyValue| {
             if kv.mod_revision < first {
                 each(Change::new(kv.mod_revision, &kv, None), &kv)
             }
         };
-        server_values(shell, client, selection, compacted.max(first - 1), older).await?;
+        server_values(shell, client, selection, state_revision, report_if_older).await?;
     }
 
-    let trusts_progress = has_ordered_progress(&status.version) || compacted == last;
+    // A compaction may have removed the deletions of its own revision. If that is the last one,
+    // there may be no event to wait for, and only a progress notification can end the replay.
+    let may_lack_last_event = compacted == last;
+    let trusts_progress = has_ordered_progress(&status.version) || may_lack_last_event;
     replay(shell, client, selection, first..=last, trusts_progress, each).await?;
 
     if !has_gap {
@@ -460,7 +471,8 @@ async fn replay(
     // The first wait includes connecting.
     let mut patience = shell.globals.command_timeout;
     while reached < last {
-        let next = async {
+        // Wait for the next response, and request a progress notification whenever it is late.
+        let next_response = async {
             loop {
                 let waited = timeout(&shell.runtime, patience, watch.next()).await;
                 patience = PROGRESS_INTERVAL;
@@ -472,14 +484,15 @@ async fn replay(
             }
         };
         let response = client
-            .unless_silent(SILENCE_MAX, next)
+            .unless_silent(SILENCE_MAX, next_response)
             .await
             .map_err(|_| failed("the server does not send its history"))??;
         if response.canceled {
             return Err(cancellation(&response));
         }
 
-        if response.events.is_empty() && !response.created {
+        let is_progress_notification = response.events.is_empty() && !response.created;
+        if is_progress_notification {
             reached = response.header.unwrap_or_default().revision;
         }
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {

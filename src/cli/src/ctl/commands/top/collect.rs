@@ -212,7 +212,8 @@ impl<'s> Collector<'s> {
         polled
     }
 
-    /// Samples the writes for one interval, and then probes the cluster.
+    /// Samples the writes for one interval, and then probes the cluster. The first call probes
+    /// immediately, and samples nothing.
     async fn poll(&mut self) -> Polled {
         let mut writes = Prefixes::default();
         let Some(previous) = self.rounds.back() else {
@@ -221,29 +222,32 @@ impl<'s> Collector<'s> {
         let newest = previous.probe.newest();
         let client = newest.and_then(|(seen, _)| self.prober.client(&seen.endpoint)).cloned();
 
-        let mut probe = pin!(async {
+        let mut delayed_probe = pin!(async {
             self.shell.runtime.sleep(self.interval).await;
             self.prober.probe().await
         });
-        let sampled = tokio::select! {
+        // `sample` runs until the end of the probe cancels it, unless it fills up or fails first.
+        let early_end = tokio::select! {
             biased;
-            probe = &mut probe => return Polled { probe, writes, unwatched: None },
-            sampled = sample(client.as_ref(), &self.watched, &mut writes) => sampled,
+            probe = &mut delayed_probe => return Polled { probe, writes, unwatched: None },
+            early_end = sample(client.as_ref(), &self.watched, &mut writes) => early_end,
         };
-        let probe = probe.await;
+        let probe = delayed_probe.await;
+        let Sampled { first, last } = match early_end {
+            Ok(full_sample) => full_sample,
+            Err(reason) => return Polled { probe, writes, unwatched: Some(reason) },
+        };
 
-        if let Ok(Sampled { first, last }) = sampled
-            && let Some(client) = client
-        {
+        if let Some(client) = client {
             // The sample filled up early, so extrapolate it to the current revision. NB: Fetch that
             // revision again. The one in `probe` may be seconds old, because a probe waits for dead
             // members.
             let limit = Some(self.shell.globals.dial_timeout);
             let status = client.status(Default::default(), limit).await;
-            let end = status.ok().and_then(|it| it.header).map_or(last, |it| it.revision);
-            writes.extrapolate(last - first, end - first);
+            let current = status.ok().and_then(|it| it.header).map_or(last, |it| it.revision);
+            writes.extrapolate(last - first, current - first);
         }
-        Polled { probe, writes, unwatched: sampled.err() }
+        Polled { probe, writes, unwatched: None }
     }
 
     /// Returns the number of leases. Mainstay reports it as a metric. etcd must list all its leases
@@ -271,8 +275,8 @@ struct Sampled {
     last: i64,
 }
 
-/// Watches `watched`, and records the events in `writes` until that sample is full. The error says
-/// why the watch failed.
+/// Watches `watched`, and records the events in `writes`. Runs until it is cancelled, unless the
+/// sample fills up or the watch fails. The error says why the watch failed.
 async fn sample(
     client: Option<&Client>,
     watched: &WatchSpec,

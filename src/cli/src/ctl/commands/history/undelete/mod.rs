@@ -69,7 +69,7 @@ struct Job<'a> {
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let mut selection = super::named::select(shell, matches, Selection::of_key).await?;
-    let point = restore_point_of(shell, matches, "at")?;
+    let at = restore_point_of(shell, matches, "at")?;
     let client = shell.client()?.patient();
     if matches.flag("raw") && selection.namespace.is_some() {
         return Err(Failure::bad_args("use either --raw or --namespace"));
@@ -81,11 +81,12 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     }
     let source = Source::open(shell, matches).await?;
     let job = Job { shell, matches, client, source, selection };
-    job.check_archive(point).await?;
+    job.check_archive(at).await?;
 
+    // The restore point to read the keys at. Without one, search for the last deletion.
     let point = match &job.selection.namespace {
-        Some(namespace) => Some(job.before_deletion_of(namespace, point).await?),
-        None => point,
+        Some(namespace) => Some(job.before_deletion_of(namespace, at).await?),
+        None => at,
     };
     let OldKeys { revision, kvs: old } = match point {
         Some(point) => {
@@ -105,7 +106,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     }
 
     if !matches.flag("raw") && old.iter().any(is_object) {
-        job.put_objects_back(old, revision, point.is_none()).await
+        let is_last_deletion = point.is_none();
+        job.put_objects_back(old, revision, is_last_deletion).await
     } else {
         job.put_keys_back(old, revision).await
     }
@@ -224,7 +226,8 @@ impl Job<'_> {
         let Self { shell, source, selection, .. } = self;
         let mut deletions = Vec::new();
         let note = |change: Change, _: &KeyValue| {
-            if change.version == 0 {
+            let is_deletion = change.version == 0;
+            if is_deletion {
                 deletions.push(change);
             }
         };

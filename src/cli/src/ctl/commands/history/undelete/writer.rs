@@ -72,6 +72,7 @@ impl<'a> Writer<'a> {
                 }
                 Ok(Put::Rejected { reason }) => match batch {
                     [entry] => rejected.push((entry.title(), reason)),
+                    // Retry in halves, until the entries that cause the rejection are alone.
                     _ => waiting.extend(batch.chunks(batch.len().div_ceil(2)).rev()),
                 },
                 Err(failure) => {
