@@ -68,16 +68,18 @@ pub(super) async fn encode(
     } else {
         Box::pin(afford(local, caller, walk)).await?
     };
-    let cost = cost.memory_bytes + cost.tombstone_bytes + cost.read_bytes / READ_BYTES_PER_WRITTEN;
-    if data.len() + cost <= FREE_BYTES {
+    let cost_bytes =
+        cost.memory_bytes + cost.tombstone_bytes + cost.read_bytes / READ_BYTES_PER_WRITTEN;
+    if data.len() + cost_bytes <= FREE_BYTES {
         return Ok((data, Charge::default()));
     }
 
     // Cap the charge. It need not cover the whole cost, because a large entry is applied with
     // memory outside the budget. It only limits how many such entries a client has in flight, and
     // tells the driver how heavy the proposal is.
-    let cost = if cost == 0 { 0 } else { cost.min(local.budget().request_bytes_max() / 4) };
-    Ok((data, caller.claim.reserve(cost).await?))
+    let charged_bytes =
+        if cost_bytes == 0 { 0 } else { cost_bytes.min(local.budget().request_bytes_max() / 4) };
+    Ok((data, caller.claim.reserve(charged_bytes).await?))
 }
 
 /// Rejects a transaction that only reads if its comparisons would scan too much.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_budget::{Charge, Claim, Shortage};
 use mainstay_command::{Event, KeyValue};
 use mainstay_runtime::{Executor, Runtime, yield_now};
-use mainstay_store::auth::{Known, Version};
+use mainstay_store::auth::{Auth, Known, Requester, Version};
 use mainstay_types::Revision;
 use mainstay_watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
 use tokio::sync::{Notify, oneshot};
@@ -107,7 +107,7 @@ struct AuthState {
     /// watchers end.
     user: Option<Known>,
     /// The `Auth::version` at the last check.
-    by: Version,
+    version: Version,
 }
 
 impl Drop for WatchStream {
@@ -121,7 +121,7 @@ impl WatchStream {
         let waker = handle.local.stream_waker(due.clone());
         let id = handle.local.resources().hub().open_stream(Arc::new(waker), &caller.claim);
         let auth = handle.local.reader().auth();
-        let auth_state = Mutex::new(AuthState { user: None, by: auth.version() });
+        let auth_state = Mutex::new(AuthState { user: None, version: auth.version() });
         Self { handle, caller, id, auth_state, due, wait: Mutex::default() }
     }
 
@@ -307,31 +307,23 @@ impl WatchStream {
 
     /// If users or roles have changed, cancels the watchers that have lost their permission.
     /// Returns them in ascending order of id.
+    ///
+    /// If any watcher passes the check, this also updates the stream's remembered user. That is how
+    /// a stream that began with authentication off gets a user, and so outlives its token.
     async fn recheck_permissions(&self) -> Vec<(i64, ServeError)> {
         let auth = self.handle.local.reader().auth();
-        let who = {
-            let mut auth_state = self.auth_state();
-            if auth_state.by == auth.version() {
-                return Vec::new();
-            }
-            auth_state.by = auth.version();
-            match &auth_state.user {
-                Some(known) => auth.renewed(known),
-                // The watchers were created while authentication was off, so identify the user now.
-                None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
-            }
-        };
+        let Some(requester) = self.begin_recheck(&auth) else { return Vec::new() };
 
         // Go through the watchers in batches. `next` is the first watcher id of the next batch.
-        let mut user = None;
+        let mut user_to_remember = None;
         let mut ended = Vec::new();
         let mut next = Some(i64::MIN);
         while let Some(from) = next {
             let page = self.hub().ranges(self.id, from);
             next = page.next;
             for (id, range) in page.ranges {
-                match auth.recognise(&who, &range) {
-                    Ok(known) => user = user.or(known),
+                match auth.recognise(&requester, &range) {
+                    Ok(user) => user_to_remember = user_to_remember.or(user),
                     Err(rejection) => {
                         self.hub().cancel(self.id, id);
                         ended.push((id, ServeError::Rejected(rejection, Revision(0))));
@@ -342,10 +334,28 @@ impl WatchStream {
                 yield_now().await;
             }
         }
-        if user.is_some() {
-            self.auth_state().user = user;
+
+        if user_to_remember.is_some() {
+            self.auth_state().user = user_to_remember;
         }
         ended
+    }
+
+    /// Records that the stream is being checked against `auth`, and returns whose permissions to
+    /// check. Returns `None` if users and roles have not changed since the last check.
+    fn begin_recheck(&self, auth: &Auth) -> Option<Requester> {
+        let mut auth_state = self.auth_state();
+        if auth_state.version == auth.version() {
+            return None;
+        }
+        auth_state.version = auth.version();
+
+        let requester = match &auth_state.user {
+            Some(user) => auth.renewed(user),
+            // The watchers were created while authentication was off, so identify the user now.
+            None => self.handle.identify(&self.caller, auth).unwrap_or_default(),
+        };
+        Some(requester)
     }
 
     /// Triggers the periodic progress reports of the watchers with `progress_notify`.

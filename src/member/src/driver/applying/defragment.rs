@@ -170,14 +170,14 @@ impl Run {
         );
         let new = self.begin().await?;
         let old = self.storage.dir();
-        let copied = self.copy().await;
+        let has_switched = self.copy().await;
         // Delete the old directory after a switch, and the abandoned copy otherwise.
-        let useless = match copied {
+        let useless = match has_switched {
             Ok(true) => old,
             Ok(false) | Err(_) => new,
         };
         // After a stop or a failed switch, leave the deletion to the next start.
-        if self.storage.poisoned().is_none() && copied != Err(ServeError::Stopped) {
+        if self.storage.poisoned().is_none() && has_switched != Err(ServeError::Stopped) {
             remove_when_closed(
                 &self.parts.runtime,
                 &self.parts.remover,
@@ -185,10 +185,11 @@ impl Run {
                 useless,
             );
         }
-        copied.map(drop)
+        has_switched.map(drop)
     }
 
-    /// Checks the free space, and begins a copy in a directory of its own.
+    /// Checks the free space, and begins a copy in a new directory, which it returns. Retries while
+    /// a snapshot is replacing the store.
     async fn begin(&self) -> Result<PathBuf, ServeError> {
         loop {
             let disk = self.parts.runtime.disk();

@@ -289,10 +289,10 @@ impl Applier {
         let events = self.events.clone();
         // The simulator runs each job atomically. Publishing in a second job lets clients see the
         // store ahead of the watch hub, as they can with real threads.
-        let later = buggify!("events_are_published_late").then(|| self.worker.clone());
+        let late_publisher = buggify!("events_are_published_late").then(|| self.worker.clone());
         self.worker.run(move || {
             let began = clock.now();
-            let (mut applied, done) = match apply_front(&mut machine, entries.make_contiguous()) {
+            let (mut applied, count) = match apply_front(&mut machine, entries.make_contiguous()) {
                 Ok(front) => front,
                 Err(error) => {
                     // The member stops, so it does not need the machine back.
@@ -306,12 +306,12 @@ impl Applier {
                 publish(&hub, &mut applied);
                 let took = clock.now() - began;
                 apply_metrics::time(&metrics, &applied, took);
-                let left = entries.split_off(done);
+                let left = entries.split_off(count);
                 let back = ApplyFinished { machine, done: entries.into(), left, applied, took };
                 // An error means that the driver has ended, so nobody needs the machine.
                 let _ = events.send(Event::ApplyFinished(Box::new(back)));
             };
-            match later {
+            match late_publisher {
                 Some(worker) => worker.run(finish),
                 None => finish(),
             }
@@ -423,7 +423,7 @@ impl Applier {
     /// The returned channel fires when the flush has ended.
     pub(super) fn store_everything(&mut self) -> oneshot::Receiver<()> {
         let storage = self.reader.store().storage().clone();
-        let mut kept = self.store_writer.take_kept();
+        let mut kept = self.store_writer.take_waiting_batch();
         let (done, stored) = oneshot::channel();
         self.store_writer.run(move || {
             while let Some(job) = kept.take().or_else(|| storage.begin_flush()) {

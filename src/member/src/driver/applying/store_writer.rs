@@ -75,7 +75,7 @@ pub(crate) struct StoreWriter {
     /// Tells a store how much space it has. Only the worker may call it.
     fit_space: Arc<dyn Fn(&Storage) + Send + Sync>,
     /// The batch that waits until the WAL has its entries, or until the disk has space.
-    kept: Option<FlushJob>,
+    waiting_batch: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
     resume_at: Instant,
     /// The configured flush interval, if any. It overrides the defaults in
@@ -170,7 +170,7 @@ impl StoreWriter {
             events,
             is_full,
             fit_space,
-            kept: None,
+            waiting_batch: None,
             resume_at: Instant::default(),
             chosen_interval: settings.flush_interval,
             compaction_rows: settings.compaction_rows,
@@ -253,7 +253,7 @@ impl StoreWriter {
     /// nothing to flush.
     pub(crate) fn replaced(&mut self) {
         self.measure(Unwritten::default());
-        self.kept = None;
+        self.waiting_batch = None;
         self.dirty_since = None;
         self.compaction_at = Some(Instant::default());
     }
@@ -278,8 +278,8 @@ impl StoreWriter {
     pub(crate) fn disk_full(&mut self, batch: Option<FlushJob>, now: Instant) {
         self.end_job();
         self.resume_at = now + FULL_PAUSE;
-        self.kept = batch;
-        if self.kept.is_none() {
+        self.waiting_batch = batch;
+        if self.waiting_batch.is_none() {
             self.compaction_at = Some(now);
         }
     }
@@ -314,7 +314,7 @@ impl StoreWriter {
         if self.busy {
             return None;
         }
-        if let Some(job) = &self.kept {
+        if let Some(job) = &self.waiting_batch {
             // No timer is needed while the batch waits for the WAL, whose report wakes the driver.
             return (job.position().index <= logged).then_some(self.resume_at);
         }
@@ -332,31 +332,42 @@ impl StoreWriter {
         logged: Index,
     ) -> Option<Index> {
         let storage = machine.storage();
-        let trim_floor = self.may_trim.then(|| storage.trim_floor());
-        self.may_trim = false;
+        let trim_floor = self.take_trim_floor(&storage);
 
         let is_flush_due = self.is_flush_due(now, &storage);
         if self.busy || now < self.resume_at {
             return trim_floor;
         }
 
+        // Close a new batch, unless an earlier one is still waiting.
         let is_compaction_due = self.compaction_at.is_some_and(|at| now >= at);
-        if self.kept.is_none() {
+        if self.waiting_batch.is_none() {
             // After a flush, a due compaction step goes first, so that writes cannot starve it.
             let compacts_first =
                 self.has_flushed && is_compaction_due && has_steps(&machine.reader());
             self.has_flushed = false;
             if is_flush_due && !compacts_first {
-                self.close_batch(now, &storage);
+                self.waiting_batch = self.close_batch(now, &storage);
             }
         }
 
-        if let Some(job) = self.kept.take_if(|job| job.position().index <= logged) {
-            self.write(job, storage.clone());
-        } else if self.kept.is_none() && is_compaction_due {
-            self.compact_if_needed(now, machine);
+        match self.waiting_batch.take() {
+            Some(batch) if batch.position().index <= logged => self.write(batch, storage.clone()),
+            // The WAL lacks some of its entries, so the batch keeps waiting, as does compaction.
+            Some(batch) => self.waiting_batch = Some(batch),
+            None if is_compaction_due => self.compact_if_needed(now, machine),
+            None => {}
         }
         trim_floor
+    }
+
+    /// Returns the index up to which the log may be trimmed, once after each flush.
+    fn take_trim_floor(&mut self, storage: &Storage) -> Option<Index> {
+        if !self.may_trim {
+            return None;
+        }
+        self.may_trim = false;
+        Some(storage.trim_floor())
     }
 
     fn is_flush_due(&self, now: Instant, storage: &Storage) -> bool {
@@ -366,18 +377,20 @@ impl StoreWriter {
             || buggify!("store_flushes_early")
     }
 
-    /// Turns the changes in memory into the next batch, which waits in `kept`.
-    fn close_batch(&mut self, now: Instant, storage: &Storage) {
+    /// Turns the changes in memory into the next batch. Returns `None` if there is nothing to write
+    /// yet.
+    fn close_batch(&mut self, now: Instant, storage: &Storage) -> Option<FlushJob> {
         if buggify!("store_flushes_late") {
             self.dirty_since = Some(now);
-            return;
+            return None;
         }
         self.dirty_since = None;
-        self.kept = storage.begin_flush();
+        let batch = storage.begin_flush();
         self.paced_until = self.paced_until.clamp(now, now + QUICK_FLUSH_CREDIT) + FLUSH_INTERVAL;
         self.entry_bytes = 0;
         self.unwritten.next_batch = 0;
         self.awaits_compaction = false;
+        batch
     }
 
     fn compact_if_needed(&mut self, now: Instant, machine: &Machine) {
@@ -454,14 +467,14 @@ impl StoreWriter {
 
     pub(crate) fn check(&self) {
         assert!(
-            self.kept.is_none() || !self.busy,
+            self.waiting_batch.is_none() || !self.busy,
             "a batch waits while the worker has another one"
         );
     }
 
     /// Takes the waiting batch, for the final flush when the member stops.
-    pub(crate) fn take_kept(&mut self) -> Option<FlushJob> {
-        self.kept.take()
+    pub(crate) fn take_waiting_batch(&mut self) -> Option<FlushJob> {
+        self.waiting_batch.take()
     }
 
     pub(crate) fn worker(&self) -> Worker {

@@ -52,6 +52,7 @@ impl Handle {
         result
     }
 
+    /// Reads a range from this member's store. The returned charge covers the result's memory.
     async fn read_range(
         &self,
         caller: &Caller,
@@ -87,6 +88,7 @@ impl Handle {
                 }
                 return Ok((read, charge));
             }
+            // The result does not fit into the budget. Free it, wait for memory, and read again.
             drop(read);
             charge.cover(bytes).await?;
         }
@@ -138,6 +140,8 @@ impl Handle {
         result
     }
 
+    /// Runs a read-only transaction on this member's store. The returned charge covers the result's
+    /// memory.
     async fn read_txn(
         &self,
         caller: &Caller,
@@ -223,6 +227,8 @@ impl Handle {
         result
     }
 
+    /// Proposes `op` and waits for its outcome. Proposes it again if it was rejected because the
+    /// caller's identity had become outdated.
     async fn submit(
         &self,
         caller: &Caller,
