@@ -42,7 +42,7 @@ pub(crate) struct Authorities {
     /// The bytes of an incomplete frame header or header block, held back until the rest arrives.
     held: BytesMut,
     /// The length of the complete frames in `held` that belong to an incomplete block.
-    block: usize,
+    block_len: usize,
     verdict: Verdict,
 }
 
@@ -59,7 +59,7 @@ enum Verdict {
 impl Authorities {
     /// Creates the state before the first byte of a client.
     pub(crate) fn new() -> Self {
-        Self { skip: PREFACE.len(), held: BytesMut::new(), block: 0, verdict: Verdict::Open }
+        Self { skip: PREFACE.len(), held: BytesMut::new(), block_len: 0, verdict: Verdict::Open }
     }
 
     /// Filters `bytes` from the client. Appends those that are ready for the HTTP/2 library to
@@ -84,7 +84,7 @@ impl Authorities {
     /// Flushes the held-back bytes to `out`, at EOF or when no more filtering is needed.
     pub(crate) fn end(&mut self, out: &mut BytesMut) {
         out.unsplit(self.held.split());
-        self.block = 0;
+        self.block_len = 0;
     }
 
     /// Tells whether the rest of the connection needs no check.
@@ -94,9 +94,9 @@ impl Authorities {
 
     /// Handles the next frame in `held`. Returns `false` if more bytes are needed.
     fn next_frame(&mut self, out: &mut BytesMut) -> bool {
-        let Some(head) = Head::read(&self.held[self.block..]) else { return false };
-        let end = self.block + HEAD_LEN + head.len;
-        let is_outside_block = head.kind != HEADERS && self.block == 0;
+        let Some(head) = Head::read(&self.held[self.block_len..]) else { return false };
+        let end = self.block_len + HEAD_LEN + head.len;
+        let is_outside_block = head.kind != HEADERS && self.block_len == 0;
         if is_outside_block {
             let arrived = end.min(self.held.len());
             self.skip = end - arrived;
@@ -105,7 +105,7 @@ impl Authorities {
         }
 
         // Stop correcting after a malformed or oversized block, and leave it to the library.
-        let is_malformed = match Head::read(&self.held[..self.block]) {
+        let is_malformed = match Head::read(&self.held[..self.block_len]) {
             Some(first) => head.kind != CONTINUATION || head.stream != first.stream,
             None => false,
         };
@@ -117,9 +117,9 @@ impl Authorities {
         if self.held.len() < end {
             return false;
         }
-        self.block = end;
+        self.block_len = end;
         if head.flags & END_HEADERS != 0 {
-            self.block = 0;
+            self.block_len = 0;
             let block = self.held.split_to(end);
             self.on_block(block, out);
         }

@@ -154,6 +154,15 @@ struct Incoming {
     corrected: BytesMut,
 }
 
+/// What became of bytes that were just read.
+enum Handover {
+    /// The HTTP library has got the bytes, or there are none left because of EOF.
+    Done,
+    /// The bytes went to `authorities`, and the HTTP library has got nothing. They appear in
+    /// `corrected`, possibly only after more bytes have been read.
+    Withheld,
+}
+
 /// Wraps a socket to buffer its writes. Returns the handle that flushes it, and the stream for the
 /// HTTP library. Reads first return `ahead`, the bytes already taken from the socket.
 pub(crate) fn cork<S: AsyncRead + Unpin>(socket: S, ahead: Bytes) -> (Cork<S>, Corked<S>) {
@@ -295,17 +304,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
         self.written_in_turn = 0;
     }
 
+    /// Returns how many more bytes may be read in this turn.
+    fn read_allowance(&self) -> usize {
+        if self.released { usize::MAX } else { TURN_READ_MAX - self.read_in_turn }
+    }
+
     /// Reads at most `room` bytes from the socket. Returns the result of [`Incoming::hand_on`].
     fn read_socket(
         &mut self,
         cx: &mut Context<'_>,
         room: usize,
         put: &mut impl FnMut(&[u8]),
-    ) -> Poll<io::Result<bool>> {
-        let mut is_complete = false;
+    ) -> Poll<io::Result<Handover>> {
+        // `read_from` delivers the bytes to a callback, so the result has to leave through this.
+        let mut handover = Handover::Withheld;
         let mut take = |bytes: &[u8]| {
             self.read_in_turn += bytes.len();
-            is_complete = self.incoming.hand_on(bytes, put);
+            handover = self.incoming.hand_on(bytes, put);
         };
         let result = ready!((self.read_from)(&mut self.socket, cx, room, &mut take));
         if let Err(error) = result {
@@ -314,11 +329,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
             self.read_error = Some(error.clone());
             return Poll::Ready(Err(io::Error::new(kind, error)));
         }
-        Poll::Ready(Ok(is_complete))
+        Poll::Ready(Ok(handover))
     }
 
     /// Like [`Self::read_socket`], for the bytes in `ahead`.
-    fn read_ahead(&mut self, room: usize, put: &mut impl FnMut(&[u8])) -> bool {
+    fn read_ahead(&mut self, room: usize, put: &mut impl FnMut(&[u8])) -> Handover {
         let bytes = self.ahead.split_to(self.ahead.len().min(room));
         self.incoming.hand_on(&bytes, put)
     }
@@ -431,14 +446,13 @@ impl Incoming {
         }
     }
 
-    /// Runs the hooks on bytes that were just read (empty at EOF). Returns `true` if the read is
-    /// complete. Returns `false` if the bytes went to `authorities` instead of `put`: the caller
-    /// must then drain `corrected`, or read more.
-    fn hand_on(&mut self, bytes: &[u8], put: &mut impl FnMut(&[u8])) -> bool {
+    /// Runs the hooks on bytes that were just read (empty at EOF). Passes them to `put`, unless
+    /// `authorities` must filter them first.
+    fn hand_on(&mut self, bytes: &[u8], put: &mut impl FnMut(&[u8])) -> Handover {
         self.on_read(bytes);
         let Some(authorities) = &mut self.authorities else {
             put(bytes);
-            return true;
+            return Handover::Done;
         };
 
         let is_eof = bytes.is_empty();
@@ -449,7 +463,7 @@ impl Incoming {
         if is_eof || authorities.are_fine() {
             self.authorities = None;
         }
-        is_eof && self.corrected.is_empty()
+        if is_eof && self.corrected.is_empty() { Handover::Done } else { Handover::Withheld }
     }
 
     /// Passes at most `room` bytes from `corrected` to `put`.
@@ -478,30 +492,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
             return Poll::Pending;
         }
 
-        let mut room = wanted.min(buggify!("cork_reads_little", 7, READ_MAX));
+        let read_max = buggify!("cork_reads_little", 7, READ_MAX);
+        if wanted == 0 {
+            return Poll::Ready(Ok(()));
+        }
+
+        // Repeat while `authorities` withholds the bytes, because a read without bytes means EOF.
         loop {
-            if !shared.released {
-                room = room.min(TURN_READ_MAX - shared.read_in_turn);
-                if room == 0 && wanted > 0 {
-                    cx.waker().wake_by_ref();
-                    return Poll::Pending;
-                }
+            let allowance = shared.read_allowance();
+            if allowance == 0 {
+                // Yield to the other tasks, and continue in the next turn.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
             }
-            if room == 0 {
-                return Poll::Ready(Ok(()));
-            }
+            let room = wanted.min(read_max).min(allowance);
 
             if !shared.incoming.corrected.is_empty() {
                 shared.incoming.hand_on_corrected(room, &mut put);
                 return Poll::Ready(Ok(()));
             }
-            let is_complete = if shared.ahead.is_empty() {
+            let handover = if shared.ahead.is_empty() {
                 ready!(shared.read_socket(cx, room, &mut put))?
             } else {
                 shared.read_ahead(room, &mut put)
             };
-            if is_complete {
-                return Poll::Ready(Ok(()));
+            match handover {
+                Handover::Done => return Poll::Ready(Ok(())),
+                Handover::Withheld => {}
             }
         }
     }
