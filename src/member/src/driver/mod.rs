@@ -47,6 +47,7 @@ mod membership;
 pub(crate) mod requests;
 mod settings;
 mod snapshots;
+mod timer;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -87,6 +88,7 @@ use self::membership::member_state::MemberState;
 use self::requests::backpressure::{Admitted, Load};
 use self::requests::pending::PendingRequests;
 use self::snapshots::Snapshots;
+use self::timer::Timer;
 use crate::common::StopReason;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
@@ -219,24 +221,18 @@ impl Driver {
         self.end_if_removed();
         self.consensus.name_terms(self.member.members(), || self.runtime.random_u64());
         self.consensus.heed_commits(self.member.members());
-        let mut is_done = self.turn();
-        // Creating a timer may cost a system call, so reuse this one until the deadline changes.
-        let mut timer = self.runtime.sleep(Duration::ZERO);
-        let mut timer_deadline = Instant::default();
+
+        let mut has_work_left = self.turn();
+        let mut timer = Timer::new(&self.runtime);
         let reason = loop {
             if let Some(reason) = self.finished() {
                 break reason;
             }
 
             let now = self.runtime.now();
-            let wake = self.wake_at();
-            let load = self.load();
-            let is_idle = is_done && self.inbox.is_empty() && self.requests.is_empty();
-            if wake > now && is_idle && !self.pending_requests.requests().has_next(load) {
-                if timer_deadline != wake {
-                    timer = self.runtime.sleep(wake - now);
-                    timer_deadline = wake;
-                }
+            let wake_at = self.wake_at();
+            if self.can_sleep(has_work_left) && wake_at > now {
+                timer.set(&self.runtime, now, wake_at);
                 tokio::select! {
                     biased;
                     event = self.inbox.recv() => match event {
@@ -244,16 +240,17 @@ impl Driver {
                         None => break StopReason::Stopped,
                     },
                     Some(request) = self.requests.recv() => self.on(request),
-                    () = &mut timer => timer_deadline = Instant::default(),
+                    () = timer.expired() => {}
                 }
             } else {
                 self.runtime.yield_to_io().await;
             }
 
+            // The transport could send while we slept or yielded, so applying may continue.
             self.sends_first = false;
             self.handle_inbox(now);
             self.serve_clients();
-            is_done = self.turn();
+            has_work_left = self.turn();
         };
 
         let reason = self.record_finding(reason).await;
@@ -263,6 +260,16 @@ impl Driver {
         }
         self.transfers.stopped();
         reason
+    }
+
+    /// Returns `true` if there is nothing to do until the next event or [`Self::wake_at`].
+    /// `has_work_left` is the result of the last turn.
+    fn can_sleep(&mut self, has_work_left: bool) -> bool {
+        let load = self.load();
+        !has_work_left
+            && self.inbox.is_empty()
+            && self.requests.is_empty()
+            && !self.pending_requests.requests().has_next(load)
     }
 
     /// Handles a bounded number of the events that have arrived.
@@ -292,8 +299,8 @@ impl Driver {
         if self.pending_requests.holds_responses() { self.member.release_at() } else { None }
     }
 
-    /// Runs the expired timers, and processes the Raft node's output. Returns `false` if work
-    /// remains, in which case the loop must not sleep.
+    /// Runs the expired timers, and processes the Raft node's output. Returns `true` if work is
+    /// left, in which case the loop must not sleep.
     fn turn(&mut self) -> bool {
         let now = self.runtime.now();
         if now >= self.next_tick {
@@ -313,18 +320,18 @@ impl Driver {
             }
         }
 
-        let mut is_done = self.pump();
+        let mut has_work_left = self.pump();
         let has_trimmed = self.write_store(now);
         if has_trimmed {
-            is_done = self.pump();
+            has_work_left = self.pump();
         }
         self.pending_requests.count();
-        is_done &= !self.pending_requests.leases().needs_quorum();
+        has_work_left |= self.pending_requests.leases().needs_quorum();
 
-        if cfg!(debug_assertions) && is_done && self.member.failure().is_none() {
+        if cfg!(debug_assertions) && !has_work_left && self.member.failure().is_none() {
             self.check();
         }
-        is_done
+        has_work_left
     }
 
     fn release_responses_if_due(&mut self, now: Instant) {
@@ -490,38 +497,40 @@ impl Driver {
     }
 
     /// Runs the state machine's queued tasks, and processes the Raft node's `Ready`s. Stops after
-    /// about `PUMP_TIME`, so that events and ticks are not starved. Returns whether no work is
+    /// about `PUMP_TIME`, so that events and ticks are not starved. Returns `true` if work is
     /// left.
     fn pump(&mut self) -> bool {
         let clock = self.runtime.clone();
         let until = clock.now() + PUMP_TIME;
-        let enough = |long| buggify!("driver_pumps_once") || (long && clock.now() >= until);
+        let enough = |was_full_page| {
+            buggify!("driver_pumps_once") || (was_full_page && clock.now() >= until)
+        };
         self.work();
         let is_drained = self.pump_until(enough);
-        is_drained && !self.applier.has_work()
+        !is_drained || self.applier.has_work()
     }
 
     /// Processes `Ready`s until none is left or `enough` returns true. `enough` is called after
     /// each one, with `true` if it contained a full batch of committed entries. Returns whether no
     /// `Ready` is left.
     fn pump_until(&mut self, enough: impl Fn(bool) -> bool) -> bool {
-        let mut done = false;
+        let mut is_drained = false;
         while self.member.failure().is_none() {
             let Some(ready) = self.consensus.take_ready() else {
-                done = true;
+                is_drained = true;
                 break;
             };
-            let long = ready.committed.len() >= ENTRIES_PER_PAGE_MAX;
+            let is_full_page = ready.committed.len() >= ENTRIES_PER_PAGE_MAX;
             self.carry_out(ready);
             if buggify!("driver_responds_early") {
                 self.send_responses();
             }
-            if enough(long) {
+            if enough(is_full_page) {
                 break;
             }
         }
         self.send_responses();
-        done
+        is_drained
     }
 
     /// Publishes the member's status, and then sends the collected responses.
@@ -537,9 +546,9 @@ impl Driver {
     /// Handles the fields of one `Ready`, in the order that Raft requires.
     fn carry_out(&mut self, mut ready: raft::Ready) {
         let now = self.runtime.now();
-        let delivers = !ready.committed.is_empty();
-        assert!(ready.install.is_none() || !delivers, "entries come together with a snapshot");
-        if delivers {
+        let has_committed = !ready.committed.is_empty();
+        assert!(ready.install.is_none() || !has_committed, "entries come together with a snapshot");
+        if has_committed {
             self.member.close_barrier();
         }
         if let Some(soft) = ready.soft_state {
@@ -561,7 +570,7 @@ impl Driver {
                 None => self.fail("the core asked for a snapshot that is not staged"),
             }
         }
-        if delivers {
+        if has_committed {
             self.with_machine(Task::Apply(std::mem::take(&mut ready.committed).into()));
         }
 
@@ -624,10 +633,11 @@ impl Driver {
 
     /// Runs the machine's queued tasks for up to `PUMP_TIME`. The rest waits for the next call.
     fn work(&mut self) {
-        let mut deadline = None;
+        // The time counts from the first task, so that a call without work reads no clock.
+        let mut began = None;
         while self.member.failure().is_none() && self.applier.has_work() && !self.sends_first {
             let now = self.runtime.now();
-            let deadline = *deadline.get_or_insert(now + PUMP_TIME);
+            let deadline = *began.get_or_insert(now) + PUMP_TIME;
             if now >= deadline {
                 break;
             }
@@ -678,7 +688,7 @@ impl Driver {
     fn finish(&mut self, entries: &[Entry], mut applied: Applied, took: Duration) {
         let now = self.runtime.now();
         self.applier.warn_if_slow(entries, &applied, took, self.settings.slow_apply);
-        let new_term = self.applier.finished(applied.position);
+        let is_new_term = self.applier.finished(applied.position);
         let last = entries.last().expect("the caller has entries").index;
         assert!(last <= applied.position.index, "{last} is finished, and not applied");
         self.consensus.applied(&applied.conf, last);
@@ -691,7 +701,7 @@ impl Driver {
 
         let node = self.consensus.node();
         self.pending_requests.applied(entries, &mut applied, self.applier.reader(), node, now);
-        if new_term {
+        if is_new_term {
             self.pending_requests.term_began(applied.position.term);
             self.propose_again();
         }

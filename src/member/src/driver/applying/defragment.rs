@@ -170,14 +170,14 @@ impl Run {
         );
         let new = self.begin().await?;
         let old = self.storage.dir();
-        let has_switched = self.copy().await;
+        let switched = self.copy().await;
         // Delete the old directory after a switch, and the abandoned copy otherwise.
-        let useless = match has_switched {
+        let useless = match switched {
             Ok(true) => old,
             Ok(false) | Err(_) => new,
         };
         // After a stop or a failed switch, leave the deletion to the next start.
-        if self.storage.poisoned().is_none() && has_switched != Err(ServeError::Stopped) {
+        if self.storage.poisoned().is_none() && switched != Err(ServeError::Stopped) {
             remove_when_closed(
                 &self.parts.runtime,
                 &self.parts.remover,
@@ -185,7 +185,7 @@ impl Run {
                 useless,
             );
         }
-        has_switched.map(drop)
+        switched.map(drop)
     }
 
     /// Checks the free space, and begins a copy in a new directory, which it returns. Retries while

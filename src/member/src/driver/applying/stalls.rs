@@ -91,8 +91,8 @@ impl Handover {
         let applied = node.applied();
         let commit = node.commit();
         let is_blocking = !consensus.memory().room(node).large;
-        let is_due = self.is_due(applied, commit, is_blocking);
-        if !is_due || node.role() != Role::Leader {
+        self.count_tick(applied, commit);
+        if !self.is_due(applied, is_blocking) || node.role() != Role::Leader {
             return;
         }
 
@@ -130,23 +130,28 @@ impl Handover {
         }
     }
 
-    /// Updates the stall and the backoff for one tick. Returns whether to look for a successor now.
-    /// `is_blocking` tells whether the log is too full for large proposals.
-    fn is_due(&mut self, applied: Index, commit: Index, is_blocking: bool) -> bool {
-        if self.stall.ticks(applied) == 0 && self.has_given_way {
+    /// Updates the stall and the backoff for one tick.
+    fn count_tick(&mut self, applied: Index, commit: Index) {
+        let has_recovered = self.has_given_way && self.stall.ticks(applied) == 0;
+        if has_recovered {
             self.has_given_way = false;
             self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
         }
         self.stall.tick(applied, commit);
-        let ticks = self.stall.ticks(applied);
-        let elections = ticks / self.election_ticks;
 
+        let elections = self.stall.ticks(applied) / self.election_ticks;
         let is_calm = elections < BLOCKING_ELECTIONS;
         self.calm_ticks = if is_calm { self.calm_ticks.saturating_add(1) } else { 0 };
         if self.calm_ticks / self.election_ticks >= CALM_ELECTIONS {
             self.backoff = 1;
         }
+    }
 
+    /// Returns `true` if the leader should look for a successor in this tick. `is_blocking` means
+    /// that the log is too full for large proposals.
+    fn is_due(&self, applied: Index, is_blocking: bool) -> bool {
+        let ticks = self.stall.ticks(applied);
+        let elections = ticks / self.election_ticks;
         let limit = if is_blocking { BLOCKING_ELECTIONS } else { STALLED_ELECTIONS };
         // Try only once every `BLOCKING_ELECTIONS` election timeouts, because the node rejects
         // proposals during each leadership transfer.
@@ -173,16 +178,22 @@ mod tests {
         Handover::new(10, mpsc::unbounded_channel().0)
     }
 
+    /// Counts a tick at this entry of 1,000. Returns `true` if the leader looks for a successor.
+    fn tick(handover: &mut Handover, applied: u64, is_blocking: bool) -> bool {
+        handover.count_tick(Index(applied), Index(1000));
+        handover.is_due(Index(applied), is_blocking)
+    }
+
     /// Returns the ticks until a leader that stays at this entry of 1,000 looks for a successor.
     fn wait(handover: &mut Handover, applied: u64, is_blocking: bool) -> Option<u32> {
-        (1..10_000).find(|_| handover.is_due(Index(applied), Index(1000), is_blocking))
+        (1..10_000).find(|_| tick(handover, applied, is_blocking))
     }
 
     #[test]
     fn an_idle_or_slow_leader_stays() {
         assert_eq!(wait(&mut handover(), 1000, true), None);
         let mut slow = handover();
-        assert!(!(0..10_000).any(|tick| slow.is_due(Index(tick / 29), Index(1000), true)));
+        assert!(!(0..10_000).any(|ticks| tick(&mut slow, ticks / 29, true)));
     }
 
     #[test]

@@ -85,6 +85,11 @@ struct Decided {
 }
 
 impl Ahead {
+    /// Records that the entry at `index` may grant lease `id`, even if an earlier entry ends it.
+    fn add_grant(&mut self, index: Index, id: LeaseId) {
+        self.add(index, id, /* is_gone */ false);
+    }
+
     /// Records that the entry at `index` may revoke or expire lease `id`. `is_certain` means that
     /// it is sure to succeed. A lease that an earlier entry is sure to end stays marked as gone.
     fn add_end(&mut self, index: Index, id: LeaseId, is_certain: bool) {
@@ -196,31 +201,32 @@ impl LeaderLeases {
     ) {
         // A revocation or expiry is only sure to succeed if no alarm, fence or pending change of
         // permissions can make the machine reject it.
-        let may_end = self.ahead.rules <= applied
+        let is_unhindered = self.ahead.rules <= applied
             && self.ahead.fence.is_none()
             && !reader.has_alarm(alarms::CORRUPT);
         match command.op {
-            // Ignore a grant for an existing lease that no pending entry affects. Such a grant has
-            // no effect, and recording it would delay the lease's renewals.
-            Op::LeaseGrant { id, .. }
-                if self.ahead.leases.contains_key(&id) || reader.lease(id).is_none() =>
-            {
-                self.ahead.add(entry.index, id, false);
+            Op::LeaseGrant { id, .. } => {
+                // A grant has no effect if the lease exists and no pending entry affects it.
+                // Recording such a grant would only delay the lease's renewals.
+                let may_succeed = self.ahead.leases.contains_key(&id) || reader.lease(id).is_none();
+                if may_succeed {
+                    self.ahead.add_grant(entry.index, id);
+                }
             }
             Op::LeaseRevoke { id } => {
                 // Only an admin's revocation is sure to succeed. For other users, that depends on
                 // the keys that are attached to the lease when the entry is applied.
-                let is_admin = is_admin(&reader.auth(), command.sender, command.user);
-                self.ahead.add_end(entry.index, id, may_end && is_admin);
+                let is_by_admin = is_admin(&reader.auth(), command.sender, command.user);
+                self.ahead.add_end(entry.index, id, is_unhindered && is_by_admin);
                 self.ask_again(id, now);
             }
             Op::LeaseExpire { term, leases } if term == entry.term => {
                 for lease in leases {
                     // The expiry only takes effect if the lease is still as the leader saw it (same
                     // `mark`).
-                    let is_meant = !self.ahead.leases.contains_key(&lease.id)
+                    let is_unchanged = !self.ahead.leases.contains_key(&lease.id)
                         && reader.lease(lease.id).is_some_and(|it| it.mark.0 == lease.mark);
-                    self.ahead.add_end(entry.index, lease.id, may_end && is_meant);
+                    self.ahead.add_end(entry.index, lease.id, is_unhindered && is_unchanged);
                     self.ask_again(lease.id, now);
                 }
             }

@@ -50,9 +50,9 @@ pub(in crate::driver) struct TransferPause {
 enum State {
     #[default]
     Free,
-    /// Transfers keep the compaction at revision `upto` from deleting rows. `room` is how much the
-    /// store could still grow when the wait began.
-    Waiting { upto: Option<Revision>, since: Instant, room: u64 },
+    /// Transfers keep the compaction at revision `upto` from deleting rows. `initial_room` is how
+    /// much the store could still grow when the wait began.
+    Waiting { upto: Option<Revision>, since: Instant, initial_room: u64 },
     /// Transfers are paused until the compaction at revision `upto` has finished.
     Paused { upto: Option<Revision>, since: Instant },
 }
@@ -70,20 +70,23 @@ impl TransferPause {
         is_sending: bool,
         now: Instant,
     ) -> bool {
-        let Backlog { newest, finished, moved, room: left } = backlog;
+        let Backlog { newest, finished, moved, room } = backlog;
         self.state = match self.state {
             State::Free if is_sending && finished < newest => {
-                State::Waiting { upto: newest, since: now, room: left }
+                State::Waiting { upto: newest, since: now, initial_room: room }
             }
             State::Waiting { upto, .. } | State::Paused { upto, .. } if finished >= upto => {
                 State::Free
             }
-            State::Waiting { since, room, .. }
-                if left < room / 2
-                    || (left == 0 && now >= self.not_before)
-                    || (!is_sending && now - since >= WAIT_MAX) =>
-            {
-                State::Paused { upto: newest, since: now }
+            State::Waiting { since, initial_room, .. } => {
+                let has_used_half = room < initial_room / 2;
+                let is_full = room == 0 && now >= self.not_before;
+                let is_overdue_in_gap = !is_sending && now - since >= WAIT_MAX;
+                if has_used_half || is_full || is_overdue_in_gap {
+                    State::Paused { upto: newest, since: now }
+                } else {
+                    self.state
+                }
             }
             State::Paused { since, .. } if now - since.max(moved) >= IDLE_MAX => {
                 self.not_before = now + STALL_MAX;

@@ -17,7 +17,8 @@ impl Driver {
             return;
         }
         let applied = self.applier.applied();
-        if envelope.term >= self.consensus.node().term()
+        let is_from_current_leader = envelope.term >= self.consensus.node().term();
+        if is_from_current_leader
             && self.settings.repairs.lineage.has_forked_from(&terms::stored(&state.storage))
         {
             let text = format!(
