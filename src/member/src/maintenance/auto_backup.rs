@@ -85,7 +85,9 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
 
     let mut pause = Duration::ZERO;
     while let Some(local) = member.after(pause).await {
-        let round = saver.round(&local, /* may_save */ !pause.is_zero());
+        // The first round only looks at the directory, so that the first backup follows a pause.
+        let is_first_round = pause.is_zero();
+        let round = saver.round(&local, /* may_save */ !is_first_round);
         let Some(outcome) = member.unless_stopped(round).await else { return };
         drop(local);
         pause = PAUSE.min(interval);
@@ -98,6 +100,8 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     }
 }
 
+/// Publishes the wall times of the last backup (zero if there is none) and of the next one. The
+/// former never goes back.
 fn show(local: &LocalMember, last: Duration, due: Duration) {
     let metrics = local.metrics();
     metrics.last_backup.set_seconds(last.max(Duration::from_secs(metrics.last_backup.get())));
@@ -165,6 +169,7 @@ impl Saver {
         if is_shared.await? { Ok(store + 2 * local.disk_space().reserve_bytes()) } else { Ok(0) }
     }
 
+    /// Writes a backup, verifies it, and returns its path. `time` becomes part of its name.
     async fn save(&self, local: &LocalMember, time: Duration) -> io::Result<PathBuf> {
         // A member that is cut off or wrong must not replace good backups.
         local.read_barrier().await.map_err(Error::other)?;
@@ -177,8 +182,21 @@ impl Saver {
         let backup = BackupStream::open(local.clone(), Origin::Internal).await;
         let mut backup = backup.map_err(Error::other)?;
         let revision = backup.revision().0;
-        let stall_check = backup.stall_check();
+        self.write_file(&mut backup, &file, spare).await?;
+        // Let compaction continue while we verify the file.
+        drop(backup);
+        self.ask(move |folder| folder.finish(revision, time)).await
+    }
 
+    /// Writes all pieces of `backup` to `file`, and leaves `spare` bytes of the disk free.
+    async fn write_file(
+        &self,
+        backup: &mut BackupStream,
+        file: &Arc<dyn DiskFile>,
+        spare: u64,
+    ) -> io::Result<()> {
+        let revision = backup.revision().0;
+        let stall_check = backup.stall_check();
         let mut at = 0;
         loop {
             let (bytes, is_last) = match backup.next().await.map_err(Error::other)? {
@@ -186,31 +204,40 @@ impl Saver {
                 Piece::Bytes(bytes) => (bytes, false),
                 Piece::Hash(hash) => (hash.to_vec(), true),
             };
-            let file = file.clone();
             let end = at + bytes.len() as u64;
-            let needed = spare + backup.file_bytes().unwrap_or_default().max(end) - at;
+            // `file_bytes` excludes the trailing hash, so the last piece ends beyond it.
+            let total_bytes = backup.file_bytes().unwrap_or_default().max(end);
+            let unwritten_bytes = total_bytes - at;
+
+            let file = file.clone();
             let write = self.ask(move |folder| {
-                folder.make_room(needed, revision)?;
-                file.write_at(&bytes, at)?;
-                let ends_a_step = at / SYNC_BYTES < end / SYNC_BYTES;
-                if is_last || ends_a_step {
-                    file.sync_data()?;
-                    file.evict(0..end);
-                }
-                Ok(())
+                folder.make_room(spare + unwritten_bytes, revision)?;
+                write_piece(&*file, &bytes, at, is_last)
             });
             tokio::select! {
                 biased;
                 written = write => written?,
                 () = stall_check.must_end() => return Err(Error::other("the disk is too slow")),
             }
-            at = end;
             if is_last {
-                drop(backup);
-                return self.ask(move |it| it.finish(revision, time)).await;
+                return Ok(());
             }
+            at = end;
         }
     }
+}
+
+/// Writes `bytes` at the offset `at`. After every [`SYNC_BYTES`] and after the last piece, syncs
+/// the file and evicts it from the page cache.
+fn write_piece(file: &dyn DiskFile, bytes: &[u8], at: u64, is_last: bool) -> io::Result<()> {
+    file.write_at(bytes, at)?;
+    let end = at + bytes.len() as u64;
+    let ends_a_step = at / SYNC_BYTES < end / SYNC_BYTES;
+    if is_last || ends_a_step {
+        file.sync_data()?;
+        file.evict(0..end);
+    }
+    Ok(())
 }
 
 struct Folder {

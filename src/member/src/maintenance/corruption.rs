@@ -172,11 +172,11 @@ pub async fn run(runtime: Runtime, local: LocalMember, check: Check, interval: D
                 verified = 0;
                 continue;
             }
-            let done = match check {
+            let compared = match check {
                 Check::Keys => compare_keys(&local, &mut hashing).await,
                 Check::Compactions => compare_compactions(&local, &mut verified).await,
             };
-            if let Err(error) = done {
+            if let Err(error) = compared {
                 warn!(%error, "failed to check hash KV");
             }
         }
@@ -321,8 +321,11 @@ pub async fn ask(local: &LocalMember, of: HashOf, own: HashKv, limit: Duration) 
     let members = local.reader().members();
     let is_asked = |id: &NodeId| *id != local.id() && !local.reader().is_corrupt(*id);
     let peers: Vec<NodeId> = members.members().map(|member| member.id).filter(is_asked).collect();
-    let is_ahead = matches!(of, HashOf::Revision(revision) if revision > own.hash_revision);
-    let expected = (!is_ahead).then_some(own.hash);
+    let expected = match of {
+        // We have not reached that revision, so a peer that agrees with us has no hash either.
+        HashOf::Revision(revision) if revision > own.hash_revision => None,
+        HashOf::Revision(_) | HashOf::Compaction(_) => Some(own.hash),
+    };
     let mut responses = Responses {
         hashes: BTreeMap::from([(local.id(), expected)]),
         asked: peers.len(),
@@ -399,7 +402,8 @@ pub(super) async fn hash_keys(
 
         let responses = ask(local, HashOf::Revision(own.hash_revision), own, HASH_TIMEOUT).await;
         let compact = store.compact_revision().map_or(-1, |compact| compact.0);
-        if !responses.are_complete() && compact != own.compact_revision {
+        let has_compacted_meanwhile = compact != own.compact_revision;
+        if !responses.are_complete() && has_compacted_meanwhile {
             continue;
         }
         if responses.asked > 0

@@ -35,18 +35,18 @@ fn clear_below(quota: u64) -> u64 {
     quota - (quota / QUOTA_MARGIN_PART).min(QUOTA_MARGIN_BYTES)
 }
 
-/// Checks the free space under `dirs` as long as the member runs. `clears` tells whether to clear
+/// Checks the free space under `dirs` as long as the member runs. With `auto_clear`, also clears
 /// the NOSPACE alarm automatically.
-pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], clears: bool) {
+pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], auto_clear: bool) {
     let disk_space = local.disk_space().clone();
     let mut status = local.watch_status();
-    let mut member = Watched { member: local.downgrade(), clears, absent_since: None };
+    let mut member = Watched { member: local.downgrade(), auto_clear, absent_since: None };
     drop(local);
     let worker = runtime.worker("disk-space");
     let mut is_failing = false;
-    let mut has_warned = false;
+    let mut has_warned_of_backups = false;
     loop {
-        match ask(&worker, runtime.disk(), dirs.clone()).await {
+        match least_free_bytes(&worker, runtime.disk(), dirs.clone()).await {
             Some(Ok(free)) => {
                 is_failing = false;
                 disk_space.observe_reusable(free, || member.reusable_bytes());
@@ -62,8 +62,8 @@ pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], cle
             Some(Err(_)) => {}
             None => return,
         }
-        if !has_warned {
-            has_warned = member.warn_of_backups();
+        if !has_warned_of_backups {
+            has_warned_of_backups = member.warn_of_backups();
         }
 
         let pause = runtime.sleep(INTERVAL);
@@ -77,8 +77,8 @@ pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], cle
     }
 }
 
-/// Returns the smallest free space of the directories.
-async fn ask(
+/// Returns the smallest free space of the directories, or `None` if the worker has stopped.
+async fn least_free_bytes(
     worker: &Worker,
     disk: Arc<dyn Disk>,
     dirs: [PathBuf; 2],
@@ -95,7 +95,7 @@ async fn ask(
 
 struct Watched {
     member: WeakMember,
-    clears: bool,
+    auto_clear: bool,
     /// Since when this member has had a leader, but no connections to a quorum of other voters.
     absent_since: Option<Instant>,
 }
@@ -106,8 +106,38 @@ enum Need {
     Needed,
     Spare,
     /// The member has just started, is partitioned, or has just gained or lost a peer. Its
-    /// connections say nothing about the others then, so it neither raises nor clears the alarm.
+    /// connections say nothing about the others then, so a short disk leaves the alarm as it is.
     Unknown,
+}
+
+/// What to do with this member's own NOSPACE alarm.
+enum Decision {
+    Raise,
+    /// The disk is no reason for an alarm. [`clear_own_alarm`] checks the other reasons.
+    Clear,
+    Keep,
+}
+
+fn decide(need: Need, is_short: bool, has_alarm: bool) -> Decision {
+    if !is_short {
+        return Decision::Clear;
+    }
+    match need {
+        Need::Spare => Decision::Clear,
+        Need::Needed if !has_alarm => Decision::Raise,
+        Need::Needed | Need::Unknown => Decision::Keep,
+    }
+}
+
+/// Returns `true` if this member must reject its clients' writes, with or without an alarm.
+fn must_reject(need: Need, disk_space: &DiskSpace) -> bool {
+    match need {
+        Need::Needed => disk_space.is_short(),
+        Need::Spare => false,
+        // The next write could stop a member that turns out to be needed. Rejecting it affects
+        // only our own clients, because a member that is out of space raises no alarm.
+        Need::Unknown => disk_space.is_exhausted(),
+    }
 }
 
 impl Watched {
@@ -143,36 +173,37 @@ impl Watched {
         let local = self.member.upgrade()?;
         let alarms = local.reader().alarms();
         let need = self.need(&local);
-        let rejects = match need {
-            Need::Needed => disk_space.is_short(),
-            Need::Spare => false,
-            // The next write could stop a member that turns out to be needed. Rejecting it affects
-            // only our own clients, because a member that is out of space raises no alarm.
-            Need::Unknown => disk_space.is_exhausted(),
-        };
-        disk_space.set_rejects(rejects);
+        disk_space.set_rejects(must_reject(need, disk_space));
         if has_changed {
             log_change(disk_space);
         }
+        // Raising or clearing an alarm takes a log entry, whose write could fail and stop us.
         if disk_space.is_out() {
             return Some(());
         }
 
-        let own = local.id();
-        let is_on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
-        let is_harmless = !disk_space.is_short() || need == Need::Spare;
-        if rejects && !is_on {
-            // Catch up first. After a restart, this member may not know all voters.
-            if local.read_barrier().await.is_ok() && self.need(&local) == Need::Needed {
-                set(&local, AlarmAction::ActivateAutomatic, own.0).await;
-            }
-        } else if is_harmless && self.clears {
-            clear_own_alarm(&local).await;
+        let own = local.id().0;
+        let has_alarm = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own);
+        match decide(need, disk_space.is_short(), has_alarm) {
+            Decision::Raise => self.raise_if_still_needed(&local).await,
+            Decision::Clear if self.auto_clear => clear_own_alarm(&local).await,
+            Decision::Clear | Decision::Keep => {}
         }
-        if self.clears && local.status().role == Role::Leader {
+        if self.auto_clear && local.status().role == Role::Leader {
             clear_alarms_of_removed(&local, &alarms).await;
         }
         Some(())
+    }
+
+    async fn raise_if_still_needed(&mut self, local: &LocalMember) {
+        // Catch up first. After a restart, this member may not know all voters.
+        if local.read_barrier().await.is_err() {
+            return;
+        }
+        let need = self.need(local);
+        if need == Need::Needed {
+            set(local, AlarmAction::ActivateAutomatic, local.id().0).await;
+        }
     }
 
     /// Judges by this member's connections whether the other voters form a quorum without it. Call

@@ -39,13 +39,14 @@ async fn erase(member: &mut Periodic) -> Result<(), ServeError> {
     drop(local);
     loop {
         let local = member.after(PAUSE).await.ok_or(ServeError::Stopped)?;
-        // The WAL is only trimmed up to the store's second-last commit, so an idle cluster needs
-        // further entries. A new segment also needs space.
-        let nothing = Op::Alarm { action: AlarmAction::Get, member: 0, alarm: 0 };
+        // A new segment needs space.
         if local.disk_space().is_short() {
             continue;
         }
-        let proposed = local.propose(nothing).await;
+        // The WAL is only trimmed up to the store's second-last commit, so an idle cluster needs
+        // further entries.
+        let no_op = Op::Alarm { action: AlarmAction::Get, member: 0, alarm: 0 };
+        let proposed = local.propose(no_op).await;
         if proposed.is_err() {
             continue;
         }

@@ -100,11 +100,11 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
     }
     let voters: Vec<NodeId> = local.reader().members().voters().collect();
     let connected = local.cluster().connected();
-    let (reached, missing): (Vec<NodeId>, Vec<NodeId>) =
+    let (present, missing): (Vec<NodeId>, Vec<NodeId>) =
         voters.iter().partition(|id| **id == local.id() || connected.contains_key(id));
-    let reached = reached.len();
+    let reached = present.len();
     let all = voters.len();
-    let reason = if voters.is_empty() {
+    let cause = if voters.is_empty() {
         "this member is new, and no leader has contacted it".to_owned()
     } else if reached <= all / 2 {
         let missing = names(local, &missing);
@@ -118,7 +118,7 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
     let members = local.reader().members();
     let urls = members.members().flat_map(|member| member.peer_urls.clone());
     let command = local.repairs().recover_command(urls);
-    let reason = format!("{reason}. If a majority is lost for good, run `{command}`");
+    let reason = format!("{cause}. If a majority is lost for good, run `{command}`");
     // An ordinary election takes up to two timeouts.
     let grace = local.limits().election_timeout * 2;
     Some(Found { problem: "no leader", reason, grace, waited: None })

@@ -120,8 +120,8 @@ pub async fn check(mut member: Periodic, settings: Settings) {
         remember_unlisted(&mut heard, &own, &peers);
         clock.now = runtime.now().0;
         let decision = decide(&own, &settings, &peers, &mut clock);
-        let urls: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();
-        repairs.show_conflict(decision.conflict.as_deref(), urls);
+        let responding: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();
+        repairs.show_conflict(decision.conflict.as_deref(), responding);
         match decision.case.step {
             Step::Retire => return local.driver().stop_for(Finding::LostPromises, decision.detail),
             Step::Halt => return local.driver().stop_for(Finding::Forked, decision.detail),

@@ -42,17 +42,19 @@ const JITTER_MILLIS: u64 = 2_000;
 /// Records damage in the store, and stops this member for its rebuild as soon as that is safe.
 pub async fn watch_damage(mut member: Periodic) {
     let runtime = member.runtime().clone();
-    let has_failed =
+    // A finding that is still recorded at the start means that the rebuild has failed.
+    let has_failed_rebuild =
         member.now().is_some_and(|local| local.repairs().finding() == Some(Finding::Damaged));
-    let earliest = runtime.now() + if has_failed { RETRY_AFTER } else { Duration::ZERO };
+    let leaves_not_before =
+        runtime.now() + if has_failed_rebuild { RETRY_AFTER } else { Duration::ZERO };
     let mut pause = INTERVAL;
-    let mut is_noted = false;
+    let mut was_damaged = false;
     while let Some(local) = member.after(pause).await {
         let repairs = local.repairs();
         let damage = local.reader().store().storage().damage().map(|it| it.to_string());
         let Some(damage) = damage else {
-            if is_noted {
-                is_noted = false;
+            if was_damaged {
+                was_damaged = false;
                 info!("a snapshot has replaced the damaged store");
                 repairs.clear_store_finding().await;
                 repairs.show(None);
@@ -61,20 +63,21 @@ pub async fn watch_damage(mut member: Periodic) {
         };
 
         let reason = format!("the store is damaged: {damage}");
-        is_noted = true;
+        was_damaged = true;
         if repairs.finding() < Some(Finding::Damaged) {
             // Ignore a write error: the driver records the finding again when it stops.
             let _ = repairs.update(|record| record.note(Finding::Damaged, &reason)).await;
         }
 
         let mut refusal = repairs.refusal();
-        if refusal.is_none() && runtime.now() < earliest {
+        if refusal.is_none() && runtime.now() < leaves_not_before {
             refusal =
                 Some("the last attempt has failed, and the next one follows within ten minutes");
         }
         // NB: Set the flag before querying the peers. If two members want to leave at once, at
         // least one then sees the other's flag.
         repairs.is_leaving.store(refusal.is_none(), Ordering::SeqCst);
+        // This runs despite a refusal, so a damaged leader that stays still hands leadership over.
         let prepared = prepare_to_leave(&local).await;
         let Some(obstacle) = prepared.err().or(refusal) else {
             return local.driver().stop_for(Finding::Damaged, reason);
@@ -85,31 +88,41 @@ pub async fn watch_damage(mut member: Periodic) {
     }
 }
 
-/// Hands leadership to an undamaged voter, and checks that the cluster can spare this member.
+/// Returns the obstacle if this member cannot leave: no other voter has an undamaged store, a
+/// leadership transfer fails, or the others have no quorum without it.
+///
+/// If this member leads and the best undamaged voter keeps up, transfers leadership to that voter.
+/// That comes before the quorum check, so it happens even if this member then has to stay.
 async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
     let members = local.reader().members();
-    let others = members.members().filter(|it| !it.learner && it.id != local.id());
-    let peers = join_all(others.map(|member| ask(local, member))).await;
-    let staying: Vec<_> = peers.into_iter().flatten().filter(|it| !it.is_leaving).collect();
-    let source = staying.iter().filter(|it| !it.is_damaged).max_by_key(|it| it.applied_index);
-    let source =
-        source.ok_or("no other voter has an undamaged store; if none returns, restore a backup")?;
+    let other_voters = members.members().filter(|it| !it.learner && it.id != local.id());
+    let responses = join_all(other_voters.map(|member| ask(local, member))).await;
+    let staying: Vec<_> = responses.into_iter().flatten().filter(|it| !it.is_leaving).collect();
+    let undamaged = staying.iter().filter(|it| !it.is_damaged);
+    let Some(best) = undamaged.max_by_key(|it| it.applied_index) else {
+        return Err("no other voter has an undamaged store; if none returns, restore a backup");
+    };
 
     // A peer that responds may still be unable to write. So ask again after a pause, and count only
     // the peers that have reached this member's applied index.
     let applied = local.status().applied.index.0;
-    let others = staying.iter().filter_map(|it| members.member(NodeId(it.member_id)));
+    let staying_voters = staying.iter().filter_map(|it| members.member(NodeId(it.member_id)));
     local.runtime().sleep(INTERVAL).await;
-    let later = join_all(others.map(|member| ask(local, member))).await;
-    let following =
-        later.iter().flatten().filter(|it| it.leader_id != 0 && it.applied_index >= applied);
-    let following: Vec<u64> = following.map(|it| it.member_id).collect();
+    let later_responses = join_all(staying_voters.map(|member| ask(local, member))).await;
+    let mut keeping_up = Vec::new();
+    for peer in later_responses.iter().flatten() {
+        let has_leader = peer.leader_id != 0;
+        if has_leader && peer.applied_index >= applied {
+            keeping_up.push(peer.member_id);
+        }
+    }
 
-    if local.status().leader == Some(local.id()) && following.contains(&source.member_id) {
-        let transfer = local.driver().transfer_leader(NodeId(source.member_id)).await;
+    let is_leader = local.status().leader == Some(local.id());
+    if is_leader && keeping_up.contains(&best.member_id) {
+        let transfer = local.driver().transfer_leader(NodeId(best.member_id)).await;
         transfer.map_err(|_| "no other voter has taken the leadership over")?;
     }
-    if following.len() <= members.voters().count() / 2 {
+    if keeping_up.len() <= members.voters().count() / 2 {
         return Err("the other voters have no quorum without this member");
     }
     Ok(())
@@ -130,19 +143,19 @@ async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
 /// peers confirm the difference, stops it for a rebuild. If its store is an unverified copy and all
 /// voters agree, records the copy as confirmed.
 pub async fn watch_divergence(mut member: Periodic) {
-    let mut next = INTERVAL;
-    let mut was_named = false;
+    let mut wait = INTERVAL;
+    let mut had_alarm = false;
     let mut backoff = COMPARE_AFTER;
-    while let Some(local) = member.after(next).await {
-        next = INTERVAL;
-        let is_named = local.status().is_corrupt;
-        if was_named && !is_named {
+    while let Some(local) = member.after(wait).await {
+        wait = INTERVAL;
+        let has_alarm = local.status().is_corrupt;
+        if had_alarm && !has_alarm {
             local.repairs().show(None);
         }
-        was_named = is_named;
+        had_alarm = has_alarm;
 
         let copy = local.unconfirmed_copy();
-        let has_reason = is_named || (copy.is_some() && are_all_voters_connected(&local));
+        let has_reason = has_alarm || (copy.is_some() && are_all_voters_connected(&local));
         // Do not compare during an unfinished repair. The alarm then refers to the old store, and
         // the startup code clears it.
         if !has_reason || local.repairs().record().unfinished.is_some() {
@@ -155,7 +168,7 @@ pub async fn watch_divergence(mut member: Periodic) {
             return;
         };
         if let Ok(Some((responses, _))) = hashed {
-            if is_named {
+            if has_alarm {
                 let is_leaving = leave_if_refuted(&local, &responses);
                 if is_leaving {
                     return;
@@ -170,7 +183,7 @@ pub async fn watch_divergence(mut member: Periodic) {
                 continue;
             }
         }
-        next = pause(backoff, hashing);
+        wait = pause(backoff, hashing);
         backoff = (backoff * 2).min(COMPARE_AFTER * 6);
     }
 }
