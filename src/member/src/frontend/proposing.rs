@@ -101,7 +101,7 @@ async fn afford(
     mut walk: CostWalk,
 ) -> Result<Cost, ServeError> {
     let store = local.reader().store();
-    let most = local.budget().entry_bytes_max();
+    let entry_bytes_max = local.budget().entry_bytes_max();
     walk.begin(&store);
     let mut measured = Measured::of(&walk);
     let mut walk = Chunked::new(local, caller.origin, walk);
@@ -111,9 +111,9 @@ async fn afford(
         let needed = swap::RESERVE_BYTES + 2 * cost.tombstone_bytes as u64;
         let fits_disk = local.context().disk_space.free_bytes().is_none_or(|free| free >= needed);
         let tombstones_in_memory = if fits_disk { 0 } else { cost.tombstone_bytes };
-        if cost.memory_bytes + tombstones_in_memory > most {
+        if cost.memory_bytes + tombstones_in_memory > entry_bytes_max {
             caller.claim.note_rejection("one request deletes or copies too many keys");
-            return Err(ServeError::EntryTooLarge(most));
+            return Err(ServeError::EntryTooLarge(entry_bytes_max));
         }
         if cost.reads_too_much(&store) {
             caller.claim.note_rejection("one transaction passes the same keys too often");

@@ -70,8 +70,8 @@ pub(super) async fn check_write(
 
     let quota = quota(context);
     let used = context.reader.store().storage().quota_bytes();
-    let over = used + bytes >= quota;
-    if !over && !disk_space.rejects() {
+    let exceeds_quota = used + bytes >= quota;
+    if !exceeds_quota && !disk_space.rejects() {
         return Ok(());
     }
 
@@ -80,7 +80,7 @@ pub(super) async fn check_write(
     if context.reader.alarms().iter().any(|on| on.kind == NOSPACE && on.member == own) {
         return rejected;
     }
-    if over {
+    if exceeds_quota {
         warn!(quota, counted_bytes = used, "message exceeded backend quota; raising alarm");
     }
     let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };

@@ -78,7 +78,8 @@ impl Outgoing<'_> {
     async fn run(&self) -> Result<(), Status> {
         let runtime = self.transport.runtime();
         let mut arrived = None;
-        let mut gives_up_at = Instant::default();
+        // `None` until the receiver's first report. A failure before that is not retried.
+        let mut retry_until: Option<Instant> = None;
         loop {
             let before = arrived;
             let Err(status) = self.attempt(&mut arrived).await else { return Ok(()) };
@@ -87,18 +88,25 @@ impl Outgoing<'_> {
             // parts, because the connection may have broken before the second report.
             if arrived != before {
                 let patience = if has_checkpoints { RESTART_WITHIN } else { RESUME_WITHIN };
-                gives_up_at = runtime.now() + patience;
+                retry_until = Some(runtime.now() + patience);
             }
             if has_checkpoints {
                 self.moved.notify_one();
             }
-            match status.code() {
-                Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
-                    return Err(status);
-                }
-                _ if runtime.now() >= gives_up_at => return Err(status),
-                _ => runtime.sleep(PAUSE).await,
+
+            let is_rejected = matches!(
+                status.code(),
+                Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented
+            );
+            if is_rejected {
+                return Err(status);
             }
+            let now = runtime.now();
+            let may_retry = retry_until.is_some_and(|until| now < until);
+            if !may_retry {
+                return Err(status);
+            }
+            runtime.sleep(PAUSE).await;
         }
     }
 

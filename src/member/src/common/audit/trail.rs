@@ -231,11 +231,27 @@ struct Ending {
     /// Whether each transaction that has run took its branch `success`, outermost first.
     branches: Vec<bool>,
     deleted: u64,
-    /// The keys that were deleted with a lease.
+    /// The keys that were deleted with a lease, in byte order. The machine lists only the first
+    /// [`RELEASED_KEYS_MAX`], so a list of that length may be incomplete.
     released: Vec<Bytes>,
 }
 
 impl Ending {
+    fn may_lack_released_keys(&self) -> bool {
+        self.released.len() >= RELEASED_KEYS_MAX
+    }
+
+    /// Adds a deletion for each released key to `keys`. If the list may be incomplete, also adds
+    /// the open range from its last key, which covers the missing ones.
+    fn add_released(&self, keys: &mut Vec<Access>) {
+        let delete = |range| Access::new("delete", range);
+        keys.extend(self.released.iter().map(|key| delete(KeyRange::One(key.clone()))));
+        if self.may_lack_released_keys() {
+            let last_listed = self.released[RELEASED_KEYS_MAX - 1].clone();
+            keys.push(delete(KeyRange::Span { start: last_listed, end: RangeEnd::Open }));
+        }
+    }
+
     fn follow(&mut self, txn: &TxnOutcome) {
         self.branches.push(txn.succeeded);
         for response in &txn.responses {
@@ -291,20 +307,10 @@ impl Entry {
         *lock(&self.ending) = Ending { verdict, error, ..Ending::default() };
     }
 
-    /// Returns `None` if the settings leave this line out.
+    /// Returns `None` if the settings leave this line out. A denied request always gets its line.
     fn line(&self, ending: &Ending) -> Option<Fields> {
         let mut keys = self.subject.keys(&ending.branches);
-        keys.extend(
-            ending.released.iter().map(|key| Access::new("delete", KeyRange::One(key.clone()))),
-        );
-        // The keys of a lease are sorted, so any further ones follow the last.
-        let unlisted = ending.released.get(RELEASED_KEYS_MAX - 1);
-        if let Some(last) = unlisted {
-            keys.push(Access::new(
-                "delete",
-                KeyRange::Span { start: last.clone(), end: RangeEnd::Open },
-            ));
-        }
+        ending.add_released(&mut keys);
         if !self.is_wanted(&keys) && ending.verdict != Verdict::Denied {
             return None;
         }
@@ -315,7 +321,7 @@ impl Entry {
         }
         let is_summarised = summarise(&mut keys);
         fields = fields.keys(&keys);
-        if is_summarised || unlisted.is_some() {
+        if is_summarised || ending.may_lack_released_keys() {
             fields = fields.number("truncated", true);
         }
         if ending.deleted > 0 {
