@@ -284,9 +284,11 @@ impl Clock {
             return Renewal::NotLeader;
         }
         let Some(timer) = self.timers.get_mut(&id) else { return Renewal::Gone };
-        // If the renewal is too late, its response waits for the outcome of the expiry.
-        let over = timer.state == State::Ending || (timer.deadline <= arrived && !timer.awaited);
-        if over {
+        // If the renewal is too late, its response waits for the outcome of the expiry. The
+        // deadline doesn't count while a renewal that arrived in time is waiting (`awaited`).
+        let has_missed_deadline = timer.deadline <= arrived && !timer.awaited;
+        let is_too_late = timer.state == State::Ending || has_missed_deadline;
+        if is_too_late {
             return Renewal::Wait;
         }
 
@@ -370,7 +372,7 @@ impl Clock {
         let reports = self.due_reports(now);
         self.push_checkpoints(term, now, reports, &mut proposals);
         if self.next_tick().is_some_and(|at| at <= now) {
-            self.push_checkpoint(term, now, Vec::new(), &mut proposals);
+            self.push_tick(term, now, &mut proposals);
         }
         if mainstay_runtime::buggify!("lease_clock_checks_itself") {
             self.check();
@@ -380,12 +382,12 @@ impl Clock {
 
     /// Appends the expiries that are due to `proposals`, and marks their leases as ending.
     fn push_expiries(&mut self, term: Term, now: Duration, proposals: &mut Vec<Proposal>) {
-        let most = mainstay_runtime::buggify!(
+        let expiries_max = mainstay_runtime::buggify!(
             "lease_ends_one_by_one",
             1,
             self.options.expiries_per_poll_max
         );
-        for _ in 0..most {
+        for _ in 0..expiries_max {
             let Some(&(due, id)) = self.expiries.first() else { break };
             if due > now || mainstay_runtime::buggify!("lease_ends_later") {
                 break;
@@ -409,7 +411,7 @@ impl Clock {
     /// each countdown instead of extending the leases.
     pub fn hand_over(&mut self, now: Duration) -> Vec<Proposal> {
         let Some(term) = self.term else { return Vec::new() };
-        let mut leases = Vec::new();
+        let mut new_deadlines = Vec::new();
         for (id, timer) in &mut self.timers {
             if timer.state == State::Ending || timer.awaited {
                 continue;
@@ -419,59 +421,60 @@ impl Clock {
             if timer.reported {
                 continue;
             }
-            let rest = timer.deadline.saturating_sub(now);
-            if let Some(millis) = remainder(rest, timer.ttl) {
+            let remaining = timer.deadline.saturating_sub(now);
+            if let Some(millis) = remainder(remaining, timer.ttl) {
                 timer.reporting += 1;
-                leases.push(timer.checkpoint(*id, millis));
+                new_deadlines.push(timer.checkpoint(*id, millis));
             }
         }
         let mut proposals = self.due_resets(term, now);
-        if leases.is_empty() && !self.reported.is_empty() {
-            self.push_checkpoint(term, now, leases, &mut proposals);
-        } else {
-            self.push_checkpoints(term, now, leases, &mut proposals);
+        if !new_deadlines.is_empty() {
+            self.push_checkpoints(term, now, new_deadlines, &mut proposals);
+        } else if !self.reported.is_empty() {
+            // No deadline is new, but the stored ones still need the current clock reading.
+            self.push_tick(term, now, &mut proposals);
         }
         proposals
     }
 
     pub fn check(&self) {
         assert!(self.term.is_some() || self.timers.is_empty(), "a stopped clock has timers");
-        let mut alive = 0;
-        let mut waiting = 0;
-        let mut known = 0;
+        let mut queued_expiries = 0;
+        let mut queued_reports = 0;
+        let mut stored_deadlines = 0;
         for (id, timer) in &self.timers {
             assert!(
                 timer.awaited || timer.reset == Reset::No,
                 "{id}: nobody wants the reset: {timer:?}"
             );
             assert!(timer.due >= timer.deadline, "{id}: due before its time: {timer:?}");
-            let queued = self.expiries.contains(&(timer.due, *id));
+            let is_expiry_queued = self.expiries.contains(&(timer.due, *id));
             assert_eq!(
-                queued,
+                is_expiry_queued,
                 timer.state == State::Alive,
                 "{id}: queue and state differ: {timer:?}"
             );
-            alive += usize::from(queued);
-            let reports = self.reports.contains(&(timer.report_at, *id));
-            let wanted = timer.state == State::Alive && !timer.reported;
-            assert_eq!(reports, wanted, "{id}: report queue: {timer:?}");
-            waiting += usize::from(reports);
-            let reported = self.reported.contains(&(timer.ttl, *id));
-            assert_eq!(reported, timer.reported, "{id}: the reported: {timer:?}");
-            known += usize::from(reported);
+            queued_expiries += usize::from(is_expiry_queued);
+            let is_report_queued = self.reports.contains(&(timer.report_at, *id));
+            let needs_report = timer.state == State::Alive && !timer.reported;
+            assert_eq!(is_report_queued, needs_report, "{id}: report queue: {timer:?}");
+            queued_reports += usize::from(is_report_queued);
+            let is_listed_as_reported = self.reported.contains(&(timer.ttl, *id));
+            assert_eq!(is_listed_as_reported, timer.reported, "{id}: the reported: {timer:?}");
+            stored_deadlines += usize::from(is_listed_as_reported);
             assert_eq!(self.resets.contains(id), timer.reset == Reset::Wanted, "{id}: {timer:?}");
         }
-        assert_eq!(alive, self.expiries.len(), "the expiry queue has unknown leases");
-        assert_eq!(waiting, self.reports.len(), "the report queue has unknown leases");
-        assert_eq!(known, self.reported.len(), "the reported leases have unknown ones");
+        assert_eq!(queued_expiries, self.expiries.len(), "the expiry queue has unknown leases");
+        assert_eq!(queued_reports, self.reports.len(), "the report queue has unknown leases");
+        assert_eq!(stored_deadlines, self.reported.len(), "the reported leases have unknown ones");
     }
 
     /// Starts or replaces the timer of a lease, with the remaining time according to the table.
     fn start(&mut self, id: LeaseId, lease: &Lease, now: Duration) {
         self.remove(id);
         let ttl = seconds(lease.granted_seconds);
-        let life = lease.life(self.lease_time(now));
-        let deadline = now + life;
+        let remaining = lease.life(self.lease_time(now));
+        let deadline = now + remaining;
         let reported = lease.until.is_some();
         let timer = Timer {
             ttl,
@@ -590,16 +593,9 @@ impl Clock {
         leases
     }
 
-    /// Appends one checkpoint to `proposals`. With no `leases`, it stores only the clock reading.
-    fn push_checkpoint(
-        &mut self,
-        term: Term,
-        now: Duration,
-        leases: Vec<LeaseRemaining>,
-        proposals: &mut Vec<Proposal>,
-    ) {
-        self.ticked = now;
-        proposals.push(Proposal::Checkpoint { term, time_millis: self.time_millis(now), leases });
+    /// Appends a checkpoint that stores only the clock reading.
+    fn push_tick(&mut self, term: Term, now: Duration, proposals: &mut Vec<Proposal>) {
+        proposals.push(self.next_checkpoint(term, now, Vec::new()));
     }
 
     /// Appends as many checkpoints as `leases` needs, and none if it is empty.
@@ -611,8 +607,19 @@ impl Clock {
         proposals: &mut Vec<Proposal>,
     ) {
         for some in leases.chunks(self.options.checkpoint_leases_max) {
-            self.push_checkpoint(term, now, some.to_vec(), proposals);
+            proposals.push(self.next_checkpoint(term, now, some.to_vec()));
         }
+    }
+
+    /// Builds a checkpoint. Since each one stores the clock reading, this postpones the next tick.
+    fn next_checkpoint(
+        &mut self,
+        term: Term,
+        now: Duration,
+        leases: Vec<LeaseRemaining>,
+    ) -> Proposal {
+        self.ticked = now;
+        Proposal::Checkpoint { term, time_millis: self.time_millis(now), leases }
     }
 }
 
