@@ -141,15 +141,16 @@ impl Step<'_> {
         self.done()
     }
 
-    /// Applies a membership entry, and reports the result to Raft and to the waiting caller. `read`
-    /// is the decoded and authorised change, or the reason for its rejection.
+    /// Applies a membership entry, and reports the result to Raft and to the waiting caller.
+    /// `decoded` is the authorised change, or the reason for its rejection.
     pub(super) fn change_members(
         &mut self,
         change: &ConfChange,
-        read: Result<cluster::Change, Rejection>,
+        decoded: Result<cluster::Change, Rejection>,
     ) {
         let mut writes = Vec::new();
-        let result = read.and_then(|read| self.try_change_members(change, &read, &mut writes));
+        let result =
+            decoded.and_then(|decoded| self.try_change_members(change, &decoded, &mut writes));
         if result.is_err() {
             writes.clear();
         }
@@ -165,18 +166,19 @@ impl Step<'_> {
     fn try_change_members(
         &mut self,
         change: &ConfChange,
-        read: &cluster::Change,
+        decoded: &cluster::Change,
         writes: &mut Vec<Write>,
     ) -> Result<(), Rejection> {
         let mut state = self.machine.shared.write();
-        // The members are exporting their list for etcd. The changes of `recover` have no request.
+        // While the members are exporting their list for etcd, no client may change it. The changes
+        // of `recover` have no request, and are allowed.
         let is_exporting = state.membership.fence().is_some_and(|it| Attempt::of(it.id).is_some());
         if is_exporting && conf::request(change).is_some() {
             return Err(Rejection::Fenced);
         }
 
         let mut membership = (*state.membership).clone();
-        membership.apply(read, writes).map_err(|error| conf::rejection(error, read))?;
+        membership.apply(decoded, writes).map_err(|error| conf::rejection(error, decoded))?;
         let conf_state = state.conf_state.changed(change).map_err(|error| {
             let at = self.position;
             tracing::warn!(index = at.index.0, %error, "a membership entry does not fit the \
@@ -189,10 +191,11 @@ impl Step<'_> {
             state.conf_state = conf_state;
         }
         state.membership = Arc::new(membership);
-        if let cluster::Change::Replace { old, .. } = read {
+        if let cluster::Change::Replace { old, .. } = decoded {
             // Clear the replaced member's alarms. They concern a data directory that is gone, and
             // no member would ever clear them.
-            for alarm in state.alarms.list(0).into_iter().filter(|alarm| alarm.member == old.0) {
+            let all_alarms = state.alarms.list(/* any kind */ 0);
+            for alarm in all_alarms.into_iter().filter(|alarm| alarm.member == old.0) {
                 state.alarms.deactivate(alarm, writes);
                 self.out.alarms_changed = true;
             }

@@ -61,10 +61,9 @@ impl Step<'_> {
     /// their keys go together.
     fn end_leases(&mut self, by: RequestId, ids: &[LeaseId]) {
         if self.machine.is_awaited(by) {
-            let keys = |id: &_| lease_keys(self.store, *id, RELEASED_KEYS_MAX, RELEASED_KEY_BYTES);
-            let keys = ids.iter().flat_map(|id| or_halt(self.store, keys(id)));
-            self.out.released.push((by, keys.take(RELEASED_KEYS_MAX).collect()));
+            self.list_released_keys(by, ids);
         }
+
         let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
         self.out.leases.extend(ids.iter().map(|id| Change::Revoked(*id)));
         let shared = self.machine.shared.clone();
@@ -81,8 +80,18 @@ impl Step<'_> {
                 let has_existed = state.leases.revoke(*id);
                 assert!(has_existed, "{id} was there a moment ago");
             }
+            // `commit_with` holds this guard until readers can see that the keys are deleted.
             state
         });
+    }
+
+    /// Reports the first keys of the leases that the request `by` is about to end.
+    fn list_released_keys(&mut self, by: RequestId, ids: &[LeaseId]) {
+        let store = self.store;
+        let keys = ids.iter().flat_map(|id| {
+            or_halt(store, lease_keys(store, *id, RELEASED_KEYS_MAX, RELEASED_KEY_BYTES))
+        });
+        self.out.released.push((by, keys.take(RELEASED_KEYS_MAX).collect()));
     }
 
     /// Stores the reading of the leader's lease clock and the remaining TTLs of `leases`, so that

@@ -94,7 +94,7 @@ impl Machine {
             machine: self,
             store: &store,
             group: None,
-            read_bytes: 0,
+            response_bytes: 0,
             out: &mut applied,
         };
         let Stop { done, unknown } = step.run_all(entries, is_inline);
@@ -115,14 +115,18 @@ impl Machine {
     }
 }
 
-/// An inline batch of entries ends once it has written about this many bytes. A batch also reads at
-/// most about this many for its responses, and defers the rest. Limiting the size of the entries
-/// would not be enough, because a small put can copy or return a large value.
-const PAGE_BYTES: usize = 1 << 20;
+/// An inline batch of entries ends once it has written about this many bytes. Limiting the size of
+/// the entries would not be enough, because a small put can copy a large value.
+const INLINE_WRITTEN_BYTES_MAX: usize = 1 << 20;
 
-/// Returns the bytes of the keys and values that a revision has written.
+/// A batch reads about this many bytes for its responses, and defers the rest. It keeps all its
+/// outcomes in memory until it ends, and even a small put can return a large value.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// Returns the bytes of the keys and values that a revision has written. A revision with too many
+/// events to list them counts as a full batch.
 fn weight(changes: &Changes) -> usize {
-    let Changes::Listed(events) = changes else { return PAGE_BYTES };
+    let Changes::Listed(events) = changes else { return INLINE_WRITTEN_BYTES_MAX };
     let of = |event: &Event| match event {
         Event::Put { kv, .. } => kv.key.len() + kv.value.len(),
         Event::Delete { key, .. } => key.len(),
@@ -203,7 +207,7 @@ struct Step<'m> {
     /// The writer with the changes of earlier entries that are not committed to the store yet.
     group: Option<Writer<'m>>,
     /// The bytes of keys and values in the outcomes so far.
-    read_bytes: usize,
+    response_bytes: usize,
     /// The current entry.
     position: LogPosition,
     out: &'m mut Applied,
@@ -220,11 +224,13 @@ impl Step<'_> {
             if entry.index <= last.index {
                 continue;
             }
+
+            // Add the revisions that have appeared since the previous iteration.
             for (_, changes) in &self.out.events[weighed_revisions..] {
                 written_bytes += weight(changes);
             }
             weighed_revisions = self.out.events.len();
-            if is_inline && written_bytes >= PAGE_BYTES {
+            if is_inline && written_bytes >= INLINE_WRITTEN_BYTES_MAX {
                 return Stop { done, unknown: None };
             }
 
@@ -259,8 +265,8 @@ impl Step<'_> {
         match payload {
             Payload::Empty => self.begin_term(None),
             Payload::ConfChange(change) => {
-                let read = match conf::read(change) {
-                    Ok(read) => Ok(read),
+                let decoded = match conf::read(change) {
+                    Ok(decoded) => Ok(decoded),
                     // A client can send member id 0, so that is a rejection and not a fatal error.
                     Err(ChangeError::NoId) => Err(Rejection::MemberNotFound),
                     Err(error) => return Err(error.to_string()),
@@ -272,18 +278,11 @@ impl Step<'_> {
                     None => Ok(()),
                 };
                 self.commit_group();
-                self.change_members(change, permitted.and(read));
+                self.change_members(change, permitted.and(decoded));
             }
             Payload::Command(bytes) => {
                 let command = Command::decode(bytes).map_err(|error| error.to_string())?;
-                if let Op::FormatLevelSet { level } = command.op
-                    && self.rules.authorise(self.store, &command).is_ok()
-                {
-                    // An entry with a lower level than the cluster's has no effect.
-                    let current = self.machine.shared.read().membership.level();
-                    level::check(level.max(current), self.machine.supported_level)
-                        .map_err(|error| error.to_string())?;
-                }
+                self.check_format_level(&command)?;
                 let joins = may_join_group(&command.op);
                 if !joins {
                     self.commit_group();
@@ -297,6 +296,20 @@ impl Step<'_> {
             }
         }
         Ok(true)
+    }
+
+    /// Fails if `command` sets a format level that this program doesn't support.
+    fn check_format_level(&self, command: &Command) -> Result<(), String> {
+        let Op::FormatLevelSet { level } = command.op else { return Ok(()) };
+        if self.rules.authorise(self.store, command).is_err() {
+            // The entry will be rejected, so its level doesn't matter.
+            return Ok(());
+        }
+        // An entry with a lower level than the cluster's has no effect.
+        let current = self.machine.shared.read().membership.level();
+        level::check(level.max(current), self.machine.supported_level)
+            .map_err(|error| error.to_string())?;
+        Ok(())
     }
 
     /// Applies the first entry of a new leader, and records where its term began and how it is
@@ -451,30 +464,39 @@ impl Step<'_> {
         joins: bool,
         write: impl FnOnce(&mut Writer<'_>, &dyn Fn(LeaseId) -> bool) -> Outcome,
     ) -> Outcome {
-        if let Some(writer) = &mut self.group {
-            writer.resume(self.position);
-        }
-        let writer = self.group.get_or_insert_with(|| self.store.writer(self.position));
-        writer.respond(self.machine.is_awaited(id));
-        if self.read_bytes >= PAGE_BYTES {
-            writer.respond_later();
+        let writer = match &mut self.group {
+            Some(paused) => {
+                paused.resume(self.position);
+                paused
+            }
+            None => self.group.insert(self.store.writer(self.position)),
+        };
+        writer.set_awaited(self.machine.is_awaited(id));
+        if self.response_bytes >= RESPONSE_BYTES_MAX {
+            writer.defer_response_reads();
         }
 
         let outcome =
             write(writer, &|lease| self.machine.shared.read().leases.get(lease).is_some());
         if self.store.halted().is_some() {
+            // The write has met damage and may be half done, so it is neither paused nor committed.
+            // `apply_while` discards the outcome and reports the damage.
             return outcome;
         }
-        self.read_bytes += match &outcome {
+        self.response_bytes += match &outcome {
             Outcome::Put { prev, .. } => KeyValue::weight(prev.as_slice()),
             Outcome::DeleteRange { prevs, .. } => KeyValue::weight(prevs),
             Outcome::Txn(txn) => txn.data_bytes(),
             _ => 0,
         };
 
-        let paused = if joins { writer.pause() } else { None };
-        match paused {
+        if !joins {
+            self.commit_group();
+            return outcome;
+        }
+        match writer.pause() {
             Some(events) => self.out.list(events),
+            // The group is full, or this entry has made a change that must be a group's last.
             None => self.commit_group(),
         }
         outcome

@@ -38,13 +38,13 @@ impl ReadPoint {
 impl Writer<'_> {
     /// Sets whether a client of this member waits for the outcome of the current entry. If none
     /// does, no key-value pairs are read for the outcome.
-    pub fn respond(&mut self, is_awaited: bool) {
+    pub fn set_awaited(&mut self, is_awaited: bool) {
         self.allowance = is_awaited.then(Allowance::new);
     }
 
     /// Postpones all reads for the current entry's response until after the commit. Call this when
     /// earlier entries have used up the allowance for inline reads.
-    pub fn respond_later(&mut self) {
+    pub fn defer_response_reads(&mut self) {
         if let Some(allowance) = &mut self.allowance {
             allowance.spend_all();
         }
