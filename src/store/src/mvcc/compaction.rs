@@ -395,6 +395,7 @@ impl Store {
         };
         let target = compaction.revision;
         if !is_durable(txn, target) {
+            // A crash could still undo the compaction, and then its rows would be needed again.
             return Ok(CompactionProgress::Idle);
         }
         let work = physical_compaction.take_work(txn, compaction, present);
@@ -465,9 +466,9 @@ impl Store {
 
         let Obsolete { mut rows, deleted_keys, resume_at } =
             find_obsolete(txn, target, next, rows_max)?;
-        // A tombstone can be listed twice, for itself and as a later row's `prev`. So count only
-        // the removals that find a row.
         rows.sort_unstable();
+        // `removed` can be less than `rows.len()`, because a tombstone can be listed twice: for
+        // itself and as a later row's `prev`.
         let removed = txn.remove_rows(&Vec::from_iter(rows.into_iter().map(codec::row_key)));
         for (key, tombstone) in deleted_keys {
             remove_from_index(txn, &key, tombstone)?;
@@ -494,6 +495,7 @@ impl Store {
     ) -> CompactionProgress {
         let next = txn.repack(from, /* is_thorough */ false);
         if txn.has_failed() {
+            // The transaction won't be committed, so the compaction must not count as finished.
             return CompactionProgress::More;
         }
         let mut physical_compaction = self.inner.physical_compaction();
@@ -530,24 +532,27 @@ struct Obsolete {
     resume_at: Option<RowId>,
 }
 
-/// Scans about `rows_max` rows from `next` on for the compaction at `target`. Each row makes its
-/// key's previous row obsolete, and a tombstone also itself. Rows of `target` itself stay.
+/// Scans the rows from `next` on for the compaction at `target`, until their [`head_weight`] (1 for
+/// a small row) adds up to `weight_max`. Each row makes its key's previous row obsolete, and a
+/// tombstone also itself. Rows of `target` itself stay.
 fn find_obsolete(
     txn: &WriteTxn<'_>,
     target: Revision,
     mut next: RowId,
-    rows_max: usize,
+    weight_max: usize,
 ) -> Result<Obsolete, Corruption> {
     let from = codec::row_key(next);
     let to = codec::row_key(RowId::new(target.next(), 0));
-    let scan = txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to), Detail::Head);
-    let is_full = |seen: usize, key_bytes: usize| seen >= rows_max || key_bytes >= KEY_BYTES_MAX;
+    let mut scan = txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to), Detail::Head);
 
     let mut rows = Vec::new();
     let mut deleted_keys = Vec::new();
-    let mut seen = 0;
+    let mut weight = 0;
     let mut key_bytes = 0;
-    for (key, stored) in scan.take(rows_max) {
+    while weight < weight_max && key_bytes < KEY_BYTES_MAX {
+        let Some((key, stored)) = scan.next() else {
+            return Ok(Obsolete { rows, deleted_keys, resume_at: None });
+        };
         let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
         let head = decode_head(id, &stored)?;
         let row = &head.row;
@@ -563,13 +568,9 @@ fn find_obsolete(
             key_bytes += body.key.len();
         }
         next = RowId::new(id.main, id.sub + 1);
-        seen += head_weight(&head);
-        if is_full(seen, key_bytes) {
-            break;
-        }
+        weight += head_weight(&head);
     }
-    let resume_at = is_full(seen, key_bytes).then_some(next);
-    Ok(Obsolete { rows, deleted_keys, resume_at })
+    Ok(Obsolete { rows, deleted_keys, resume_at: Some(next) })
 }
 
 /// Removes a deleted key from table `Keys`, unless it was written again after `tombstone`.

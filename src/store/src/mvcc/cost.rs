@@ -81,7 +81,7 @@ pub struct CostWalk {
     has_put: bool,
     /// The highest key counted as deleted so far. Keys up to it are skipped, so that overlapping
     /// delete ranges are not counted twice.
-    deleted: Vec<u8>,
+    highest_deleted: Vec<u8>,
     cost: Cost,
 }
 
@@ -187,22 +187,23 @@ impl CostWalk {
     /// Scans the next keys of the current range in one view. If it pauses before the end of the
     /// range, after a full batch or at `read_bytes_max`, it sets `after`.
     fn scan_batch(&mut self, store: &Store, read_bytes_max: usize) -> Result<(), Corruption> {
-        let Self { ranges, after, passed, has_put, deleted, cost } = self;
+        let Self { ranges, after, passed, has_put, highest_deleted, cost } = self;
         let (range, action) = ranges.last().expect("the walk is not done");
         let is_span = matches!(range, KeyRange::Span { .. });
 
         // Skip tombstones only where the command will: after each full batch.
         let published = store.inner.published();
         let visits_all_tombstones = *has_put && *action == Action::Delete;
-        let mut start = after.take();
+        let mut resume_after = after.take();
         if passed.is_multiple_of(BATCH_KEYS) && !visits_all_tombstones {
             let at = published.revision;
-            start = start.map(|last| published.counts.skip_empty(&last, Direction::Up, at));
+            resume_after =
+                resume_after.map(|last| published.counts.skip_empty(&last, Direction::Up, at));
         }
 
         let entered = store.inner.enter_with(published);
         let view = entered.read_view(entered.revision);
-        let (from, to) = bounds_after(range, start.as_deref(), Direction::Up);
+        let (from, to) = bounds_after(range, resume_after.as_deref(), Direction::Up);
         cost.read_bytes += PASSED_KEY_BYTES;
         view.walk(from, to, Direction::Up, |key, state| {
             let row_bytes = || view.row_data(state.id).map(|row| row.map_or(0, |row| row.len()));
@@ -215,8 +216,8 @@ impl CostWalk {
                     cost.read_bytes += bytes;
                     cost.memory_bytes += COPIES * bytes;
                 }
-                Action::Delete if key > &deleted[..] => {
-                    key.clone_into(deleted);
+                Action::Delete if key > &highest_deleted[..] => {
+                    key.clone_into(highest_deleted);
                     cost.tombstone_bytes += Cost::deleted_key_bytes(key.len(), state.lease.0 != 0);
                 }
                 Action::Delete | Action::CompareState => {}

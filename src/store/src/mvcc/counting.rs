@@ -143,11 +143,12 @@ impl Count {
         let published = store.inner.published();
         on_compaction.check(at, published.compact)?;
 
-        // The buckets know nothing about the middle of a revision.
-        let stable = if rows == ALL_ROWS { at } else { Revision(0) };
+        // The buckets know nothing about the middle of a revision. Planning at revision 0 makes
+        // all of them count as changed, so that they are walked.
+        let plan_revision = if rows == ALL_ROWS { at } else { Revision(0) };
         let walks_max = buggify!("read_counts_one_bucket", 1, BATCH_KEYS / BUCKET_KEYS_MAX);
         let PartialPlan { plan, next } =
-            published.counts.plan_at(&rest.start, &rest.end, stable, walks_max);
+            published.counts.plan_at(&rest.start, &rest.end, plan_revision, walks_max);
         let mut walks = Vec::with_capacity(plan.edges.len());
         for (start, end) in plan.edges {
             let range = span(start, end);

@@ -139,14 +139,16 @@ impl RowImporter {
         let NextRow { row, state, .. } =
             codec::encode_next_row(id, before.as_ref(), tombstone, &kv, &mut self.buffer);
         // HashKV covers the encoded bytes, so reject a row that does not re-encode identically.
-        if Row::decode_unchecked(&row).is_none_or(|row| row.body != &value[..]) {
+        let is_identical = Row::decode_unchecked(&row).is_some_and(|it| it.body == &value[..]);
+        if !is_identical {
             return Err(EtcdRowError::Form);
         }
         let key = Bytes::copy_from_slice(&kv.key);
         let entry = state.encode(&key, &mut self.buffer);
 
         let mut writes = Vec::with_capacity(3);
-        // Finish etcd's last compaction: drop the rows that `compaction.rs` would delete.
+        // Finish etcd's last compaction: drop the rows that `compaction.rs` would delete. Below the
+        // compact revision, those are the tombstones, and the rows replaced at or below it.
         if let Some(before) = &before
             && id.main <= self.compact
             && before.id.main < self.compact

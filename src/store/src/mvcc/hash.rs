@@ -315,8 +315,9 @@ impl Rows {
         }
     }
 
-    /// Continues the scan. Tells whether it is complete.
-    pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
+    /// Continues the scan until the [`head_weight`] of its rows adds up to `weight_max`. Returns
+    /// `true` once the hash is complete.
+    pub(super) fn step(&mut self, inner: &Inner, weight_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
         if self.next.is_none() {
             self.gap_check = self.new_gap_check(inner);
@@ -335,11 +336,18 @@ impl Rows {
         };
 
         let from = codec::row_key(next);
+        // The second pass continues beyond the hashed revision, to count the keys for `end_pass`.
         let upto = if self.learning { self.revision } else { self.present.revision };
         let to = codec::row_key(RowId::new(upto.next(), 0));
-        let rows = entered.view.try_scan_heads(Bound::Included(&from), Bound::Excluded(&to));
-        let mut seen = 0;
-        for entry in rows.take(rows_max) {
+        let mut rows = entered.view.try_scan_heads(Bound::Included(&from), Bound::Excluded(&to));
+        let mut weight = 0;
+        while weight < weight_max {
+            let Some(entry) = rows.next() else {
+                self.next = Some(next);
+                self.gap_check.end(upto)?;
+                self.pass_keyless(inner, next, None);
+                return self.end_pass(inner);
+            };
             let (key, stored) = entry?;
             let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let head = decode_head(id, &stored)?;
@@ -353,18 +361,15 @@ impl Rows {
                 self.feed(id, &head)?;
             }
             next = RowId::new(id.main, id.sub + 1);
-            seen += head_weight(&head);
-            if seen >= rows_max {
-                break;
-            }
+            weight += head_weight(&head);
         }
         self.next = Some(next);
-        if seen >= rows_max {
-            return Ok(false);
-        }
+        Ok(false)
+    }
 
-        self.gap_check.end(upto)?;
-        self.pass_keyless(inner, next, None);
+    /// Begins the second pass after the first. After the second, verifies that the rows add up to
+    /// the store's number of keys, and returns `true`.
+    fn end_pass(&mut self, inner: &Inner) -> Result<bool, Corruption> {
         if self.learning {
             self.begin_second_pass(inner);
             return Ok(false);

@@ -108,20 +108,23 @@ impl Store {
         let solid = entered.compact.unwrap_or_default().max(Revision(1));
         let first = codec::row_key(RowId::new(start, 0));
         let mut last: Option<RowId> = None;
-        let mut seen = 0;
+        let mut weight = 0;
         for entry in entered.view.try_scan_heads(Bound::Included(&first), Bound::Unbounded) {
             let (key, stored) = entry.ok()?;
             let id = codec::parse_row_key(&key)?;
             let head = decode_head(id, &stored).ok()?;
             check_place(id, last, start, solid).ok()?;
             last = Some(id);
-            let has_read_enough = seen >= EVENTS_MAX && id.sub == 0;
+            let begins_revision = id.sub == 0;
+            let has_read_enough = weight >= EVENTS_MAX && begins_revision;
             if has_read_enough || is_wanted(Body::parse(head.row.body)?.key) {
                 return (id.main > start).then_some(id.main);
             }
-            seen += head_weight(&head);
+            weight += head_weight(&head);
         }
-        (last?.main == entered.revision).then(|| entered.revision.next())
+
+        // No row was wanted. Skip them all, provided that they reach up to the current revision.
+        if last?.main == entered.revision { Some(entered.revision.next()) } else { None }
     }
 
     /// Calls `each` for every event of one batch. `is_guarded` says that a guard keeps the rows
@@ -189,15 +192,14 @@ fn read_events(
         let begins_revision = last.is_none_or(|last| last.main != id.main);
         if begins_revision {
             let revisions_max = buggify!("history_gives_one_revision", 1, budget.revisions);
-            let is_full = revisions >= revisions_max.max(1)
-                || events >= EVENTS_MAX
-                || (copier.bytes > budget.bytes && revisions > 0);
-            if is_full {
+            let is_full =
+                revisions >= revisions_max || events >= EVENTS_MAX || copier.bytes > budget.bytes;
+            // The first revision is returned whatever the budget, so that the caller advances.
+            if is_full && revisions > 0 {
                 assert!(id.main > start, "the next batch would begin at {start} again");
                 return Ok(id.main);
             }
             revisions += 1;
-            copier.bytes = copier.bytes.max(1);
         }
         check_place(id, last, start, solid)?;
         last = Some(id);

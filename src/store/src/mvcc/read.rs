@@ -233,30 +233,36 @@ impl Store {
             }
             _ => None,
         };
+
+        // Take what we need from `counts` before `enter_with` releases their lock.
         let plan = match counted_span {
             Some((start, end)) if at == current => Some(published.counts.plan(start, end)),
             _ => None,
         };
-        let needs_walk = !request.count_only || counted_span.is_none();
-        let count_check = needs_walk.then(|| scan.count_check(request, &published.counts));
-
+        let needs_only_counts = request.count_only && counted_span.is_some();
+        let count_check = if needs_only_counts {
+            None
+        } else {
+            Some(scan.count_check(request, &published.counts))
+        };
         let entered = self.inner.enter_with(published);
-        if needs_walk {
+
+        if needs_only_counts {
+            scan.done = true;
+        } else {
             let read_view = ReadView { count_check: count_check.as_ref(), ..entered.read_view(at) };
             scan.step(request, &read_view, keys_in_view(), FIRST_BATCH_BYTES)?;
             scan.read_ahead(request, &read_view)?;
-        } else {
-            scan.done = true;
+            // A walk that has covered the whole range has already counted it.
+            if scan.done && !scan.full() {
+                return Ok(Begun { scan, counting: None, total: None });
+            }
         }
 
-        // A walk that has covered the whole range has already counted it.
-        let is_counted = needs_walk && scan.done && !scan.full();
-        let counting = if counted_span.is_none() || is_counted {
-            None
-        } else if let Some(plan) = plan {
-            Some(Counting::Known(plan.count(&entered.read_view(current))?))
-        } else {
-            Some(Counting::Older)
+        let counting = match plan {
+            Some(plan) => Some(Counting::Known(plan.count(&entered.read_view(current))?)),
+            None if counted_span.is_some() => Some(Counting::Older),
+            None => None,
         };
         Ok(Begun { scan, counting, total: None })
     }

@@ -189,6 +189,13 @@ pub(super) enum Direction {
     Down,
 }
 
+/// Why [`ReadView::walk_living`] has ended.
+enum WalkEnd {
+    EndOfRange,
+    StoppedByVisitor,
+    KeyLimit { last_key: Bytes },
+}
+
 impl<'v> Found<'v> {
     /// Creates a `Found` from an index entry, without loading the row.
     pub(super) fn in_index(id: RowId, create: Revision, version: i64, lease: LeaseId) -> Self {
@@ -377,12 +384,12 @@ impl<'v> ReadView<'v, '_> {
             |a: &[u8], b: &[u8]| if direction == Direction::Up { a < b } else { a > b };
 
         // Merge the two sorted sequences. A pending write overrides the stored entry of its key.
-        let mut head = next_written();
+        let mut upcoming_write = next_written();
         for entry in &mut stored {
             let (key, value) = entry?;
             let key = key.as_slice();
             let mut is_overridden = false;
-            while let Some((written_key, pending)) = head
+            while let Some((written_key, pending)) = upcoming_write
                 && !comes_before(key, written_key)
             {
                 is_overridden |= key == written_key;
@@ -390,7 +397,7 @@ impl<'v> ReadView<'v, '_> {
                 if flow == Flow::Stop {
                     return Ok(());
                 }
-                head = next_written();
+                upcoming_write = next_written();
             }
             if is_overridden {
                 continue;
@@ -400,12 +407,12 @@ impl<'v> ReadView<'v, '_> {
                 return Ok(());
             }
         }
-        while let Some((written_key, pending)) = head {
+        while let Some((written_key, pending)) = upcoming_write {
             let flow = visit(written_key, pending.state.clone())?;
             if flow == Flow::Stop {
                 return Ok(());
             }
-            head = next_written();
+            upcoming_write = next_written();
         }
         Ok(())
     }
@@ -422,6 +429,7 @@ impl<'v> ReadView<'v, '_> {
         mut visit: impl FnMut(&[u8], Found<'v>) -> Result<Flow, Corruption>,
     ) -> Result<Option<Bytes>, Corruption> {
         if let KeyRange::One(key) = range {
+            // If `after` is set, an earlier call has already visited the only key.
             if after.is_none()
                 && let Some(found) = self.find(key)?
             {
@@ -434,27 +442,34 @@ impl<'v> ReadView<'v, '_> {
             return Ok(None);
         }
         let mut audit = Audit::new(self.count_check, direction);
-        let mut passed = 0;
-        let mut stopped = false;
-        let mut paused_at = None;
+        let mut scanned = 0;
+        let mut end = WalkEnd::EndOfRange;
         self.walk(from, to, direction, |key, state| {
             audit.see(key, !state.tombstone)?;
             let flow = match self.resolve(key, &state)? {
                 Some(found) => visit(key, found)?,
                 None => Flow::Go,
             };
-            stopped = flow == Flow::Stop;
-            passed += 1;
-            if flow == Flow::Go && passed == keys_max {
-                paused_at = Some(Bytes::copy_from_slice(key));
+            if flow == Flow::Stop {
+                end = WalkEnd::StoppedByVisitor;
                 return Ok(Flow::Stop);
             }
-            Ok(flow)
+            scanned += 1;
+            if scanned == keys_max {
+                end = WalkEnd::KeyLimit { last_key: Bytes::copy_from_slice(key) };
+                return Ok(Flow::Stop);
+            }
+            Ok(Flow::Go)
         })?;
-        if !stopped && paused_at.is_none() {
-            audit.end()?;
+
+        match end {
+            WalkEnd::EndOfRange => {
+                audit.end()?;
+                Ok(None)
+            }
+            WalkEnd::StoppedByVisitor => Ok(None),
+            WalkEnd::KeyLimit { last_key } => Ok(Some(last_key)),
         }
-        Ok(paused_at)
     }
 
     /// Counts the existing keys of a range with a walk.

@@ -153,7 +153,7 @@ impl Scan {
         let stop_bytes = self.copier.bytes.saturating_add(bytes_max);
         let direction = self.direction;
         let mut byte_limit_at = None;
-        let paused = read_view.walk_living(
+        let key_limit_at = read_view.walk_living(
             &request.range,
             after.as_deref(),
             direction,
@@ -174,7 +174,8 @@ impl Scan {
                 Ok(Flow::Go)
             },
         )?;
-        self.last = byte_limit_at.or(paused);
+        // Neither is set if the walk has reached the end of the range, or has found enough keys.
+        self.last = byte_limit_at.or(key_limit_at);
         self.done = self.last.is_none() || matches!(request.range, KeyRange::One(_));
         Ok(())
     }

@@ -312,11 +312,17 @@ impl Store {
         assert!(keyless <= *compact, "the row without a key is at {keyless:?}, after {compact:?}");
         assert!(compact.is_none_or(|c| c <= *revision), "{compact:?} is compacted at {revision}");
         let view = self.inner.storage.view();
-        let stored = |key| parse_revision(key, &view.try_get(Table::Meta, key).ok()??);
-        let found = stored(META_REVISION).unwrap_or(FIRST);
-        assert!(found == *revision, "the stored revision is {found}, not {revision}");
-        let found = stored(META_COMPACT);
-        assert!(found == *compact, "the stored compact revision is {found:?}, not {compact:?}");
+        let read = |key| parse_revision(key, &view.try_get(Table::Meta, key).ok()??);
+        let meta_revision = read(META_REVISION).unwrap_or(FIRST);
+        assert!(
+            meta_revision == *revision,
+            "the stored revision is {meta_revision}, not {revision}"
+        );
+        let meta_compact = read(META_COMPACT);
+        assert!(
+            meta_compact == *compact,
+            "the stored compact revision is {meta_compact:?}, not {compact:?}"
+        );
         let found = stored_counts(&view, *revision).expect("the stored counts can be decoded");
         let total = counts.total();
         assert!(

@@ -116,30 +116,30 @@ pub(super) fn check_range(
 /// Tells whether a compare is true for every key of its range. An empty range counts as a missing
 /// key.
 fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corruption> {
-    let mut any = false;
-    let mut all = true;
+    let mut has_keys = false;
+    let mut holds_so_far = true;
     let mut after: Option<Bytes> = None;
     loop {
         let read_view = read_views.read_view();
-        let each = |_: &[u8], found: Found<'_>| {
-            any = true;
-            all = holds_for(&read_view, compare, &found)?;
-            Ok(if all { Flow::Go } else { Flow::Stop })
+        let check_key = |_: &[u8], found: Found<'_>| {
+            has_keys = true;
+            holds_so_far = holds_for(&read_view, compare, &found)?;
+            Ok(if holds_so_far { Flow::Go } else { Flow::Stop })
         };
         after = read_view.walk_living(
             &compare.range,
             after.as_deref(),
             Direction::Up,
             BATCH_KEYS,
-            each,
+            check_key,
         )?;
-        if !all {
+        if !holds_so_far {
             return Ok(false);
         }
         let Some(last) = after else { break };
         after = Some(read_views.next_batch(&last));
     }
-    if any {
+    if has_keys {
         return Ok(true);
     }
     // No key exists. As in etcd, a value compare then fails, and other compares see zeros.
@@ -282,27 +282,31 @@ impl Store {
         current: Revision,
         allowance: &mut Allowance,
     ) -> Result<OpOutcome, Retry> {
-        let newest = request.revision <= 0;
-        let at = if newest { current } else { Revision(request.revision) };
-        let long = allowance.is_spent() || self.is_long(request);
+        let wants_newest = request.revision <= 0;
+        let at = if wants_newest { current } else { Revision(request.revision) };
+        let reads_later = allowance.is_spent() || self.is_long(request);
         let published = self.inner.published();
         if let Some(compact) = published.compact
             && at < compact
         {
             let rejection = Rejection::Compacted(compact);
-            return Err(if newest { Retry::Again(rejection) } else { Retry::Never(rejection) });
+            return Err(if wants_newest {
+                Retry::Again(rejection)
+            } else {
+                Retry::Never(rejection)
+            });
         }
         let long_read =
             |reading| LongRead::new(self.clone(), request.clone(), at, current, reading);
         let later = |read| OpOutcome::Later(Later::new(read, LaterOf::Range));
-        if long {
+        if reads_later {
             return Ok(later(long_read(self.reading(at))));
         }
 
         // Even a span of few keys becomes a long read if its first batch finds large values. So
         // protect its revision from compaction now, before `begin` releases the lock.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
-        let stopped = |stop| self.stopped(stop, newest);
+        let stopped = |stop| self.stopped(stop, wants_newest);
         let scan = Scan::new(request, self.sorting_bytes(request));
         let begun = self.begin(request, at, published, scan).map_err(stopped)?;
         if let Some(reading) = reading

@@ -34,15 +34,15 @@ pub(crate) fn rows(
     let solid = entered.compact.unwrap_or_default().max(Revision(1));
     let from = codec::row_key(last.unwrap_or_default());
     let to = codec::last_row_key(upto);
-    let mut seen = 0;
+    let mut weight = 0;
     for entry in entered.view.try_scan(Table::Rows, Bound::Excluded(&from), Bound::Included(&to)) {
         let (key, stored) = entry.map_err(|_| Corruption::Row(last.unwrap_or_default()))?;
         let id = row_id(&key)?;
         check_row(&entered, id, &stored)?;
         check_place(id, last, Revision(1), solid)?;
         last = Some(id);
-        seen += step_weight(&stored);
-        if seen >= rows_max {
+        weight += step_weight(&stored);
+        if weight >= rows_max {
             return Ok(last);
         }
     }
@@ -97,7 +97,7 @@ pub(crate) fn keys(
     mut leased: impl FnMut(&View<'_>, &[u8], LeaseId) -> Result<(), Corruption>,
 ) -> Result<Option<Bytes>, Corruption> {
     let Entered { view, compact, .. } = store.enter();
-    let mut seen = 0;
+    let mut weight = 0;
     for entry in view.try_scan(Table::Keys, Bound::Excluded(after), Bound::Unbounded) {
         let (key, stored) = entry?;
         let KeyState { id, tombstone, create, version, lease, .. } = decode_state(&key, &stored)?;
@@ -105,10 +105,10 @@ pub(crate) fn keys(
         // the LMDB commit that removed the row, and still find the index entry in an older copy of
         // the buffered index changes.
         if tombstone && Some(id.main) <= compact {
-            seen += 1;
+            weight += 1;
         } else {
-            let stored = row_of(&view, id)?;
-            let row = decode_row(id, &stored)?;
+            let stored_row = row_of(&view, id)?;
+            let row = decode_row(id, &stored_row)?;
             let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
             let has_same_fields =
                 body.create == create && body.version == version && body.lease == lease;
@@ -116,12 +116,12 @@ pub(crate) fn keys(
             if key != *body.key || !agrees {
                 return Err(Corruption::Index(id));
             }
-            seen += step_weight(&stored);
+            weight += step_weight(&stored_row);
         }
         if !tombstone && lease.0 != 0 {
             leased(&view, &key, lease)?;
         }
-        if seen >= keys_max {
+        if weight >= keys_max {
             return Ok(Some(key.to_bytes()));
         }
     }
@@ -136,11 +136,11 @@ pub(crate) fn counts(
     keys_max: usize,
 ) -> Result<Option<Bytes>, Corruption> {
     let view = store.storage().view();
-    let mut seen = 0;
+    let mut entries_read = 0;
     let mut buckets = view.try_scan(Table::Counts, Bound::Included(from), Bound::Unbounded);
     let mut next = buckets.next().transpose()?;
     while let Some((fence, stored)) = next {
-        if seen >= keys_max {
+        if entries_read >= keys_max {
             return Ok(Some(fence.to_bytes()));
         }
         next = buckets.next().transpose()?;
@@ -150,12 +150,13 @@ pub(crate) fn counts(
         for entry in view.try_scan(Table::Keys, Bound::Included(&fence), end) {
             let (key, stored) = entry?;
             found += i64::from(!decode_state(&key, &stored)?.tombstone);
-            seen += 1;
+            entries_read += 1;
         }
         if found != i64::from(counted) {
             return Err(Corruption::Live { found, counted: counted.into() });
         }
-        seen += 1;
+        // Count the bucket itself too, so that a run of empty buckets also ends the step.
+        entries_read += 1;
     }
     Ok(None)
 }

@@ -247,30 +247,31 @@ impl Writer<'_> {
     /// also ends the view of the writer.
     pub fn finish(mut self) -> Finished {
         let revision = self.revision();
-        let changed = revision != self.group.base;
+        let has_changed_keys = revision != self.group.base;
         let mut set = empty_set(self.position);
         let mut publish = Publish::new(self.group.first, self.group.base);
         let mut unlisted = None;
         if self.spill.is_some() {
+            // Spill the rest too, so that the spill has all of the entry's rows, keys and counts.
             if let Err(damage) = self.spill() {
                 self.store.halt(damage);
             }
             unlisted = self.spill.take().map(|spill| spill.finish(&mut publish));
-        } else if changed {
+        } else if has_changed_keys {
             publish.gained_keys = self.pending.gained_keys();
-            match self.counted() {
+            match self.recount_buckets() {
                 Ok(counts) => publish.counts = counts,
                 Err(damage) => self.store.halt(damage),
             }
         }
 
-        if changed && self.store.halted().is_none() {
+        if has_changed_keys && self.store.halted().is_none() {
             self.view = None;
             self.check_rows();
             self.check_keys();
-            let writes = self.pending.rows.len() + self.pending.keys.len();
-            set.writes.reserve(writes);
-            self.buf.reserve((writes * INDEX_BYTES).min(deleting::ROWS_BUFFER));
+            let write_count = self.pending.rows.len() + self.pending.keys.len();
+            set.writes.reserve(write_count);
+            self.buf.reserve((write_count * INDEX_BYTES).min(deleting::ROWS_BUFFER));
             set.writes.extend(count_writes(&publish.counts));
             publish.revision = Some(revision);
             set.writes.push(revision_write(META_REVISION, revision));
@@ -358,9 +359,9 @@ impl Writer<'_> {
 
     /// Returns the new key counts of the buckets that the pending writes affect. It also
     /// rebalances: it splits buckets that are too large, or else merges two small ones.
-    fn counted(&mut self) -> Result<Vec<counts::Change>, Corruption> {
-        let many = self.pending.keys.len() > BATCH_KEYS;
-        if many {
+    fn recount_buckets(&mut self) -> Result<Vec<counts::Change>, Corruption> {
+        let has_many_keys = self.pending.keys.len() > BATCH_KEYS;
+        if has_many_keys {
             // Counting many keys takes a while and needs no view, so release the view until it is
             // done.
             self.view = None;
@@ -376,7 +377,7 @@ impl Writer<'_> {
             published.counts.start_sweep();
         }
         let mut changes = published.counts.changes(deltas())?;
-        if many {
+        if has_many_keys {
             self.view = Some(self.store.storage().view());
         }
 
@@ -512,11 +513,11 @@ impl Writer<'_> {
         };
         let old_lease = alive.map_or(LeaseId(0), |alive| alive.lease);
         let lease = if put.ignore_lease { old_lease } else { put.lease };
-        let main = self.base.next();
+        let revision = self.base.next();
         let kv = KeyValue {
             key: put.key.clone(),
-            create_revision: alive.map_or(main, |alive| alive.create),
-            mod_revision: main,
+            create_revision: alive.map_or(revision, |alive| alive.create),
+            mod_revision: revision,
             version: alive.map_or(1, |alive| alive.version + 1),
             value,
             lease,

@@ -210,32 +210,33 @@ impl Counts {
     /// summed here. The partly covered ones at both ends are left for the caller to walk.
     pub(super) fn plan(&self, start: &Bytes, end: &RangeEnd) -> Plan {
         let mut plan = Plan { whole: 0, edges: Vec::new() };
-        let mut at = self.locate(start);
+        let mut first = self.locate(start);
         // No valid key sorts before `"\0"`. So a range from there covers the first bucket from its
         // start, which is the empty key.
         let least: &[u8] = if start[..] == [0] { &[] } else { start };
 
         // If the range starts in the middle of a bucket, that part must be walked.
-        if *self.bucket(at).fence != *least {
-            let Some(next) = self.after_within(at, end) else {
+        if *self.bucket(first).fence != *least {
+            let Some(next) = self.after_within(first, end) else {
                 plan.edges.push((start.clone(), end.clone()));
                 return plan;
             };
             plan.edges.push((start.clone(), RangeEnd::Before(self.bucket(next).fence.clone())));
-            at = next;
+            first = next;
         }
 
         let RangeEnd::Before(stop) = end else {
-            plan.whole = live_in_buckets(&self.groups[at.group].buckets[at.bucket..])
-                + live_in_groups(&self.groups[at.group + 1..]);
+            plan.whole = live_in_buckets(&self.groups[first.group].buckets[first.bucket..])
+                + live_in_groups(&self.groups[first.group + 1..]);
             return plan;
         };
-        let to = self.locate(stop);
-        if to >= at {
-            plan.whole = self.sum(at, to);
-            let edge = self.bucket(to).fence.clone();
-            if edge < *stop {
-                plan.edges.push((edge, end.clone()));
+        let last = self.locate(stop);
+        if last >= first {
+            plan.whole = self.sum(first, last);
+            let last_fence = self.bucket(last).fence.clone();
+            // If the range ends in the middle of a bucket, that part must be walked too.
+            if last_fence < *stop {
+                plan.edges.push((last_fence, end.clone()));
             }
         }
         plan
@@ -260,6 +261,7 @@ impl Counts {
                 return PartialPlan { plan, next: Some(fence.clone()) };
             }
             let next = self.after_within(here, end);
+            // The range's last bucket is always walked, because the range may end inside it.
             let is_covered = fence >= start && next.is_some();
             if is_covered && *changed <= at {
                 plan.whole += u64::from(*live);

@@ -64,8 +64,9 @@ impl Writer<'_> {
         loop {
             let mut batch = Batch { bytes_max, ..Batch::default() };
             fill(self, after.as_deref(), &mut batch)?;
-            // If the first batch did not finish the range, preallocate for a long deletion.
-            if batch.last.is_some() && deleted == 0 {
+            // If more batches follow, preallocate for a long deletion before its first row.
+            let has_more = batch.last.is_some();
+            if has_more && deleted == 0 {
                 self.buf = BytesMut::with_capacity(ROWS_BUFFER);
             }
             deleted += u64::try_from(batch.live.len()).expect("counts fit");
