@@ -279,29 +279,32 @@ impl Scrubber {
         Some(())
     }
 
-    /// Verifies the tables, unless the store is known to be damaged.
+    /// Verifies the tables, unless the store is known to be damaged. Returns `None` if the member
+    /// has stopped.
     async fn verify(&mut self, pause_factor: u32) -> Option<()> {
         let mut verification = Verification::new(self.member.now()?.reader());
         while self.storage()?.damage().is_none() {
-            let step;
+            // The worker borrows nothing, so it takes the verification and gives it back.
             let work = move || (verification.step(), verification);
-            (step, verification) = self.paced(pause_factor, 0, work).await?;
-            match step {
-                Ok(false) => {}
-                Ok(true) => {
-                    let repairs = self.member.now()?.repairs().clone();
-                    // Intact tables do not refute a write that has just failed.
-                    let storage = self.storage()?;
-                    if storage.damage().is_none() && storage.poisoned().is_none() {
-                        repairs.clear_store_finding().await;
-                    }
-                    break;
-                }
+            let (result, returned) = self.paced(pause_factor, 0, work).await?;
+            verification = returned;
+
+            let is_complete = match result {
+                Ok(is_complete) => is_complete,
                 Err(damage) => {
                     self.member.now()?.metrics().scrubs.store_findings.inc();
                     self.storage()?.report_damage(damage);
                     break;
                 }
+            };
+            if is_complete {
+                let repairs = self.member.now()?.repairs().clone();
+                // Intact tables do not refute a write that has just failed.
+                let storage = self.storage()?;
+                if storage.damage().is_none() && storage.poisoned().is_none() {
+                    repairs.clear_store_finding().await;
+                }
+                break;
             }
         }
         Some(())

@@ -53,7 +53,7 @@ enum Verdict {
     /// The client sends URLs as `:authority`, so every header block must be checked.
     Urls,
     /// Nothing has to be changed on this connection.
-    Fine,
+    PassThrough,
 }
 
 impl Authorities {
@@ -70,13 +70,13 @@ impl Authorities {
         out.extend_from_slice(skipped);
 
         self.held.extend_from_slice(bytes);
-        while self.verdict != Verdict::Fine {
+        while self.verdict != Verdict::PassThrough {
             let has_advanced = self.next_frame(out);
             if !has_advanced {
                 break;
             }
         }
-        if self.verdict == Verdict::Fine {
+        if self.verdict == Verdict::PassThrough {
             self.end(out);
         }
     }
@@ -89,7 +89,7 @@ impl Authorities {
 
     /// Tells whether the rest of the connection needs no check.
     pub(crate) fn are_fine(&self) -> bool {
-        self.verdict == Verdict::Fine
+        self.verdict == Verdict::PassThrough
     }
 
     /// Handles the next frame in `held`. Returns `false` if more bytes are needed.
@@ -105,20 +105,20 @@ impl Authorities {
         }
 
         // Stop correcting after a malformed or oversized block, and leave it to the library.
-        let is_malformed = match Head::read(&self.held[..self.block_len]) {
-            Some(first) => head.kind != CONTINUATION || head.stream != first.stream,
-            None => false,
-        };
+        let first_of_open_block = Head::read(&self.held[..self.block_len]);
+        let is_malformed = first_of_open_block
+            .is_some_and(|first| head.kind != CONTINUATION || head.stream != first.stream);
         if is_malformed || end > HELD_MAX {
-            self.verdict = Verdict::Fine;
+            self.verdict = Verdict::PassThrough;
             return true;
         }
 
         if self.held.len() < end {
             return false;
         }
-        self.block_len = end;
-        if head.flags & END_HEADERS != 0 {
+        if head.flags & END_HEADERS == 0 {
+            self.block_len = end;
+        } else {
             self.block_len = 0;
             let block = self.held.split_to(end);
             self.on_block(block, out);
@@ -136,7 +136,7 @@ impl Authorities {
         }
         out.unsplit(block);
         if self.verdict == Verdict::Open {
-            self.verdict = Verdict::Fine;
+            self.verdict = Verdict::PassThrough;
         }
     }
 }

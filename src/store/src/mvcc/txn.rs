@@ -285,6 +285,8 @@ impl Store {
         let wants_newest = request.revision <= 0;
         let at = if wants_newest { current } else { Revision(request.revision) };
         let reads_later = allowance.is_spent() || self.is_long(request);
+
+        // No compaction can pass `at` while we hold this lock, which `begin` releases.
         let published = self.inner.published();
         if let Some(compact) = published.compact
             && at < compact
@@ -296,25 +298,27 @@ impl Store {
                 Retry::Never(rejection)
             });
         }
-        let long_read =
-            |reading| LongRead::new(self.clone(), request.clone(), at, current, reading);
-        let later = |read| OpOutcome::Later(Later::new(read, LaterOf::Range));
         if reads_later {
-            return Ok(later(long_read(self.reading(at))));
+            let guard = self.reading(at);
+            let read = LongRead::new(self.clone(), request.clone(), at, current, guard);
+            return Ok(OpOutcome::Later(Later::new(read, LaterOf::Range)));
         }
 
         // Even a span of few keys becomes a long read if its first batch finds large values. So
-        // protect its revision from compaction now, before `begin` releases the lock.
-        let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
+        // protect its revision from compaction now.
+        let is_span = matches!(request.range, KeyRange::Span { .. });
+        let span_guard = is_span.then(|| self.reading(at));
         let stopped = |stop| self.stopped(stop, wants_newest);
         let scan = Scan::new(request, self.sorting_bytes(request));
         let begun = self.begin(request, at, published, scan).map_err(stopped)?;
-        if let Some(reading) = reading
+        if let Some(guard) = span_guard
             && !begun.is_short()
         {
             allowance.spend_all();
-            return Ok(later(long_read(reading).begun(begun)));
+            let read = LongRead::new(self.clone(), request.clone(), at, current, guard);
+            return Ok(OpOutcome::Later(Later::new(read.begun(begun), LaterOf::Range)));
         }
+
         let read = self.complete(request, begun, at, current).map_err(stopped)?;
         allowance.spend(&read.kvs);
         Ok(OpOutcome::Range(read))
