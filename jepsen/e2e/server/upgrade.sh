@@ -74,6 +74,7 @@ refused() {
         ended 1
         like "$1: a start with '$command'" "$way" "$(cat m1.log)"
     done
+    like "$1: check-config" "$way" "$("$server" check-config --data-dir m1.etcd 2>&1)"
     for command in "rebuild m1.etcd" "defrag --data-dir m1.etcd" "hashkv m1.etcd" \
         "snapshot export out.db --data-dir m1.etcd" "snapshot restore m1.etcd --data-dir new.etcd" \
         "snapshot restore backup.db --data-dir m1.etcd" \
@@ -87,6 +88,8 @@ refused() {
 an_older_directory() {
     start 1
     c snapshot save backup.db >/dev/null 2>&1
+    "$server" check-config --data-dir m1.etcd
+    same "check-config accepts a running member's directory" 0 $?
     stop 1
     rm -r m1.etcd
     put 0.3.0.raft raft/0000000000000001.raft

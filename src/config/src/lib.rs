@@ -291,7 +291,7 @@ const USAGE: &str = "Usage:
     Pass TCP connections on to the members of a cluster.
 
   mainstay check-config [flags]
-    Check the settings, certificates and keys, and exit.
+    Check the settings, certificates, keys and the data's format, and exit.
 
   mainstay --version
     Print the version.

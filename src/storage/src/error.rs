@@ -76,7 +76,8 @@ pub enum StorageError {
         "the index of the store in {} has an older format than this release reads. Upgrade through \
          Mainstay 0.4.0: finalize its upgrade, run its `mainstayutl rebuild` on this data \
          directory, and start the member once more with 0.4.0, which copies the store from \
-         another member. Or restore a backup into an empty directory",
+         another member. If there is no other member, make a backup with `mainstayutl snapshot \
+         export` of 0.4.0 instead, and restore it into an empty directory",
         .0.display()
     )]
     OldIndex(PathBuf),

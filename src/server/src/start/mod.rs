@@ -350,14 +350,22 @@ pub fn start_with(
     })
 }
 
-/// Checks the certificates, keys and revocation lists of a configuration. It opens no port.
+/// Checks the certificates, keys and revocation lists of a configuration, and the format of its
+/// data directory. It opens no port and changes no file, so the member may be running.
 ///
 /// # Errors
 /// If one of them cannot be used.
 pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError> {
     Certificates::load(config, runtime)?;
     certificates::check_revocation_lists(config)?;
-    token_kind(config, runtime).map(drop)
+    token_kind(config, runtime)?;
+
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+    match datadir::check_format(&*runtime.disk(), &paths) {
+        // Whoever checks the settings may lack the permission to read the data.
+        Ok(()) | Err(datadir::BootError::Io { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Performs the steps of a start, in the order given in the module docs.
