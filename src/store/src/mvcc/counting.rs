@@ -59,8 +59,10 @@ pub(super) struct PageCount {
     count: u64,
 }
 
-/// The maximum number of concurrent lists that have a [`PageCount`].
-const PAGE_COUNTS_MAX: usize = 8;
+/// The maximum number of concurrent lists that have a [`PageCount`]. With more, each page walks all
+/// changed buckets in the rest of its list, which can cost more than in etcd. The bounds of the
+/// lists take at most 2 MiB together.
+const PAGE_COUNTS_MAX: usize = 256;
 const PAGE_KEY_BYTES_MAX: usize = 4096;
 
 #[derive(Clone, Debug)]
@@ -194,6 +196,11 @@ mod tests {
                 let count = member.store().count(&range(start, end), at);
                 assert_eq!(count, Ok((end.min(written) - start).into()), "{start}..{end} at {at}");
             }
+        }
+
+        // Each first page begins another list.
+        for _ in 0..PAGE_COUNTS_MAX {
+            assert_eq!(member.store().count(&range(0, 255), Revision(201)), Ok(200));
         }
         assert_eq!(member.store().inner.page_counts().len(), PAGE_COUNTS_MAX);
     }
