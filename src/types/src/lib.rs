@@ -162,8 +162,8 @@ impl fmt::Display for FormatLevel {
 
 /// What an operator must do with data or a cluster below [`FormatLevel::OLDEST`].
 pub const UPGRADE_PATH: &str = "Upgrade through Mainstay 0.4.0: run all members with it, run \
-    `mainstayctl upgrade finalize`, and then start each member once more with 0.4.0. Or restore a \
-    backup into an empty directory";
+    `mainstayctl upgrade finalize`, and then start each member once more with 0.4.0 (twice, if \
+    this error remains). Or restore a backup into an empty directory";
 
 /// The highest compression ratio that the quota honours: data counts as at least its uncompressed
 /// size divided by this. Kubernetes objects reach a ratio of about 20.
