@@ -1,5 +1,7 @@
 //! Gives each call on a client port its [`Trail`] in the audit log. That happens outside the
 //! services, so a new method is recorded unless it is listed in [`ROUTINE`].
+//!
+//! [`Trail`]: mainstay_member::common::audit::Trail
 
 use std::any::Any;
 use std::sync::Arc;
