@@ -13,10 +13,11 @@ use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url,
 use mainstay_etcdfile::rows::MetaBucket;
 use mainstay_etcdfile::{Image, status};
 use mainstay_runtime::{Disk, Lock, OpenMode, Runtime, timestamp};
+use mainstay_storage::{BulkLoader, StorageOptions};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::owner::KeepOwner;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, exchange};
-use mainstay_store::machine::backup::{RestoreError, Restored, restore};
+use mainstay_store::machine::backup::{RestoreError, Restored, restore_into};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::FormatLevel;
 use mainstay_wal::{WalOptions, is_without_data};
@@ -467,10 +468,15 @@ fn make(
     let mut cleanup_block = Some(unfinished.hold());
     let mut made = Made::default();
     let fill_store = |dir: &Path| -> Result<_, MakeError> {
+        // NB: Create the store while the cleanup is blocked. This creates all missing directories
+        // above `dir`, so it would undo a cleanup that had just run.
+        let loader =
+            BulkLoader::create(dir, StorageOptions::default()).map_err(RestoreError::from)?;
+
         // Allow the cleanup during this long step. It writes only inside `dir`, so the files can
         // safely be removed while it runs.
         drop(cleanup_block.take());
-        let restored = restore_and_check(image, dir, bump_revision, checks_hash);
+        let restored = restore_and_check(image, loader, bump_revision, checks_hash);
         cleanup_block = Some(unfinished.hold());
 
         // `datadir::restore` takes only the store, so the rest leaves through `made`.
@@ -486,11 +492,11 @@ fn make(
     Ok(made)
 }
 
-/// Builds a store from `image` in `dir`. With `checks_hash`, also checks the image's hash in
+/// Loads `image` into `loader`. With `checks_hash`, also checks the image's hash in
 /// parallel. If both fail, returns the error about the hash.
 fn restore_and_check(
     image: &Image,
-    dir: &Path,
+    loader: BulkLoader,
     bump_revision: u64,
     checks_hash: bool,
 ) -> Result<Restored, RestoreError> {
@@ -501,7 +507,11 @@ fn restore_and_check(
         }
     };
     let mut restore_result = None;
-    let mut restore_job = || restore_result = Some(restore(image, dir, bump_revision));
+    let mut loader = Some(loader);
+    let mut restore_job = || {
+        let loader = loader.take().expect("the job runs once");
+        restore_result = Some(restore_into(image, loader, bump_revision));
+    };
 
     let mut jobs: [&mut (dyn FnMut() + Send); 2] = [&mut hash_job, &mut restore_job];
     mainstay_runtime::parallel::for_each(&mut jobs, |job| job());

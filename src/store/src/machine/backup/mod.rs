@@ -36,7 +36,7 @@ mod take_over;
 
 pub use conversion::{Conversion, Pass, Workspace};
 pub use hash::FullHash;
-pub use receive::{RestoreError, Restored, restore};
+pub use receive::{RestoreError, Restored, restore, restore_into};
 pub use send::{Backup, BackupError, Piece};
 pub use take_over::{EtcdMember, Outline, TakeoverError};
 

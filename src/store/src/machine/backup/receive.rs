@@ -60,8 +60,19 @@ pub struct Restored {
 /// # Errors
 /// If the file is damaged, or if the store cannot be written.
 pub fn restore(image: &Image, dir: &Path, bump_revision: u64) -> Result<Restored, RestoreError> {
+    restore_into(image, BulkLoader::create(dir, StorageOptions::default())?, bump_revision)
+}
+
+/// Like [`restore`], for a caller that creates the empty store itself.
+///
+/// # Errors
+/// As [`restore`].
+pub fn restore_into(
+    image: &Image,
+    mut loader: BulkLoader,
+    bump_revision: u64,
+) -> Result<Restored, RestoreError> {
     let facts = MetaBucket::read(image)?;
-    let mut loader = BulkLoader::create(dir, StorageOptions::default())?;
     loader.compress_by(crate::mvcc::ROW_FORMAT);
     let leases = take_leases(image, &mut loader, Index(0))?;
     let alarms = take_alarms(image, &mut loader)?;
