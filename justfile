@@ -86,6 +86,11 @@ upgrade-check *arguments:
 kubeadm-check *arguments:
     scripts/long/kubeadm-check "$@"
 
+# Check the streamed lists and the watches of Kubernetes 1.37's API server library
+[group("long checks")]
+apiserver-check *arguments:
+    scripts/long/apiserver-check "$@"
+
 # Run a kube-apiserver with 1,000 CRDs on a member of 256 MB (needs root)
 [group("long checks")]
 crd-check *arguments:
