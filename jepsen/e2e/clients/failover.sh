@@ -3,12 +3,13 @@
 #
 # Use: failover.sh DIR PROGRAM [ARGUMENT]…
 #
-# The program must authenticate, watch, keep a lease alive and write while `$KILL_ALL` kills and
-# restarts each member in turn, starting with the leader. Its watch and lease therefore have to fail
-# over, whichever member they started on.
+# The program must authenticate, and watch a value of 1 MB and then $BURST concurrent puts, of which
+# each must arrive in a response of its own. It must then keep watching, keep a lease alive and
+# write while `$KILL_ALL` kills and restarts each member in turn, starting with the leader. Its
+# watch and lease therefore have to fail over, whichever member they started on.
 #
-# The program's environment has ENDPOINTS, CA, CERT, KEY, KILL_ALL, and the credentials APP_USER and
-# APP_PASSWORD, which give access only to keys under `app/`.
+# The program's environment has ENDPOINTS, CA, CERT, KEY, BURST, KILL_ALL, and the credentials
+# APP_USER and APP_PASSWORD, which give access only to keys under `app/` and `/app/`.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -23,7 +24,9 @@ certs app --subject /O=operators --usage clientAuth
 openssl ecparam -name prime256v1 -genkey -noout -out token.key
 openssl ec -in token.key -pubout -out token.pub 2>/dev/null
 
-with_metrics=1 peer_scheme=https cluster 3 --serving-threads 8 --bcrypt-cost 4 \
+threads=()
+is_mainstay && threads=(--serving-threads 8)
+with_metrics=1 peer_scheme=https cluster 3 "${threads[@]}" --bcrypt-cost 4 \
     --auth-token jwt,pub-key=token.pub,priv-key=token.key,sign-method=ES256,ttl=10m \
     --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt --client-cert-auth \
     --peer-cert-file server.crt --peer-key-file server.key --peer-trusted-ca-file ca.crt \
@@ -31,9 +34,12 @@ with_metrics=1 peer_scheme=https cluster 3 --serving-threads 8 --bcrypt-cost 4 \
 export ENDPOINTS=${clients[1]},${clients[2]},${clients[3]} CA=$dir/ca.crt CERT=$dir/app.crt \
     KEY=$dir/app.key
 export APP_USER=app APP_PASSWORD=secret KILL_ALL=$dir/kill-all
+# etcd queues 128 responses for a stream, and may merge revisions once that queue is full.
+export BURST=100
 access=(--cacert "$CA" --cert "$CERT" --key "$KEY" --command-timeout 30s)
 { e user add root:root && e user grant-role root root && e role add app &&
     e role grant-permission app readwrite --prefix app/ &&
+    e role grant-permission app readwrite --prefix /app/ &&
     e user add app:secret && e user grant-role app app && e auth enable; } >etcdctl.log 2>&1 ||
     die "auth enable"
 

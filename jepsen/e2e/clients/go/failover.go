@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -33,10 +35,10 @@ func signedIn(password string) clientv3.Config {
 }
 
 // write retries a put until it succeeds, so the put may be applied more than once.
-func write(ctx context.Context, client *clientv3.Client, key string) *clientv3.PutResponse {
+func write(ctx context.Context, client *clientv3.Client, key, value string) *clientv3.PutResponse {
 	for {
 		try, cancel := context.WithTimeout(ctx, 3*time.Second)
-		put, err := client.Put(try, key, "x")
+		put, err := client.Put(try, key, value)
 		cancel()
 		if err == nil {
 			return put
@@ -68,6 +70,32 @@ func follow(ctx context.Context, client *clientv3.Client, prefix string, revisio
 	return responses
 }
 
+// burst writes a large value and then many keys concurrently, and returns the events so far.
+func burst(ctx context.Context, client *clientv3.Client, prefix string, watch clientv3.WatchChan) []*clientv3.Event {
+	// A watcher that is still catching up may get several revisions in one response.
+	events := receive(ctx, watch).Events
+	large := strings.Repeat("x", 1_000_000)
+	write(ctx, client, prefix+"large", large)
+	for string(events[len(events)-1].Kv.Key) != prefix+"large" {
+		events = append(events, receive(ctx, watch).Events...)
+	}
+	check(string(events[len(events)-1].Kv.Value) == large, "the large value has changed")
+
+	var writers sync.WaitGroup
+	for number := range must(strconv.Atoi(os.Getenv("BURST"))) {
+		writers.Go(func() { write(ctx, client, fmt.Sprint(prefix, "burst/", number), "x") })
+	}
+	writers.Wait()
+	last := write(ctx, client, prefix+"last", "x").Header.Revision
+	for events[len(events)-1].Kv.ModRevision < last {
+		response := receive(ctx, watch)
+		check(len(response.Events) == 1, "%d revisions in one response", len(response.Events))
+		events = append(events, response.Events...)
+	}
+	fmt.Println("ok a large value and a burst")
+	return events
+}
+
 // failover watches, writes and keeps a lease alive while each member is killed once.
 func failover() {
 	ctx, cancel := context.WithTimeout(context.Background(), 150*time.Second)
@@ -80,8 +108,12 @@ func failover() {
 	check(errors.Is(err, rpctypes.ErrPermissionDenied), "a key of others: %v", err)
 
 	prefix := "app/go/"
+	first := must(client.Put(ctx, prefix+"first", "x"))
+	watch := follow(ctx, client, prefix, first.Header.Revision)
+	events := burst(ctx, client, prefix, watch)
+
 	lease := must(client.Grant(ctx, 9))
-	first := must(client.Put(ctx, prefix+"leased", "x", clientv3.WithLease(lease.ID)))
+	must(client.Put(ctx, prefix+"leased", "x", clientv3.WithLease(lease.ID)))
 	beats := must(client.KeepAlive(ctx, lease.ID))
 	var beat atomic.Int64
 	go func() {
@@ -89,7 +121,6 @@ func failover() {
 			beat.Store(time.Now().UnixNano())
 		}
 	}()
-	watch := follow(ctx, client, prefix, first.Header.Revision)
 
 	killed := make(chan error, 1)
 	go func() {
@@ -100,7 +131,7 @@ func failover() {
 		killed <- err
 	}()
 	for count, alive := 0, true; alive; count++ {
-		write(ctx, client, fmt.Sprint(prefix, count%10))
+		write(ctx, client, fmt.Sprint(prefix, count%10), "x")
 		select {
 		case err := <-killed:
 			check(err == nil, "killing the members: %v", err)
@@ -115,22 +146,23 @@ func failover() {
 	}
 	check(must(client.TimeToLive(ctx, lease.ID)).TTL > 0, "the lease has ended")
 	last := must(client.Revoke(ctx, lease.ID)).Header.Revision
+	for events[len(events)-1].Kv.ModRevision < last {
+		events = append(events, receive(ctx, watch).Events...)
+	}
 
 	// The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
 	versions, revision := map[string]int64{}, int64(0)
-	for revision < last {
-		for _, event := range receive(ctx, watch).Events {
-			key := string(event.Kv.Key)
-			check(event.Kv.ModRevision > revision, "revision %d after %d", event.Kv.ModRevision, revision)
-			revision = event.Kv.ModRevision
-			if event.Type == clientv3.EventTypeDelete {
-				check(key == prefix+"leased" && revision == last, "%s was deleted at %d", key, revision)
-				delete(versions, key)
-				continue
-			}
-			versions[key]++
-			check(event.Kv.Version == versions[key], "%s: version %d instead of %d", key, event.Kv.Version, versions[key])
+	for _, event := range events {
+		key := string(event.Kv.Key)
+		check(event.Kv.ModRevision > revision, "revision %d after %d", event.Kv.ModRevision, revision)
+		revision = event.Kv.ModRevision
+		if event.Type == clientv3.EventTypeDelete {
+			check(key == prefix+"leased" && revision == last, "%s was deleted at %d", key, revision)
+			delete(versions, key)
+			continue
 		}
+		versions[key]++
+		check(event.Kv.Version == versions[key], "%s: version %d instead of %d", key, event.Kv.Version, versions[key])
 	}
 	kept := must(client.Get(ctx, prefix, clientv3.WithPrefix())).Kvs
 	check(len(kept) == len(versions) && len(kept) > 0, "%d keys, but events of %d", len(kept), len(versions))

@@ -1,5 +1,6 @@
 // Tests jetcd, the official Java client, under failover.sh: authentication, TLS, keys,
-// transactions, locks, elections, and a watch and a lease that survive each member being killed.
+// transactions, locks, elections, a watch through a large value and a burst, and a watch and a
+// lease that survive each member being killed.
 // Use: java -cp 'DIRECTORY-OF-JARS/*' Interop.java
 
 import static java.nio.charset.StandardCharsets.UTF_8;
@@ -23,9 +24,12 @@ import io.etcd.jetcd.watch.WatchEvent;
 import io.etcd.jetcd.watch.WatchResponse;
 import io.grpc.netty.GrpcSslContexts;
 import java.io.File;
+import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executors;
@@ -118,16 +122,21 @@ public final class Interop {
     private static void failover(Client client) throws Exception {
         ByteSequence prefix = bytes(PREFIX + "watched/");
         KV kv = client.getKVClient();
+        long first = done(kv.put(bytes(PREFIX + "watched/first"), bytes("x"))).getHeader().getRevision();
+        var watch = new SteadyWatch(client, prefix, first);
+        // A watcher that is still catching up may get several revisions in one response.
+        watch.receiveThrough(first);
+        burst(kv, watch);
+
         long lease = done(client.getLeaseClient().grant(9)).getID();
         var leased = PutOption.builder().withLeaseId(lease).build();
-        long first = done(kv.put(bytes(PREFIX + "watched/leased"), bytes("x"), leased)).getHeader().getRevision();
+        done(kv.put(bytes(PREFIX + "watched/leased"), bytes("x"), leased));
         var beat = new AtomicLong(System.nanoTime());
         var renewals = client.getLeaseClient().keepAlive(lease, Observers.observer(response -> beat.set(System.nanoTime())));
-        var watch = new SteadyWatch(client, prefix, first);
 
         var killing = new ProcessBuilder(System.getenv("KILL_ALL")).inheritIO().start();
         for (int count = 0; killing.isAlive(); count++) {
-            write(kv, bytes(PREFIX + "watched/" + count % 10));
+            write(kv, bytes(PREFIX + "watched/" + count % 10), bytes("x"));
             Thread.sleep(20);
         }
         same("killing the members", 0, killing.exitValue());
@@ -138,24 +147,22 @@ public final class Interop {
         }
         renewals.close();
         long last = done(client.getLeaseClient().revoke(lease)).getHeader().getRevision();
+        watch.receiveThrough(last);
 
         // The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
         Map<String, Long> versions = new HashMap<>();
-        for (long revision = 0; revision < last; ) {
-            WatchResponse response = watch.responses.poll(30, SECONDS);
-            same("an event within 30 s", true, response != null);
-            for (WatchEvent event : response.getEvents()) {
-                KeyValue now = event.getKeyValue();
-                String key = now.getKey().toString(UTF_8);
-                same("revision " + now.getModRevision() + " comes after " + revision, true, now.getModRevision() > revision);
-                revision = now.getModRevision();
-                if (event.getEventType() == WatchEvent.EventType.DELETE) {
-                    same("the only deleted key", PREFIX + "watched/leased", key);
-                    same("its revision", last, revision);
-                    versions.remove(key);
-                } else {
-                    same("the version of " + key, versions.merge(key, 1L, Long::sum), now.getVersion());
-                }
+        long revision = 0;
+        for (WatchEvent event : watch.received) {
+            KeyValue now = event.getKeyValue();
+            String key = now.getKey().toString(UTF_8);
+            same("revision " + now.getModRevision() + " comes after " + revision, true, now.getModRevision() > revision);
+            revision = now.getModRevision();
+            if (event.getEventType() == WatchEvent.EventType.DELETE) {
+                same("the only deleted key", PREFIX + "watched/leased", key);
+                same("its revision", last, revision);
+                versions.remove(key);
+            } else {
+                same("the version of " + key, versions.merge(key, 1L, Long::sum), now.getVersion());
             }
         }
         watch.close();
@@ -167,14 +174,36 @@ public final class Interop {
         System.out.println("ok lease and watch, while each member was killed");
     }
 
+    /** Writes a large value, and then many keys concurrently. */
+    private static void burst(KV kv, SteadyWatch watch) throws Exception {
+        ByteSequence large = bytes("x".repeat(1_000_000));
+        watch.receiveThrough(write(kv, bytes(PREFIX + "watched/large"), large));
+        same("the large value is intact", true, large.equals(watch.newest().getValue()));
+
+        List<Callable<Long>> puts = new ArrayList<>();
+        for (int number = 0; number < Integer.parseInt(System.getenv("BURST")); number++) {
+            ByteSequence key = bytes(PREFIX + "watched/burst/" + number);
+            puts.add(() -> write(kv, key, bytes("x")));
+        }
+        long last = 0;
+        for (var put : Executors.newCachedThreadPool().invokeAll(puts)) {
+            last = Math.max(last, put.get());
+        }
+        while (watch.newest().getModRevision() < last) {
+            same("the revisions in one response", 1, watch.receive().getEvents().size());
+        }
+        System.out.println("ok a large value and a burst");
+    }
+
     /**
-     * A prefix watch that we restart ourselves whenever the connection is lost.
+     * A prefix watch that we restart after the last header's revision whenever the connection is lost.
      *
      * <p>jetcd 0.8.6 doesn't resume watches reliably, even against etcd. It gives up if it notices
      * the loss while sending, and it skips events if the next connection fails before they arrive.
      */
     private static final class SteadyWatch implements AutoCloseable {
-        final BlockingQueue<WatchResponse> responses = new LinkedBlockingQueue<>();
+        final List<WatchEvent> received = new ArrayList<>();
+        private final BlockingQueue<WatchResponse> responses = new LinkedBlockingQueue<>();
         /** Serializes the starting and closing of watchers. */
         private final ScheduledExecutorService starter = Executors.newSingleThreadScheduledExecutor();
         private final Client client;
@@ -189,6 +218,24 @@ public final class Interop {
             starter.execute(this::start);
         }
 
+        /** Waits for the next response, and adds its events to {@code received}. */
+        WatchResponse receive() throws InterruptedException {
+            WatchResponse response = responses.poll(30, SECONDS);
+            same("an event within 30 s", true, response != null);
+            received.addAll(response.getEvents());
+            return response;
+        }
+
+        void receiveThrough(long revision) throws InterruptedException {
+            while (received.isEmpty() || newest().getModRevision() < revision) {
+                receive();
+            }
+        }
+
+        KeyValue newest() {
+            return received.get(received.size() - 1).getKeyValue();
+        }
+
         private void start() {
             if (watcher != null) {
                 watcher.close();
@@ -198,8 +245,7 @@ public final class Interop {
             watcher = client.getWatchClient().watch(prefix, options, Watch.listener(response -> {
                 if (!lost.get()) {
                     responses.add(response);
-                    var events = response.getEvents();
-                    next = events.get(events.size() - 1).getKeyValue().getModRevision() + 1;
+                    next = response.getHeader().getRevision() + 1;
                 }
             }, connection -> {
                 if (!lost.getAndSet(true)) {
@@ -215,12 +261,11 @@ public final class Interop {
         }
     }
 
-    /** Retries a put until it succeeds, so the put may be applied more than once. */
-    private static void write(KV kv, ByteSequence key) throws InterruptedException {
+    /** Retries a put until it succeeds, so the put may be applied more than once. Returns its revision. */
+    private static long write(KV kv, ByteSequence key, ByteSequence value) throws InterruptedException {
         while (true) {
             try {
-                kv.put(key, bytes("x")).get(3, SECONDS);
-                return;
+                return kv.put(key, value).get(3, SECONDS).getHeader().getRevision();
             } catch (ExecutionException | java.util.concurrent.TimeoutException failure) {
                 same("a write succeeds in time, not only " + failure, true, System.nanoTime() < END);
                 Thread.sleep(20);

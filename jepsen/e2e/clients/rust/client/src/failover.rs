@@ -1,16 +1,18 @@
-//! Tests `etcd-client` under `failover.sh`: authentication, TLS, and a watch and a lease that
-//! survive each member being killed. The crate doesn't resume watches, so we do that ourselves.
+//! Tests `etcd-client` under `failover.sh`: authentication, TLS, a watch through a large value and
+//! a burst, and a watch and a lease that survive each member being killed. The crate doesn't resume
+//! watches, so we do that ourselves.
 
 use std::collections::BTreeMap;
 use std::env::var;
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    Certificate, Client, ConnectOptions, Error, Event, EventType, GetOptions, Identity, PutOptions,
-    TlsOptions, WatchOptions,
+    Certificate, Client, ConnectOptions, Error, Event, EventType, GetOptions, Identity, KeyValue,
+    PutOptions, TlsOptions, WatchOptions,
 };
 use tokio::process::Command;
 use tokio::sync::mpsc;
+use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 
 const PREFIX: &str = "app/rust/";
@@ -45,9 +47,15 @@ async fn insist<T>(mut call: impl AsyncFnMut() -> Result<T, Error>) -> T {
     }
 }
 
-/// Forwards all events from revision `next` on, resuming after the last event whenever the watch
-/// fails.
-async fn watch(mut client: Client, mut next: i64, events: mpsc::UnboundedSender<Event>) {
+/// Puts a key under `PREFIX`, and returns the revision.
+async fn write(client: Client, key: String, value: &str) -> i64 {
+    let put = insist(async || client.clone().put(format!("{PREFIX}{key}"), value, None).await);
+    put.await.header().expect("a header").revision()
+}
+
+/// Forwards the events of each response from revision `next` on, resuming after the last header's
+/// revision whenever the watch fails.
+async fn watch(mut client: Client, mut next: i64, responses: mpsc::UnboundedSender<Vec<Event>>) {
     loop {
         let options = WatchOptions::new().with_prefix().with_start_revision(next);
         // Only the creation has a timeout, because the stream goes idle after the last write.
@@ -61,15 +69,62 @@ async fn watch(mut client: Client, mut next: i64, events: mpsc::UnboundedSender<
             if response.canceled() {
                 break;
             }
-            for event in response.events() {
-                next = event.kv().expect("an event has a key").mod_revision() + 1;
-                if events.send(event.clone()).is_err() {
-                    return;
-                }
+            // The header of `created` has the store's revision, although history may follow.
+            if response.created() {
+                continue;
             }
+            next = response.header().expect("a header").revision() + 1;
+            responses.send(response.events().to_vec()).expect("the inbox outlives the watch");
         }
         sleep(PAUSE).await;
     }
+}
+
+/// The receiving end of `watch`, with the events that have been taken from it.
+struct Inbox {
+    responses: mpsc::UnboundedReceiver<Vec<Event>>,
+    events: Vec<Event>,
+}
+
+impl Inbox {
+    /// Waits for the next response, and returns the number of its events.
+    async fn receive(&mut self) -> usize {
+        let response = timeout(Duration::from_secs(30), self.responses.recv()).await;
+        let events = response.expect("an event within 30 s").expect("the watch goes on");
+        self.events.extend_from_slice(&events);
+        events.len()
+    }
+
+    async fn receive_through(&mut self, revision: i64) {
+        while self.events.is_empty() || self.newest().mod_revision() < revision {
+            self.receive().await;
+        }
+    }
+
+    fn newest(&self) -> &KeyValue {
+        self.events.last().and_then(Event::kv).expect("an event has arrived")
+    }
+}
+
+/// Writes a large value, and then many keys concurrently.
+async fn burst(client: &Client, inbox: &mut Inbox) {
+    let large = "x".repeat(1_000_000);
+    let revision = write(client.clone(), "large".to_owned(), &large).await;
+    inbox.receive_through(revision).await;
+    assert!(inbox.newest().value() == large.as_bytes(), "the large value has changed");
+
+    let tasks = LocalSet::new();
+    let mut writers = JoinSet::new();
+    for number in 0..setting("BURST").parse::<u32>().expect("BURST is a number") {
+        writers.spawn_local_on(write(client.clone(), format!("burst/{number}"), "x"), &tasks);
+    }
+    let revisions = tasks.run_until(writers.join_all()).await;
+    let last = revisions.into_iter().max().expect("BURST is not 0");
+    while inbox.newest().mod_revision() < last {
+        let count = inbox.receive().await;
+        assert_eq!(count, 1, "the revisions in one response");
+    }
+    println!("ok a large value and a burst");
 }
 
 pub async fn run() -> Result<(), Error> {
@@ -80,12 +135,17 @@ pub async fn run() -> Result<(), Error> {
     assert!(rejection.to_string().contains("permission denied"), "{rejection}");
     println!("ok authentication and TLS");
 
+    let first = write(client.clone(), "first".to_owned(), "x").await;
+    let (sender, responses) = mpsc::unbounded_channel();
+    let watcher = tokio::spawn(watch(client.clone(), first, sender));
+    let mut inbox = Inbox { responses, events: Vec::new() };
+    // A watcher that is still catching up may get several revisions in one response.
+    inbox.receive_through(first).await;
+    burst(&client, &mut inbox).await;
+
     let lease = client.lease_grant(9, None).await?.id();
     let leased = PutOptions::new().with_lease(lease);
-    let first = client.put(format!("{PREFIX}leased"), "x", Some(leased)).await?;
-    let (sender, mut events) = mpsc::unbounded_channel();
-    let watcher =
-        tokio::spawn(watch(client.clone(), first.header().expect("a header").revision(), sender));
+    client.put(format!("{PREFIX}leased"), "x", Some(leased)).await?;
     let renew = async |mut client: Client| {
         let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;
         keeper.keep_alive().await?;
@@ -96,8 +156,7 @@ pub async fn run() -> Result<(), Error> {
     let mut count = 0;
     let mut renewed = Instant::now();
     let killed = loop {
-        insist(async || client.clone().put(format!("{PREFIX}{}", count % 10), "x", None).await)
-            .await;
+        write(client.clone(), (count % 10).to_string(), "x").await;
         if renewed.elapsed() > Duration::from_secs(2) {
             insist(async || renew(client.clone()).await).await;
             renewed = Instant::now();
@@ -120,14 +179,12 @@ pub async fn run() -> Result<(), Error> {
     let left = insist(async || client.clone().get(PREFIX, Some(everything.clone())).await).await;
     // Revoking the lease was the last write.
     let last = left.header().expect("a header").revision();
+    inbox.receive_through(last).await;
 
     // The watch has lost and repeated nothing if each key's versions run 1, 2, 3, and so on.
     let mut versions = BTreeMap::new();
     let mut revision = 0;
-    while revision < last {
-        let event =
-            timeout(Duration::from_secs(30), events.recv()).await.expect("an event within 30 s");
-        let event = event.expect("the watch goes on");
+    for event in &inbox.events {
         let kv = event.kv().expect("an event has a key");
         assert!(kv.mod_revision() > revision, "revision {} after {revision}", kv.mod_revision());
         revision = kv.mod_revision();
