@@ -1,0 +1,16 @@
+"""What comes back: the form of the responses to valid requests."""
+
+import secrets
+
+import envelopes
+import watches
+
+
+def run(rng, pair):
+    yield from watches.compare(rng, pair, unique_number())
+    yield from envelopes.compare(rng, pair, unique_number())
+
+
+def unique_number():
+    """Names keys and leases. It does not come from the seed, which may run twice on a cluster."""
+    return 1 << 61 | secrets.randbits(60)
