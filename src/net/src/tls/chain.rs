@@ -9,29 +9,32 @@
 //!   certificates for clients.
 //! - If a certificate lists extended key usages, the use is among them.
 //! - No certificate has a critical extension that Go does not know.
-//! - The names in the chain satisfy all name constraints.
+//! - The chain satisfies its constraints on [`names`] and on [`policies`].
 //!
 //! webpki reads only the name, the key and the name constraints of a root, and it ignores the key
-//! usage of all signers. So [`check_signers`] checks the other rules for each path that webpki
-//! finds.
+//! usage of all signers, and policies. So [`check_path`] checks the other rules for each path that
+//! webpki finds.
 //!
-//! [`verify`] is a second way to find a path, for leaves that webpki rejects but Go accepts. A leaf
+//! [`verify`] is a second way to find a path, for chains that webpki rejects but Go accepts. A leaf
 //! is accepted if it is byte for byte one of the roots, or if a root has signed it, directly or
 //! through the received intermediate certificates. Its X.509 version does not matter, and neither
-//! does a CA flag. This search does not know how to check constraints on names and policies, so it
-//! uses no certificate that has them.
-//!
-//! Left out: Go also evaluates constraints on policies that are not critical. RFC 5280 demands that
-//! they are critical, and webpki rejects critical ones in intermediate certificates.
+//! does a CA flag.
+
+mod names;
+mod policies;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rustls_pki_types::{
     CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
 };
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::ParsedExtension;
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::oid_registry::{
+    OID_X509_EXT_INHIBIT_ANY_POLICY, OID_X509_EXT_POLICY_CONSTRAINTS, OID_X509_EXT_POLICY_MAPPINGS,
+};
 use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
@@ -47,9 +50,6 @@ pub(super) enum Usage {
 /// instead.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NoChain;
-
-/// The maximum number of intermediate certificates between a leaf and its root.
-const DEPTH_MAX: usize = 5;
 
 /// The maximum number of signatures that one search verifies. Without it, a client could send many
 /// intermediate certificates that have signed each other, and keep a thread busy for hours.
@@ -74,33 +74,42 @@ pub(super) fn verify(
         algorithms,
         signatures_left: Cell::new(SIGNATURES_MAX),
     };
-    if search.reaches_root(&leaf, 0) { Ok(()) } else { Err(NoChain) }
+    let is_root = search.roots.iter().any(|root| root.der == leaf.der);
+    if is_root || search.reaches_root(&[&leaf]) { Ok(()) } else { Err(NoChain) }
 }
 
-/// Applies Go's additional rules to the CAs of a certificate path that webpki has accepted.
-/// `intermediates` is ordered from the leaf to the root.
-pub(super) fn check_signers<'a>(
-    intermediates: impl Iterator<Item = CertificateDer<'a>>,
-    root: &CertificateDer<'_>,
+/// Applies Go's additional rules to a certificate path that webpki has accepted. `path` begins with
+/// the leaf, and ends with the root.
+pub(super) fn check_path(
+    path: &[CertificateDer<'_>],
     now: UnixTime,
     usage: Usage,
 ) -> Result<(), webpki::Error> {
-    let mut below = 0;
-    for signer in intermediates {
-        let signer = certificate(&signer).ok_or(webpki::Error::BadDer)?;
-        if !may_sign(&signer, below) {
-            return Err(webpki::Error::EndEntityUsedAsCa);
-        }
-        below += 1;
+    let parsed: Option<Vec<_>> = path.iter().map(|der| certificate(der)).collect();
+    let parsed = parsed.ok_or(webpki::Error::BadDer)?;
+    let [_leaf, intermediates @ .., root] = &parsed[..] else {
+        return Err(webpki::Error::UnknownIssuer);
+    };
+    if !intermediates.iter().enumerate().all(|(below, signer)| may_sign(signer, below)) {
+        return Err(webpki::Error::EndEntityUsedAsCa);
     }
-
-    let root = certificate(root).ok_or(webpki::Error::BadDer)?;
-    check_dates(&root, now)?;
-    if !has_known_extensions(&root) {
+    check_dates(root, now)?;
+    if !parsed.iter().all(has_known_extensions) {
         return Err(webpki::Error::UnsupportedCriticalExtension);
     }
-    if !root_may_sign(&root, below) || !allows(&root, usage) {
+    if !root_may_sign(root, intermediates.len()) || !allows(root, usage) {
         return Err(webpki::Error::EndEntityUsedAsCa);
+    }
+    check_constraints(&parsed.iter().collect::<Vec<_>>())
+}
+
+fn check_constraints(path: &[&X509Certificate<'_>]) -> Result<(), webpki::Error> {
+    if !names::are_permitted(path) {
+        return Err(webpki::Error::NameConstraintViolation);
+    }
+    if !policies::are_satisfied(path) {
+        // webpki has no error for policies.
+        return Err(webpki::Error::ExtensionValueInvalid);
     }
     Ok(())
 }
@@ -116,22 +125,11 @@ impl<'a> Link<'a> {
         Some(Self { der, certificate: certificate(der)? })
     }
 
-    /// Tells whether the search may use this certificate, as a leaf or as a signer. Certificates
-    /// with name or policy constraints are excluded, because the search cannot enforce those.
+    /// Tells whether the search may use this certificate, as a leaf or as a signer.
     fn is_usable(&self, now: UnixTime, usage: Usage) -> bool {
-        let is_unchecked = |extension: &ParsedExtension<'_>| {
-            matches!(
-                extension,
-                ParsedExtension::NameConstraints(_)
-                    | ParsedExtension::PolicyConstraints(_)
-                    | ParsedExtension::InhibitAnyPolicy(_)
-            )
-        };
-        let mut extensions = self.certificate.extensions().iter();
         check_dates(&self.certificate, now).is_ok()
             && has_known_extensions(&self.certificate)
             && allows(&self.certificate, usage)
-            && !extensions.any(|extension| is_unchecked(extension.parsed_extension()))
     }
 }
 
@@ -143,26 +141,28 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Tells whether a certificate is a root, or whether a root has signed it directly or
-    /// indirectly. `below` is the number of intermediate certificates from the leaf up to and
-    /// including `child`.
-    fn reaches_root(&self, child: &Link<'_>, below: usize) -> bool {
-        if self.roots.iter().any(|root| root.der == child.der) {
-            return true;
-        }
-        let mut roots = self.roots.iter().filter(|root| root_may_sign(&root.certificate, below));
-        if roots.any(|root| self.is_signed_by(child, root)) {
-            return true;
-        }
-        if below >= DEPTH_MAX {
-            return false;
-        }
-        let mut signers = self.intermediates.iter().filter(|signer| signer.der != child.der);
-        signers.any(|signer| {
-            may_sign(&signer.certificate, below)
+    /// Returns `true` if `path`, which begins with the leaf, can be continued to a root.
+    fn reaches_root(&self, path: &[&Link<'_>]) -> bool {
+        let child = path.last().expect("a path has a leaf");
+        let below = path.len() - 1;
+        let ends_path = |root: &Link<'_>| {
+            root_may_sign(&root.certificate, below)
+                && self.is_signed_by(child, root)
+                && Self::satisfies_constraints(path, root)
+        };
+        let continues_path = |signer: &Link<'_>| {
+            path.iter().all(|link| link.der != signer.der)
+                && may_sign(&signer.certificate, below)
                 && self.is_signed_by(child, signer)
-                && self.reaches_root(signer, below + 1)
-        })
+                && self.reaches_root(&[path, &[signer]].concat())
+        };
+        self.roots.iter().any(ends_path) || self.intermediates.iter().any(continues_path)
+    }
+
+    fn satisfies_constraints(path: &[&Link<'_>], root: &Link<'_>) -> bool {
+        let mut certificates: Vec<_> = path.iter().map(|link| &link.certificate).collect();
+        certificates.push(&root.certificate);
+        check_constraints(&certificates).is_ok()
     }
 
     fn is_signed_by(&self, child: &Link<'_>, signer: &Link<'_>) -> bool {
@@ -205,27 +205,44 @@ fn check_dates(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), w
     Ok(())
 }
 
-/// Tells whether Go knows all critical extensions of a certificate.
+/// Returns `true` if no extension occurs twice, and if Go understands all that it must not ignore.
 fn has_known_extensions(certificate: &X509Certificate<'_>) -> bool {
-    let is_known = |extension: &ParsedExtension<'_>| {
-        matches!(
-            extension,
-            ParsedExtension::AuthorityKeyIdentifier(_)
-                | ParsedExtension::SubjectKeyIdentifier(_)
-                | ParsedExtension::KeyUsage(_)
-                | ParsedExtension::CertificatePolicies(_)
-                | ParsedExtension::PolicyMappings(_)
-                | ParsedExtension::SubjectAlternativeName(_)
-                | ParsedExtension::BasicConstraints(_)
-                | ParsedExtension::NameConstraints(_)
-                | ParsedExtension::PolicyConstraints(_)
-                | ParsedExtension::ExtendedKeyUsage(_)
-                | ParsedExtension::CRLDistributionPoints(_)
-                | ParsedExtension::InhibitAnyPolicy(_)
-        )
-    };
-    let mut extensions = certificate.extensions().iter();
-    extensions.all(|extension| !extension.critical || is_known(extension.parsed_extension()))
+    let extensions = certificate.extensions();
+    let kinds: BTreeSet<_> = extensions.iter().map(|it| it.oid.as_bytes()).collect();
+    let is_acceptable = |it: &X509Extension<'_>| may_be_ignored(it) || is_known(it);
+    kinds.len() == extensions.len() && extensions.iter().all(is_acceptable)
+}
+
+/// Go enforces the constraints on policies even if they are not critical.
+fn may_be_ignored(extension: &X509Extension<'_>) -> bool {
+    let constraints = [
+        OID_X509_EXT_POLICY_CONSTRAINTS,
+        OID_X509_EXT_POLICY_MAPPINGS,
+        OID_X509_EXT_INHIBIT_ANY_POLICY,
+    ];
+    !extension.critical && !constraints.contains(&extension.oid)
+}
+
+fn is_known(extension: &X509Extension<'_>) -> bool {
+    use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
+    match extension.parsed_extension() {
+        ParsedExtension::SubjectAlternativeName(names) => {
+            let mut names = names.general_names.iter();
+            names.any(|name| matches!(name, DNSName(_) | IPAddress(_) | RFC822Name(_) | URI(_)))
+        }
+        ParsedExtension::AuthorityKeyIdentifier(_)
+        | ParsedExtension::SubjectKeyIdentifier(_)
+        | ParsedExtension::KeyUsage(_)
+        | ParsedExtension::CertificatePolicies(_)
+        | ParsedExtension::PolicyMappings(_)
+        | ParsedExtension::BasicConstraints(_)
+        | ParsedExtension::NameConstraints(_)
+        | ParsedExtension::PolicyConstraints(_)
+        | ParsedExtension::ExtendedKeyUsage(_)
+        | ParsedExtension::CRLDistributionPoints(_)
+        | ParsedExtension::InhibitAnyPolicy(_) => true,
+        _ => false,
+    }
 }
 
 /// Like `may_sign`, but also accepts an X.509 v1 root, which cannot have CA extensions.
@@ -262,9 +279,9 @@ fn allows(certificate: &X509Certificate<'_>, usage: Usage) -> bool {
     }
 }
 
-/// Tells whether a certificate has X.509 version 1, which webpki cannot parse.
-pub(super) fn is_version_1(der: &CertificateDer<'_>) -> bool {
-    certificate(der.as_ref()).is_some_and(|certificate| certificate.version() == X509Version::V1)
+/// Returns the subject of a certificate in DER.
+pub(super) fn subject(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
+    Some(certificate(der.as_ref())?.subject().as_raw().to_vec())
 }
 
 /// Returns the public key of a certificate in the structure that TLS uses.

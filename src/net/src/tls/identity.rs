@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use mainstay_runtime::Resolver;
-use rustls::server::ParsedCertificate;
-use rustls_pki_types::{CertificateDer, ServerName};
+use rustls_pki_types::CertificateDer;
+use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
+use x509_parser::x509::AttributeTypeAndValue;
 
 use super::{TlsError, rejected, revocation};
 
@@ -48,6 +49,25 @@ impl PeerIdentity {
         }
     }
 
+    /// Like [`Self::is_valid_for`], with the rules of Go's `VerifyHostname`, in which a wildcard
+    /// stands for exactly one label.
+    pub(super) fn certifies(&self, host: &str) -> bool {
+        let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(host);
+        if let Ok(address) = bare.parse::<IpAddr>() {
+            return self
+                .ip_addresses()
+                .iter()
+                .any(|it| it.to_canonical() == address.to_canonical());
+        }
+        let host = host.strip_suffix('.').unwrap_or(host);
+        let (label, parent) = host.split_once('.').unwrap_or((host, ""));
+        let matches = |name: &String| match name.strip_prefix("*.") {
+            Some(domain) => !parent.is_empty() && domain.eq_ignore_ascii_case(parent),
+            None => name.eq_ignore_ascii_case(host),
+        };
+        !label.is_empty() && self.dns_names().iter().any(matches)
+    }
+
     /// Returns the host names in the subject alternative names.
     pub(crate) fn dns_names(&self) -> &[String] {
         &self.0.dns_names
@@ -65,7 +85,7 @@ impl PeerIdentity {
         let subject = certificate.subject();
         // If there are several common names, keep the last one, as Go does.
         for name in subject.iter_common_name() {
-            names.common_name = name.as_str().unwrap_or_default().to_owned();
+            names.common_name = text(name).unwrap_or_default();
         }
         let alternatives = certificate.subject_alternative_name().map_err(|_| malformed)?;
         for name in alternatives.iter().flat_map(|names| &names.value.general_names) {
@@ -76,6 +96,22 @@ impl PeerIdentity {
             }
         }
         Ok(Self(Arc::new(names)))
+    }
+}
+
+/// Decodes a part of a subject. As in Go, a `T61String` is Latin-1, and a `BMPString` is UCS-2 with
+/// an optional terminator.
+fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.as_slice();
+    match attribute.attr_value().tag() {
+        Tag::T61String => Some(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let units = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).chunks(2);
+            let decode =
+                |unit: &[u8]| char::from_u32(u16::from_be_bytes(unit.try_into().ok()?).into());
+            units.map(decode).collect()
+        }
+        _ => attribute.as_str().ok().map(str::to_owned),
     }
 }
 
@@ -128,24 +164,17 @@ impl Allowed {
             revocation::check(path, shown)?;
         }
         let allows_any_name = self.cns.is_empty() && self.hostnames.is_empty();
-        if allows_any_name || (verified && self.lists(leaf, &identity)) {
+        if allows_any_name || (verified && self.lists(&identity)) {
             return Ok(Some(identity));
         }
         Err(rejected("client certificate authentication failed"))
     }
 
     /// Returns `true` if the certificate has one of the allowed names.
-    fn lists(&self, leaf: &CertificateDer<'_>, identity: &PeerIdentity) -> bool {
+    fn lists(&self, identity: &PeerIdentity) -> bool {
         self.cns.iter().any(|cn| cn == identity.common_name())
-            || self.hostnames.iter().any(|host| covers_host(leaf, host))
+            || self.hostnames.iter().any(|host| identity.certifies(host))
     }
-}
-
-/// Tells whether a certificate is valid for a host name or address.
-fn covers_host(der: &CertificateDer<'_>, host: &str) -> bool {
-    let Ok(name) = ServerName::try_from(host) else { return false };
-    ParsedCertificate::try_from(der)
-        .is_ok_and(|leaf| rustls::client::verify_server_name(&leaf, &name).is_ok())
 }
 
 /// Checks that one of the IP addresses or DNS names in a certificate belongs to `remote`, the
@@ -296,6 +325,21 @@ mod tests {
         match checked.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(checked) => Some(checked.map_err(|error| error.to_string())),
             Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn a_certified_wildcard_stands_for_one_label() {
+        let identity = PeerIdentity(Arc::new(Listed {
+            dns_names: vec!["*.Etcd".to_owned(), "node.test".to_owned(), "10.0.0.2".to_owned()],
+            ip_addresses: vec![Ipv6Addr::LOCALHOST.into()],
+            ..Listed::default()
+        }));
+        for host in ["a.etcd", "NODE.test.", "::1", "[::1]"] {
+            assert!(identity.certifies(host), "{host}");
+        }
+        for host in ["etcd", ".etcd", "a.b.etcd", "a.node.test", "10.0.0.2", ""] {
+            assert!(!identity.certifies(host), "{host}");
         }
     }
 

@@ -9,7 +9,7 @@ use rustls_native_certs::{load_certs_from_paths, load_native_certs};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor};
 
-use super::TlsError;
+use super::{TlsError, chain};
 
 /// The content of a certificate file and its key file. Two values are equal if no byte has changed.
 #[derive(Clone, PartialEq, Eq)]
@@ -47,15 +47,13 @@ impl Pair {
                  Ed25519 are supported)",
             )
         })?;
-        let certified = CertifiedKey::new(chain, key);
-        // Fail only on a definite mismatch. rustls cannot parse some old certificates, although
-        // they may match the key.
-        match certified.keys_match() {
-            Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) => {
-                Err(contents(cert_file, "tls: private key does not match public key"))
-            }
-            _ => Ok(certified),
+        // `CertifiedKey::keys_match` would fail for each certificate that webpki cannot parse.
+        if let Some(certified) = chain::public_key_info(&chain[0])
+            && key.public_key().is_some_and(|own| own != certified)
+        {
+            return Err(contents(cert_file, "tls: private key does not match public key"));
         }
+        Ok(CertifiedKey::new(chain, key))
     }
 }
 

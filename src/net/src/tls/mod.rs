@@ -12,6 +12,7 @@
 //! - ALPN only offers `h2`. If a client only offers `http/1.1`, it is served as if it did not use
 //!   ALPN.
 //! - Certificates that webpki rejects but Go accepts are accepted ([`verify`]).
+//! - The server name that a client sends decides nothing ([`server_name`]).
 //! - Revocation and names are checked after the handshake, with the same code for both sides
 //!   ([`Allowed`]). A server also checks addresses ([`ServerTls::check_peer`]). So for a rejected
 //!   peer, the handshake succeeds, and then the connection is closed.
@@ -29,6 +30,7 @@ pub(super) mod generate;
 mod identity;
 mod load;
 mod revocation;
+mod server_name;
 mod validity;
 mod verify;
 
@@ -52,6 +54,7 @@ pub use revocation::{check_revocation_list, is_der_list};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::ClientHello;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::SingleCertAndKey;
 use rustls::time_provider::TimeProvider;
 use rustls::{
@@ -59,6 +62,7 @@ use rustls::{
     SupportedCipherSuite, SupportedProtocolVersion,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+pub(crate) use server_name::Masking;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 pub use validity::Validity;
@@ -187,6 +191,14 @@ pub struct ServerTls {
 struct ServerConfigs {
     pair: Pair,
     roots: Option<Arc<Roots>>,
+    usual: AlpnConfigs,
+    /// For handshakes whose [`server_name`] is masked.
+    unmasking: AlpnConfigs,
+}
+
+/// Two configurations that differ only in ALPN, and share their sessions.
+#[derive(Clone)]
+struct AlpnConfigs {
     /// Offers `h2`.
     http2: Arc<ServerConfig>,
     /// Does not use ALPN.
@@ -226,25 +238,30 @@ impl ServerTls {
         &self,
         stream: S,
         prefers_http1: bool,
-    ) -> Result<tokio_rustls::server::TlsStream<S>, HandshakeError<S>>
+    ) -> Result<tokio_rustls::server::TlsStream<Masking<S>>, HandshakeError<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let mut hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream);
+        let failed = |error, stream: Option<Masking<S>>| HandshakeError {
+            error,
+            stream: stream.map(Masking::into_inner),
+        };
+        let acceptor = rustls::server::Acceptor::default();
+        let mut hello = LazyConfigAcceptor::new(acceptor, Masking::new(stream));
         let mut hello = match (&mut hello).await {
             Ok(hello) => hello,
-            Err(error) => return Err(HandshakeError { error, stream: hello.take_io() }),
+            Err(error) => return Err(failed(error, hello.take_io())),
         };
-        match self.config(&hello.client_hello(), prefers_http1) {
+        match self.config(&hello.client_hello(), hello.io.has_masked(), prefers_http1) {
             Ok(config) => {
                 let accepted = hello.into_stream(config).into_fallible().await;
-                accepted.map_err(|(error, stream)| HandshakeError { error, stream: Some(stream) })
+                accepted.map_err(|(error, stream)| failed(error, Some(stream)))
             }
             Err(error) => {
                 // Our own TLS files are unusable, so send an `internal_error` alert, on a
                 // best-effort basis.
                 let _ = hello.io.write_all(&ALERT_INTERNAL_ERROR).await;
-                Err(HandshakeError { error: error.into(), stream: Some(hello.io) })
+                Err(failed(error.into(), Some(hello.io)))
             }
         }
     }
@@ -255,9 +272,11 @@ impl ServerTls {
     fn config(
         &self,
         hello: &ClientHello<'_>,
+        is_name_masked: bool,
         prefers_http1: bool,
     ) -> Result<Arc<ServerConfig>, TlsError> {
         let configs = self.configs()?;
+        let configs = if is_name_masked { configs.unmasking } else { configs.usual };
         let offers = |protocol: &[u8]| hello.alpn().into_iter().flatten().any(|it| it == protocol);
         let uses_http1 = offers(b"http/1.1") && (prefers_http1 || !offers(b"h2"));
         Ok(if uses_http1 { configs.silent } else { configs.http2 })
@@ -351,17 +370,30 @@ fn server_configs(
     pair: Pair,
 ) -> Result<ServerConfigs, TlsError> {
     let key = pair.certified(provider, &options.cert_file, &options.key_file)?;
-    let builder = ServerConfig::builder_with_details(provider.clone(), Arc::new(platform.clone()))
-        .with_protocol_versions(&versions(&options.protocol))
-        .map_err(|error| TlsError::Options(error.to_string()))?;
-    let builder = match &roots {
-        Some(roots) => builder.with_client_cert_verifier(verify::clients(roots.clone(), provider)),
-        None => builder.with_no_client_auth(),
+    let key = Arc::new(SingleCertAndKey::from(key));
+    let build = |provider, verifier: Option<verify::Clients>| -> Result<_, TlsError> {
+        let builder = ServerConfig::builder_with_details(provider, Arc::new(platform.clone()))
+            .with_protocol_versions(&versions(&options.protocol))
+            .map_err(|error| TlsError::Options(error.to_string()))?;
+        let builder = match verifier {
+            Some(verifier) => builder.with_client_cert_verifier(Arc::new(verifier)),
+            None => builder.with_no_client_auth(),
+        };
+        let silent = builder.with_cert_resolver(key.clone());
+        let mut http2 = silent.clone();
+        http2.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(AlpnConfigs { http2: Arc::new(http2), silent: Arc::new(silent) })
     };
-    let silent = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-    let mut http2 = silent.clone();
-    http2.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(ServerConfigs { pair, roots, http2: Arc::new(http2), silent: Arc::new(silent) })
+
+    let mut verifier = roots.clone().map(|roots| verify::clients(roots, provider));
+    // Like etcd, do not name the CAs of the system.
+    if options.trusted_ca_file.is_some() {
+        verifier = verifier.map(verify::Clients::naming_roots);
+    }
+    let usual = build(provider.clone(), verifier.clone())?;
+    let unmasking_provider = Arc::new(server_name::provider(provider));
+    let unmasking = build(unmasking_provider, verifier.map(verify::Clients::unmasking))?;
+    Ok(ServerConfigs { pair, roots, usual, unmasking })
 }
 
 #[derive(Clone, Debug, Default)]

@@ -262,9 +262,7 @@ fn every_signer_obeys_the_rules_of_go_and_so_does_the_root() {
         let leaves = [signed(leaf, root, host), signed(leaf, root, odd)];
         let deep = [signed(leaf, middle, host), signed(leaf, middle, odd)];
         for i in 0..2 {
-            // The second way knows no constraints on names, so it rejects all of them.
-            let expected =
-                if i == 1 && *what == "for these names" { (false, false) } else { *expected };
+            let expected = *expected;
             let directly = accepted(&leaves[i], &[], &[&root_so]);
             assert_eq!(directly, expected, "the root is {what}, leaf {i}");
             let above = accepted(&deep[i], std::slice::from_ref(&good_middle), &[&root_so]);
@@ -280,6 +278,55 @@ fn every_signer_obeys_the_rules_of_go_and_so_does_the_root() {
     assert_eq!(accepted(&signed(leaf, root, host), &[], &[&short]), (true, true));
     let deep = signed(leaf, middle, host);
     assert_eq!(accepted(&deep, &[good_middle], &[&short]), (false, false), "the path is too long");
+}
+
+/// Returns `certificatePolicies` with the policy 1.2.`number`.
+fn policy(number: u8) -> rcgen::CustomExtension {
+    let policies = vec![0x30, 6, 0x30, 4, 6, 2, 42, number];
+    let mut extension = rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 32], policies);
+    extension.set_criticality(true);
+    extension
+}
+
+#[test]
+fn policies_matter_only_below_a_ca_that_requires_one() {
+    let keys: [KeyPair; 3] = std::array::from_fn(|_| KeyPair::generate().expect("key"));
+    let root = ("root", &keys[0]);
+    let middle = ("middle", &keys[1]);
+    let passes = |of_middle: &[rcgen::CustomExtension], of_leaf: &[rcgen::CustomExtension]| {
+        let signer = signed(middle, root, |params| {
+            ca(params);
+            params.custom_extensions = of_middle.to_vec();
+        });
+        let leaf = signed(("leaf", &keys[2]), middle, |params| {
+            params.subject_alt_names =
+                vec![rcgen::SanType::DnsName("node.test".try_into().expect("a name"))];
+            params.custom_extensions = of_leaf.to_vec();
+        });
+        accepted(&leaf, &[signer], &[&signed(root, root, ca)])
+    };
+    let required =
+        || rcgen::CustomExtension::from_oid_content(&[2, 5, 29, 36], vec![0x30, 3, 0x80, 1, 0]);
+    assert_eq!(passes(&[policy(1)], &[policy(2)]), (true, true));
+    assert_eq!(passes(&[policy(1), required()], &[policy(1)]), (true, true));
+    assert_eq!(passes(&[policy(1), required()], &[policy(2)]), (false, false));
+    assert_eq!(passes(&[required()], &[]), (false, false));
+}
+
+#[test]
+fn a_common_name_is_read_in_each_encoding() {
+    let key = KeyPair::generate().expect("key");
+    let encodings = [
+        rcgen::DnValue::BmpString("alice".try_into().expect("UCS-2")),
+        rcgen::DnValue::TeletexString("alice".try_into().expect("ASCII")),
+        rcgen::DnValue::PrintableString("alice".try_into().expect("ASCII")),
+    ];
+    for name in encodings {
+        let leaf = signed(("", &key), ("root", &key), |params| {
+            params.distinguished_name.push(DnType::CommonName, name.clone());
+        });
+        assert_eq!(PeerIdentity::read(&leaf).expect("parsed").common_name(), "alice");
+    }
 }
 
 #[test]
@@ -351,6 +398,8 @@ fn errors_name_the_file_and_what_is_wrong_with_it() {
     assert!(fails(&|o| o.trusted_ca_file = Some(empty.clone())).contains("empty.pem"));
     let (_, other_key) = ca.sign("other", &Ask::default());
     assert!(fails(&|o| o.key_file = other_key.clone()).ends_with("does not match public key"));
+    let old = version_1("v1-client.pem");
+    assert!(fails(&|o| o.cert_file = old.clone()).ends_with("does not match public key"));
     assert_eq!(
         fails(&|o| {
             o.allowed.cns = vec!["a".into()];
