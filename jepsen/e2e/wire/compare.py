@@ -19,7 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-sys.path += [f"{REPOSITORY}/jepsen/harness", f"{REPOSITORY}/target/e2e/wire"]
+# The pinned packages must come before those of the system.
+sys.path[1:1] = [f"{REPOSITORY}/jepsen/harness", f"{REPOSITORY}/target/e2e/wire"]
 sys.dont_write_bytecode = True
 
 import harness
@@ -28,6 +29,7 @@ from sides import Comparison, Pair, Side, make_certificates
 # Modules with a function `run(rng, pair)` that yields `Comparison`s.
 PARTS = [
     "responses",
+    "handshakes",
 ]
 SEEDS_PER_COMPACTION = 50
 ATTEMPTS_MAX = 5
