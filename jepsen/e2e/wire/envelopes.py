@@ -11,7 +11,7 @@ import calls
 from calls import Request
 from sides import Comparison
 
-CASES_PER_SEED = 3
+CASES_PER_SEED = 7
 # Go's HTTP/1 server buffers this much. It sends a longer response without Content-Length, and the
 # newline after a longer message in another chunk.
 GO_BUFFER_BYTES = 2048

@@ -8,7 +8,9 @@ import watches
 
 def run(rng, pair):
     yield from watches.compare(rng, pair, unique_number())
-    yield from envelopes.compare(rng, pair, unique_number())
+    # There are far fewer different cases of this kind.
+    if rng.random() < 0.25:
+        yield from envelopes.compare(rng, pair, unique_number())
 
 
 def unique_number():

@@ -65,7 +65,7 @@ class Generator:
         rng = self.rng
         plan = self.plan
         plan.history = [[self.write()] for _ in range(rng.randint(1, 5))]
-        plan.bursts = [Burst([self.writes()]) for _ in range(rng.randint(1, 2))]
+        plan.bursts = [Burst([self.writes()]) for _ in range(rng.choice([1, 1, 1, 2]))]
         if rng.random() < 0.15:
             plan.compaction = rng.random()
         plan.streams = [self.stream() for _ in range(rng.randint(1, 2))]
