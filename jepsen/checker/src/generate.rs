@@ -515,7 +515,7 @@ impl Run {
                 let rest = events.split_off(events.len() / 2);
                 self.watch_record(WatchRecord::Events {
                     watch,
-                    header: header(now),
+                    header: header(rest[0].kv.mod_revision),
                     fragment: true,
                     events,
                 });
@@ -523,7 +523,7 @@ impl Run {
             }
             self.watch_record(WatchRecord::Events {
                 watch,
-                header: header(now),
+                header: header(to),
                 fragment: false,
                 events,
             });

@@ -65,6 +65,9 @@ pub struct Options {
     pub auto_compaction: bool,
     /// If set, watches still open at the end must have delivered all events up to this revision.
     pub watch_complete_to: Option<i64>,
+    /// Set for etcd, whose header passes the events that are still to come if a watcher is more
+    /// than 1,000 revisions behind.
+    pub watch_headers_run_ahead: bool,
     pub final_states: Vec<FinalState>,
     /// How early a lease may expire without being reported, to allow for clock drift.
     pub lease_slack_ns: u64,
@@ -91,6 +94,7 @@ impl Default for Options {
             initial: None,
             auto_compaction: false,
             watch_complete_to: None,
+            watch_headers_run_ahead: false,
             final_states: Vec::new(),
             lease_slack_ns: 0,
             lease_late: None,

@@ -14,7 +14,7 @@
 //! | `watch-create-flag` | `version` and `create_revision` are right, so clients can tell a create from an update |
 //! | `watch-prev-kv` | `prev_kv` is the key's previous state if it was requested, and absent otherwise |
 //! | `watch-compaction` | a watch is canceled as compacted only if it is behind a real compaction, and never skips compacted events silently |
-//! | `watch-header` | a response's header revision is at least that of its events |
+//! | `watch-header` | a response's header revision is at least that of its events, and passes no event that is still to come |
 //! | `watch-canceled` | nothing arrives for a watch after it was canceled or its stream was closed |
 //!
 //! All of these come from one comparison. For each watch we list the *expected* changes, those in
@@ -227,6 +227,9 @@ impl<'h> Run<'_, '_, 'h> {
                     self.event(watcher, record, event, if continues { None } else { Some(before) });
                 }
                 watcher.in_fragments = *fragment;
+                // A fragment may name the revision whose events follow in the next one.
+                let passed = if *fragment { header.revision - 1 } else { header.revision };
+                self.check_header(watcher, record, passed);
             }
             What::Watch(WatchRecord::Canceled { compact_revision, .. }) => {
                 watcher.ended = true;
@@ -236,6 +239,27 @@ impl<'h> Run<'_, '_, 'h> {
             }
             _ => {}
         }
+    }
+
+    /// Checks that a client which resumes after the revision `passed` would miss no event.
+    fn check_header(&mut self, watcher: &Watcher<'h>, record: usize, passed: i64) {
+        // The rest of a revision that has begun is the business of `watch-atomic`.
+        if self.inputs.options.watch_headers_run_ahead || passed <= watcher.last_revision {
+            return;
+        }
+        if let Some(owed) = self.first_owed(watcher, passed) {
+            let message = format!("a header passes r{passed} before the event of r{owed}");
+            self.report("watch-header", watcher.created_at, record, message);
+        }
+    }
+
+    /// Returns the revision of the next event that the watcher must get, if it is at most `to`.
+    fn first_owed(&self, watcher: &Watcher<'h>, to: i64) -> Option<i64> {
+        let timeline = self.inputs.timeline;
+        let due = watcher.expected[watcher.next..].iter().map(|&number| timeline.change(number));
+        due.take_while(|due| due.kv.mod_revision <= to)
+            .find(|due| self.is_certain(due))
+            .map(|due| due.kv.mod_revision)
     }
 
     fn after_the_end(&mut self, watcher: &Watcher<'h>, record: usize) {
@@ -372,13 +396,7 @@ impl<'h> Run<'_, '_, 'h> {
 
     fn progress(&mut self, watcher: &mut Watcher<'h>, record: usize, revision: i64) {
         let created = watcher.created_at;
-        let timeline = self.inputs.timeline;
-        let due = watcher.expected[watcher.next..].iter().map(|&number| timeline.change(number));
-        let owed = due
-            .take_while(|due| due.kv.mod_revision <= revision)
-            .find(|due| self.is_certain(due))
-            .map(|due| due.kv.mod_revision);
-        if let Some(owed) = owed {
+        if let Some(owed) = self.first_owed(watcher, revision) {
             let message =
                 format!("a progress notification of r{revision} before the event of r{owed}");
             self.report("watch-bookmarkable", created, record, message);

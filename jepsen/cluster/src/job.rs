@@ -99,7 +99,8 @@ impl<'a> Job<'a> {
         let disturbed = members.hosts.as_ref().map_or(0, |hosts| hosts.network.disturbed());
         drop(members);
 
-        let mut assumed = checker::Options::default();
+        let watch_headers_run_ahead = self.store == Store::Etcd;
+        let mut assumed = checker::Options { watch_headers_run_ahead, ..Default::default() };
         if times.iter().any(|(fault, _)| *fault == Fault::ClockDrift) {
             // A fast clock makes the workloads' two-second leases expire up to this much early.
             assumed.lease_slack_ns = 2_000_000_000 * Clock::DRIFT_MAX / 100;

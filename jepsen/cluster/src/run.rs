@@ -169,7 +169,10 @@ async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result
     let pause = Episode::measure(Fault::Upgrade, time, &records).pause;
     println!("longest pause of writes: {:.2} s", pause.as_secs_f64());
     std::fs::create_dir_all(&options.output)?;
-    let assumed = checker::Options { initial, final_states, ..Default::default() };
+    // The watchers are served by etcd for a part of the time.
+    let watch_headers_run_ahead = true;
+    let assumed =
+        checker::Options { initial, final_states, watch_headers_run_ahead, ..Default::default() };
     let verdict = load::judge(&records, &assumed, &options.output)?;
     println!("{verdict}\n{}", if verdict.is_ok() { "nothing wrong" } else { "FAILED" });
     if verdict.is_ok() {

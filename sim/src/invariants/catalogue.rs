@@ -548,7 +548,12 @@ pub const CHECKS: &[Check] = &[
         ETCD,
         "a compaction is reported exactly when it hides events",
     ),
-    check("history", "watch-header", ETCD, "a response's header is not older than its events"),
+    check(
+        "history",
+        "watch-header",
+        ETCD,
+        "a header is not before its events, nor past a later one",
+    ),
     check(
         "history",
         "watch-stale",

@@ -101,7 +101,8 @@ impl HistoryBuilder {
 
     /// Delivers events in one response.
     pub(crate) fn deliver(&mut self, watch: u64, events: Vec<Event>) -> usize {
-        let header = self.header(self.store.revision());
+        let newest = events.iter().map(|event| event.kv.mod_revision).max();
+        let header = self.header(newest.unwrap_or(0));
         self.add(99, What::Watch(WatchRecord::Events { watch, header, fragment: false, events }))
     }
 

@@ -434,6 +434,20 @@ fn header_older_than_its_events_is_found() {
 }
 
 #[test]
+fn header_that_passes_a_later_event_is_found() {
+    let mut s = watched(watch_all());
+    let first = s.events_of(2..=3);
+    let rest = s.events_of(4..=7);
+    let response = s.deliver(1, first);
+    s.deliver(1, rest);
+    let What::Watch(WatchRecord::Events { header, .. }) = &mut s.records[response].what else {
+        panic!()
+    };
+    header.revision = 4;
+    s.assert_only("watch-header");
+}
+
+#[test]
 fn events_of_unknown_writes_are_judged_too() {
     let mut s = HistoryBuilder::new();
     s.watch(1, watch_all());
