@@ -237,6 +237,7 @@ pub const SITES: &[&str] = &[
     "hub_has_small_slices",
     "hub_holds_little_history",
     "hub_lets_fall_behind",
+    "hub_merges_early",
     "hub_serves_another_first",
     "hub_skips_progress",
     "hub_wakes_for_nothing",

@@ -69,8 +69,6 @@ impl Indexed {
 pub(super) struct Allowance {
     /// The bytes that may still be selected. At 0, selection stops at the next revision boundary.
     pub room: usize,
-    /// Once a `Portion` (one queue item) has this many bytes, the next revision starts a new one.
-    pub portion_bytes: usize,
     /// The number of events that may still be examined. It is checked only between watchers, so it
     /// is a soft limit.
     pub steps: usize,
@@ -163,11 +161,15 @@ impl CatchUpBatch {
     }
 
     /// Selects the events that match `spec` from the revision `from` on, until `allowance` runs
-    /// out. Returns them grouped into queue items, and the revision at which the watcher continues.
+    /// out. Returns them grouped into messages, and the revision at which the watcher continues.
+    ///
+    /// Each revision gets a message of its own, unless `merge_bytes` lets a message take further
+    /// revisions until it has that size.
     pub(super) fn select(
         &self,
         spec: &WatchSpec,
         from: Revision,
+        merge_bytes: Option<usize>,
         allowance: &mut Allowance,
     ) -> (Vec<Portion>, Revision) {
         // Find the events in the watched range by binary search, then restore revision order.
@@ -180,7 +182,6 @@ impl CatchUpBatch {
         let mut portions = Vec::<Portion>::new();
         let mut previous = None;
         let mut next = self.next;
-        let known = Revision(self.next.0 - 1);
         for at in places {
             let (revision, change) = &self.changes[at];
             let revision = *revision;
@@ -196,17 +197,19 @@ impl CatchUpBatch {
 
             let cost = match (change, portions.last_mut()) {
                 // Extend the last portion, unless it is full and a new revision begins.
-                (Change::One(event), Some(Portion { events: Events::Few(events), cost, .. }))
-                    if !begins_revision || *cost < allowance.portion_bytes =>
-                {
+                (
+                    Change::One(event),
+                    Some(Portion { events: Events::Few(events), through, cost, .. }),
+                ) if !begins_revision || merge_bytes.is_some_and(|full| *cost < full) => {
                     events.push(event.clone());
+                    *through = revision;
                     *cost += event.charged(spec.prev_kv);
                     event.charged(spec.prev_kv)
                 }
                 (Change::One(event), _) => {
                     let events = Events::Few(vec![event.clone()]);
                     let cost = event.charged(spec.prev_kv);
-                    portions.push(Portion { events, first: revision, known, cost });
+                    portions.push(Portion { events, first: revision, through: revision, cost });
                     cost
                 }
                 (Change::Many(bulk), _) => {
@@ -214,12 +217,19 @@ impl CatchUpBatch {
                     let cost = part.cost();
                     if !part.is_empty() {
                         let events = Events::Many(part);
-                        portions.push(Portion { events, first: revision, known, cost });
+                        portions.push(Portion { events, first: revision, through: revision, cost });
                     }
                     cost
                 }
             };
             allowance.room = allowance.room.saturating_sub(cost);
+        }
+        // etcd sends history with the store's revision in the header. We get as close to that as we
+        // can without passing an event, because some clients resume after the header's revision.
+        if merge_bytes.is_some()
+            && let Some(last) = portions.last_mut()
+        {
+            last.through = Revision(next.0 - 1);
         }
         mainstay_runtime::work::count(steps);
         allowance.steps = allowance.steps.saturating_sub(steps);

@@ -120,7 +120,6 @@ pub struct Plan {
     pub from: Revision,
     /// The streams in serving order.
     streams: Vec<PlannedStream>,
-    portion_bytes: usize,
     steps: usize,
     /// Whether the streams were chosen by the lowest needed revision instead of round-robin. They
     /// then keep their round-robin position.
@@ -143,6 +142,8 @@ struct Planned {
     key: WatcherKey,
     next: Revision,
     spec: WatchSpec,
+    /// The size up to which several revisions share a message, if they may.
+    merge_bytes: Option<usize>,
 }
 
 /// The events that `Plan::select` has found for each watcher, ready for `Hub::supply` to queue.
@@ -177,18 +178,17 @@ impl Plan {
         let compact = history.map_or_else(|compact| compact, |batch| batch.compact);
         let end = history.map_or(compact, |batch| batch.next);
         assert!(end > self.from, "history from {} covers nothing", self.from);
-        let mut allowance =
-            Allowance { room: 0, portion_bytes: self.portion_bytes, steps: self.steps };
+        let mut allowance = Allowance { room: 0, steps: self.steps };
         let mut streams = Vec::new();
         for PlannedStream { id, room, watchers } in self.streams {
             allowance.room = room;
             let mut shares = Vec::new();
-            for Planned { key, next: from, spec } in watchers {
+            for Planned { key, next: from, spec, merge_bytes } in watchers {
                 if from >= end || allowance.room == 0 || allowance.steps == 0 {
                     break;
                 }
                 let (portions, next) = match history {
-                    Ok(batch) => batch.select(&spec, from, &mut allowance),
+                    Ok(batch) => batch.select(&spec, from, merge_bytes, &mut allowance),
                     Err(_) => (Vec::new(), from),
                 };
                 shares.push(Share { key, from, portions, next });
@@ -237,6 +237,7 @@ impl Hub {
             &mut turns.range(first..).chain(turns.range(..first)).map(|(_, id)| id)
         };
 
+        let message_bytes = self.options.stream_bytes / 8;
         let mut from = None;
         let mut streams = Vec::new();
         let mut left = self.options.slice;
@@ -250,13 +251,15 @@ impl Hub {
                 continue;
             }
 
+            let is_congested = stream.queue.items().len() >= self.options.far_behind_items;
             let most = left.min(self.options.slice.div_ceil(4));
             let covered = stream.unsynced.range((due, 0)..(end, 0)).take(most);
             let watchers: Vec<_> = covered
-                .map(|&(next, key)| Planned {
-                    key,
-                    next,
-                    spec: self.watchers.get(key).spec.clone(),
+                .map(|&(next, key)| {
+                    let watcher = self.watchers.get(key);
+                    watcher.is_far_behind |= is_congested;
+                    let merge_bytes = watcher.is_far_behind.then_some(message_bytes);
+                    Planned { key, next, spec: watcher.spec.clone(), merge_bytes }
                 })
                 .collect();
             left -= watchers.len();
@@ -271,7 +274,6 @@ impl Hub {
         Some(Plan {
             from: from?,
             streams,
-            portion_bytes: self.options.stream_bytes / 32,
             steps: 2 * self.steps_max(),
             is_shared,
             younger: self.next_watcher,
@@ -328,7 +330,7 @@ impl Hub {
             return None;
         }
         let mut need = None;
-        for mut portion in portions {
+        for portion in portions {
             let bytes = portion.cost + ITEM_BYTES;
             if !stream.queue.make_room(bytes) {
                 need = Some(Need { watch_id: watcher.spec.id, bytes });
@@ -336,7 +338,6 @@ impl Hub {
                 break;
             }
             watcher.quiet = false;
-            portion.known = portion.known.max(self.revision);
             stream.push(Item::History { watcher: key, portion: Box::new(portion) }, &mut self.ring);
         }
         self.continue_at(key, next);

@@ -34,6 +34,10 @@
 //!   that (`guards.rs`).
 //! - *Atomic*: all events of one revision are in one delivery. So the ring is only cut between
 //!   revisions, and queues are only filled and emptied between revisions.
+//! - *One revision per delivery*, unless the watcher is far behind (`Watcher::is_far_behind`). etcd
+//!   does not promise this, but programs that read only the first event of a response rely on it.
+//! - *Safe headers*: the revision of a delivery with events never passes an event that is still to
+//!   come, so a client may resume after it.
 //! - *Bookmarkable*: a progress report for revision r comes after all events up to r and before all
 //!   later ones. It uses the same queue as the events, and the hub only makes it for synced
 //!   watchers. The hub also sends one without a request if a read shows that the client will wait

@@ -152,6 +152,8 @@ struct Expected {
     /// The first revision that it has not got yet.
     next: Revision,
     over: bool,
+    /// Whether several revisions may come in one message.
+    may_merge: bool,
 }
 
 impl Expected {
@@ -288,7 +290,8 @@ impl World {
         assert_eq!(registered.revision, self.store.revision(), "a stale start");
         let now = registered.revision.next();
         let next = if spec.start == 0 { now } else { Revision(spec.start) };
-        let expected = Expected { spec, next, over: false };
+        let may_merge = next < now || self.hub.options.far_behind_items < usize::MAX;
+        let expected = Expected { spec, next, over: false, may_merge };
         assert!(watchers.insert(registered.watch_id, expected).is_none(), "an id came back");
     }
 
@@ -324,6 +327,9 @@ impl World {
                 Delivery::Events { watch_id, revision, events, .. } => {
                     let watcher = watchers.get_mut(&watch_id).expect("it was not canceled");
                     assert!(!watcher.over, "w{watch_id} was told that nothing follows");
+                    let is_merged = events.first().map(|event| event.event().revision())
+                        != events.last().map(|event| event.event().revision());
+                    assert!(!is_merged || watcher.may_merge, "w{watch_id} has kept up");
                     let mut events = events.iter().map(|event| event.event().clone()).peekable();
                     while let Some(first) = events.peek() {
                         let upcoming = watcher.upcoming(&self.store, first.revision());
@@ -333,6 +339,8 @@ impl World {
                         watcher.next = due.next();
                     }
                     assert!(revision.next() >= watcher.next, "the header is before the events");
+                    assert!(revision <= self.store.revision(), "the header is in the future");
+                    assert_eq!(watcher.upcoming(&self.store, revision), None, "header {revision}");
                 }
                 Delivery::Progress { watch_id, revision } => {
                     let watcher = watchers.get_mut(&watch_id).expect("it was not canceled");
@@ -412,12 +420,14 @@ proptest! {
     fn every_watcher_gets_its_events_once_in_order_or_is_told(
         steps in prop::collection::vec(any_step(), 1..150),
         ring in 1..8usize,
-        queue in 1..24usize,
+        queue in prop_oneof![1..24usize, Just(100)],
         slice in 1..4usize,
+        far_behind_items in prop_oneof![1..4usize, Just(usize::MAX)],
     ) {
         let mut world = World::new(HubOptions {
             ring_bytes: ring * 180,
             stream_bytes: queue * 64,
+            far_behind_items,
             slice,
             stream_reports_max: 3,
         });

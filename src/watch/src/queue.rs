@@ -41,19 +41,19 @@ pub(super) enum Item {
     Compacted { watcher: WatcherKey, compact: Revision },
 }
 
-/// The events of some whole revisions from history, for one watcher.
+/// The events of some whole revisions from history, which become one message for one watcher.
 #[derive(Debug)]
 pub(super) struct Portion {
     pub events: Events,
     /// The revision of the first event.
     pub first: Revision,
-    /// The revision for the response header. The store has reached at least this revision.
-    pub known: Revision,
+    /// The revision for the header. With this portion, the watcher has all events up to it.
+    pub through: Revision,
     /// The memory of the events in bytes.
     pub cost: usize,
 }
 
-/// Events from history: a list of single events, or a part of one very large revision.
+/// The events of one message: a list of single events, or a part of one very large revision.
 #[derive(Debug)]
 pub(super) enum Events {
     Few(Vec<Arc<Encoded>>),

@@ -104,10 +104,11 @@ pub enum RegisterError {
 /// One message for the client of a stream. The order of messages must be kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// The events of one or more whole revisions for one watcher.
+    /// The events of one revision for one watcher, or of several if the watcher is far behind.
     Events {
         watch_id: i64,
-        /// The revision for the header. It is at least the revision of the last event.
+        /// The revision for the header. It is at least that of the last event, and below that of
+        /// the watcher's next one.
         revision: Revision,
         /// The events in ascending order.
         events: Vec<Arc<Encoded>>,

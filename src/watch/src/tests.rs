@@ -150,6 +150,7 @@ impl World {
                 ITEM_BYTES,
                 default.stream_bytes,
             )),
+            far_behind_items: line.number("far", default.far_behind_items),
             ..default
         };
         self.streams.clear();

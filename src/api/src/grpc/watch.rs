@@ -9,7 +9,8 @@
 //! batches, so they never wait behind a backlog. Each response carries the charge for its memory.
 //!
 //! The path of an event: the hub notifies `Session::due`, `deliver` takes a batch, `deliver_one`
-//! queues a response, and `write_in_parts` hands its bytes to the connection.
+//! makes a response, `flush` passes the batch's responses on together, and `write_in_parts` hands
+//! their bytes to the connection.
 //!
 //! NB: When the client closes its side of the stream, the server continues to send events. curl and
 //! the JSON gateway rely on this. A stream ends in these cases:
@@ -31,7 +32,7 @@ use mainstay_member::common::ServeError;
 use mainstay_member::frontend::{WatchError, WatchStream};
 use mainstay_metrics::WatchResponses;
 use mainstay_net as net;
-use mainstay_net::grpc::zero_copy::{Messages, Parts};
+use mainstay_net::grpc::zero_copy::{Batch, Messages, Parts};
 use mainstay_proto::etcdserverpb::watch_create_request::FilterType;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use mainstay_proto::watch_server::Watch;
@@ -47,7 +48,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Api, ServedBy, convert, fail, status, wants_leader};
 
-/// The number of responses that may wait for a slow client.
+/// The number of batches of responses that may wait for a slow client.
 const RESPONSES_MAX: usize = 16;
 
 /// The size of one batch of events that a stream takes from the watch hub.
@@ -75,7 +76,7 @@ const EVENT_FIELD_BYTES: usize = 8;
 /// A stream that requires a leader ends after this number of election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-type Responses = mpsc::Sender<Result<(Box<EncodedWatchResponse>, Charge), Status>>;
+type Responses = mpsc::Sender<Result<Batch<EncodedWatchResponse>, Status>>;
 
 /// Turns the receiver of a channel into the stream type that tonic needs.
 pub(super) struct Receiver<T>(pub(super) mpsc::Receiver<T>);
@@ -193,6 +194,15 @@ struct Backlog {
     deliveries: VecDeque<Delivery>,
     /// Pays for the events in `deliveries`.
     charge: Charge,
+    /// The responses that the current `deliver` call has made. Call `Session::flush` before any
+    /// other response, and before waiting for the client or for memory.
+    outbox: Batch<EncodedWatchResponse>,
+    /// The number of events in `outbox`.
+    events: usize,
+    /// When the work on `outbox` began.
+    began: Option<Instant>,
+    /// The work since the session last yielded, in units of one small event.
+    work: usize,
     /// Whether events or progress reports are waiting, either in `deliveries` or in the hub.
     is_due: bool,
     /// Whether the hub had more deliveries than fitted into the last batch.
@@ -211,6 +221,35 @@ impl Backlog {
         let before = self.deliveries.len();
         self.deliveries.retain(|delivery| delivery.watch_id() != watch_id);
         before - self.deliveries.len()
+    }
+
+    /// Adds a response without events to `outbox`.
+    fn push_report(&mut self, head: WatchHead) {
+        self.outbox.push((head.into(), Charge::default()));
+    }
+
+    /// Adds a response with `count` events to `outbox`.
+    fn push_events(&mut self, response: EncodedWatchResponse, count: usize, charge: Charge) {
+        self.events += count;
+        self.outbox.push((response, charge));
+    }
+
+    /// Adds `draft` to `outbox`. `fragment` tells the client that more fragments follow.
+    fn push_draft(&mut self, draft: Draft, fragment: bool) {
+        let Draft { head, events, fields, count, charge, .. } = draft;
+        let head = WatchHead { fragment, ..head };
+        let response = EncodedWatchResponse { head, events, fields: fields.freeze() };
+        self.push_events(response, count, charge);
+    }
+
+    /// Adds a response with events as the hub has encoded them. `charge` already covers their
+    /// memory.
+    fn push_unchanged(&mut self, head: WatchHead, events: &[Arc<Encoded>]) {
+        let charged = events.iter().map(|event| event.charged(/* prev_kv */ false)).sum();
+        let charge = self.charge.split(charged);
+        let wires = events.iter().map(|event| event.wire().clone()).collect();
+        let response = EncodedWatchResponse { head, events: wires, fields: Bytes::new() };
+        self.push_events(response, events.len(), charge);
     }
 }
 
@@ -324,15 +363,30 @@ impl Session {
     }
 
     async fn send(&self, head: WatchHead) -> Result<(), Gone> {
-        self.send_charged(head.into(), Charge::default()).await
+        let batch = vec![(head.into(), Charge::default())];
+        self.responses.send(Ok(batch)).await.map_err(|_| Gone)
     }
 
-    async fn send_charged(
-        &self,
-        response: EncodedWatchResponse,
-        charge: Charge,
-    ) -> Result<(), Gone> {
-        self.responses.send(Ok((Box::new(response), charge))).await.map_err(|_| Gone)
+    /// Passes the responses in `backlog.outbox` to the connection, and records them in the metrics.
+    async fn flush(&self, backlog: &mut Backlog) -> Result<(), Gone> {
+        if backlog.outbox.is_empty() {
+            return Ok(());
+        }
+        let batch = std::mem::take(&mut backlog.outbox);
+        let responses = batch.len();
+        self.responses.send(Ok(batch)).await.map_err(|_| Gone)?;
+
+        let now = self.api.handle.runtime().now();
+        let took = now - backlog.began.unwrap_or(now);
+        backlog.began = Some(now);
+        let events = std::mem::take(&mut backlog.events);
+        if events > 0 {
+            let each = |count: usize| took / u32::try_from(count).unwrap_or(u32::MAX);
+            self.api.handle.metrics().events.add_len(events);
+            self.responses_took().events.observe_each(each(responses), responses as u64);
+            self.responses_took().per_event.observe_each(each(events), responses as u64);
+        }
+        Ok(())
     }
 
     /// Waits until there is something to deliver and the connection has consumed all earlier
@@ -513,11 +567,14 @@ impl Session {
         // Limit the encoded bytes too, because previous values can make a batch much larger than it
         // was in the hub.
         backlog.encoded = 0;
+        backlog.work = 0;
+        backlog.began = Some(self.api.handle.runtime().now());
         while backlog.encoded < TAKE_BYTES
             && let Some(delivery) = backlog.deliveries.pop_front()
         {
             self.deliver_one(delivery, backlog).await?;
         }
+        self.flush(backlog).await?;
 
         if backlog.deliveries.is_empty() {
             // Free the memory of the batch.
@@ -531,14 +588,14 @@ impl Session {
         Ok(())
     }
 
-    /// Sends one delivery. Events that exceed the batch's size limit go back to the front of the
-    /// backlog.
+    /// Makes the response for one delivery. Events that do not fit in it go back to the front of
+    /// the backlog.
     async fn deliver_one(&self, delivery: Delivery, backlog: &mut Backlog) -> Result<(), Gone> {
         match delivery {
             Delivery::Events { watch_id, revision, events, prev_kv: false, fragment: false }
                 if events.len() <= EVENTS_PER_TURN =>
             {
-                self.send_few_events(self.head(watch_id, revision), &events, backlog).await
+                backlog.push_unchanged(self.head(watch_id, revision), &events);
             }
             Delivery::Events { watch_id, revision, events, prev_kv, fragment } => {
                 let head = self.head(watch_id, revision);
@@ -550,7 +607,6 @@ impl Session {
                     let rest = Delivery::Events { watch_id, revision, events, prev_kv, fragment };
                     backlog.deliveries.push_front(rest);
                 }
-                Ok(())
             }
             // A single revision with many events.
             Delivery::Bulk { watch_id, revision, part, prev_kv, fragment } => {
@@ -561,50 +617,27 @@ impl Session {
                     let options = EventOptions { prev_kv, fragment, is_bulk: true };
                     return self.send_events(head, &mut events, options, backlog).await;
                 }
-                let began = self.api.handle.runtime().now();
                 let response =
                     EncodedWatchResponse { head, events: Vec::new(), fields: part.wire() };
-                self.send_charged(response, charge).await?;
-                self.sent_events(part.len(), began);
-                Ok(())
+                backlog.push_events(response, part.len(), charge);
             }
             Delivery::Progress { watch_id, revision } => {
-                self.send(self.head(watch_id, revision)).await
+                backlog.push_report(self.head(watch_id, revision));
             }
-            Delivery::StreamProgress { revision } => self.send(self.head(-1, revision)).await,
-            Delivery::Compacted { watch_id, compact_revision } => {
-                self.send(WatchHead {
-                    canceled: true,
-                    compact_revision: compact_revision.0,
-                    ..self.head(watch_id, Revision(0))
-                })
-                .await
-            }
+            Delivery::StreamProgress { revision } => backlog.push_report(self.head(-1, revision)),
+            Delivery::Compacted { watch_id, compact_revision } => backlog.push_report(WatchHead {
+                canceled: true,
+                compact_revision: compact_revision.0,
+                ..self.head(watch_id, Revision(0))
+            }),
         }
-    }
-
-    /// The fast path: sends the events as the hub encoded them. `backlog.charge` already covers
-    /// their memory, and they are few enough to send without yielding.
-    async fn send_few_events(
-        &self,
-        head: WatchHead,
-        events: &[Arc<Encoded>],
-        backlog: &mut Backlog,
-    ) -> Result<(), Gone> {
-        let began = self.api.handle.runtime().now();
-        let charged = events.iter().map(|event| event.charged(/* prev_kv */ false)).sum();
-        let charge = backlog.charge.split(charged);
-        let wires = events.iter().map(|event| event.wire().clone()).collect();
-        let response = EncodedWatchResponse { head, events: wires, fields: Bytes::new() };
-        self.send_charged(response, charge).await?;
-        self.sent_events(events.len(), began);
         Ok(())
     }
 
     /// Sends events in one response, or in fragments if they are large and `fragment` is set.
     ///
-    /// With `prev_kv`, stops at a revision boundary once the batch has reached `TAKE_BYTES`, and
-    /// leaves the rest in `events`.
+    /// The response ends early, at a revision boundary, if it has fragments or if previous values
+    /// have filled the batch. The rest stays in `events`, and the header does not pass it.
     async fn send_events(
         &self,
         head: WatchHead,
@@ -613,16 +646,15 @@ impl Session {
         backlog: &mut Backlog,
     ) -> Result<(), Gone> {
         let EventOptions { prev_kv, fragment, is_bulk } = options;
-        let began = self.api.handle.runtime().now();
         let most = self.api.handle.limits().request_bytes_max + (512 << 10);
         let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
         let mut draft = Draft::new(head, backlog.charge.split(0));
-        let mut count = 0;
-        let mut work = 0;
+        let mut has_fragments = false;
         while let Some(event) = events.next() {
+            let revision = event.event().revision();
             let share = if is_bulk { 0 } else { event.charged(prev_kv) };
             let mut charge = backlog.charge.split(share);
-            let bytes = match self.encode(&event, prev_kv, &mut charge).await? {
+            let bytes = match self.encode(&event, prev_kv, &mut charge, backlog).await? {
                 Ok(bytes) => bytes,
                 Err(error) => {
                     if !is_bulk {
@@ -630,36 +662,39 @@ impl Session {
                         events.for_each(drop);
                     }
                     let reason = status::as_message(&fail(error));
+                    self.flush(backlog).await?;
                     return self.cancel(draft.head.watch_id, reason, backlog).await;
                 }
             };
 
             let is_full = draft.count > 0 && draft.bytes + bytes.len() + EVENT_FIELD_BYTES >= most;
             if fragment && is_full {
+                // NB: Go's client gives the joined fragments the header of the first one, so that
+                // one must already name the revision with which the response ends.
+                has_fragments = true;
+                draft.head.header = self.api.header(revision);
                 let next = Draft::new(draft.head.clone(), charge.split(0));
-                self.send_draft(std::mem::replace(&mut draft, next), true).await?;
+                backlog.push_draft(std::mem::replace(&mut draft, next), /* fragment */ true);
+                self.flush(backlog).await?;
                 self.drained().await;
             }
             if prev_kv {
                 backlog.encoded += bytes.len();
             }
-            count += 1;
-            work += 1 + bytes.len() / BYTES_PER_EVENT_OF_WORK;
+            backlog.work += 1 + bytes.len() / BYTES_PER_EVENT_OF_WORK;
             draft.push(bytes, charge);
 
-            let revision = event.event().revision();
-            if backlog.encoded >= TAKE_BYTES
-                && events.peek().is_some_and(|next| next.event().revision() > revision)
-            {
+            let is_at_boundary = events.peek().is_some_and(|it| it.event().revision() > revision);
+            if is_at_boundary && (has_fragments || backlog.encoded >= TAKE_BYTES) {
+                draft.head.header = self.api.header(revision);
                 break;
             }
-            if work >= EVENTS_PER_TURN {
-                work = 0;
+            if backlog.work >= EVENTS_PER_TURN {
+                backlog.work = 0;
                 self.unless_gone(yield_now()).await?;
             }
         }
-        self.send_draft(draft, /* fragment */ false).await?;
-        self.sent_events(count, began);
+        backlog.push_draft(draft, /* fragment */ false);
         Ok(())
     }
 
@@ -672,6 +707,7 @@ impl Session {
         event: &Encoded,
         prev_kv: bool,
         charge: &mut Charge,
+        backlog: &mut Backlog,
     ) -> Result<Result<Bytes, ServeError>, Gone> {
         loop {
             let encoded =
@@ -687,6 +723,7 @@ impl Session {
             }
 
             drop(bytes);
+            self.flush(backlog).await?;
             let missing = needed - charge.bytes();
             let reserved = Box::pin(self.unless_gone(self.watchers.reserve_rest(missing))).await?;
             match reserved {
@@ -710,23 +747,6 @@ impl Session {
             return Err(error);
         }
         Ok(extended.unwrap_or_else(|| event.wire().clone()))
-    }
-
-    /// Sends `draft` as one response. `fragment` tells the client that more fragments follow.
-    async fn send_draft(&self, draft: Draft, fragment: bool) -> Result<(), Gone> {
-        let Draft { head, events, fields, charge, .. } = draft;
-        let head = WatchHead { fragment, ..head };
-        let fields = fields.freeze();
-        self.send_charged(EncodedWatchResponse { head, events, fields }, charge).await
-    }
-
-    /// Records in the metrics how many events were sent, and how long that took.
-    fn sent_events(&self, count: usize, began: Instant) {
-        self.api.handle.metrics().events.add_len(count);
-        let took = self.api.handle.runtime().now() - began;
-        self.responses_took().events.observe(took);
-        let count = u32::try_from(count.max(1)).unwrap_or(u32::MAX);
-        self.responses_took().per_event.observe(took / count);
     }
 }
 

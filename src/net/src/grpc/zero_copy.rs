@@ -99,15 +99,35 @@ impl Parts {
 /// The messages of a stream, as they arrive from a channel.
 pub struct Messages<T>(Arc<Mutex<Channel<T>>>);
 
-/// Delivers each message with its budget charge. Messages are boxed because tokio's channel always
-/// allocates 32 slots, which would otherwise cost kilobytes in each idle stream.
-type Channel<T> = mpsc::Receiver<Result<(Box<T>, Charge), Status>>;
+/// Messages that are passed to the connection together, so that they can leave in one write. Each
+/// has its budget charge.
+pub type Batch<T> = Vec<(T, Charge)>;
+
+struct Channel<T> {
+    batches: mpsc::Receiver<Result<Batch<T>, Status>>,
+    /// The rest of the last batch.
+    rest: std::vec::IntoIter<(T, Charge)>,
+}
+
+impl<T> Channel<T> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(T, Charge), Status>>> {
+        loop {
+            if let Some(message) = self.rest.next() {
+                return Poll::Ready(Some(Ok(message)));
+            }
+            // Free the batch's buffer, because the stream may now be idle for hours.
+            self.rest = Default::default();
+            let Some(batch) = ready!(self.batches.poll_recv(cx)) else { return Poll::Ready(None) };
+            self.rest = batch?.into_iter();
+        }
+    }
+}
 
 impl<T: prost::Message + 'static> Messages<T> {
     /// Makes a stream from the receiving side of a channel.
     #[must_use]
-    pub fn new(messages: Channel<T>) -> Self {
-        Self(Arc::new(Mutex::new(messages)))
+    pub fn new(batches: mpsc::Receiver<Result<Batch<T>, Status>>) -> Self {
+        Self(Arc::new(Mutex::new(Channel { batches, rest: Default::default() })))
     }
 
     /// Returns a response extension that sends this stream without tonic's copy. `write` must
@@ -124,7 +144,7 @@ impl<T> Stream for Messages<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        lock(&self.0).poll_recv(cx).map_ok(|(message, _)| *message)
+        lock(&self.0).poll_next(cx).map_ok(|(message, _)| message)
     }
 }
 
@@ -162,9 +182,9 @@ struct ZeroCopyBody<T> {
 impl<T: prost::Message> ZeroCopyBody<T> {
     /// Moves the next message from the channel to `parts`, or notes the end of the stream.
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let next = ready!(lock(&self.messages.0).poll_recv(cx));
+        let next = ready!(lock(&self.messages.0).poll_next(cx));
         match next {
-            Some(Ok((message, charge))) => self.encode(*message, charge),
+            Some(Ok((message, charge))) => self.encode(message, charge),
             Some(Err(status)) => self.end = End::Due(status),
             None => self.end = End::Due(Status::ok("")),
         }
@@ -262,9 +282,10 @@ mod tests {
 
     fn response(end: Option<Status>) -> Response<Body> {
         let (send, messages) = mpsc::channel(10);
-        texts()
-            .into_iter()
-            .for_each(|text| send.try_send(Ok((Box::new(text), Charge::default()))).expect("room"));
+        for batch in texts().chunks(4) {
+            let batch = batch.iter().map(|text| (text.clone(), Charge::default())).collect();
+            send.try_send(Ok(batch)).expect("room");
+        }
         end.into_iter().for_each(|end| send.try_send(Err(end)).expect("room"));
         let mut response = Response::new(Body::from("tonic's"));
         response.extensions_mut().insert(Messages::new(messages).zero_copy(Text::write));

@@ -16,7 +16,7 @@ use super::catch_up::{CatchUpQueue, Kept, QueuePosition};
 use super::guards::{GuardKey, Guards};
 use super::index::{Index, KeyHasher, WatcherKey};
 use super::publish::Sweep;
-use super::queue::{Events, ITEM_BYTES, Item, Portion, Queue, SLACK_BYTES};
+use super::queue::{Events, ITEM_BYTES, Item, Queue, SLACK_BYTES};
 use super::ring::Ring;
 use super::spec::{Delivery, Need, RangePage, RegisterError, Registered, Taken, Wake, WatchSpec};
 
@@ -30,13 +30,22 @@ pub struct HubOptions {
     /// The maximum number of queued progress reports for a whole stream. The hub drops further
     /// ones, as etcd does when it is busy.
     pub stream_reports_max: usize,
+    /// If this many items wait for a stream, its client does not keep up, and its unsynced watchers
+    /// get several revisions per message. etcd's limit is 128, but we publish in larger bursts.
+    pub far_behind_items: usize,
     /// The number of watchers or items that one call handles while it holds the hub's lock.
     pub slice: usize,
 }
 
 impl Default for HubOptions {
     fn default() -> Self {
-        Self { ring_bytes: 32 << 20, stream_bytes: 2 << 20, stream_reports_max: 64, slice: 2048 }
+        Self {
+            ring_bytes: 32 << 20,
+            stream_bytes: 2 << 20,
+            stream_reports_max: 64,
+            far_behind_items: 1024,
+            slice: 2048,
+        }
     }
 }
 
@@ -80,9 +89,10 @@ pub(super) struct Watcher {
     pub reported: Revision,
     /// Protects the watcher's missing history from compaction after it has fallen behind.
     pub guard: Option<GuardKey>,
-    /// The sequence number of the last message with events for this watcher, so that more events
-    /// can be appended to it. See [`Deliveries`].
-    delivery: Option<u64>,
+    /// Whether several revisions from history may share a message. This is only so while the
+    /// watcher is unsynced, and because it asked for an old revision or its client reads too
+    /// slowly. A watcher that the hub has sent to history for its own reasons must not notice that.
+    pub is_far_behind: bool,
     _hold: Hold,
 }
 
@@ -92,6 +102,17 @@ impl Watcher {
     /// from history.
     pub(crate) fn first_report(&self) -> Revision {
         Revision(self.spec.start.max(self.next.0 - 1))
+    }
+
+    /// Returns the message with these events, and with `revision` in its header.
+    fn delivery(&self, events: Events, revision: Revision) -> Delivery {
+        let WatchSpec { id: watch_id, prev_kv, fragment, .. } = self.spec;
+        match events {
+            Events::Few(events) => {
+                Delivery::Events { watch_id, revision, events, prev_kv, fragment }
+            }
+            Events::Many(part) => Delivery::Bulk { watch_id, revision, part, prev_kv, fragment },
+        }
     }
 }
 
@@ -216,7 +237,6 @@ pub struct Hub {
     pub(super) next_watcher: WatcherKey,
     pub(super) streams: BTreeMap<StreamId, Stream>,
     next_stream: u64,
-    next_delivery: u64,
     pub(super) synced: Index,
     /// The streams that are waiting for history.
     pub(super) turns: CatchUpQueue,
@@ -254,7 +274,6 @@ impl Hub {
             next_watcher: 0,
             streams: BTreeMap::new(),
             next_stream: 0,
-            next_delivery: 0,
             synced: Index::default(),
             turns: CatchUpQueue::default(),
             guards: Guards::default(),
@@ -274,7 +293,9 @@ impl Hub {
         let default = HubOptions::default();
         let ring_bytes = default.ring_bytes.min(budget.limit(Pool::Events));
         let slice = buggify!("hub_has_small_slices", 8, default.slice);
-        let hub = Self::new(revision, HubOptions { ring_bytes, slice, ..default }, catch_up);
+        let far_behind_items = buggify!("hub_merges_early", 2, default.far_behind_items);
+        let options = HubOptions { ring_bytes, slice, far_behind_items, ..default };
+        let hub = Self::new(revision, options, catch_up);
         Self { budget: Some(budget.clone()), ..hub }
     }
 
@@ -397,7 +418,7 @@ impl Hub {
             reporting: false,
             reported: Revision(0),
             guard: None,
-            delivery: None,
+            is_far_behind: true,
             _hold: hold,
         };
         let key = self.next_watcher;
@@ -482,6 +503,7 @@ impl Hub {
             stream.unsynced.insert((next, key));
         } else {
             self.guards.release(watcher.guard.take());
+            watcher.is_far_behind = false;
         }
         if state == State::Synced {
             self.synced.insert(&watcher.spec.range, key);
@@ -505,7 +527,7 @@ impl Hub {
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         stream.woken = false;
         let queue = &mut stream.queue;
-        let mut out = Deliveries::new(self.next_delivery);
+        let mut out = Vec::new();
         let mut need = None;
         let mut event_bytes = 0;
         // Reports and skipped items.
@@ -524,40 +546,41 @@ impl Hub {
                     break;
                 }
                 event_bytes += live.bytes;
+                let mut events = Vec::with_capacity(live.items);
                 for _ in 0..live.items {
                     let Some(Item::Live { place, .. }) = queue.pop(&mut self.ring) else {
                         unreachable!("the items were counted")
                     };
-                    let event = self.ring.event(place).clone();
-                    out.events(watcher, event.event().revision()).push(event);
+                    events.push(self.ring.event(place).clone());
                 }
+                let revision = events[0].event().revision();
+                out.push(watcher.delivery(Events::Few(events), revision));
                 continue;
             }
             match (queue.pop(&mut self.ring).expect("the queue has a front"), watcher) {
                 (Item::History { portion, .. }, Some(watcher)) => {
                     event_bytes += portion.cost;
-                    out.history(watcher, *portion);
+                    out.push(watcher.delivery(portion.events, portion.through));
                     continue;
                 }
                 (Item::Progress { revision, .. }, Some(watcher)) => {
                     watcher.reporting = false;
-                    out.report(Delivery::Progress { watch_id: watcher.spec.id, revision });
+                    out.push(Delivery::Progress { watch_id: watcher.spec.id, revision });
                 }
                 (Item::Compacted { compact, .. }, Some(watcher)) => {
                     let watch_id = watcher.spec.id;
-                    out.report(Delivery::Compacted { watch_id, compact_revision: compact });
+                    out.push(Delivery::Compacted { watch_id, compact_revision: compact });
                 }
                 (Item::StreamProgress { revision, epoch }, _) if epoch == queue.epoch() => {
-                    out.report(Delivery::StreamProgress { revision });
+                    out.push(Delivery::StreamProgress { revision });
                 }
                 // Skip outdated reports and the items of cancelled watchers.
                 _void => {}
             }
             other_bytes += ITEM_BYTES;
         }
-        self.next_delivery = out.next();
         let charge = queue.charge.split(event_bytes);
-        self.finish_take(id, out.list, charge, need)
+        self.finish_take(id, out, charge, need)
     }
 
     /// Completes [`Hub::take`], and decides whether the stream must wait for memory. `live_need` is
@@ -722,67 +745,5 @@ impl Hub {
 
     pub(super) fn stream(&mut self, id: StreamId) -> &mut Stream {
         self.streams.get_mut(&id).expect("the stream is open")
-    }
-}
-
-/// The messages that one call of [`Hub::take`] collects. Each message has a sequence number. A
-/// watcher remembers the number of its last message, so that its next events can be appended to
-/// that message.
-struct Deliveries {
-    list: Vec<Delivery>,
-    /// The sequence number of `list[0]`.
-    first: u64,
-    /// The sequence number of the first message that may still be extended. Appending to an earlier
-    /// one would move events ahead of a report.
-    open: u64,
-}
-
-impl Deliveries {
-    fn new(first: u64) -> Self {
-        Self { list: Vec::new(), first, open: first }
-    }
-
-    fn next(&self) -> u64 {
-        self.first + self.list.len() as u64
-    }
-
-    /// Returns the list to which the watcher's next events should be appended. It reuses the
-    /// watcher's last message if that may still be extended, and otherwise starts a new one. The
-    /// message's header revision is raised to at least `known`.
-    fn events(&mut self, watcher: &mut Watcher, known: Revision) -> &mut Vec<Arc<super::Encoded>> {
-        let number = watcher.delivery.filter(|last| *last >= self.open).unwrap_or(self.next());
-        if number == self.next() {
-            let WatchSpec { id: watch_id, prev_kv, fragment, .. } = watcher.spec;
-            let revision = known;
-            let events = Vec::new();
-            self.list.push(Delivery::Events { watch_id, revision, events, prev_kv, fragment });
-            watcher.delivery = Some(number);
-        }
-        let place = usize::try_from(number - self.first).expect("it is in the list");
-        let Delivery::Events { revision, events, .. } = &mut self.list[place] else {
-            unreachable!("a watcher remembers only deliveries of this kind")
-        };
-        *revision = known.max(*revision);
-        events
-    }
-
-    /// Adds events from history. A part of a very large revision gets a message of its own.
-    fn history(&mut self, watcher: &mut Watcher, portion: Portion) {
-        let WatchSpec { id: watch_id, prev_kv, fragment, .. } = watcher.spec;
-        let revision = portion.known;
-        match portion.events {
-            Events::Few(events) => self.events(watcher, revision).extend(events),
-            Events::Many(part) => {
-                // Later events of this watcher need a new delivery.
-                watcher.delivery = None;
-                self.list.push(Delivery::Bulk { watch_id, revision, part, prev_kv, fragment });
-            }
-        }
-    }
-
-    fn report(&mut self, report: Delivery) {
-        self.list.push(report);
-        // Later events must come after this report, so they need new deliveries.
-        self.open = self.next();
     }
 }
