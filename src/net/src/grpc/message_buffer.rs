@@ -19,6 +19,7 @@ use std::task::{Context, Poll, ready};
 
 use axum::BoxError;
 use bytes::{Buf, Bytes};
+use flate2::bufread::MultiGzDecoder;
 use http_body::Frame;
 use mainstay_budget::{Charge, Claim, PREPAID};
 use mainstay_runtime::{BoxFuture, yield_now};
@@ -66,6 +67,8 @@ struct Reader<B> {
     body: B,
     intake: Intake,
     accepts_gzip: bool,
+    /// How many more messages may be read.
+    messages_left: u64,
     /// The bytes that have arrived and were not passed on.
     rest: Bytes,
     charge: Charge,
@@ -87,10 +90,19 @@ impl<B> MessageBuffer<B> {
             body,
             intake,
             accepts_gzip,
+            messages_left: u64::MAX,
             rest: Bytes::new(),
             charge: claim.charge(0),
             kept: 0,
         }))
+    }
+
+    /// Ignores whatever follows the first message, as grpc-go does in a unary call. tonic would
+    /// decode it, and would not run the method until the client has ended its stream.
+    pub(crate) fn end_after_first_message(&mut self) {
+        if let State::Between(reader) = &mut self.0 {
+            reader.messages_left = 1;
+        }
     }
 }
 
@@ -213,38 +225,51 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         Ok(())
     }
 
-    /// Decompresses a message, and returns it with a new gRPC prefix. The uncompressed length is
-    /// known in advance from the last four bytes of the gzip data (RFC 1952, section 2.3.1).
+    /// Decompresses a message, and returns it with a new gRPC prefix.
+    ///
+    /// The last four bytes of gzip data are the uncompressed length of its last member (RFC 1952,
+    /// section 2.3.1). There is rarely another member, so we first reserve memory for this length.
     async fn inflate(&mut self, packed: &[u8]) -> Result<Vec<u8>, Status> {
         let trailer = packed.last_chunk().ok_or_else(|| cannot_inflate("unexpected EOF"))?;
-        let announced = u32::from_le_bytes(*trailer);
-        let length = announced as usize;
-        let most = self.intake.bytes_max;
-        if length > most {
-            let words =
-                format!("grpc: received message after decompression larger than max {most}");
-            return Err(Status::resource_exhausted(words));
-        }
-        self.afford(length, packed.len() + INFLATER_BYTES).await?;
+        let mut room = u32::from_le_bytes(*trailer) as usize;
+        let most = self.intake.bytes_max.min(u32::MAX as usize);
+        let mut message = vec![PLAIN; HEAD];
+        let mut inflater = None;
+        while room <= most {
+            self.afford(room, packed.len() + INFLATER_BYTES).await?;
+            let inflater = inflater.get_or_insert_with(|| MultiGzDecoder::new(packed));
+            // Ask for one extra byte, to detect data that does not fit.
+            inflate_up_to(inflater, &mut message, HEAD + room + 1).await?;
 
-        // Read up to one extra byte, to detect data that is longer than the gzip trailer claims.
-        let mut message = Vec::with_capacity(HEAD + length + 1);
-        message.push(PLAIN);
-        message.extend(announced.to_be_bytes());
-        let mut inflater = flate2::bufread::GzDecoder::new(packed).take(length as u64 + 1);
-        loop {
-            let mut turn = inflater.by_ref().take(INFLATED_BYTES_PER_TURN);
-            let inflated = turn.read_to_end(&mut message).map_err(cannot_inflate)?;
-            if inflated as u64 != INFLATED_BYTES_PER_TURN {
-                break;
+            let length = message.len() - HEAD;
+            if length <= room {
+                let length = u32::try_from(length).expect("`most` fits");
+                message[1..HEAD].copy_from_slice(&length.to_be_bytes());
+                return Ok(message);
             }
-            yield_now().await;
+            room = (2 * room).min(most).max(length);
         }
+        let words = format!("grpc: received message after decompression larger than max {most}");
+        Err(Status::resource_exhausted(words))
+    }
+}
 
-        if message.len() != HEAD + length {
-            return Err(cannot_inflate("the length in its trailer is wrong"));
+/// Appends the output of `inflater` to `message`, until it ends or `message` has `length` bytes.
+async fn inflate_up_to(
+    inflater: &mut MultiGzDecoder<&[u8]>,
+    message: &mut Vec<u8>,
+    length: usize,
+) -> Result<(), Status> {
+    let missing = length - message.len();
+    message.reserve_exact(missing);
+    let mut output = inflater.take(missing as u64);
+    loop {
+        let mut turn = output.by_ref().take(INFLATED_BYTES_PER_TURN);
+        let inflated = turn.read_to_end(message).map_err(cannot_inflate)?;
+        if inflated as u64 != INFLATED_BYTES_PER_TURN {
+            return Ok(());
         }
-        Ok(message)
+        yield_now().await;
     }
 }
 
@@ -274,10 +299,14 @@ where
                 }
                 State::Between(reader) => {
                     reader.charge.set(reader.kept);
+                    if reader.messages_left == 0 {
+                        return Poll::Ready(None);
+                    }
                     let has_bytes = ready!(reader.poll_fill(cx))?;
                     if !has_bytes {
                         return Poll::Ready(None);
                     }
+                    reader.messages_left -= 1;
                     if let Some(message) = reader.take_simple() {
                         return Poll::Ready(Some(Ok(Frame::data(message))));
                     }
@@ -301,9 +330,43 @@ mod tests {
     use http_body::Body as _;
     use http_body_util::StreamBody;
     use mainstay_budget::{Budget, Pool};
-    use tonic::codegen::tokio_stream;
+    use tonic::codegen::tokio_stream::{self, StreamExt as _};
 
     use super::*;
+
+    /// Returns the messages of a client that has sent `bytes` and keeps its stream open.
+    fn unfinished(
+        bytes: Vec<u8>,
+    ) -> MessageBuffer<impl http_body::Body<Data = Bytes, Error = BoxError> + Unpin + Send> {
+        let frames = tokio_stream::iter([Ok(Frame::data(Bytes::from(bytes)))]);
+        let body = StreamBody::new(frames.chain(tokio_stream::pending()));
+        let intake = Intake { bytes_max: 1000, expansion: 1, authenticate: None };
+        MessageBuffer::new(body, intake, true, &Claim::default())
+    }
+
+    #[test]
+    fn a_unary_request_ends_with_its_first_message() {
+        let mut messages = unfinished(vec![0, 0, 0, 0, 1, 7, 0xff]);
+        messages.end_after_first_message();
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(matches!(Pin::new(&mut messages).poll_frame(&mut cx), Poll::Ready(Some(Ok(_)))));
+        assert!(matches!(Pin::new(&mut messages).poll_frame(&mut cx), Poll::Ready(None)));
+    }
+
+    #[test]
+    fn a_compressed_message_may_have_several_members() {
+        let mut packed = Vec::new();
+        for member in [&[7; 600][..], &[7; 400], &[]] {
+            let mut encoder = flate2::bufread::GzEncoder::new(member, flate2::Compression::fast());
+            encoder.read_to_end(&mut packed).expect("memory");
+        }
+        let length = u32::try_from(packed.len()).expect("short").to_be_bytes();
+        let mut messages = unfinished([&[COMPRESSED][..], &length, &packed].concat());
+        let next = Pin::new(&mut messages).poll_frame(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Some(Ok(frame))) = next else { panic!("the message is complete") };
+        let expected = [&[PLAIN][..], &1000_u32.to_be_bytes(), &[7; 1000]].concat();
+        assert_eq!(frame.into_data().expect("a message"), expected);
+    }
 
     #[test]
     fn only_long_messages_wait_for_the_memory_that_responses_hold() {

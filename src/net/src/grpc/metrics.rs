@@ -132,6 +132,10 @@ impl Call {
         &self.calls.methods()[self.index]
     }
 
+    pub(crate) fn is_unary(&self) -> bool {
+        self.method().streams == Streams::Unary
+    }
+
     /// Counts the call by the version in the client's header `client-api-version`.
     pub(crate) fn asked_by(&self, version: Option<&HeaderValue>) {
         self.calls.versions.count(self.method().streams, version.map(HeaderValue::as_bytes));

@@ -20,6 +20,7 @@ pub mod encoded;
 pub mod fast_path;
 mod message_buffer;
 pub mod metrics;
+mod path;
 pub mod traces;
 pub mod zero_copy;
 
@@ -130,7 +131,8 @@ impl<S> Grpc<S> {
 
     /// Starts the timer for the header `grpc-timeout`, if the client has sent one.
     fn start_timer(&self, headers: &HeaderMap) -> Result<Option<Timer>, Status> {
-        let Some(header) = headers.get("grpc-timeout") else { return Ok(None) };
+        let header = headers.get("grpc-timeout").filter(|header| !header.is_empty());
+        let Some(header) = header else { return Ok(None) };
         let Some(timeout) = parse_timeout(header) else {
             let text = header.to_str().unwrap_or_default();
             return Err(Status::internal(format!("malformed grpc-timeout: {text:?}")));
@@ -160,6 +162,7 @@ impl<S> Grpc<S> {
     }
 }
 
+const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 struct Timer {
@@ -199,7 +202,10 @@ where
 
         let claim = head.extensions.get::<Claim>().cloned().unwrap_or_default();
         let accepts_gzip = head.headers.contains_key(GRPC_ACCEPT_ENCODING);
-        let messages = MessageBuffer::new(body, (self.intake)(&head), accepts_gzip, &claim);
+        let mut messages = MessageBuffer::new(body, (self.intake)(&head), accepts_gzip, &claim);
+        if call.as_ref().is_some_and(Call::is_unary) {
+            messages.end_after_first_message();
+        }
         let body = Asking::new(messages, call.as_ref().map(Call::requests));
 
         let future = Box::pin(self.inner.call(Request::from_parts(head, body)));
@@ -210,28 +216,30 @@ where
 /// Makes tonic compress the response if, and only if, the request is compressed. This is what
 /// grpc-go does. By itself, tonic would compress the response for every client that accepts this.
 fn match_compression(headers: &mut HeaderMap) -> Result<(), Box<Status>> {
-    match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
-        None | Some(b"identity") => {
-            headers.remove(GRPC_ACCEPT_ENCODING);
-            Ok(())
-        }
-        Some(b"gzip") => {
-            headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-            Ok(())
-        }
-        Some(other) => {
-            let other = String::from_utf8_lossy(other);
-            let words =
-                format!("grpc: Decompressor is not installed for grpc-encoding \"{other}\"");
-            Err(Box::new(Status::unimplemented(words)))
-        }
+    let encodings = headers.get_all(GRPC_ENCODING);
+    let is_named = |name: &str| encodings.iter().any(|encoding| encoding == name);
+    let is_gzip = is_named("gzip");
+    let is_known = is_gzip || is_named("identity") || is_named("");
+    if !is_known && let Some(other) = headers.get(GRPC_ENCODING) {
+        let other = String::from_utf8_lossy(other.as_bytes());
+        let words = format!("grpc: Decompressor is not installed for grpc-encoding \"{other}\"");
+        return Err(Box::new(Status::unimplemented(words)));
     }
+
+    if is_gzip {
+        headers.insert(GRPC_ENCODING, HeaderValue::from_static("gzip"));
+        headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+    } else {
+        headers.remove(GRPC_ENCODING); // tonic would reject an empty value.
+        headers.remove(GRPC_ACCEPT_ENCODING);
+    }
+    Ok(())
 }
 
 /// Returns an error response if the request is not a gRPC request.
 fn rejection<B>(request: &Request<B>) -> Option<Response<Body>> {
-    let header = request.headers().get(CONTENT_TYPE);
-    if !header.is_some_and(is_grpc) {
+    if !request.headers().get_all(CONTENT_TYPE).iter().any(is_grpc) {
+        let header = request.headers().get(CONTENT_TYPE);
         let text = header.map(HeaderValue::as_bytes).unwrap_or_default();
         let text = String::from_utf8_lossy(text);
         let words = format!("invalid gRPC request content-type \"{text}\"");
@@ -270,7 +278,7 @@ pub fn no_memory(shortage: Shortage) -> Status {
 }
 
 /// Parses a `grpc-timeout`. It has at most 8 digits and a unit.
-pub fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
+fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -447,10 +455,16 @@ where
         self.http.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let secure =
             request.extensions().get::<Arc<ConnectionInfo>>().is_some_and(|caller| caller.secure);
-        if request.version() == Version::HTTP_2 && (!secure || mentions_grpc(request.headers())) {
+        let is_grpc =
+            request.version() == Version::HTTP_2 && (!secure || mentions_grpc(request.headers()));
+        // In etcd, gRPC without TLS is the only kind of request whose path is taken literally.
+        if secure || !is_grpc {
+            path::unescape(request.uri_mut());
+        }
+        if is_grpc {
             Either::Grpc(Box::pin(self.grpc.call(request)))
         } else {
             Either::Http(Box::pin(self.http.call(request)))
@@ -486,5 +500,35 @@ where
                 Poll::Ready(Ok(response.map(ResponseBody::plain)))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_known_encoding_is_enough_and_an_empty_one_means_none() {
+        let is_compressed = |encodings: &[&'static str]| {
+            let mut headers = HeaderMap::new();
+            for encoding in encodings {
+                headers.append(GRPC_ENCODING, HeaderValue::from_static(encoding));
+            }
+            match_compression(&mut headers).ok()?;
+            Some(headers.contains_key(GRPC_ACCEPT_ENCODING))
+        };
+        assert_eq!(is_compressed(&[]), Some(false));
+        assert_eq!(is_compressed(&[""]), Some(false));
+        assert_eq!(is_compressed(&["zstd", "identity"]), Some(false));
+        assert_eq!(is_compressed(&["zstd", "gzip"]), Some(true));
+        assert_eq!(is_compressed(&["zstd"]), None);
+    }
+
+    #[test]
+    fn one_content_type_of_grpc_is_enough() {
+        let other = || Request::post("/").header(CONTENT_TYPE, "text/plain");
+        let both = other().header(CONTENT_TYPE, "application/grpc");
+        assert!(rejection(&both.body(()).expect("valid")).is_none());
+        assert!(rejection(&other().body(()).expect("valid")).is_some());
     }
 }

@@ -115,7 +115,7 @@ fn idle_connections_give_way_to_new_ones_before_busy_ones_do() {
 }
 
 #[test]
-fn a_compressed_message_may_not_be_longer_than_its_trailer_says() {
+fn a_false_length_in_a_gzip_trailer_does_not_evade_the_size_limit() {
     use std::io::Write;
     run(|rt| async move {
         let (server, _) = limited(&rt).await;
@@ -130,6 +130,6 @@ fn a_compressed_message_may_not_be_longer_than_its_trailer_says() {
         let response = channel(&rt, server.serving.address()).call(request.expect("valid")).await;
         let status =
             Status::from_header_map(response.expect("a response").headers()).expect("an error");
-        assert!(status.message().ends_with("the length in its trailer is wrong"), "{status}");
+        assert!(status.message().ends_with("after decompression larger than max 1000"), "{status}");
     });
 }

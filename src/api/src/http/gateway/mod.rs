@@ -32,7 +32,6 @@ use axum::routing::any;
 use bytes::Bytes;
 use mainstay_budget::Claim;
 use mainstay_member::frontend::LocalMember;
-use mainstay_net::grpc::parse_timeout;
 use mainstay_runtime::BoxFuture;
 use mainstay_types::Origin;
 use prost_reflect::MethodDescriptor;
@@ -50,6 +49,7 @@ mod request;
 mod response;
 #[cfg(test)]
 mod tests;
+mod timeout;
 mod websocket;
 mod writer;
 
@@ -218,16 +218,16 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
         let name = name.as_str().strip_prefix(METADATA_PREFIX);
         // Drop names that gRPC reserves.
         let name = name.filter(|name| !name.starts_with("grpc-"));
-        if let Some(name) = name.and_then(|name| HeaderName::try_from(name).ok()) {
+        // Like etcd, skip values that gRPC does not allow, instead of rejecting the request.
+        let is_printable = value.as_bytes().iter().all(|byte| (b' '..=b'~').contains(byte));
+        if is_printable && let Some(name) = name.and_then(|name| HeaderName::try_from(name).ok()) {
             metadata.append(name, value.clone());
         }
     }
-    if let Some(timeout) = headers.get("grpc-timeout") {
-        if parse_timeout(timeout).is_none() {
-            let text = String::from_utf8_lossy(timeout.as_bytes());
-            return Err(Status::invalid_argument(format!("invalid grpc-timeout: {text}")));
-        }
-        metadata.insert("grpc-timeout", timeout.clone());
+    if let Some(header) = headers.get("grpc-timeout")
+        && let Some(timeout) = timeout::for_grpc(header)?
+    {
+        metadata.insert("grpc-timeout", timeout);
     }
     if let Some(token) = headers.get(AUTHORIZATION) {
         metadata.insert(AUTHORIZATION, token.clone());

@@ -3,7 +3,9 @@
 //!
 //! If the method takes a stream, the client may send several JSON objects one after the other. Each
 //! object is passed on as soon as it is complete. Like etcd, a method without a stream takes the
-//! first object and ignores the rest. If the body is empty, its message is empty, too.
+//! first object and ignores the rest. If the body is empty, its message is empty, too. Text that
+//! is no valid message ends a stream's requests, but the earlier ones are still served: a watch
+//! survives a stray byte after its request.
 //!
 //! A body that cannot be read ends with an error. The service then drops the call without a
 //! response, because it assumes that the client is gone. So [`Requests`] also sends the reason to
@@ -23,7 +25,7 @@ use prost::Message;
 use prost_reflect::MessageDescriptor;
 use prost_reflect::MethodDescriptor;
 use tokio::sync::oneshot;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::HEAD_BYTES;
 use super::reader::from_json;
@@ -105,6 +107,7 @@ pub(super) struct Requests {
     scanner: Scanner,
     /// Whether no further message will be read from `body`.
     ended: bool,
+    has_passed_message: bool,
     /// Passes a read or parse error to the response side, which reports it to the client.
     failed: Option<oneshot::Sender<Status>>,
     /// The memory for `text`. Twice its length is charged, because it grows by doubling.
@@ -132,6 +135,7 @@ impl Requests {
             text: BytesMut::new(),
             scanner: Scanner::default(),
             ended: false,
+            has_passed_message: false,
             failed: Some(failed),
             charge: Charge::default(),
             offload: None,
@@ -264,7 +268,15 @@ impl http_body::Body for Requests {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         Poll::Ready(match ready!(this.poll_next(cx)) {
-            Ok(message) => message.map(|message| Ok(Frame::data(message))),
+            Ok(None) => None,
+            Ok(Some(message)) => {
+                this.has_passed_message = true;
+                Some(Ok(Frame::data(message)))
+            }
+            Err(status) if this.has_passed_message && status.code() == Code::InvalidArgument => {
+                this.ended = true;
+                None
+            }
             Err(status) => {
                 this.ended = true;
                 this.growing = None;

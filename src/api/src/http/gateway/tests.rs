@@ -350,6 +350,26 @@ fn a_stream_takes_all_objects_and_a_unary_method_the_first() {
 }
 
 #[test]
+fn metadata_that_is_not_ascii_is_left_out() {
+    let mut headers = http::HeaderMap::new();
+    headers.insert("grpc-metadata-a", "plain text".parse().expect("a value"));
+    headers.insert("grpc-metadata-b", http::HeaderValue::from_bytes(b"\xff").expect("a value"));
+    let metadata = super::metadata(&headers).expect("no error");
+    assert_eq!(metadata["a"], "plain text");
+    assert!(!metadata.contains_key("b"));
+}
+
+#[test]
+fn a_stream_serves_the_requests_before_invalid_text() {
+    for rest in ["\0", ",{}", "{", r#"{"ID":true}{}"#] {
+        let text = format!("{{}}{rest}");
+        let (messages, error) = passed("lease/keepalive", text.as_bytes(), 1, 100);
+        assert_eq!(messages.len(), 1, "{rest}");
+        assert!(error.is_none(), "{rest}");
+    }
+}
+
+#[test]
 fn a_body_that_is_cut_or_too_long_ends_with_the_reason() {
     for path in ["lease/keepalive", "lease/revoke"] {
         let code = |text: &[u8]| passed(path, text, 10, 50).1.expect("an error").code();
