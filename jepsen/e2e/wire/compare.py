@@ -29,6 +29,7 @@ from sides import Comparison, Pair, Side, make_certificates
 # Modules with a function `run(rng, pair)` that yields `Comparison`s.
 PARTS = [
     "responses",
+    "admission",
     "handshakes",
 ]
 SEEDS_PER_COMPACTION = 50
