@@ -173,6 +173,7 @@ where
         headers: &mut HeaderMap,
     ) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
+        let is_chunked = parts.version == Version::HTTP_11;
         let (body, failed) = Requests::new(body, method, self.text_bytes_max);
         let claim = parts.extensions.get::<Claim>().cloned().unwrap_or_default();
         let body = body.within(&claim, self.offload(mainstay_net::origin(&parts.extensions)));
@@ -194,7 +195,7 @@ where
                 poll_fn(|cx| messages.poll_next(cx)).await?;
                 json(first.text)
             }
-            Some(first) => json(Body::new(Pieces::new(messages, first))),
+            Some(first) => json(Body::new(Pieces::new(messages, first, is_chunked))),
         })
     }
 }

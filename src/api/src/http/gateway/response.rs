@@ -2,6 +2,9 @@
 //!
 //! The gateway translates a response while the client reads it. So the JSON of a large response is
 //! never in memory as a whole, and the events of a slow watcher wait as for every other client.
+//!
+//! The exception is a message of a stream over HTTP/1.1. etcd sends it as one HTTP chunk, and
+//! clients such as etcd3gw parse each chunk as a JSON document. [`Line`] joins its pieces.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,13 +14,21 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, Bytes};
 use http_body::{Body as _, Frame};
-use mainstay_budget::Claim;
+use mainstay_budget::{Charge, Claim};
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use super::HEAD_BYTES;
 use super::writer::{Arrived, PIECE_BYTES, Writer};
+
+/// A [`Line`] up to this size never lacks memory. It is enough for an event with the largest value
+/// and previous value that the default flags allow. The budget has admitted the encoded message,
+/// which is three quarters of that, and leaves room for such an excess.
+const LINE_BYTES_GRANTED: usize = 5 << 20;
+
+/// The number of pieces that are added to a [`Line`] before the task yields.
+const PIECES_PER_TURN: usize = 32;
 
 /// Translates a gRPC response to JSON incrementally. Each message of a stream becomes one line.
 pub(super) struct Messages {
@@ -133,13 +144,66 @@ pub(super) struct Pieces {
     messages: Messages,
     /// The first chunk of JSON. It was read in advance, because the HTTP status depends on it.
     first: Option<Piece>,
+    /// Set if each message should be one frame of the body, which hyper sends as one chunk.
+    line: Option<Line>,
     ended: bool,
 }
 
+/// The text of a message whose end has not been translated yet.
+struct Line {
+    text: Vec<u8>,
+    charge: Charge,
+}
+
+impl Line {
+    /// Appends a piece, and returns the text if it must be sent now: at the end of the message, or
+    /// if there is no memory for more. Several chunks suit most clients, but an error suits none.
+    fn push(&mut self, piece: Piece) -> Option<Piece> {
+        if self.text.is_empty() && piece.is_last {
+            return Some(piece);
+        }
+        self.text.extend_from_slice(&piece.text);
+        if self.text.len() <= LINE_BYTES_GRANTED {
+            self.charge.set(self.text.len());
+        }
+        let has_memory = self.charge.try_cover(self.text.len());
+        if has_memory && !piece.is_last {
+            return None;
+        }
+
+        // The connection charges for what it has not written yet.
+        self.charge.set(0);
+        Some(Piece { text: std::mem::take(&mut self.text), is_last: piece.is_last })
+    }
+}
+
 impl Pieces {
-    /// Creates a body that yields `first`, and then the rest of `messages`.
-    pub(super) fn new(messages: Messages, first: Piece) -> Self {
-        Self { messages, first: Some(first), ended: false }
+    /// Creates a body that yields `first`, and then the rest of `messages`. `is_chunked` means
+    /// that the client can see where the body's frames end.
+    pub(super) fn new(messages: Messages, first: Piece, is_chunked: bool) -> Self {
+        let line = (is_chunked && messages.streams)
+            .then(|| Line { text: Vec::new(), charge: messages.claim.charge(0) });
+        Self { messages, first: Some(first), line, ended: false }
+    }
+
+    /// Returns the text of the body's next frame, or `None` at its end.
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Piece>, Status>> {
+        for _ in 0..PIECES_PER_TURN {
+            let next = match self.first.take() {
+                Some(first) => Some(first),
+                None => ready!(self.messages.poll_next(cx))?,
+            };
+            let Some(piece) = next else { return Poll::Ready(Ok(None)) };
+            let due = match &mut self.line {
+                Some(line) => line.push(piece),
+                None => Some(piece),
+            };
+            if due.is_some() {
+                return Poll::Ready(Ok(due));
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
     }
 }
 
@@ -162,10 +226,7 @@ impl http_body::Body for Pieces {
         if this.ended {
             return Poll::Ready(None);
         }
-        let next = match this.first.take() {
-            Some(first) => Ok(Some(first)),
-            None => ready!(this.messages.poll_next(cx)),
-        };
+        let next = ready!(this.poll_next(cx));
         this.ended = !matches!(next, Ok(Some(_)));
         Poll::Ready(match next {
             Ok(piece) => piece.map(|piece| Ok(Frame::data(piece.text.into()))),

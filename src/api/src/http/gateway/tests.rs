@@ -244,7 +244,7 @@ fn a_large_response_is_translated_only_as_far_as_the_client_takes_it() {
     let (mut messages, taken) = respond("kv/range", &range.encode_to_vec(), "0");
     let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
     assert!(!first.is_last);
-    let mut body = ResponseBody::new(messages, first);
+    let mut body = ResponseBody::new(messages, first, /* is_chunked */ true);
     let mut text = Vec::new();
     while let Some(frame) = ready(|cx| Pin::new(&mut body).poll_frame(cx)) {
         let piece = frame.expect("no error").into_data().expect("no trailers");
@@ -257,11 +257,41 @@ fn a_large_response_is_translated_only_as_far_as_the_client_takes_it() {
 }
 
 #[test]
+fn a_message_of_a_stream_is_one_frame_only_if_the_client_sees_chunks() {
+    let frame_count = |value_bytes: usize, is_chunked: bool| {
+        let kv = KeyValue { value: vec![7; value_bytes].into(), ..Default::default() };
+        let events = vec![Event { kv: Some(kv), ..Default::default() }];
+        let response = pb::WatchResponse { events, ..Default::default() };
+        let (mut messages, _) = respond("watch", &response.encode_to_vec(), "0");
+        let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
+        let mut body = ResponseBody::new(messages, first, is_chunked);
+        let mut frames = Vec::new();
+        loop {
+            match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Some(frame)) => {
+                    frames.push(frame.expect("no error").into_data().expect("no trailers"));
+                }
+                Poll::Ready(None) => break,
+                // The body only yields, because all pieces are there.
+                Poll::Pending => {}
+            }
+        }
+        let expected = format!("{{\"result\":{}}}\n", show("WatchResponse", &response));
+        assert!(frames.concat() == expected.as_bytes(), "the frames are the whole message");
+        frames.len()
+    };
+    for value_bytes in [1, 6_000, 1_000_000, 8_000_000] {
+        assert_eq!(frame_count(value_bytes, true), 1, "{value_bytes} bytes");
+    }
+    assert!(frame_count(1_000_000, false) > 100);
+}
+
+#[test]
 fn a_response_that_fails_within_a_message_ends_with_an_error_of_the_connection() {
     let text = |path: &str, message: &[u8], status| {
         let (mut messages, _) = respond(path, message, status);
         let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
-        let mut body = ResponseBody::new(messages, first);
+        let mut body = ResponseBody::new(messages, first, /* is_chunked */ true);
         let mut text = Vec::new();
         while let Some(frame) = ready(|cx| Pin::new(&mut body).poll_frame(cx)) {
             text.extend_from_slice(&frame.ok()?.into_data().expect("no trailers"));

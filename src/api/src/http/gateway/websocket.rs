@@ -21,7 +21,7 @@ use axum::http::header::{
     AUTHORIZATION, CONNECTION, HeaderValue, ORIGIN, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, UPGRADE,
 };
-use axum::http::{Method, StatusCode};
+use axum::http::{Method, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -65,6 +65,8 @@ pub(super) fn is_upgrade(request: &Request) -> bool {
 fn inner(request: &Request, messages: mpsc::Receiver<Bytes>) -> Request {
     let mut inner = Request::new(Body::new(Messages(messages)));
     *inner.method_mut() = Method::POST;
+    // Like HTTP/2, WebSocket hides its frames from the application, so no line must be sent whole.
+    *inner.version_mut() = Version::HTTP_2;
     inner.uri_mut().clone_from(request.uri());
     let headers = request.headers();
     if let Some(origin) = headers.get(ORIGIN) {
