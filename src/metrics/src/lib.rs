@@ -155,6 +155,32 @@ pub struct Pages {
     pub sent: Counter,
 }
 
+/// The protocol in which a client has made an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Tls,
+    Http1,
+    Http2,
+}
+
+/// Counts rejected connections and streams by [`Protocol`].
+#[derive(Debug, Default)]
+pub struct Rejections {
+    tls: Counter,
+    http1: Counter,
+    http2: Counter,
+}
+
+impl Rejections {
+    pub fn of(&self, protocol: Protocol) -> &Counter {
+        match protocol {
+            Protocol::Tls => &self.tls,
+            Protocol::Http1 => &self.http1,
+            Protocol::Http2 => &self.http2,
+        }
+    }
+}
+
 /// How long it takes to send the responses of watches.
 #[derive(Debug)]
 pub struct WatchResponses {
@@ -269,6 +295,8 @@ pub struct Metrics {
     pub events: Counter,
     /// The responses of watches.
     pub watch_responses: WatchResponses,
+    /// Connections and streams that the listeners have rejected before they became requests.
+    pub rejections: Arc<Rejections>,
     /// Streams of requests that contained something invalid, by the name of their API.
     pub streams_failed: Family<&'static str, Counter>,
     pub leases_granted: Counter,
@@ -344,6 +372,7 @@ impl Metrics {
                 control: Histogram::new(SHORT),
                 progress: Histogram::new(SHORT),
             },
+            rejections: Arc::default(),
             streams_failed: Family::default(),
             leases_granted: Counter::default(),
             lease_ttl: Histogram::new(TTL),

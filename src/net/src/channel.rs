@@ -488,7 +488,6 @@ impl Connector {
             .timer(self.clock.clone())
             .initial_stream_window_size(stream_window)
             .initial_connection_window_size(settings.connection_window)
-            .max_frame_size(settings.frame_max)
             .max_header_list_size(settings.header_list_max)
             .max_send_buf_size(settings.send_buffer_max)
             // Disable the limit on resets, as the server does. Otherwise, late frames of cancelled

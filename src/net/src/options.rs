@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::request::Parts;
 use mainstay_budget::{Account, Budget, Pool, RequestKind};
+use mainstay_metrics::Rejections;
 
 use super::caller::ConnectionInfo;
 use super::connections::Connections;
@@ -29,6 +30,8 @@ pub struct Options {
     /// Chooses the budget account that pays for each request. If `None`, the connection's account
     /// in the endpoint's default pool pays.
     pub payers: Option<Payers>,
+    /// Counts what the listener rejects before it becomes a request.
+    pub rejections: Arc<Rejections>,
     pub handshake_timeout: Duration,
     /// The time limit for the headers of a request, and for the first bytes of a connection.
     pub head_timeout: Duration,
@@ -49,6 +52,7 @@ impl Options {
             connections: Connections::at_most(usize::MAX),
             budget: None,
             payers: None,
+            rejections: Arc::default(),
             names_member: false,
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(300),
@@ -146,7 +150,6 @@ pub struct Http2 {
     pub stream_window: u32,
     /// The number of bytes that all streams of a client's connection may receive together.
     pub connection_window: u32,
-    pub frame_max: u32,
     /// The maximum number of open streams per client. `u32::MAX` means no limit.
     pub streams_max: u32,
     pub header_list_max: u32,
@@ -170,7 +173,6 @@ impl Http2 {
         Self {
             stream_window,
             connection_window: STREAM_WINDOWS * stream_window,
-            frame_max: 16 << 10,
             streams_max: u32::MAX,
             header_list_max: 32 << 10,
             send_buffer_max: 256 << 10,

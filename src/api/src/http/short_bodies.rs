@@ -33,7 +33,7 @@ async fn respond(request: Request, next: Next) -> Response {
     if let Some(claim) = head.extensions.get::<Claim>() {
         claim.charge(length.unwrap_or_default()).keep();
     }
-    match to_bytes(body, SHORT_BYTES).await {
+    match to_bytes(body, length.unwrap_or_default()).await {
         Ok(body) => next.run(Request::from_parts(head, Body::from(body))).await,
         Err(error) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
     }

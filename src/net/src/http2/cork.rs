@@ -10,7 +10,7 @@
 //! TLS, the buffer contains the plaintext, so that TLS records are filled too.
 //!
 //! All plaintext of a connection passes through here. So this module also counts
-//! [pings](super::keepalive), corrects [authorities](super::authority), and shows a client what its
+//! [pings](super::keepalive), [normalises](super::normaliser) requests, and shows a client what its
 //! server sends.
 //!
 //! Invariants:
@@ -39,9 +39,10 @@ use hyper::rt::ReadBufCursor;
 use mainstay_runtime::buggify;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::authority::Authorities;
+use super::headers::Problem;
 use super::keepalive::Pings;
-use super::meter::Meter;
+use super::meter::{Meter, Resets};
+use super::normaliser::Normaliser;
 use super::write_buffer::WriteBuffer;
 use crate::lock;
 
@@ -84,6 +85,10 @@ pub(crate) struct State {
     pub(crate) has_acknowledged: bool,
     /// See [`Meter::has_too_many_violations`].
     pub(crate) has_too_many_violations: bool,
+    /// See [`Meter::resets`].
+    pub(crate) resets: Resets,
+    /// Whether an EOF waits for [`Cork::pass_eof`].
+    pub(crate) is_eof_held: bool,
 }
 
 /// The byte stream that the HTTP library reads and writes.
@@ -148,18 +153,27 @@ struct Incoming {
     /// Tracks the memory use and protocol violations that a client's frames cause.
     meter: Option<Meter>,
     listener: Option<ReadListener>,
-    /// Rewrites URLs in the `:authority` header. `None` if the connection does not need that.
-    authorities: Option<Authorities>,
-    /// The output of `authorities` that the HTTP library has not read yet. Reads return it first.
-    corrected: BytesMut,
+    normaliser: Option<Normaliser>,
+    /// The output of `normaliser` for which the HTTP library had no room. Reads return it first.
+    overflow: BytesMut,
+    eof: Eof,
+}
+
+/// What a read does at the end of the client's bytes.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Eof {
+    #[default]
+    Passes,
+    WillBeHeld,
+    /// The end has arrived, and reads are pending without a waker.
+    Held,
 }
 
 /// What became of bytes that were just read.
 enum Handover {
     /// The HTTP library has got the bytes, or there are none left because of EOF.
     Done,
-    /// The bytes went to `authorities`, and the HTTP library has got nothing. They appear in
-    /// `corrected`, possibly only after more bytes have been read.
+    /// The HTTP library has got nothing, because the normaliser needs more bytes or the EOF is held.
     Withheld,
 }
 
@@ -258,6 +272,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
             held: unwritten + meter.map_or(0, Meter::hidden_bytes),
             has_acknowledged: meter.is_some_and(Meter::has_acknowledged),
             has_too_many_violations: meter.is_some_and(Meter::has_too_many_violations),
+            resets: meter.map(Meter::resets).unwrap_or_default(),
+            is_eof_held: shared.incoming.eof == Eof::Held,
         }
     }
 
@@ -271,10 +287,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         lock(&self.0).incoming.listener = Some(Box::new(listener));
     }
 
-    /// Starts to rewrite URLs in the client's `:authority` headers. Call this before the first
-    /// read.
-    pub(crate) fn correct_authorities(&self) {
-        lock(&self.0).incoming.authorities = Some(Authorities::new());
+    /// Starts to normalise the client's frames. Call this and `meter` before the first read.
+    pub(crate) fn normalise(&self, normaliser: Normaliser) {
+        lock(&self.0).incoming.normaliser = Some(normaliser);
+    }
+
+    /// Returns why the normaliser has last made the HTTP library reject something, and forgets it.
+    pub(crate) fn take_problem(&self) -> Option<Problem> {
+        lock(&self.0).incoming.normaliser.as_mut()?.take_problem()
+    }
+
+    /// Hides the end of the client's bytes from the HTTP library until [`Self::pass_eof`].
+    pub(crate) fn hold_eof(&self) {
+        lock(&self.0).incoming.eof = Eof::WillBeHeld;
+    }
+
+    /// Lets the next read report an EOF. The caller must poll the connection again.
+    pub(crate) fn pass_eof(&self) {
+        lock(&self.0).incoming.eof = Eof::Passes;
     }
 
     /// Tells whether the client has sent pings too often. If so, it queues a GOAWAY frame.
@@ -294,6 +324,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     /// to the socket, and `end_turn` is not needed.
     pub(crate) fn release(&self) {
         lock(&self.0).released = true;
+        self.pass_eof();
     }
 }
 
@@ -320,7 +351,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
         let mut handover = Handover::Withheld;
         let mut take = |bytes: &[u8]| {
             self.read_in_turn += bytes.len();
-            handover = self.incoming.hand_on(bytes, put);
+            handover = self.incoming.hand_on(bytes, room, put);
         };
         let result = ready!((self.read_from)(&mut self.socket, cx, room, &mut take));
         if let Err(error) = result {
@@ -335,7 +366,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
     /// Like [`Self::read_socket`], for the bytes in `ahead`.
     fn read_ahead(&mut self, room: usize, put: &mut impl FnMut(&[u8])) -> Handover {
         let bytes = self.ahead.split_to(self.ahead.len().min(room));
-        self.incoming.hand_on(&bytes, put)
+        self.incoming.hand_on(&bytes, room, put)
     }
 
     /// Writes the buffer to the socket and flushes the socket.
@@ -413,7 +444,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
             pings.on_write(bytes);
         }
         if let Some(meter) = &mut self.incoming.meter {
-            meter.on_write(bytes);
+            let settings = meter.on_write(bytes);
+            if let Some(normaliser) = &mut self.incoming.normaliser {
+                normaliser.expect_acks(settings);
+            }
         }
         self.written_in_turn += bytes.len();
         self.unwritten.push(bytes);
@@ -446,40 +480,44 @@ impl Incoming {
         }
     }
 
-    /// Runs the hooks on bytes that were just read (empty at EOF). Passes them to `put`, unless
-    /// `authorities` must filter them first.
-    fn hand_on(&mut self, bytes: &[u8], put: &mut impl FnMut(&[u8])) -> Handover {
+    /// Runs the hooks on bytes that were just read (empty at EOF), and passes them to `put`. The
+    /// normaliser may make more of them, so what exceeds `room` stays in `overflow`.
+    fn hand_on(&mut self, bytes: &[u8], room: usize, put: &mut impl FnMut(&[u8])) -> Handover {
         self.on_read(bytes);
-        let Some(authorities) = &mut self.authorities else {
+        let is_eof = bytes.is_empty();
+        if is_eof && self.eof == Eof::WillBeHeld {
+            self.eof = Eof::Held;
+            return Handover::Withheld;
+        }
+        let Some(normaliser) = &mut self.normaliser else {
             put(bytes);
             return Handover::Done;
         };
 
-        let is_eof = bytes.is_empty();
-        authorities.pass(bytes, &mut self.corrected);
-        if is_eof {
-            authorities.end(&mut self.corrected);
-        }
-        if is_eof || authorities.are_fine() {
-            self.authorities = None;
-        }
-        if is_eof && self.corrected.is_empty() { Handover::Done } else { Handover::Withheld }
+        let mut left = room;
+        normaliser.pass(bytes, &mut |ready: &[u8]| {
+            let (now, later) = ready.split_at(ready.len().min(left));
+            put(now);
+            left -= now.len();
+            self.overflow.extend_from_slice(later);
+        });
+        if left < room || is_eof { Handover::Done } else { Handover::Withheld }
     }
 
-    /// Passes at most `room` bytes from `corrected` to `put`.
-    fn hand_on_corrected(&mut self, room: usize, put: &mut impl FnMut(&[u8])) {
-        let count = self.corrected.len().min(room);
-        put(&self.corrected.split_to(count));
-        if self.corrected.is_empty() {
+    /// Passes at most `room` bytes from `overflow` to `put`.
+    fn hand_on_overflow(&mut self, room: usize, put: &mut impl FnMut(&[u8])) {
+        let count = self.overflow.len().min(room);
+        put(&self.overflow.split_to(count));
+        if self.overflow.is_empty() {
             // Free the buffer.
-            self.corrected = BytesMut::new();
+            self.overflow = BytesMut::new();
         }
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
-    /// Reads at most `wanted` bytes, and passes them to `put`. The sources, in order, are the
-    /// rewritten headers in `corrected`, the bytes in `ahead`, and the socket.
+    /// Reads at most `wanted` bytes, and passes them to `put`. The sources, in order, are
+    /// `overflow`, `ahead` and the socket.
     fn read(
         &self,
         cx: &mut Context<'_>,
@@ -497,8 +535,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
             return Poll::Ready(Ok(()));
         }
 
-        // Repeat while `authorities` withholds the bytes, because a read without bytes means EOF.
+        // Repeat while bytes are withheld, because a read without bytes means EOF.
         loop {
+            if shared.incoming.eof == Eof::Held {
+                return Poll::Pending;
+            }
             let allowance = shared.read_allowance();
             if allowance == 0 {
                 // Yield to the other tasks, and continue in the next turn.
@@ -507,8 +548,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
             }
             let room = wanted.min(read_max).min(allowance);
 
-            if !shared.incoming.corrected.is_empty() {
-                shared.incoming.hand_on_corrected(room, &mut put);
+            if !shared.incoming.overflow.is_empty() {
+                shared.incoming.hand_on_overflow(room, &mut put);
                 return Poll::Ready(Ok(()));
             }
             let handover = if shared.ahead.is_empty() {
@@ -721,7 +762,7 @@ mod tests {
         let head = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\x3f\0\x01\x04\0\0\0\x01";
         let socket = tokio::io::join(tokio::io::repeat(0x82), tokio::io::sink());
         let (cork, mut corked) = cork(socket, Bytes::from_static(head));
-        cork.correct_authorities();
+        cork.normalise(Normaliser::new(usize::MAX));
         let cx = &mut Context::from_waker(Waker::noop());
         let mut room = vec![0; READ_MAX];
         let mut read = || {
@@ -759,10 +800,11 @@ mod tests {
     }
 
     #[test]
-    fn bytes_held_back_for_correction_are_waited_for_and_the_end_sets_them_free() {
-        let begun = [crate::http2::frames::PREFACE, &[0, 0, 9, 1, 4, 0, 0, 0, 1, 0x83]].concat();
+    fn a_normalised_block_that_exceeds_the_reader_s_room_arrives_in_later_reads() {
+        let preface = crate::http2::frames::PREFACE;
+        let begun = [preface, &[0, 0, 1, 1, 4, 0, 0, 0, 1, 0x83]].concat();
         let (cork, mut corked) = cork(tokio::io::empty(), begun.clone().into());
-        cork.correct_authorities();
+        cork.normalise(Normaliser::new(usize::MAX));
         let cx = &mut Context::from_waker(Waker::noop());
         let mut seen = Vec::new();
         loop {
@@ -775,7 +817,7 @@ mod tests {
             }
             seen.extend_from_slice(buf.filled());
         }
-        assert_eq!(seen, begun);
+        assert_eq!(seen, [preface, &[0, 0, 2, 1, 4, 0, 0, 0, 1, 0x83, 0x86]].concat());
     }
 
     #[test]

@@ -10,10 +10,12 @@ pub(crate) const HEAD_LEN: usize = 9;
 
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
+pub(crate) const PRIORITY_FRAME: u8 = 2;
 pub(crate) const RST_STREAM: u8 = 3;
 pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const PING: u8 = 6;
 pub(crate) const GOAWAY: u8 = 7;
+pub(crate) const WINDOW_UPDATE: u8 = 8;
 pub(crate) const CONTINUATION: u8 = 9;
 
 pub(crate) const END_STREAM: u8 = 1;
@@ -39,12 +41,11 @@ impl Head {
         Some(Self { len, kind, flags, stream })
     }
 
-    /// Appends the encoded header to `out`.
-    pub(crate) fn write(self, out: &mut Vec<u8>) {
-        let len = u32::try_from(self.len).expect("a frame's length has 24 bits");
-        out.extend(&len.to_be_bytes()[1..]);
-        out.extend([self.kind, self.flags]);
-        out.extend(self.stream.to_be_bytes());
+    /// Returns the encoded header.
+    pub(crate) fn bytes(self) -> [u8; HEAD_LEN] {
+        let [_, a, b, c] = u32::try_from(self.len).expect("a length has 24 bits").to_be_bytes();
+        let [s0, s1, s2, s3] = self.stream.to_be_bytes();
+        [a, b, c, self.kind, self.flags, s0, s1, s2, s3]
     }
 }
 

@@ -26,6 +26,15 @@ const BLOCK_BYTES: usize = 192 << 10;
 const VIOLATIONS_MAX: usize = 1024;
 /// The codes `PROTOCOL_ERROR`, `FLOW_CONTROL_ERROR` and `FRAME_SIZE_ERROR` (RFC 9113, section 7).
 const VIOLATIONS: [u32; 3] = [1, 3, 6];
+/// The code for a stream beyond `--max-concurrent-streams`.
+const REFUSED_STREAM: u32 = 7;
+
+/// The streams that h2 has reset because it did not accept them.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Resets {
+    pub count: usize,
+    pub last_code: u32,
+}
 
 /// Tracks the queued replies and protocol violations that one client causes inside h2.
 pub(crate) struct Meter {
@@ -35,6 +44,7 @@ pub(crate) struct Meter {
     unanswered: usize,
     is_in_block: bool,
     violations: usize,
+    resets: Resets,
     has_acknowledged: bool,
 }
 
@@ -46,6 +56,7 @@ impl Meter {
             unanswered: 0,
             is_in_block: false,
             violations: 0,
+            resets: Resets::default(),
             has_acknowledged: false,
         }
     }
@@ -61,16 +72,27 @@ impl Meter {
     }
 
     /// Reduces `unanswered` for outgoing bytes, and counts any resets for protocol errors in them.
-    pub(crate) fn on_write(&mut self, mut bytes: &[u8]) {
+    /// Returns how many of their frames are settings that the client must acknowledge.
+    pub(crate) fn on_write(&mut self, mut bytes: &[u8]) -> usize {
+        let mut settings = 0;
         self.unanswered = self.unanswered.saturating_sub(bytes.len() / BYTES_PER_FRAME);
         while let Some(head) = self.written.next(&mut bytes) {
-            let code = bytes.first_chunk().map(|code| u32::from_be_bytes(*code));
-            let is_violation =
-                head.kind == RST_STREAM && code.is_some_and(|code| VIOLATIONS.contains(&code));
+            if head.kind == SETTINGS && head.flags & ACK == 0 {
+                settings += 1;
+            }
+            if head.kind != RST_STREAM {
+                continue;
+            }
+            let code = bytes.first_chunk().map_or(0, |code| u32::from_be_bytes(*code));
+            let is_violation = VIOLATIONS.contains(&code);
             if is_violation {
                 self.violations += 1;
             }
+            if is_violation || code == REFUSED_STREAM {
+                self.resets = Resets { count: self.resets.count + 1, last_code: code };
+            }
         }
+        settings
     }
 
     /// Records that h2 has no more output, so no replies are queued.
@@ -93,6 +115,11 @@ impl Meter {
     /// Tells whether the client has caused so many protocol errors that it must be disconnected.
     pub(crate) fn has_too_many_violations(&self) -> bool {
         self.violations > VIOLATIONS_MAX
+    }
+
+    /// Returns the resets since the connection began.
+    pub(crate) fn resets(&self) -> Resets {
+        self.resets
     }
 
     /// Tells whether the client has acknowledged the server's settings, which takes one round trip.

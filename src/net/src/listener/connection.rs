@@ -5,12 +5,12 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::BoxError;
 use bytes::{Bytes, BytesMut};
+use mainstay_metrics::Protocol;
 use mainstay_runtime::{Elapsed, Runtime, Stream, latest, timeout};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
@@ -18,12 +18,12 @@ use tokio_rustls::server::TlsStream;
 use super::serve::{Handler, Open, Phase, Shared, reached};
 use super::sniff::{Rewound, begins_http2, begins_tls};
 use super::turns::SHED;
-use super::{http1, http2};
+use super::{http1, http2, rejections};
 use crate::caller::{ConnectionInfo, ConnectionMemory};
 use crate::http2::cork::{cork_reading, read_from};
 use crate::http2::stream_executor::Streams;
-use crate::options::{Endpoint, Options, Protocols, Security};
-use crate::tls::{HandshakeError, Revocable, ServerTls};
+use crate::options::{Options, Protocols, Security};
+use crate::tls::{HandshakeError, Masking, Revocable, ServerTls};
 
 /// The size of the buffer for the first bytes of a connection.
 const SNIFF_BUFFER: usize = 1024;
@@ -129,6 +129,8 @@ async fn opened(
         return None;
     };
     if is_http2 && protocols == Protocols::Http1 {
+        let reason = "this port does not serve HTTP/2 or gRPC";
+        rejections::connection(shared, &caller.address, Protocol::Http2, &reason);
         return None;
     }
     Some(Opened { socket, is_http2, ahead: read.freeze() })
@@ -203,42 +205,17 @@ async fn handshake(
 }
 
 /// Counts, logs and closes a connection whose handshake has failed.
-async fn reject(shared: &Shared, address: &str, failure: HandshakeError<Sniffed>) {
-    shared.stats.rejected.fetch_add(1, Ordering::Relaxed);
-    log_rejected(shared, address, &failure.error);
-    if let Some(stream) = failure.stream {
+async fn reject(shared: &Shared, remote_addr: &str, failure: HandshakeError<Sniffed>) {
+    let HandshakeError { error, stream } = failure;
+    // An EOF during the handshake is usually just a port probe.
+    if error.kind() == io::ErrorKind::UnexpectedEof {
+        tracing::debug!(remote_addr, %error, "rejected connection");
+    } else {
+        rejections::connection(shared, remote_addr, Protocol::Tls, &error);
+    }
+    if let Some(stream) = stream {
         linger(&shared.runtime, stream).await;
     }
-}
-
-/// Logs a connection that was rejected before its first request. The messages are etcd's.
-fn log_rejected(shared: &Shared, remote_addr: &str, error: &io::Error) {
-    // An EOF during the handshake is usually just a port probe, so log it at debug level.
-    if error.kind() == io::ErrorKind::UnexpectedEof {
-        return tracing::debug!(remote_addr, %error, "rejected connection");
-    }
-    let host = remote_addr.rsplit_once(':').map_or(remote_addr, |(host, _)| host);
-    let reason = error.to_string();
-    shared.problems.log(host, &reason, |since, left_out| match shared.options.endpoint {
-        Endpoint::Client | Endpoint::Metrics => {
-            tracing::warn!(
-                remote_addr,
-                error = reason,
-                since,
-                left_out,
-                "rejected connection on client endpoint"
-            );
-        }
-        Endpoint::Peer => {
-            tracing::warn!(
-                remote_addr,
-                error = reason,
-                since,
-                left_out,
-                "rejected connection on peer endpoint"
-            );
-        }
-    });
 }
 
 fn timed_out(late: Elapsed) -> io::Error {
@@ -287,7 +264,7 @@ type Sniffed = Rewound<Box<dyn Stream>>;
 /// The socket of a connection, with or without TLS.
 enum Socket {
     Plain(Sniffed),
-    Tls(Box<Revocable<TlsStream<Sniffed>>>),
+    Tls(Box<Revocable<TlsStream<Masking<Sniffed>>>>),
 }
 
 impl Socket {

@@ -5,6 +5,7 @@ use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::BoxError;
 use axum::body::Body;
@@ -14,6 +15,7 @@ use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use mainstay_budget::Claim;
+use mainstay_metrics::Protocol;
 use mainstay_runtime::latest;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -21,9 +23,18 @@ use super::body::RequestBody;
 use super::memory::{Backlog, Piece, Queued, overloaded};
 use super::serve::{Handler, Phase, Shared};
 use super::turns::{SHED, admit, turns};
+use super::{form, rejections};
 use crate::caller::ConnectionInfo;
 use crate::http2::cork::{Cork, Corked};
 use crate::lock;
+
+/// hyper's default is 100, whereas etcd only limits the bytes.
+const HEADERS_MAX: usize = 1000;
+
+/// How long a request may go on after its client has closed the sending side, as `nc` does. hyper
+/// would drop the request immediately, or with `half_close` never. But a client that is really gone
+/// looks the same, and its watch or its wait for a lock must end.
+const HALF_CLOSED_TIME: Duration = Duration::from_millis(250);
 
 /// Serves requests until the connection ends or is upgraded.
 pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
@@ -49,26 +60,46 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let queued = queued.clone();
         let responding = responding.clone();
         async move {
-            let response = match admitted {
+            let mut response = match admitted {
                 Ok(admitted) => admitted.response(&responding).await,
                 Err(_) => overloaded(/* is_grpc */ false),
             };
+            form::add_date(response.headers_mut(), shared.runtime.wall());
             Ok::<_, Infallible>(response.map(|body| Counted { body, queued, responding }))
         }
     });
     let mut connection = pin!(builder(shared).serve_connection(corked, service).with_upgrades());
 
+    cork.hold_eof();
+    let mut half_closed = None;
     let turn = |cx: &mut Context<'_>, goes_away: bool| {
         if goes_away {
             connection.as_mut().graceful_shutdown();
         }
-        let done = connection.as_mut().poll(cx)?;
+        let done = connection.as_mut().poll(cx);
+        if let Poll::Ready(Err(error)) = &done
+            && error.is_parse()
+        {
+            rejections::connection(shared, &caller.address, Protocol::Http1, error);
+        }
+        let done = done?;
         let written = cork.end_turn(cx);
         if done.is_pending() {
             written?;
         }
 
         let state = cork.state();
+        if state.is_eof_held {
+            // A request's future, and then its body, has the other reference.
+            let is_idle = Arc::strong_count(&responding) == 1;
+            let timer = half_closed.get_or_insert_with(|| shared.runtime.sleep(HALF_CLOSED_TIME));
+            let is_late = timer.as_mut().poll(cx).is_ready();
+            if is_idle || is_late {
+                cork.pass_eof();
+                cx.waker().wake_by_ref();
+            }
+        }
+
         let is_shed = backlog.poll_shed(cx, &caller.memory, state.held, state.written).is_ready()
             || lock(&responding).poll_shed(cx).is_ready();
         if is_shed && done.is_pending() { Poll::Ready(Err(SHED.into())) } else { done.map(Ok) }
@@ -82,6 +113,8 @@ fn builder(shared: &Shared) -> http1::Builder {
         .timer(shared.clock.clone())
         .header_read_timeout(shared.options.head_timeout)
         .auto_date_header(false)
+        .title_case_headers(true)
+        .max_headers(HEADERS_MAX)
         .max_buf_size(shared.options.http2.header_list_max as usize);
     builder
 }

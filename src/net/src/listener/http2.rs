@@ -19,6 +19,7 @@ use http::header::CONTENT_LENGTH;
 use http::{Request, Response};
 use http_body::{Body, Frame};
 use mainstay_budget::{Claim, Shortage};
+use mainstay_metrics::Protocol;
 use mainstay_runtime::{BoxFuture, Instant, Runtime, buggify, latest, timeout};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -26,11 +27,15 @@ use super::body::{Feeder, RequestBody};
 use super::memory::{Backlog, Piece, Queued, is_grpc, overloaded};
 use super::serve::{Handler, Phase, Shared, reached};
 use super::turns::{SHED, admit, turns};
+use super::{form, rejections};
 use crate::caller::ConnectionInfo;
 use crate::grpc::encoded::trailers;
 use crate::grpc::{Deadline, no_memory};
+use crate::http2::DECLARED_LENGTH;
 use crate::http2::cork::{Cork, Corked, State};
 use crate::http2::keepalive::Pings;
+use crate::http2::meter::Resets;
+use crate::http2::normaliser::Normaliser;
 use crate::http2::stream_executor::{Starter, Streams};
 use crate::http2::window::Window;
 use crate::options::{Http2, Options, WINDOW_MIN};
@@ -58,7 +63,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
     phases: &mut latest::Receiver<Phase>,
 ) -> Result<(), BoxError> {
     let Shared { runtime, options, .. } = shared;
-    cork.correct_authorities();
+    cork.normalise(Normaliser::new(options.http2.header_list_max as usize));
     cork.meter();
     if !caller.secure {
         let runtime = runtime.clone();
@@ -74,7 +79,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
     let began = runtime.now();
     let mut handshake = pin!(builder(&options.http2, window).handshake::<_, Piece>(corked));
     let handshake = poll_fn(|cx| {
-        let done = handshake.as_mut().poll(cx)?;
+        let done = handshake.as_mut().poll(cx);
+        let done = done.map_err(|error| note_failure(shared, &caller, &cork, error))?;
         cork.end_turn(cx)?;
         done.map(Ok::<_, BoxError>)
     });
@@ -94,10 +100,25 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         streams: &mut streams,
         pool_bytes,
         backlog: Backlog::default(),
+        reported_resets: 0,
         link: Link::new(shared, pings, window, began),
         connection,
     };
     turns(shared, &caller, &cork, |cx, goes_away| session.turn(cx, goes_away), phases).await
+}
+
+/// Logs and counts the failure of a connection if h2 has closed it because of the client's frames.
+fn note_failure<T: AsyncRead + AsyncWrite + Unpin>(
+    shared: &Shared,
+    caller: &ConnectionInfo,
+    cork: &Cork<T>,
+    error: h2::Error,
+) -> BoxError {
+    if error.is_library() {
+        let reason = cork.take_problem().map_or_else(|| error.to_string(), |it| it.to_string());
+        rejections::connection(shared, &caller.address, Protocol::Http2, &reason);
+    }
+    error.into()
 }
 
 /// Sizes the first stream window so that the memory pool can hold a full window for each expected
@@ -123,6 +144,8 @@ struct Session<'a, T, H> {
     /// The size of the memory pool that pays for requests by default.
     pool_bytes: usize,
     backlog: Backlog,
+    /// How many of the connection's [`Resets`] have been logged and counted.
+    reported_resets: usize,
     link: Link,
     connection: Connection<Corked<T>, Piece>,
 }
@@ -137,17 +160,18 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
         let done = self.poll_requests(cx);
         let pinged_too_often = self.cork.pinged_too_often();
         let written = self.cork.end_turn(cx);
+        let state = self.cork.state();
+        self.note_resets(state.resets);
         if done.is_ready() {
-            return done.map_err(Into::into);
+            return done.map_err(|error| note_failure(self.shared, self.caller, self.cork, error));
         }
         written?;
 
-        let state = self.cork.state();
         if pinged_too_often {
-            return Poll::Ready(Err("got too many pings from the client".into()));
+            return Poll::Ready(Err(self.dismiss("got too many pings from the client")));
         }
         if state.has_too_many_violations {
-            return Poll::Ready(Err("the client has provoked too many resets".into()));
+            return Poll::Ready(Err(self.dismiss("the client has provoked too many resets")));
         }
 
         let window_max = self.window_max();
@@ -156,6 +180,26 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
 
         ready!(self.backlog.poll_shed(cx, &self.caller.memory, state.held, state.written));
         Poll::Ready(Err(SHED.into()))
+    }
+
+    /// Logs and counts the streams that h2 has reset since the last call.
+    fn note_resets(&mut self, resets: Resets) {
+        let count = resets.count - self.reported_resets;
+        if count == 0 {
+            return;
+        }
+        self.reported_resets = resets.count;
+        let reason = match self.cork.take_problem() {
+            Some(problem) => problem.to_string(),
+            None => Reason::from(resets.last_code).to_string(),
+        };
+        rejections::streams(self.shared, &self.caller.address, count, &reason);
+    }
+
+    /// Logs and counts that the connection is closed for this reason, and returns it as an error.
+    fn dismiss(&self, reason: &'static str) -> BoxError {
+        rejections::connection(self.shared, &self.caller.address, Protocol::Http2, &reason);
+        reason.into()
     }
 
     /// Polls the running requests and starts new ones. Completes when the connection has ended.
@@ -185,6 +229,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
     fn start(&mut self, request: Request<RecvStream>, respond: SendResponse<Piece>) {
         let (mut head, body) = request.into_parts();
         let is_grpc = is_grpc(&head);
+        if !is_grpc && let Some(length) = head.headers.remove(DECLARED_LENGTH) {
+            head.headers.insert(CONTENT_LENGTH, length);
+        }
         let queued = &self.backlog.queued;
         let admitted = admit(self.shared, self.caller, &mut head);
         let Ok(claim) = admitted else { return reject(respond, is_grpc, queued) };
@@ -210,7 +257,6 @@ fn builder(settings: &Http2, window: u32) -> Builder {
     builder
         .initial_window_size(window)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_frame_size(settings.frame_max)
         .max_header_list_size(settings.header_list_max)
         .max_send_buffer_size(buggify!("connection_buffers_little", 1024, settings.send_buffer_max))
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
@@ -333,7 +379,8 @@ impl Link {
 
 /// Responds with an "overloaded" error, for a request that the memory budget has rejected or shed.
 fn reject(mut respond: SendResponse<Piece>, is_grpc: bool, queued: &Queued) {
-    let (head, body) = overloaded(is_grpc).into_parts();
+    let (mut head, body) = overloaded(is_grpc).into_parts();
+    form::unescape_message(&mut head.headers);
     let Ok(mut stream) = respond.send_response(Response::from_parts(head, ()), is_grpc) else {
         return;
     };
@@ -401,6 +448,10 @@ impl Exchange {
             Err(_) => return,
         };
 
+        form::unescape_message(&mut head.headers);
+        if !self.is_grpc {
+            form::add_date(&mut head.headers, self.runtime.wall());
+        }
         let is_empty = body.is_end_stream();
         if !is_empty && let Some(length) = body.size_hint().exact() {
             head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
@@ -429,7 +480,11 @@ impl Exchange {
                 stream.send_reset(Reason::INTERNAL_ERROR)
             }
             // Nothing is queued, so send a gRPC status. This only fails if the client has gone.
-            Abort::Shed => drop(stream.send_trailers(trailers(&no_memory(Shortage::Busy)))),
+            Abort::Shed => {
+                let mut trailers = trailers(&no_memory(Shortage::Busy));
+                form::unescape_message(&mut trailers);
+                drop(stream.send_trailers(trailers));
+            }
         }
     }
 
@@ -447,7 +502,8 @@ impl Exchange {
             let data = match frame.into_data() {
                 Ok(data) => data,
                 Err(frame) => {
-                    let trailers = frame.into_trailers().unwrap_or_default();
+                    let mut trailers = frame.into_trailers().unwrap_or_default();
+                    form::unescape_message(&mut trailers);
                     return Ok(stream.send_trailers(trailers)?);
                 }
             };

@@ -3,9 +3,11 @@
 
 pub(crate) mod body;
 mod connection;
+mod form;
 mod http1;
 mod http2;
 mod memory;
+mod rejections;
 pub(crate) mod serve;
 mod sniff;
 pub(crate) mod threads;

@@ -90,7 +90,6 @@ where
 pub(crate) struct Stats {
     open: AtomicUsize,
     accepted: AtomicU64,
-    pub(crate) rejected: AtomicU64,
 }
 
 impl Stats {
@@ -102,13 +101,6 @@ impl Stats {
     #[cfg(test)]
     pub(crate) fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of connections that failed in the TLS handshake or were rejected because
-    /// of their certificate.
-    #[cfg(test)]
-    pub(crate) fn rejected(&self) -> u64 {
-        self.rejected.load(Ordering::Relaxed)
     }
 }
 

@@ -59,10 +59,10 @@ fn tls_clients_are_known_by_their_certificate() {
                 assert!(rejected.message().contains(reason), "{rejected}");
                 rejections += 1;
                 // The server counts the rejection after the client has got it.
-                while server.serving.stats().rejected() < rejections {
+                while server.rejections.of(mainstay_metrics::Protocol::Tls).get() < rejections {
                     rt.sleep(Duration::from_millis(1)).await;
                 }
-                assert_eq!(server.serving.stats().rejected(), rejections);
+                assert_eq!(server.rejections.of(mainstay_metrics::Protocol::Tls).get(), rejections);
             }
         }
 

@@ -14,10 +14,7 @@ async fn limited(rt: &Runtime) -> (Server, Budget) {
 }
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let mut frame = Vec::new();
-    Head { len: payload.len(), kind, flags, stream }.write(&mut frame);
-    frame.extend(payload);
-    frame
+    [&Head { len: payload.len(), kind, flags, stream }.bytes(), payload].concat()
 }
 
 /// Returns the frames of a call to the echo service. `more` are further encoded headers.
@@ -90,10 +87,48 @@ fn a_client_that_provokes_resets_is_sent_away() {
         let (server, _) = limited(&rt).await;
         let mut socket = stingy(&rt, &server).await;
         let malformed: Vec<u8> =
-            (0..2000).flat_map(|n| frame(HEADERS, END_HEADERS, 2 * n + 1, b"\x83")).collect();
+            (0..2000).flat_map(|n| frame(HEADERS, END_HEADERS, 2 * n + 1, b"\x84")).collect();
         socket.write_all(&malformed).await.expect("write");
         // This ends, perhaps with an error, only if the server closes the connection.
         let _ = socket.read_to_end(&mut Vec::new()).await;
+    });
+}
+
+#[test]
+fn what_never_becomes_a_request_is_counted() {
+    run(|rt| async move {
+        let (server, _) = limited(&rt).await;
+        let count = |protocol| server.rejections.of(protocol).get();
+        echo(&channel(&rt, server.serving.address()), "innocent").await.expect("served");
+
+        let mut socket = stingy(&rt, &server).await;
+        let invalid_name = request(1, "Unary", b"\x00\x01X\x00", &[0; 5]);
+        socket.write_all(&invalid_name).await.expect("write");
+        until(&rt, || count(Protocol::Http2) == 1).await;
+        let invalid_index = frame(HEADERS, END_HEADERS, 3, b"\x80");
+        socket.write_all(&invalid_index).await.expect("write");
+        until(&rt, || count(Protocol::Http2) == 2).await;
+
+        let mut socket = rt.connect(server.serving.address()).await.expect("connect");
+        socket.write_all(b"no request\r\n\r\n").await.expect("write");
+        until(&rt, || count(Protocol::Http1) == 1).await;
+        assert_eq!(count(Protocol::Http2), 2);
+    });
+}
+
+#[test]
+fn a_client_that_closes_its_side_gets_a_quick_response_but_not_a_slow_one() {
+    run(|rt| async move {
+        let (server, _) = limited(&rt).await;
+        for (path, status) in [("hello", Some("HTTP/1.1 200 OK")), ("slow", None)] {
+            let mut socket = rt.connect(server.serving.address()).await.expect("connect");
+            let request = format!("GET /{path} HTTP/1.1\r\nHost: a\r\n\r\n");
+            socket.write_all(request.as_bytes()).await.expect("write");
+            socket.shutdown().await.expect("shutdown");
+            let mut response = String::new();
+            socket.read_to_string(&mut response).await.expect("closed");
+            assert_eq!(response.lines().next(), status);
+        }
     });
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::rt::{Read, Write};
-use mainstay_metrics::{CODES, Calls, Counter, Streams};
+use mainstay_metrics::{CODES, Calls, Counter, Protocol, Rejections, Streams};
 use mainstay_proto::Codec;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_runtime::{Address, BoxFuture, Executor, Runtime, Stream, timeout};
@@ -152,6 +152,7 @@ impl tonic::server::ServerStreamingService<Bytes> for Endless {
 /// A server with the echo service and two HTTP pages.
 struct Server {
     serving: Serving,
+    rejections: Arc<Rejections>,
     /// Lets slow calls and pages respond.
     go: Arc<Notify>,
     /// Gets a message for each gRPC call and slow page that has started.
@@ -161,6 +162,7 @@ struct Server {
 }
 
 async fn server(rt: &Runtime, at: &Address, options: Options) -> Server {
+    let rejections = options.rejections.clone();
     let go = Arc::new(Notify::new());
     let (entered_tell, entered) = mpsc::unbounded_channel();
     let echo = Echo { go: go.clone(), entered: entered_tell.clone() };
@@ -193,7 +195,7 @@ async fn server(rt: &Runtime, at: &Address, options: Options) -> Server {
     let listener = rt.listen(at).await.expect("listen");
     let threads = Threads::new(rt.for_clients());
     let serving = serve_on(&threads, listener, options, vec![service; THREADS]);
-    Server { serving, go, entered, calls }
+    Server { serving, rejections, go, entered, calls }
 }
 
 /// Upgrades the connection and returns all bytes until it ends.
@@ -394,10 +396,7 @@ fn messages_larger_than_every_buffer_pass_both_ways() {
         let response = channel.call(request).await.expect("response");
         assert_eq!(response.status(), 415);
         assert_eq!(response.headers()["grpc-status"], "3");
-        assert_eq!(
-            response.headers()["grpc-message"],
-            "invalid%20gRPC%20request%20content-type%20%22%22"
-        );
+        assert_eq!(response.headers()["grpc-message"], r#"invalid gRPC request content-type """#);
         let request = format!(
             "POST /hello HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{}",
             1 << 20,
@@ -577,9 +576,9 @@ where
     let message = [0; 5];
     let mut frames = Vec::new();
     let head = |kind, flags, len| Head { len, kind, flags, stream: id };
-    head(HEADERS, END_HEADERS, block.len()).write(&mut frames);
+    frames.extend(head(HEADERS, END_HEADERS, block.len()).bytes());
     frames.extend(block);
-    head(DATA, END_STREAM, message.len()).write(&mut frames);
+    frames.extend(head(DATA, END_STREAM, message.len()).bytes());
     frames.extend(message);
     // Send it in two pieces that are split within the block.
     let (one, two) = frames.split_at(HEAD_LEN + block.len() / 2);
@@ -595,27 +594,25 @@ where
         stream.read_exact(&mut payload).await.expect("a payload");
         if head.stream == id && head.kind == DATA {
             // The message has a string in field 1. It follows the five bytes of gRPC, the number of
-            // the field and the length.
-            let text = payload.split_off(message.len() + 2);
-            assert_eq!(payload[message.len()..], [0x0a, u8::try_from(text.len()).expect("short")]);
-            return String::from_utf8(text).expect("text");
+            // the field and the length. An empty string is left out.
+            let text = payload.get(message.len() + 2..).unwrap_or_default();
+            return String::from_utf8(text.to_vec()).expect("text");
         }
         assert!(head.stream == 0 || head.kind == HEADERS, "frame {}: {payload:?}", head.kind);
     }
 }
 
-/// Sends requests like a client that uses a URL as authority. The second request takes it from the
-/// dynamic table.
+/// Sends requests like a client that uses a URL as authority. The handler sees no authority then.
 async fn old_client<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     stream.write_all(PREFACE).await.expect("write");
     stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.expect("settings");
     // The first value is `http://127.0.0.1:24379` in Huffman code, and it is added to the table.
     // The second request uses its index.
     let coded = b"A\x90\x9d)\xae\xe3\x0c\x04N\xae\x05\xc0\xb8n\t\xa6]\x7f";
-    assert_eq!(response_to(stream, 1, &asking(coded)).await, "127.0.0.1:24379");
-    assert_eq!(response_to(stream, 3, &asking(b"\xbe\x40\x01x\x01y")).await, "127.0.0.1:24379");
-    assert_eq!(response_to(stream, 5, &asking(b"\xbf")).await, "127.0.0.1:24379");
-    assert_eq!(response_to(stream, 7, &asking(b"\x01\x0ehttps://host:1")).await, "host:1");
+    assert_eq!(response_to(stream, 1, &asking(coded)).await, "");
+    assert_eq!(response_to(stream, 3, &asking(b"\xbe\x40\x01x\x01y")).await, "");
+    assert_eq!(response_to(stream, 5, &asking(b"\xbf")).await, "");
+    assert_eq!(response_to(stream, 7, &asking(b"\x01\x0ehttps://host:1")).await, "");
     assert_eq!(response_to(stream, 9, &asking(b"\x01\x04host")).await, "host");
 }
 

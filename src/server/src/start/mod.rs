@@ -482,6 +482,7 @@ async fn assemble_server(
     for (url, socket) in config.listen_peer_urls.iter().zip(peer_sockets) {
         let (listener, mut options) = socket.hand_over().await;
         options.budget = Some(local.budget().clone());
+        options.rejections = local.metrics().rejections.clone();
         let service = peer_service(&runtime.for_peers(), &local, &member, board.routes());
         info!(address = url.address(), "serving peer traffic");
         peers.push(serve(&runtime.for_peers(), listener, options, service));
@@ -498,6 +499,7 @@ async fn assemble_server(
     for (url, socket) in config.listen_metrics_urls.iter().zip(metrics_sockets) {
         let (listener, mut options) = socket.hand_over().await;
         options.budget = Some(local.budget().clone());
+        options.rejections = local.metrics().rejections.clone();
         options.payers = Some(Api::payers_for_metrics());
         let routes = http::clean_paths::redirect(pages.clone());
         let service = http_service(&runtime, routes);
@@ -538,6 +540,7 @@ async fn assemble_server(
     for (port, socket) in client_ports.iter().zip(client_sockets) {
         let (listener, mut options) = socket.hand_over().await;
         options.budget = Some(local.budget().clone());
+        options.rejections = local.metrics().rejections.clone();
         options.payers = Some(services::client_api(&config, &local).payers());
         info!("ready to serve client requests");
         port.log(&listener.local_addr());

@@ -1,7 +1,7 @@
 //! The metrics of connections with clients and members.
 
 use mainstay_member::frontend::LocalMember;
-use mainstay_metrics::{CODES, Counter, Method, Metrics, PeerMetrics, Transfers};
+use mainstay_metrics::{CODES, Counter, Method, Metrics, PeerMetrics, Protocol, Transfers};
 use mainstay_types::NodeId;
 
 use super::hex;
@@ -42,6 +42,14 @@ fn clients(page: &mut Page, metrics: &Metrics) {
         "counter",
         "Streams that ended because a client sent something invalid.",
         failed.iter().map(|(api, n)| ([("API", *api), ("Type", "receive")], n.get())),
+    );
+    let protocols =
+        [("tls", Protocol::Tls), ("http1", Protocol::Http1), ("http2", Protocol::Http2)];
+    page.family(
+        "mainstay_network_rejections_total",
+        "counter",
+        "Connections and streams that were rejected before they became requests.",
+        protocols.map(|(name, it)| ([("protocol", name)], metrics.rejections.of(it).get())),
     );
 }
 
