@@ -396,11 +396,11 @@ impl Hub {
         stream: StreamId,
         mut spec: WatchSpec,
     ) -> Result<Registered, RegisterError> {
-        if spec.range.is_empty() {
-            return Err(RegisterError::EmptyRange);
-        }
         if spec.start < 0 {
             return Err(RegisterError::NegativeStart);
+        }
+        if spec.range.is_empty() {
+            return Err(RegisterError::EmptyRange);
         }
         let hold = self.stream(stream).credit.claim().hold(spec.cost());
         let hold = hold.map_err(|_| RegisterError::NoMemory)?;
