@@ -50,7 +50,8 @@ def logged():
 
 
 def check_line(what, index, counts, size):
-    until(lambda: len(logged()) > index, seconds=30)
+    # The keys in the response to a write are read after it was applied, and have their own line.
+    until(lambda: "size:" in "".join(logged()[index:]), seconds=30)
     line = "".join(logged()[index:])
     logged_counts = [int(it) for it in re.findall(r"range_response_count:(\d+)", line)]
     logged_sizes = [int(it) for it in re.findall(r"size:(\d+)", line)]

@@ -3,6 +3,7 @@
 import secrets
 
 import envelopes
+import streamed_lists
 import watches
 
 
@@ -11,6 +12,8 @@ def run(rng, pair):
     # There are far fewer different cases of this kind.
     if rng.random() < 0.25:
         yield from envelopes.compare(rng, pair, unique_number())
+    if rng.random() < 0.2:
+        yield from streamed_lists.compare(rng, pair, unique_number())
 
 
 def unique_number():

@@ -141,6 +141,8 @@ impl Op {
     }
 }
 
+const NOT_READ_YET: &str = "not read yet";
+
 /// Returns the size of keys and values in bytes.
 fn bytes(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
@@ -165,6 +167,9 @@ impl Outcome {
     pub fn summary(&self) -> String {
         let size = match self {
             Self::Rejected(rejection, _) => return rejection.to_string(),
+            // These keys are read after the entry was applied. If that is slow, it has its own line.
+            Self::Later(_) => return NOT_READ_YET.to_owned(),
+            Self::Txn(txn) if txn.has_later() => return NOT_READ_YET.to_owned(),
             Self::Put { prev, .. } => bytes(prev.as_slice()),
             Self::DeleteRange { prevs, .. } => bytes(prevs),
             Self::Txn(txn) => txn.data_bytes(),

@@ -5,6 +5,7 @@
 //! a lock across an await.
 
 use std::pin::Pin;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use mainstay_budget::Charge;
@@ -22,13 +23,14 @@ use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::large_response::LARGE_BYTES;
+use super::large_response::{LARGE_BYTES, Summarised, Summary};
 use super::send_timeout::{Aborted, SendTimeout};
 use super::{Api, ServedBy, convert, fail};
 
 /// The values of the `prefix` field in the log line for a slow read.
 const READ_ONLY_RANGE: &str = "read-only range ";
 const READ_ONLY_TXN: &str = "read-only txn ";
+const RESPONSE_OF: &str = "response of ";
 
 fn unexpected(outcome: &Outcome) -> Status {
     Status::internal(format!("mainstay: the machine responded with {outcome:?}"))
@@ -90,15 +92,7 @@ impl Kv for Api {
             }
             Err(error) => Err(fail(error)),
         };
-        self.note_read(
-            began,
-            READ_ONLY_RANGE,
-            || range.summary(),
-            &response,
-            |range| {
-                format!("range_response_count:{} size:{}", range.kvs.len(), range.encoded_len())
-            },
-        );
+        self.note_read(began, READ_ONLY_RANGE, || range.summary(), &response);
         response
     }
 
@@ -151,7 +145,8 @@ impl Kv for Api {
             })),
             // The put is applied, but reading its `prev_kv` was deferred until now.
             Outcome::Later(later) => {
-                Box::pin(self.long_range(&caller, later.of, later.begin(), None)).await
+                let read = self.long_range(&caller, later.of, later.begin(), None);
+                Box::pin(self.read_after_write("put", read)).await
             }
             other => Err(unexpected(&other)),
         }
@@ -169,7 +164,8 @@ impl Kv for Api {
             }
             // The delete is applied, but reading its `prev_kvs` was deferred until now.
             Outcome::Later(later) => {
-                Box::pin(self.long_range(&caller, later.of, later.begin(), None)).await
+                let read = self.long_range(&caller, later.of, later.begin(), None);
+                Box::pin(self.read_after_write("delete_range", read)).await
             }
             other => Err(unexpected(&other)),
         }
@@ -214,7 +210,12 @@ impl Api {
         if !txn.is_read_only() {
             let (outcome, _charge) =
                 self.handle.txn(caller, txn, linearizable).await.map_err(fail)?;
-            return self.txn_response(caller, outcome).await;
+            let reads_now = outcome.has_later();
+            let response = self.txn_response(caller, outcome);
+            if reads_now {
+                return Box::pin(self.read_after_write("txn", response)).await;
+            }
+            return response.await;
         }
         let began = self.handle.runtime().now();
         let compares = txn.compares.len();
@@ -225,23 +226,19 @@ impl Api {
             Err(error) => Err(fail(error)),
         };
         let request = || format!("compare:<{compares}> success:<{success}> failure:<{failure}>");
-        self.note_read(began, READ_ONLY_TXN, request, &response, |txn| {
-            format!("responses:<{}> size:{}", txn.responses.len(), txn.encoded_len())
-        });
+        self.note_read(began, READ_ONLY_TXN, request, &response);
         response
     }
 
-    /// Records a read in the metrics, and logs it in etcd's format if it was slow. `request` and
-    /// `describe` format the request and the response for that log line.
-    fn note_read<M>(
+    /// Records a read in the metrics, and logs it in etcd's format if it was slow. `request`
+    /// formats the request for that log line.
+    fn note_read<M: Summarised>(
         &self,
         began: Instant,
         prefix: &'static str,
         request: impl FnOnce() -> String,
         response: &Result<Response<M>, Status>,
-        describe: impl FnOnce(&M) -> String,
     ) {
-        let expected = self.handle.limits().slow_read;
         let metrics = self.handle.metrics();
         let took = self.handle.runtime().now() - began;
         let is_txn = prefix == READ_ONLY_TXN;
@@ -250,13 +247,42 @@ impl Api {
         if !is_txn {
             metrics.range.of(response.is_ok()).observe(took);
         }
+        let describe = |summary: &Summary| describe(summary, is_txn);
+        self.warn_if_slow(took, prefix, request, response, describe);
+    }
+
+    /// Awaits `read`, which reads the keys that the response to a write has left for later, and
+    /// logs it if it was slow.
+    async fn read_after_write<M: Summarised>(
+        &self,
+        request: &'static str,
+        read: impl Future<Output = Result<Response<M>, Status>>,
+    ) -> Result<Response<M>, Status> {
+        let began = self.handle.runtime().now();
+        let response = read.await;
+        let took = self.handle.runtime().now() - began;
+        let describe = |summary: &Summary| format!("size:{}", summary.bytes);
+        self.warn_if_slow(took, RESPONSE_OF, || request.to_owned(), &response, describe);
+        response
+    }
+
+    fn warn_if_slow<M: Summarised>(
+        &self,
+        took: Duration,
+        prefix: &'static str,
+        request: impl FnOnce() -> String,
+        response: &Result<Response<M>, Status>,
+        describe: impl FnOnce(&Summary) -> String,
+    ) {
+        let expected = self.handle.limits().slow_read;
         if took <= expected {
             return;
         }
 
-        metrics.slow_applies.inc();
+        self.handle.metrics().slow_applies.inc();
         let error = response.as_ref().err().map(Status::message);
-        let response = response.as_ref().map(|it| describe(it.get_ref())).unwrap_or_default();
+        let summary = response.as_ref().map(Summary::of);
+        let response = summary.map(|it| describe(&it)).unwrap_or_default();
         tracing::warn!(
             ?took,
             "expected-duration" = ?expected,
@@ -266,6 +292,19 @@ impl Api {
             error,
             "apply request took too long"
         );
+    }
+}
+
+/// Formats a response for the log as etcd does.
+fn describe(summary: &Summary, is_txn: bool) -> String {
+    let Summary { range_counts, bytes } = summary;
+    let counts: Vec<_> =
+        range_counts.iter().map(|count| format!("range_response_count:{count}")).collect();
+    let counts = counts.join(" ");
+    if is_txn {
+        format!("responses:<{counts}> size:{bytes}")
+    } else {
+        format!("{counts} size:{bytes}")
     }
 }
 
@@ -302,6 +341,9 @@ impl Api {
     /// header, the count and `more`. For a slow client, this member keeps only a few chunks in
     /// memory.
     ///
+    /// NB: The header must come together with the last key, as in etcd. Kubernetes stops reading
+    /// once it has as many keys as it has asked for.
+    ///
     /// NB: A sort applies to the whole range. etcd sorts each chunk separately, and so loses or
     /// repeats keys.
     async fn stream_range(
@@ -324,20 +366,29 @@ impl Api {
         };
         let header = self.header(range.revision());
         let mut range = self.chunked(caller, range, Some(charge)).await?;
+        // The last key that was read, and its charge. It waits until we know whether more follow.
+        let mut held = Vec::new();
+        let mut held_charge = caller.claim.charge(0);
         loop {
             let (chunk, charge) = range.next(|range| range.next_chunk()).await?;
             match chunk {
-                RangeChunk::Keys(kvs) if kvs.is_empty() => {}
-                RangeChunk::Keys(kvs) => {
+                RangeChunk::Keys(more_kvs) => {
+                    let mut kvs = held;
+                    kvs.extend(more_kvs);
+                    held = kvs.pop().into_iter().collect();
+                    held_charge.set(KeyValue::weight(&held));
+                    if kvs.is_empty() {
+                        continue;
+                    }
                     let outcome = RangeOutcome { kvs, ..RangeOutcome::default() };
                     let part = cut(convert::range_response(outcome, None), bytes_max);
                     send_chunks(part, charge, chunks, &mut send_timeout, permit).await?;
                 }
                 RangeChunk::End { count, more } => {
-                    let outcome = RangeOutcome { count, more, ..RangeOutcome::default() };
-                    let last = convert::range_response(outcome, header);
-                    return send_chunks(vec![last], charge, chunks, &mut send_timeout, permit)
-                        .await;
+                    let outcome = RangeOutcome { kvs: held, count, more, ..Default::default() };
+                    let last = vec![convert::range_response(outcome, header)];
+                    drop(charge);
+                    return send_chunks(last, held_charge, chunks, &mut send_timeout, permit).await;
                 }
             }
         }

@@ -51,11 +51,61 @@ fn txn_weight(outcome: &TxnOutcome) -> usize {
     outcome.responses.iter().map(|op| of(op) + KeyValue::OVERHEAD_BYTES).sum()
 }
 
+/// What the log says about a response. Get it from [`Summary::of`], because the message of a large
+/// response is only a placeholder.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Summary {
+    /// The number of keys in each range, without those of nested transactions.
+    pub(super) range_counts: Vec<usize>,
+    /// The length of the encoded message.
+    pub(super) bytes: usize,
+}
+
+impl Summary {
+    pub(super) fn of<M: Summarised>(response: &Response<M>) -> Self {
+        let encoded = response.extensions().get::<Self>().cloned();
+        encoded.unwrap_or_else(|| response.get_ref().summary())
+    }
+}
+
+/// A message that can be a large response.
+pub(super) trait Summarised: Message + Default + 'static {
+    fn range_counts(&self) -> Vec<usize> {
+        Vec::new()
+    }
+
+    fn summary(&self) -> Summary {
+        Summary { range_counts: self.range_counts(), bytes: self.encoded_len() }
+    }
+}
+
+impl Summarised for pb::RangeResponse {
+    fn range_counts(&self) -> Vec<usize> {
+        vec![self.kvs.len()]
+    }
+}
+
+impl Summarised for pb::TxnResponse {
+    fn range_counts(&self) -> Vec<usize> {
+        let count = |op: &pb::ResponseOp| match &op.response {
+            Some(pb::response_op::Response::ResponseRange(range)) => Some(range.kvs.len()),
+            _ => None,
+        };
+        self.responses.iter().filter_map(count).collect()
+    }
+}
+
+impl Summarised for pb::PutResponse {}
+impl Summarised for pb::DeleteRangeResponse {}
+impl Summarised for pb::LeaseTimeToLiveResponse {}
+impl Summarised for pb::LeaseLeasesResponse {}
+
 /// Wraps an already encoded message in a response. `net` sends those bytes in place of the empty
 /// `M`.
-fn encoded_response<M: Default>(encoded: Encoded) -> Response<M> {
+fn encoded_response<M: Default>(encoded: Encoded, summary: Summary) -> Response<M> {
     let mut response = Response::new(M::default());
     response.extensions_mut().insert(encoded);
+    response.extensions_mut().insert(summary);
     response
 }
 
@@ -96,6 +146,7 @@ enum Part {
 /// One chunk of a range in the first pass.
 struct EncodedChunk {
     bytes: Bytes,
+    key_count: usize,
     /// Whether `bytes` are the fields that follow the last key.
     is_end: bool,
     /// A copy of the read from before this chunk.
@@ -107,12 +158,13 @@ impl EncodedChunk {
         let fork = forks.then(|| range.fork());
         let chunk = range.next_chunk()?;
         let is_end = matches!(chunk, RangeChunk::End { .. });
+        let key_count = if let RangeChunk::Keys(kvs) = &chunk { kvs.len() } else { 0 };
         let bytes = match chunk {
             RangeChunk::Keys(kvs) => keys(of, kvs),
             RangeChunk::End { count, more } if of == LaterOf::Range => end(count, more),
             RangeChunk::End { .. } => Bytes::new(),
         };
-        Ok(Self { bytes, is_end, fork })
+        Ok(Self { bytes, key_count, is_end, fork })
     }
 }
 
@@ -121,6 +173,8 @@ impl EncodedChunk {
 struct Draft {
     bytes: usize,
     parts: Vec<Part>,
+    /// See [`Summary::range_counts`].
+    range_counts: Vec<usize>,
 }
 
 impl Draft {
@@ -226,13 +280,14 @@ impl Api {
         let mut has_rest = false;
         let mut range = self.chunked(caller, range, first).await?;
         let mut has_begun = false;
+        let mut keys_so_far = 0;
         loop {
             // Fork the read before the first chunk that is not kept, so that `stream` can reread
             // from this position.
             let begins_rest = !fits && !has_rest;
             let (chunk, charge) =
                 range.next(move |range| EncodedChunk::read(range, of, begins_rest)).await?;
-            let EncodedChunk { bytes, is_end, fork } = chunk;
+            let EncodedChunk { bytes, key_count, is_end, fork } = chunk;
             if let Some(rest) = fork {
                 let state_bytes = if has_begun { range.working.bytes() } else { 0 };
                 draft.parts.push(Part::Keys {
@@ -243,8 +298,12 @@ impl Api {
                 has_rest = true;
             }
             has_begun = true;
+            keys_so_far += key_count;
 
             if is_end {
+                if of == LaterOf::Range {
+                    draft.range_counts.push(keys_so_far);
+                }
                 draft.push(bytes);
                 return Ok(draft);
             }
@@ -260,13 +319,14 @@ impl Api {
 
     /// Turns a draft into a response. If some keys must be read again, a new task streams the body.
     fn send<M: Default>(&self, caller: &Caller, draft: Draft) -> Response<M> {
-        let Draft { bytes, parts } = draft;
+        let Draft { bytes, parts, range_counts } = draft;
+        let summary = Summary { range_counts, bytes };
         if parts.iter().all(|part| matches!(part, Part::Bytes(_))) {
             let pieces = parts.into_iter().filter_map(|part| match part {
                 Part::Bytes(bytes) => Some(bytes),
                 Part::Keys { .. } => None,
             });
-            return encoded_response(Encoded::new(pieces.collect()));
+            return encoded_response(Encoded::new(pieces.collect()), summary);
         }
         let (pieces, stream) = mpsc::channel(1);
         let api = self.clone();
@@ -282,7 +342,7 @@ impl Api {
                 let _ = pieces.send(Err(status)).await;
             }
         });
-        encoded_response(Encoded::streamed(bytes, stream))
+        encoded_response(Encoded::streamed(bytes, stream), summary)
     }
 
     /// Sends the parts of a draft while the client reads them.
@@ -359,6 +419,7 @@ impl Api {
                             LaterOf::Put => RESPONSE_PUT,
                             LaterOf::DeleteRange(_) => RESPONSE_DELETE_RANGE,
                         };
+                        draft.range_counts.extend(&inner.range_counts);
                         op.field(tag, inner);
                     }
                     OpOutcome::Txn(inner) if inner.has_later() => {
@@ -369,6 +430,9 @@ impl Api {
                     // Encode the other outcomes on this thread. Their size is bounded, because the
                     // store defers large reads.
                     response => {
+                        if let OpOutcome::Range(range) = &response {
+                            draft.range_counts.push(range.kvs.len());
+                        }
                         let bytes = Bytes::from(convert::op_response(response).encode_to_vec());
                         op.push(caller.claim.charge(bytes.len()).attach(bytes));
                     }
@@ -411,7 +475,7 @@ impl Api {
 
     /// Builds a response with `make`. If `weight`, its estimated size in bytes, is large, a
     /// background thread builds and encodes it.
-    pub(super) async fn build_offloaded<M: Message + Default + 'static>(
+    pub(super) async fn build_offloaded<M: Summarised>(
         &self,
         caller: &Caller,
         weight: usize,
@@ -424,7 +488,7 @@ impl Api {
     }
 
     /// Builds and encodes a response of about `weight` bytes on a background thread.
-    async fn encode_offloaded<M: Message + Default + 'static>(
+    async fn encode_offloaded<M: Summarised>(
         &self,
         caller: &Caller,
         weight: usize,
@@ -432,9 +496,13 @@ impl Api {
     ) -> Result<Response<M>, Status> {
         // The data is already in memory, so charge for it at once instead of waiting for room.
         let charge = caller.claim.charge(2 * weight);
-        let encode = move || charged(make().encode_to_vec().into(), charge);
-        let encoded = self.handle.job(caller, encode).await.map_err(fail)?;
-        Ok(encoded_response(Encoded::new(vec![encoded])))
+        let encode = move || {
+            let message = make();
+            let bytes = charged(message.encode_to_vec().into(), charge);
+            (bytes, message.summary())
+        };
+        let (bytes, summary) = self.handle.job(caller, encode).await.map_err(fail)?;
+        Ok(encoded_response(Encoded::new(vec![bytes]), summary))
     }
 }
 
