@@ -19,7 +19,7 @@ use std::task::{Context, Poll, ready};
 
 use axum::BoxError;
 use bytes::{Buf, Bytes};
-use flate2::bufread::MultiGzDecoder;
+use flate2::bufread::GzDecoder;
 use http_body::Frame;
 use mainstay_budget::{Charge, Claim, PREPAID};
 use mainstay_runtime::{BoxFuture, yield_now};
@@ -237,7 +237,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         let mut inflater = None;
         while room <= most {
             self.afford(room, packed.len() + INFLATER_BYTES).await?;
-            let inflater = inflater.get_or_insert_with(|| MultiGzDecoder::new(packed));
+            let inflater = inflater.get_or_insert_with(|| GzDecoder::new(packed));
             // Ask for one extra byte, to detect data that does not fit.
             inflate_up_to(inflater, &mut message, HEAD + room + 1).await?;
 
@@ -256,19 +256,23 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
 
 /// Appends the output of `inflater` to `message`, until it ends or `message` has `length` bytes.
 async fn inflate_up_to(
-    inflater: &mut MultiGzDecoder<&[u8]>,
+    inflater: &mut GzDecoder<&[u8]>,
     message: &mut Vec<u8>,
     length: usize,
 ) -> Result<(), Status> {
-    let missing = length - message.len();
-    message.reserve_exact(missing);
-    let mut output = inflater.take(missing as u64);
+    message.reserve_exact(length - message.len());
     loop {
-        let mut turn = output.by_ref().take(INFLATED_BYTES_PER_TURN);
-        let inflated = turn.read_to_end(message).map_err(cannot_inflate)?;
-        if inflated as u64 != INFLATED_BYTES_PER_TURN {
+        let wanted = INFLATED_BYTES_PER_TURN.min((length - message.len()) as u64);
+        let inflated = inflater.take(wanted).read_to_end(message).map_err(cannot_inflate)?;
+        let has_member_ended = (inflated as u64) < wanted;
+        let rest = *inflater.get_ref();
+        if message.len() == length || (has_member_ended && rest.is_empty()) {
             return Ok(());
         }
+        if has_member_ended {
+            *inflater = GzDecoder::new(rest);
+        }
+        // Also yield between members, because a message may consist of thousands of empty ones.
         yield_now().await;
     }
 }
@@ -362,8 +366,10 @@ mod tests {
         }
         let length = u32::try_from(packed.len()).expect("short").to_be_bytes();
         let mut messages = unfinished([&[COMPRESSED][..], &length, &packed].concat());
-        let next = Pin::new(&mut messages).poll_frame(&mut Context::from_waker(Waker::noop()));
-        let Poll::Ready(Some(Ok(frame))) = next else { panic!("the message is complete") };
+        let mut cx = Context::from_waker(Waker::noop());
+        let next =
+            (0..100).map(|_| Pin::new(&mut messages).poll_frame(&mut cx)).find(Poll::is_ready);
+        let Some(Poll::Ready(Some(Ok(frame)))) = next else { panic!("the message is complete") };
         let expected = [&[PLAIN][..], &1000_u32.to_be_bytes(), &[7; 1000]].concat();
         assert_eq!(frame.into_data().expect("a message"), expected);
     }

@@ -20,7 +20,6 @@ pub mod encoded;
 pub mod fast_path;
 mod message_buffer;
 pub mod metrics;
-mod path;
 pub mod traces;
 pub mod zero_copy;
 
@@ -455,16 +454,10 @@ where
         self.http.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
+    fn call(&mut self, request: Request<B>) -> Self::Future {
         let secure =
             request.extensions().get::<Arc<ConnectionInfo>>().is_some_and(|caller| caller.secure);
-        let is_grpc =
-            request.version() == Version::HTTP_2 && (!secure || mentions_grpc(request.headers()));
-        // In etcd, gRPC without TLS is the only kind of request whose path is taken literally.
-        if secure || !is_grpc {
-            path::unescape(request.uri_mut());
-        }
-        if is_grpc {
+        if request.version() == Version::HTTP_2 && (!secure || mentions_grpc(request.headers())) {
             Either::Grpc(Box::pin(self.grpc.call(request)))
         } else {
             Either::Http(Box::pin(self.http.call(request)))

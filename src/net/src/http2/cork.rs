@@ -32,7 +32,7 @@ use std::cell::RefCell;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Bytes, BytesMut};
 use hyper::rt::ReadBufCursor;
@@ -160,13 +160,13 @@ struct Incoming {
 }
 
 /// What a read does at the end of the client's bytes.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Default)]
 enum Eof {
     #[default]
     Passes,
     WillBeHeld,
-    /// The end has arrived, and reads are pending without a waker.
-    Held,
+    /// The end has arrived, and the task with this waker waits for it.
+    Held(Waker),
 }
 
 /// What became of bytes that were just read.
@@ -269,11 +269,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         State {
             read: shared.read_before,
             written: shared.written,
-            held: unwritten + meter.map_or(0, Meter::hidden_bytes),
+            held: unwritten + shared.incoming.overflow.len() + meter.map_or(0, Meter::hidden_bytes),
             has_acknowledged: meter.is_some_and(Meter::has_acknowledged),
             has_too_many_violations: meter.is_some_and(Meter::has_too_many_violations),
             resets: meter.map(Meter::resets).unwrap_or_default(),
-            is_eof_held: shared.incoming.eof == Eof::Held,
+            is_eof_held: matches!(shared.incoming.eof, Eof::Held(_)),
         }
     }
 
@@ -302,9 +302,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         lock(&self.0).incoming.eof = Eof::WillBeHeld;
     }
 
-    /// Lets the next read report an EOF. The caller must poll the connection again.
+    /// Lets reads report an EOF.
     pub(crate) fn pass_eof(&self) {
-        lock(&self.0).incoming.eof = Eof::Passes;
+        let before = std::mem::replace(&mut lock(&self.0).incoming.eof, Eof::Passes);
+        if let Eof::Held(reader) = before {
+            reader.wake();
+        }
     }
 
     /// Tells whether the client has sent pings too often. If so, it queues a GOAWAY frame.
@@ -485,8 +488,8 @@ impl Incoming {
     fn hand_on(&mut self, bytes: &[u8], room: usize, put: &mut impl FnMut(&[u8])) -> Handover {
         self.on_read(bytes);
         let is_eof = bytes.is_empty();
-        if is_eof && self.eof == Eof::WillBeHeld {
-            self.eof = Eof::Held;
+        if is_eof && matches!(self.eof, Eof::WillBeHeld) {
+            self.eof = Eof::Held(Waker::noop().clone());
             return Handover::Withheld;
         }
         let Some(normaliser) = &mut self.normaliser else {
@@ -537,7 +540,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
 
         // Repeat while bytes are withheld, because a read without bytes means EOF.
         loop {
-            if shared.incoming.eof == Eof::Held {
+            if let Eof::Held(waker) = &mut shared.incoming.eof {
+                waker.clone_from(cx.waker());
                 return Poll::Pending;
             }
             let allowance = shared.read_allowance();

@@ -95,6 +95,7 @@ impl Kind {
             b"content-length" => Self::ContentLength,
             b":scheme" | b":protocol" | b"te" | b"keep-alive" | b"proxy-connection"
             | b"transfer-encoding" | b"upgrade" => Self::Ignored,
+            _ if name == DECLARED_LENGTH.as_bytes() => Self::Ignored,
             [b':', ..] => Self::Invalid,
             _ => Self::Other,
         }
@@ -107,20 +108,22 @@ impl Kind {
     fn judge(self, value: &[u8]) -> Verdict {
         let is_text = value.iter().all(|byte| !byte.is_ascii_control() || *byte == b'\t');
         match self {
-            // Only `--host-whitelist` reads it, which then rejects a request without it.
+            // Only `--host-whitelist` reads it, and an invalid name is on no list.
             Self::Authority if Authority::try_from(value).is_err() => Verdict::LeaveOut,
             Self::Ignored => Verdict::LeaveOut,
             Self::Invalid => Verdict::Reject(Problem::InvalidName),
             Self::Method if Method::from_bytes(value).is_err() => {
                 Verdict::Reject(Problem::InvalidMethod)
             }
-            Self::Path if PathAndQuery::try_from(value).is_err() => {
-                Verdict::Reject(Problem::InvalidPath)
-            }
+            Self::Path if !is_path(value) => Verdict::Reject(Problem::InvalidPath),
             _ if !is_text => Verdict::Reject(Problem::InvalidValue),
             _ => Verdict::Keep,
         }
     }
+}
+
+fn is_path(value: &[u8]) -> bool {
+    std::str::from_utf8(value).is_ok_and(|text| PathAndQuery::try_from(text).is_ok())
 }
 
 /// What we know about a header. It is small, because each connection has up to 128 of them.
@@ -169,7 +172,7 @@ impl Filter {
     /// Appends the rewritten `block` to `out`. If that will make h2 reset the stream, returns why.
     ///
     /// # Errors
-    /// If the block cannot be decoded. The tables are then unknown, so the connection must end.
+    /// If the block cannot be decoded, or is far too large. The tables are then unknown, so the connection must end.
     pub(super) fn rewrite(
         &mut self,
         mut block: &[u8],
@@ -190,6 +193,10 @@ impl Filter {
                 Verdict::Keep => list_bytes += usize::from(entry.size),
                 Verdict::LeaveOut => {}
                 Verdict::Reject(reason) => problem = Some(reason),
+            }
+            // Renaming can make a block eight times as long.
+            if out.len() / 2 > self.list_bytes_max {
+                return Err(Problem::TooLarge);
             }
             // h2 demands a scheme in each request, but none in trailers, which have no method.
             if entry.kind == Kind::Method {

@@ -19,7 +19,7 @@ const ANSWER_BYTES: usize = 512;
 /// Each time this many bytes are written, one incoming frame counts as answered. A reset frame is
 /// much shorter, so resets leave the queue faster than a client can provoke new ones.
 const BYTES_PER_FRAME: usize = 64;
-/// The estimated memory that h2 holds while a header block is incomplete.
+/// The estimated memory that the normaliser holds while a header block is incomplete.
 const BLOCK_BYTES: usize = 192 << 10;
 /// The maximum number of streams that may be reset for protocol errors over the life of a
 /// connection. A correct client causes none.
@@ -105,8 +105,8 @@ impl Meter {
         self.unanswered > UNANSWERED_MAX
     }
 
-    /// Estimates the memory that h2 holds outside of any request: queued replies, and an incomplete
-    /// header block.
+    /// Estimates the memory that is held outside of any request: h2's queued replies, and an
+    /// incomplete header block.
     pub(crate) fn hidden_bytes(&self) -> usize {
         let block_bytes = if self.is_in_block { BLOCK_BYTES } else { 0 };
         self.unanswered * ANSWER_BYTES + block_bytes

@@ -14,7 +14,7 @@
 
 use super::frames::{
     ACK, CONTINUATION, END_HEADERS, END_STREAM, HEAD_LEN, HEADERS, Head, PADDED, PREFACE, PRIORITY,
-    PRIORITY_FRAME, RST_STREAM, SETTINGS, WINDOW_UPDATE,
+    PRIORITY_FRAME, PUSH_PROMISE, RST_STREAM, SETTINGS, WINDOW_UPDATE,
 };
 use super::headers::{Filter, Problem};
 
@@ -116,7 +116,8 @@ impl Normaliser {
         let Some(head) = Head::read(&self.frame) else { return Ok(()) };
         let is_in_place = match self.block {
             Some(block) => head.kind == CONTINUATION && head.stream == block.first.stream,
-            None => head.kind != CONTINUATION,
+            // No client may push, but h2 would first decode the block, and so change its table.
+            None => !matches!(head.kind, CONTINUATION | PUSH_PROMISE),
         };
         if !is_in_place || head.len > PAYLOAD_MAX {
             return Err(Problem::InvalidFrame);

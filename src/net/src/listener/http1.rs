@@ -31,9 +31,11 @@ use crate::lock;
 /// hyper's default is 100, whereas etcd only limits the bytes.
 const HEADERS_MAX: usize = 1000;
 
-/// How long a request may go on after its client has closed the sending side, as `nc` does. hyper
-/// would drop the request immediately, or with `half_close` never. But a client that is really gone
-/// looks the same, and its watch or its wait for a lock must end.
+/// How long a GET may go on after its client has closed the sending side, as `nc` does. hyper would
+/// drop it immediately.
+///
+/// NB: A client that is really gone looks the same. So other methods get no such time, or that
+/// client could still win a lock.
 const HALF_CLOSED_TIME: Duration = Duration::from_millis(250);
 
 /// Serves requests until the connection ends or is upgraded.
@@ -50,9 +52,12 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     // claim, the connection is closed.
     let responding = Arc::new(Mutex::new(Claim::default()));
     let queued = backlog.queued.clone();
+    // Has a further reference while a request without side effects is being served.
+    let safe_requests = Arc::new(());
 
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
         let (mut head, body) = request.into_parts();
+        let safe = head.method.is_safe().then(|| safe_requests.clone());
         let admitted = admit(shared, &caller, &mut head).map(|claim| {
             let request = Request::from_parts(head, RequestBody::http1(body));
             Admitted { call: handler.clone().call(request), claim }
@@ -65,7 +70,12 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
                 Err(_) => overloaded(/* is_grpc */ false),
             };
             form::add_date(response.headers_mut(), shared.runtime.wall());
-            Ok::<_, Infallible>(response.map(|body| Counted { body, queued, responding }))
+            Ok::<_, Infallible>(response.map(|body| Counted {
+                body,
+                queued,
+                responding,
+                _safe: safe,
+            }))
         }
     });
     let mut connection = pin!(builder(shared).serve_connection(corked, service).with_upgrades());
@@ -90,13 +100,11 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 
         let state = cork.state();
         if state.is_eof_held {
-            // A request's future, and then its body, has the other reference.
-            let is_idle = Arc::strong_count(&responding) == 1;
+            let may_go_on = Arc::strong_count(&safe_requests) > 1;
             let timer = half_closed.get_or_insert_with(|| shared.runtime.sleep(HALF_CLOSED_TIME));
             let is_late = timer.as_mut().poll(cx).is_ready();
-            if is_idle || is_late {
+            if !may_go_on || is_late {
                 cork.pass_eof();
-                cx.waker().wake_by_ref();
             }
         }
 
@@ -158,6 +166,7 @@ struct Counted {
     body: Body,
     queued: Queued,
     responding: Arc<Mutex<Claim>>,
+    _safe: Option<Arc<()>>,
 }
 
 impl Drop for Counted {

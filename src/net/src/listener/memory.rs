@@ -29,7 +29,10 @@ const PIECE_BYTES: usize = 1 << 10;
 const QUEUED_BYTES_FREE: usize = 8 << 10;
 
 pub(super) fn is_grpc(head: &Parts) -> bool {
-    head.headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+    head.headers
+        .get_all(CONTENT_TYPE)
+        .iter()
+        .any(|it| it.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Returns the error response for a request that was denied memory. It is a gRPC status if

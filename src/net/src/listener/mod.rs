@@ -7,6 +7,7 @@ mod form;
 mod http1;
 mod http2;
 mod memory;
+mod path;
 mod rejections;
 pub(crate) mod serve;
 mod sniff;

@@ -8,12 +8,14 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use axum::BoxError;
+use http::Version;
 use http::request::Parts;
 use mainstay_budget::{Claim, RequestKind, Shortage};
 use mainstay_runtime::{Runtime, buggify, latest};
 use mainstay_types::IdentityId;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use super::path;
 use super::serve::{Phase, Shared, reached};
 use crate::caller::ConnectionInfo;
 use crate::http2::cork::Cork;
@@ -43,6 +45,11 @@ pub(super) fn admit(
     caller: &Arc<ConnectionInfo>,
     head: &mut Parts,
 ) -> Result<Claim, Shortage> {
+    // The path decides who pays, so it must already be the one that is routed. In etcd, only gRPC
+    // without TLS takes it literally.
+    if caller.secure || head.version != Version::HTTP_2 {
+        path::unescape(&mut head.uri);
+    }
     let (account, kind) = match &shared.options.payers {
         Some(payers) => payers(head, caller),
         None => (caller.memory.account(shared.options.endpoint.pool()), RequestKind::default()),

@@ -117,7 +117,7 @@ fn what_never_becomes_a_request_is_counted() {
 }
 
 #[test]
-fn a_client_that_closes_its_side_gets_a_quick_response_but_not_a_slow_one() {
+fn a_client_that_closes_its_side_only_gets_the_quick_response_to_a_get() {
     run(|rt| async move {
         let (server, _) = limited(&rt).await;
         for (path, status) in [("hello", Some("HTTP/1.1 200 OK")), ("slow", None)] {
@@ -129,6 +129,16 @@ fn a_client_that_closes_its_side_gets_a_quick_response_but_not_a_slow_one() {
             socket.read_to_string(&mut response).await.expect("closed");
             assert_eq!(response.lines().next(), status);
         }
+
+        // A POST is dropped without a delay, so it cannot finish when it is told to a little later.
+        let mut server = limited(&rt).await.0;
+        let mut socket = rt.connect(server.serving.address()).await.expect("connect");
+        socket.write_all(b"POST /slow HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("write");
+        server.entered.recv().await;
+        socket.shutdown().await.expect("shutdown");
+        echo(&channel(&rt, server.serving.address()), "a little later").await.expect("served");
+        server.go.notify_waiters();
+        assert_eq!(socket.read(&mut [0]).await.expect("closed"), 0);
     });
 }
 

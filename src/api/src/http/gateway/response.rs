@@ -22,9 +22,10 @@ use tonic::{Code, Status};
 use super::HEAD_BYTES;
 use super::writer::{Arrived, PIECE_BYTES, Writer};
 
-/// A [`Line`] up to this size never lacks memory. It is enough for an event with the largest value
-/// and previous value that the default flags allow. The budget has admitted the encoded message,
-/// which is three quarters of that, and leaves room for such an excess.
+/// A [`Line`] up to this size is charged without asking. It is enough for an event with the largest
+/// value and previous value that the default flags allow. The message has already waited for its
+/// memory, and streams that hold memory while they wait for more could block each other. If the
+/// budget fills up, it sheds the streams that do not read.
 const LINE_BYTES_GRANTED: usize = 5 << 20;
 
 /// The number of pieces that are added to a [`Line`] before the task yields.
@@ -173,6 +174,7 @@ impl Line {
 
         // The connection charges for what it has not written yet.
         self.charge.set(0);
+        self.text.shrink_to_fit();
         Some(Piece { text: std::mem::take(&mut self.text), is_last: piece.is_last })
     }
 }

@@ -224,6 +224,8 @@ fn what_cannot_be_decoded_closes_the_connection_before_any_later_request() {
         (frame(HEADERS, END_HEADERS, 1, &[0x83; PAYLOAD_MAX + 1]), Problem::InvalidFrame),
         (frame(CONTINUATION, END_HEADERS, 1, b"\x83"), Problem::InvalidFrame),
         ([begun.clone(), frame(DATA, 0, 1, b"")].concat(), Problem::InvalidFrame),
+        (frame(PUSH_PROMISE, END_HEADERS, 1, b"\0\0\0\x02\x83"), Problem::InvalidFrame),
+        (frame(HEADERS, END_HEADERS, 1, &b"\x5c\0".repeat(8000)), Problem::TooLarge),
         ([begun, endless].concat(), Problem::TooLarge),
     ] {
         let later = frame(HEADERS, END_HEADERS, 3, &Encoder::new().request(3, &[]));
@@ -259,7 +261,7 @@ fn any_request() -> impl Strategy<Value = DrawnRequest> {
     let other = prop_oneof![
         20 => named("[abc]|user-agent", "[xy]{0,2}|z{900}|z{4090}").prop_map(Drawn::Kept),
         3 => "[0-2x]".prop_map(Drawn::Renamed),
-        10 => named("te|upgrade|transfer-encoding", "[xy]{0,2}|z{900}").prop_map(Drawn::LeftOut),
+        10 => named("te|upgrade|stated-length", "[xy]{0,2}|z{900}").prop_map(Drawn::LeftOut),
         1 => named("[abcD]", "\n|\nz{4090}").prop_map(Drawn::Invalid),
     ];
     let table_bytes = prop::option::weighted(0.1, prop_oneof![Just(4096), 0..300_usize]);
