@@ -515,7 +515,7 @@ impl Run {
                 let rest = events.split_off(events.len() / 2);
                 self.watch_record(WatchRecord::Events {
                     watch,
-                    header: header(rest[0].kv.mod_revision),
+                    header: header(events[events.len() - 1].kv.mod_revision),
                     fragment: true,
                     events,
                 });

@@ -227,9 +227,7 @@ impl<'h> Run<'_, '_, 'h> {
                     self.event(watcher, record, event, if continues { None } else { Some(before) });
                 }
                 watcher.in_fragments = *fragment;
-                // A fragment may name the revision whose events follow in the next one.
-                let passed = if *fragment { header.revision - 1 } else { header.revision };
-                self.check_header(watcher, record, passed);
+                self.check_header(watcher, record, header.revision);
             }
             What::Watch(WatchRecord::Canceled { compact_revision, .. }) => {
                 watcher.ended = true;

@@ -269,6 +269,8 @@ struct Draft {
     /// The events beyond `SHARED_EVENTS_MAX`, copied and encoded as protobuf fields.
     fields: BytesMut,
     count: usize,
+    /// The revision of the last event.
+    last: Revision,
     /// The approximate length of the encoded response, used to decide where to fragment it.
     bytes: usize,
     charge: Charge,
@@ -277,11 +279,20 @@ struct Draft {
 impl Draft {
     fn new(head: WatchHead, charge: Charge) -> Self {
         let bytes = head.encoded_len() + 2;
-        Self { head, events: Vec::new(), fields: BytesMut::new(), count: 0, bytes, charge }
+        Self {
+            head,
+            events: Vec::new(),
+            fields: BytesMut::new(),
+            count: 0,
+            last: Revision(0),
+            bytes,
+            charge,
+        }
     }
 
     /// Appends an encoded event, and takes over the charge for its memory.
-    fn push(&mut self, event: Bytes, charge: Charge) {
+    fn push(&mut self, event: Bytes, revision: Revision, charge: Charge) {
+        self.last = revision;
         self.charge.merge(charge);
         self.count += 1;
         self.bytes += event.len() + EVENT_FIELD_BYTES;
@@ -640,7 +651,7 @@ impl Session {
     /// have filled the batch. The rest stays in `events`, and the header does not pass it.
     async fn send_events(
         &self,
-        head: WatchHead,
+        mut head: WatchHead,
         events: &mut Peekable<impl Iterator<Item = Arc<Encoded>>>,
         options: EventOptions,
         backlog: &mut Backlog,
@@ -648,7 +659,7 @@ impl Session {
         let EventOptions { prev_kv, fragment, is_bulk } = options;
         let most = self.api.handle.limits().request_bytes_max + (512 << 10);
         let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
-        let mut draft = Draft::new(head, backlog.charge.split(0));
+        let mut draft = Draft::new(head.clone(), backlog.charge.split(0));
         let mut has_fragments = false;
         while let Some(event) = events.next() {
             let revision = event.event().revision();
@@ -669,12 +680,17 @@ impl Session {
 
             let is_full = draft.count > 0 && draft.bytes + bytes.len() + EVENT_FIELD_BYTES >= most;
             if fragment && is_full {
-                // NB: Go's client gives the joined fragments the header of the first one, so that
-                // one must already name the revision with which the response ends.
-                has_fragments = true;
-                draft.head.header = self.api.header(revision);
-                let next = Draft::new(draft.head.clone(), charge.split(0));
-                backlog.push_draft(std::mem::replace(&mut draft, next), /* fragment */ true);
+                let is_within_revision = draft.last == revision;
+                if is_within_revision {
+                    // NB: Go's client gives the joined fragments the header of the first one, so
+                    // the response must end with this revision.
+                    has_fragments = true;
+                    head.header = self.api.header(revision);
+                }
+                let next = Draft::new(head.clone(), charge.split(0));
+                let mut full = std::mem::replace(&mut draft, next);
+                full.head.header = self.api.header(full.last);
+                backlog.push_draft(full, /* fragment */ is_within_revision);
                 self.flush(backlog).await?;
                 self.drained().await;
             }
@@ -682,7 +698,7 @@ impl Session {
                 backlog.encoded += bytes.len();
             }
             backlog.work += 1 + bytes.len() / BYTES_PER_EVENT_OF_WORK;
-            draft.push(bytes, charge);
+            draft.push(bytes, revision, charge);
 
             let is_at_boundary = events.peek().is_some_and(|it| it.event().revision() > revision);
             if is_at_boundary && (has_fragments || backlog.encoded >= TAKE_BYTES) {
