@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+import time
 from dataclasses import dataclass
 from typing import Callable
 
@@ -11,6 +12,8 @@ from variations import Group, observe_json, pieces
 HEAD = Group()
 BODY = Group()
 GROUPS = [HEAD, BODY]
+
+LAST_CHUNK = b"0\r\n\r\n"
 
 
 @dataclass
@@ -30,6 +33,8 @@ class Form:
     chunk_bytes: int | None = None
     chunk_size_line: bytes = b"%x\r\n"
     trailers: bytes = b""
+    # The pause before the end of a chunked body.
+    pause_seconds: float = 0
     waits_for_continue: bool = False
     half_closes: bool = False
 
@@ -111,6 +116,7 @@ def add_chunked(name, option, values):
 
 add_chunked("http1/chunked", "chunk_size_line", [b"%x\r\n", b"%08X\r\n", b"%x \r\n"])
 add_chunked("http1/chunk-extension", "chunk_size_line", [b"%x;a\r\n", b'%x;a="b"\r\n'])
+add_chunked("http1/body-ends-late", "pause_seconds", [0.02])
 add_chunked("http1/request-trailers", "trailers", [b"X-Checksum: 1\r\n"])
 add_chunked(
     "http1/transfer-encoding",
@@ -130,20 +136,36 @@ def exchange(connection, request):
         # The FIN must arrive with the request. Otherwise, it would race with the response.
         connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
     with contextlib.suppress(ConnectionError):
-        connection.send(head(request) if waits else head(request) + body(request))
+        if waits:
+            connection.send(head(request))
+        else:
+            send_with_body(connection, head(request), request)
     if form.half_closes:
         connection.socket.shutdown(socket.SHUT_WR)
 
     response = connection.read_head()
     if response.status == 100:
         if waits:
-            connection.send(body(request))
+            send_with_body(connection, b"", request)
         response = connection.read_head()
     if request.call.is_endless and response.status == 200:
         read_lines(connection, response, request.responses)
     else:
         connection.read_body(response)
+    if form.pause_seconds and response.status == 200 and "close" not in form.more_lines:
+        # This raises an error unless the connection has survived.
+        connection.send(http1.request("/version", method="GET"))
+        connection.read_response()
     return observe_json(request, response.status, response.body)
+
+
+def send_with_body(connection, before, request):
+    data = before + body(request)
+    if request.form.pause_seconds:
+        connection.send(data.removesuffix(LAST_CHUNK))
+        time.sleep(request.form.pause_seconds)
+        data = LAST_CHUNK
+    connection.send(data)
 
 
 def read_lines(connection, response, count):

@@ -290,7 +290,7 @@ impl Endpoint {
     }
 }
 
-/// Parses an HTTP/1.1 response with either a `content-length` or a chunked body.
+/// Parses an HTTP/1.1 response with either a `Content-Length` or a chunked body.
 fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
     let malformed = || {
         let text = String::from_utf8_lossy(bytes);
@@ -304,13 +304,13 @@ fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
     let head = std::str::from_utf8(head).map_err(|_| malformed())?;
     let status = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
     let status: u16 = status.ok_or_else(malformed)?;
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
     let (body, rest) = match length {
         Some(length) => {
             let (body, rest) = body.split_at_checked(length).ok_or_else(truncated)?;
             (body.to_vec(), rest)
         }
-        None if head.lines().any(|line| line == "transfer-encoding: chunked") => {
+        None if head.lines().any(|line| line == "Transfer-Encoding: chunked") => {
             let mut whole = Vec::new();
             let mut rest = body;
             loop {

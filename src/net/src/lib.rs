@@ -36,6 +36,7 @@ pub use channel::{Change, Channel, ChannelOptions, Page, was_not_sent};
 pub use connections::Connections;
 pub use http1_client::{fetch, request};
 pub use listener::body::RequestBody;
+pub use listener::chunks::{AcceptsChunks, Chunk, ChunkStream, Chunks};
 pub use listener::serve::{Handler, Serving, serve, serve_on};
 pub use listener::threads::Threads;
 pub use options::{Endpoint, Http2, Options, Payers, Protocols, Security};

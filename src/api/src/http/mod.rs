@@ -2,9 +2,8 @@
 //!
 //! Kubelets and load balancers use `/health`, `/livez`, `/readyz`, `/version` and `/metrics`, so
 //! paths and messages are the same as in etcd. [`gateway`] serves the gRPC API as JSON, and
-//! [`access`] decides which web pages may use a client port. [`short_bodies`] makes sure that a
-//! client sees a response that comes early. [`clean_paths`] corrects paths such as `//health`.
-//! [`status`] is a page for people.
+//! [`access`] decides which web pages may use a client port. [`clean_paths`] corrects paths such as
+//! `//health`. [`status`] is a page for people.
 //!
 //! Invariant: a probe runs the same code as a client's request, with a real range and a real read
 //! barrier. So a member that cannot serve clients never reports that it is healthy.
@@ -15,7 +14,6 @@ pub mod debug;
 pub mod gateway;
 mod health;
 pub(crate) mod metrics;
-pub mod short_bodies;
 pub mod status;
 
 use std::sync::Arc;
@@ -64,7 +62,7 @@ pub fn repair_routes(repairs: Arc<Repairs>) -> Router {
             path => gateway::unavailable(path, &format!("mainstay: not serving yet: {reason}")),
         })
     };
-    short_bodies::read_first(Router::new().fallback(respond))
+    Router::new().fallback(respond)
 }
 
 /// Builds the HTTP routes of a peer port, which also serves the peer protocol.

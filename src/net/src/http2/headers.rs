@@ -20,10 +20,6 @@ use http::{HeaderName, Method};
 
 use super::hpack::{Literal, Name, Representation, STATIC_NAMES};
 
-/// The name under which h2 gets `content-length`. Under its own name, h2 would reset a gRPC call
-/// whose body has another length. It must not be longer than that name.
-pub(crate) const DECLARED_LENGTH: &str = "stated-length";
-
 /// The largest dynamic table in bytes. It is the default, and our settings do not change it.
 const TABLE_BYTES_MAX: usize = 4096;
 
@@ -64,7 +60,6 @@ enum Kind {
     Authority,
     Method,
     Path,
-    ContentLength,
     /// No handler reads it, and h2 rejects some or all of its values.
     Ignored,
     Invalid,
@@ -92,10 +87,8 @@ impl Kind {
             b":authority" => Self::Authority,
             b":method" => Self::Method,
             b":path" => Self::Path,
-            b"content-length" => Self::ContentLength,
-            b":scheme" | b":protocol" | b"te" | b"keep-alive" | b"proxy-connection"
-            | b"transfer-encoding" | b"upgrade" => Self::Ignored,
-            _ if name == DECLARED_LENGTH.as_bytes() => Self::Ignored,
+            b":scheme" | b":protocol" | b"content-length" | b"te" | b"keep-alive"
+            | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => Self::Ignored,
             [b':', ..] => Self::Invalid,
             _ => Self::Other,
         }
@@ -172,7 +165,7 @@ impl Filter {
     /// Appends the rewritten `block` to `out`. If that will make h2 reset the stream, returns why.
     ///
     /// # Errors
-    /// If the block cannot be decoded, or is far too large. The tables are then unknown, so the connection must end.
+    /// If the block cannot be decoded. The tables are then unknown, so the connection must end.
     pub(super) fn rewrite(
         &mut self,
         mut block: &[u8],
@@ -193,10 +186,6 @@ impl Filter {
                 Verdict::Keep => list_bytes += usize::from(entry.size),
                 Verdict::LeaveOut => {}
                 Verdict::Reject(reason) => problem = Some(reason),
-            }
-            // Renaming can make a block eight times as long.
-            if out.len() / 2 > self.list_bytes_max {
-                return Err(Problem::TooLarge);
             }
             // h2 demands a scheme in each request, but none in trailers, which have no method.
             if entry.kind == Kind::Method {
@@ -241,9 +230,6 @@ impl Filter {
             (Kind::Authority, Verdict::Keep) => Some((Name::Indexed(AUTHORITY), value)),
             (Kind::Method, Verdict::Keep) => Some((Name::Indexed(METHOD), value)),
             (Kind::Path, Verdict::Keep) => Some((Name::Indexed(PATH), value)),
-            (Kind::ContentLength, Verdict::Keep) => {
-                Some((Name::Text(DECLARED_LENGTH.as_bytes().into()), value))
-            }
             (Kind::Other, _) => {
                 // Even without its value, h2 needs the header: a later one may refer to its name.
                 let value = if verdict == Verdict::Keep { value } else { b"".into() };
@@ -306,8 +292,8 @@ impl Entry {
         let kind = Kind::special(name.as_bytes());
         let verdict = match kind {
             Kind::Method | Kind::Path | Kind::Other => Verdict::Keep,
-            // The first two have an empty value here.
-            Kind::Authority | Kind::ContentLength | Kind::Ignored => Verdict::LeaveOut,
+            // The static `:authority` is empty.
+            Kind::Authority | Kind::Ignored => Verdict::LeaveOut,
             Kind::Invalid => Verdict::Reject(Problem::InvalidName),
         };
         Self::new(kind, verdict, name.len(), 0)

@@ -14,5 +14,3 @@ pub(crate) mod pipelining;
 pub(crate) mod stream_executor;
 pub(crate) mod window;
 mod write_buffer;
-
-pub(crate) use headers::DECLARED_LENGTH;

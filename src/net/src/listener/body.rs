@@ -4,19 +4,24 @@
 //! handler reads it. So it is charged to the request, and many tiny frames cost no more than their
 //! bytes. The stream's window opens only when the handler has taken the data. So a handler that
 //! waits for memory slows its client down.
+//!
+//! A plain HTTP response waits until the client has sent the rest of its body ([`Leftover`]).
 
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use axum::BoxError;
 use bytes::Bytes;
 use h2::RecvStream;
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mainstay_budget::{Charge, Claim};
+use mainstay_runtime::{Runtime, timeout};
 
 use crate::lock;
 
@@ -27,7 +32,45 @@ const SHARED_BYTES_MIN: usize = 8 << 10;
 /// covers it.
 const WHOLE_BYTES_MAX: usize = 2 << 10;
 
-pub struct RequestBody(Source);
+/// How much of a [`Leftover`] is read, and how long it may pause. The pause is limited because the
+/// client of a stream may wait for our error before it sends more.
+const LEFTOVER_BYTES_MAX: usize = 64 << 20;
+const LEFTOVER_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+pub struct RequestBody {
+    source: Source,
+    /// Gets `source` when the body is dropped.
+    leftover: Weak<Mutex<Option<Source>>>,
+}
+
+/// What a handler has not read of a body that it has dropped.
+///
+/// A handler may not need the body, or only its first JSON object. If we responded before the body's
+/// end, hyper would close the connection and h2 would reset the stream. Clients then fail in their
+/// next write, and many never look at the response, although their put has been applied.
+#[derive(Default)]
+pub(super) struct Leftover(Option<Arc<Mutex<Option<Source>>>>);
+
+impl Leftover {
+    /// Awaits a handler's `call`, and reads the leftover, if there is one, before it returns.
+    pub(super) async fn discard_after<F: Future>(self, call: F, runtime: Runtime) -> F::Output {
+        let response = call.await;
+        let source = self.0.and_then(|slot| lock(&slot).take());
+        if let Some(source) = source {
+            Box::pin(discard(RequestBody::new(source), &runtime)).await;
+        }
+        response
+    }
+}
+
+async fn discard(mut body: RequestBody, runtime: &Runtime) {
+    let mut bytes = 0;
+    while bytes < LEFTOVER_BYTES_MAX && !body.is_end_stream() {
+        let next = timeout(runtime, LEFTOVER_PAUSE_MAX, body.frame()).await;
+        let Ok(Some(Ok(frame))) = next else { return };
+        bytes += frame.data_ref().map_or(0, Bytes::len);
+    }
+}
 
 enum Source {
     Http1(Incoming),
@@ -157,8 +200,18 @@ impl Drop for Feeder {
 }
 
 impl RequestBody {
+    fn new(source: Source) -> Self {
+        Self { source, leftover: Weak::new() }
+    }
+
     pub(super) fn http1(body: Incoming) -> Self {
-        Self(Source::Http1(body))
+        Self::new(Source::Http1(body))
+    }
+
+    pub(super) fn leftover(&mut self) -> Leftover {
+        let slot = Arc::default();
+        self.leftover = Arc::downgrade(&slot);
+        Leftover(Some(slot))
     }
 
     /// Wraps an HTTP/2 stream. Also returns a `Feeder` that the connection must poll, unless the
@@ -173,7 +226,7 @@ impl RequestBody {
         }
         let is_last = stream.is_end_stream();
         if is_last && error.is_none() && first.len() <= WHOLE_BYTES_MAX {
-            return (Self(Source::Whole(first)), None);
+            return (Self::new(Source::Whole(first)), None);
         }
 
         let mut arrived = Arrived {
@@ -186,13 +239,21 @@ impl RequestBody {
         };
         arrived.push(first, is_last);
         let arrived = Arc::new(Mutex::new(arrived));
-        (Self(Source::Http2(arrived.clone())), Some(Feeder(arrived)))
+        (Self::new(Source::Http2(arrived.clone())), Some(Feeder(arrived)))
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        if let Source::Http2(arrived) = &self.0 {
+        if let Some(slot) = self.leftover.upgrade() {
+            *lock(&slot) = Some(std::mem::replace(&mut self.source, Source::Whole(Bytes::new())));
+        }
+    }
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        if let Self::Http2(arrived) = self {
             lock(arrived).discard();
         }
     }
@@ -206,7 +267,7 @@ impl http_body::Body for RequestBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let arrived = match &mut self.get_mut().0 {
+        let arrived = match &mut self.get_mut().source {
             Source::Http1(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             Source::Whole(bytes) if bytes.is_empty() => return Poll::Ready(None),
             Source::Whole(bytes) => {
@@ -229,8 +290,15 @@ impl http_body::Body for RequestBody {
         Poll::Pending
     }
 
+    fn is_end_stream(&self) -> bool {
+        match &self.source {
+            Source::Http1(body) => body.is_end_stream(),
+            Source::Whole(_) | Source::Http2(_) => false,
+        }
+    }
+
     fn size_hint(&self) -> SizeHint {
-        match &self.0 {
+        match &self.source {
             Source::Http1(body) => body.size_hint(),
             Source::Whole(_) | Source::Http2(_) => SizeHint::default(),
         }

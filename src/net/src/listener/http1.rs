@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use axum::BoxError;
 use axum::body::Body;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
@@ -20,6 +20,7 @@ use mainstay_runtime::latest;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::body::RequestBody;
+use super::chunks::{AcceptsChunks, Chunk, ChunkStream, Chunks};
 use super::memory::{Backlog, Piece, Queued, overloaded};
 use super::serve::{Handler, Phase, Shared};
 use super::turns::{SHED, admit, turns};
@@ -59,8 +60,11 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let (mut head, body) = request.into_parts();
         let safe = head.method.is_safe().then(|| safe_requests.clone());
         let admitted = admit(shared, &caller, &mut head).map(|claim| {
-            let request = Request::from_parts(head, RequestBody::http1(body));
-            Admitted { call: handler.clone().call(request), claim }
+            head.extensions.insert(AcceptsChunks);
+            let mut body = RequestBody::http1(body);
+            let leftover = body.leftover();
+            let call = handler.clone().call(Request::from_parts(head, body));
+            Admitted { call: leftover.discard_after(call, shared.runtime.clone()), claim }
         });
         let queued = queued.clone();
         let responding = responding.clone();
@@ -70,8 +74,10 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
                 Err(_) => overloaded(/* is_grpc */ false),
             };
             form::add_date(response.headers_mut(), shared.runtime.wall());
+            let chunks = Chunks::take(&mut response);
             Ok::<_, Infallible>(response.map(|body| Counted {
                 body,
+                chunks,
                 queued,
                 responding,
                 _safe: safe,
@@ -122,6 +128,8 @@ fn builder(shared: &Shared) -> http1::Builder {
         .header_read_timeout(shared.options.head_timeout)
         .auto_date_header(false)
         .title_case_headers(true)
+        // Otherwise hyper would copy each `Chunk` as a whole.
+        .writev(true)
         .max_headers(HEADERS_MAX)
         .max_buf_size(shared.options.http2.header_list_max as usize);
     builder
@@ -164,6 +172,8 @@ where
 /// claim in `responding`.
 struct Counted {
     body: Body,
+    /// Is sent instead of `body`, if the response has it.
+    chunks: Option<ChunkStream>,
     queued: Queued,
     responding: Arc<Mutex<Claim>>,
     _safe: Option<Arc<()>>,
@@ -176,18 +186,22 @@ impl Drop for Counted {
 }
 
 impl http_body::Body for Counted {
-    type Data = Piece;
+    type Data = Piece<Chunk>;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Piece>, axum::Error>>> {
-        let frame = Pin::new(&mut self.body).poll_frame(cx);
-        let count = |bytes: Bytes| {
+    ) -> Poll<Option<Result<Frame<Piece<Chunk>>, axum::Error>>> {
+        let whole = |bytes| Chunk::whole(bytes, /* ends_message */ false);
+        let frame = match &mut self.chunks {
+            Some(chunks) => chunks.as_mut().poll_next(cx).map_ok(Frame::data),
+            None => Pin::new(&mut self.body).poll_frame(cx).map_ok(|frame| frame.map_data(whole)),
+        };
+        let count = |chunk: Chunk| {
             lock(&self.responding).note_progress();
-            let kept = bytes.len();
-            self.queued.piece(bytes, kept)
+            let kept = chunk.chunk().len();
+            self.queued.piece(chunk, kept)
         };
         frame.map_ok(|frame| frame.map_data(count))
     }

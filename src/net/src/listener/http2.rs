@@ -23,7 +23,7 @@ use mainstay_metrics::Protocol;
 use mainstay_runtime::{BoxFuture, Instant, Runtime, buggify, latest, timeout};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::body::{Feeder, RequestBody};
+use super::body::{Feeder, Leftover, RequestBody};
 use super::memory::{Backlog, Piece, Queued, is_grpc, overloaded};
 use super::serve::{Handler, Phase, Shared, reached};
 use super::turns::{SHED, admit, turns};
@@ -31,7 +31,6 @@ use super::{form, rejections};
 use crate::caller::ConnectionInfo;
 use crate::grpc::encoded::trailers;
 use crate::grpc::{Deadline, no_memory};
-use crate::http2::DECLARED_LENGTH;
 use crate::http2::cork::{Cork, Corked, State};
 use crate::http2::keepalive::Pings;
 use crate::http2::meter::Resets;
@@ -229,16 +228,15 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
     fn start(&mut self, request: Request<RecvStream>, respond: SendResponse<Piece>) {
         let (mut head, body) = request.into_parts();
         let is_grpc = is_grpc(&head);
-        if !is_grpc && let Some(length) = head.headers.remove(DECLARED_LENGTH) {
-            head.headers.insert(CONTENT_LENGTH, length);
-        }
         let queued = &self.backlog.queued;
         let admitted = admit(self.shared, self.caller, &mut head);
         let Ok(claim) = admitted else { return reject(respond, is_grpc, queued) };
 
-        let (body, feeder) = RequestBody::http2(body, &claim);
+        let (mut body, feeder) = RequestBody::http2(body, &claim);
+        let leftover = if is_grpc { Leftover::default() } else { body.leftover() };
         let call = self.handler.call(Request::from_parts(head, body));
         let runtime = self.shared.runtime.clone();
+        let call = leftover.discard_after(call, runtime.clone());
         let exchange = Exchange { feeder, claim, is_grpc, queued: queued.clone(), runtime };
         self.starter.start(Box::pin(exchange.run(call, respond)));
     }

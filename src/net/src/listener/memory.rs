@@ -8,6 +8,7 @@
 //! A request that is shed gets an error. If the claim of the connection or of its backlog is shed,
 //! the connection is closed.
 
+use std::io::IoSlice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
@@ -58,7 +59,7 @@ pub(super) struct Queued(Arc<AtomicUsize>);
 impl Queued {
     /// Wraps a chunk, so that it is counted until the HTTP library drops it. `kept` is the size of
     /// the buffer that the chunk keeps alive.
-    pub(super) fn piece(&self, bytes: Bytes, kept: usize) -> Piece {
+    pub(super) fn piece<B>(&self, bytes: B, kept: usize) -> Piece<B> {
         self.0.fetch_add(kept + PIECE_BYTES, Ordering::Relaxed);
         Piece { bytes, counted: kept + PIECE_BYTES, queued: self.clone() }
     }
@@ -69,25 +70,29 @@ impl Queued {
 }
 
 /// A response chunk that is queued in the HTTP library.
-pub(super) struct Piece {
-    bytes: Bytes,
+pub(super) struct Piece<B = Bytes> {
+    bytes: B,
     counted: usize,
     queued: Queued,
 }
 
-impl Drop for Piece {
+impl<B> Drop for Piece<B> {
     fn drop(&mut self) {
         self.queued.0.fetch_sub(self.counted, Ordering::Relaxed);
     }
 }
 
-impl Buf for Piece {
+impl<B: Buf> Buf for Piece<B> {
     fn remaining(&self) -> usize {
-        self.bytes.len()
+        self.bytes.remaining()
     }
 
     fn chunk(&self) -> &[u8] {
-        &self.bytes
+        self.bytes.chunk()
+    }
+
+    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        self.bytes.chunks_vectored(slices)
     }
 
     fn advance(&mut self, bytes: usize) {

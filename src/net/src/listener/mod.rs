@@ -2,6 +2,7 @@
 //! protocol.
 
 pub(crate) mod body;
+pub(crate) mod chunks;
 mod connection;
 mod form;
 mod http1;

@@ -116,12 +116,11 @@ pub(super) fn client_http(config: &Config, local: &LocalMember, grpc: &ClientGrp
     }
     let routes = http::clean_paths::redirect(routes);
     let routes = http::access::restrict(routes, &config.cors, &config.host_whitelist);
-    let routes = if config.enable_grpc_gateway && config.client_tls.client_cert_auth {
+    if config.enable_grpc_gateway && config.client_tls.client_cert_auth {
         http::access::reject_names(routes, local.clone())
     } else {
         routes
-    };
-    http::short_bodies::read_first(routes)
+    }
 }
 
 /// Returns a service with HTTP routes and no gRPC service.

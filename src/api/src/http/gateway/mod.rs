@@ -32,6 +32,7 @@ use axum::routing::any;
 use bytes::Bytes;
 use mainstay_budget::Claim;
 use mainstay_member::frontend::LocalMember;
+use mainstay_net::{AcceptsChunks, Chunks};
 use mainstay_runtime::BoxFuture;
 use mainstay_types::Origin;
 use prost_reflect::MethodDescriptor;
@@ -39,7 +40,7 @@ use tonic::{Code, Status};
 use tower_service::Service;
 
 use self::request::Requests;
-use self::response::{Messages, Pieces, copy_headers, error, json};
+use self::response::{Lines, Messages, Pieces, copy_headers, error, json};
 use crate::grpc::status::status;
 
 mod paths;
@@ -173,7 +174,7 @@ where
         headers: &mut HeaderMap,
     ) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
-        let is_chunked = parts.version == Version::HTTP_11;
+        let accepts_chunks = parts.extensions.get::<AcceptsChunks>().is_some();
         let (body, failed) = Requests::new(body, method, self.text_bytes_max);
         let claim = parts.extensions.get::<Claim>().cloned().unwrap_or_default();
         let body = body.within(&claim, self.offload(mainstay_net::origin(&parts.extensions)));
@@ -195,7 +196,10 @@ where
                 poll_fn(|cx| messages.poll_next(cx)).await?;
                 json(first.text)
             }
-            Some(first) => json(Body::new(Pieces::new(messages, first, is_chunked))),
+            Some(first) if streams && accepts_chunks => {
+                json(Chunks::response(Box::pin(Lines::new(messages, first))))
+            }
+            Some(first) => json(Body::new(Pieces::new(messages, first))),
         })
     }
 }

@@ -2,9 +2,8 @@
 //!
 //! The gateway translates a response while the client reads it. So the JSON of a large response is
 //! never in memory as a whole, and the events of a slow watcher wait as for every other client.
-//!
-//! The exception is a message of a stream over HTTP/1.1. etcd sends it as one HTTP chunk, and
-//! clients such as etcd3gw parse each chunk as a JSON document. [`Line`] joins its pieces.
+
+mod lines;
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,22 +13,17 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, Bytes};
 use http_body::{Body as _, Frame};
-use mainstay_budget::{Charge, Claim};
+use mainstay_budget::Claim;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
+pub(super) use self::lines::Lines;
 use super::HEAD_BYTES;
 use super::writer::{Arrived, PIECE_BYTES, Writer};
 
-/// A [`Line`] up to this size is charged without asking. It is enough for an event with the largest
-/// value and previous value that the default flags allow. The message has already waited for its
-/// memory, and streams that hold memory while they wait for more could block each other. If the
-/// budget fills up, it sheds the streams that do not read.
-const LINE_BYTES_GRANTED: usize = 5 << 20;
-
-/// The number of pieces that are added to a [`Line`] before the task yields.
-const PIECES_PER_TURN: usize = 32;
+/// What follows each message of a stream.
+const LINE_END: &[u8] = b"}\n";
 
 /// Translates a gRPC response to JSON incrementally. Each message of a stream becomes one line.
 pub(super) struct Messages {
@@ -87,24 +81,32 @@ impl Messages {
             if let Some(piece) = self.take()? {
                 return Poll::Ready(Ok(Some(piece)));
             }
-            let end = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(piece) => {
-                        self.arrived.push(self.claim.charge(piece.len()).attach(piece));
-                        continue;
-                    }
-                    Err(frame) => frame.into_trailers().ok(),
-                },
-                Some(Err(error)) => return Poll::Ready(Err(Status::unknown(error.to_string()))),
-                None => None,
-            };
-            if let Ok(status) = self.failed.try_recv() {
-                return Poll::Ready(Err(status));
+            let has_more = ready!(self.poll_receive(cx))?;
+            if !has_more {
+                return Poll::Ready(Ok(None));
             }
-            let status = end.as_ref().and_then(Status::from_header_map);
-            let status = status.unwrap_or_else(|| Status::internal("the response has no status"));
-            return Poll::Ready(if status.code() == Code::Ok { Ok(None) } else { Err(status) });
         }
+    }
+
+    /// Adds the response's next bytes to `arrived`. Returns `false` at the end of a successful call.
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Status>> {
+        let end = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(piece) => {
+                    self.arrived.push(self.claim.charge(piece.len()).attach(piece));
+                    return Poll::Ready(Ok(true));
+                }
+                Err(frame) => frame.into_trailers().ok(),
+            },
+            Some(Err(error)) => return Poll::Ready(Err(Status::unknown(error.to_string()))),
+            None => None,
+        };
+        if let Ok(status) = self.failed.try_recv() {
+            return Poll::Ready(Err(status));
+        }
+        let status = end.as_ref().and_then(Status::from_header_map);
+        let status = status.unwrap_or_else(|| Status::internal("the response has no status"));
+        Poll::Ready(if status.code() == Code::Ok { Ok(false) } else { Err(status) })
     }
 
     /// Translates the bytes received so far. Returns `None` unless the output reaches `PIECE_BYTES`
@@ -126,7 +128,7 @@ impl Messages {
         if is_last {
             self.message = None;
             if self.streams {
-                self.text.extend_from_slice(b"}\n");
+                self.text.extend_from_slice(LINE_END);
             }
         } else if self.text.len() < PIECE_BYTES {
             return Ok(None);
@@ -145,67 +147,13 @@ pub(super) struct Pieces {
     messages: Messages,
     /// The first chunk of JSON. It was read in advance, because the HTTP status depends on it.
     first: Option<Piece>,
-    /// Set if each message should be one frame of the body, which hyper sends as one chunk.
-    line: Option<Line>,
     ended: bool,
 }
 
-/// The text of a message whose end has not been translated yet.
-struct Line {
-    text: Vec<u8>,
-    charge: Charge,
-}
-
-impl Line {
-    /// Appends a piece, and returns the text if it must be sent now: at the end of the message, or
-    /// if there is no memory for more. Several chunks suit most clients, but an error suits none.
-    fn push(&mut self, piece: Piece) -> Option<Piece> {
-        if self.text.is_empty() && piece.is_last {
-            return Some(piece);
-        }
-        self.text.extend_from_slice(&piece.text);
-        if self.text.len() <= LINE_BYTES_GRANTED {
-            self.charge.set(self.text.len());
-        }
-        let has_memory = self.charge.try_cover(self.text.len());
-        if has_memory && !piece.is_last {
-            return None;
-        }
-
-        // The connection charges for what it has not written yet.
-        self.charge.set(0);
-        self.text.shrink_to_fit();
-        Some(Piece { text: std::mem::take(&mut self.text), is_last: piece.is_last })
-    }
-}
-
 impl Pieces {
-    /// Creates a body that yields `first`, and then the rest of `messages`. `is_chunked` means
-    /// that the client can see where the body's frames end.
-    pub(super) fn new(messages: Messages, first: Piece, is_chunked: bool) -> Self {
-        let line = (is_chunked && messages.streams)
-            .then(|| Line { text: Vec::new(), charge: messages.claim.charge(0) });
-        Self { messages, first: Some(first), line, ended: false }
-    }
-
-    /// Returns the text of the body's next frame, or `None` at its end.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Piece>, Status>> {
-        for _ in 0..PIECES_PER_TURN {
-            let next = match self.first.take() {
-                Some(first) => Some(first),
-                None => ready!(self.messages.poll_next(cx))?,
-            };
-            let Some(piece) = next else { return Poll::Ready(Ok(None)) };
-            let due = match &mut self.line {
-                Some(line) => line.push(piece),
-                None => Some(piece),
-            };
-            if due.is_some() {
-                return Poll::Ready(Ok(due));
-            }
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
+    /// Creates a body that yields `first`, and then the rest of `messages`.
+    pub(super) fn new(messages: Messages, first: Piece) -> Self {
+        Self { messages, first: Some(first), ended: false }
     }
 }
 
@@ -228,7 +176,10 @@ impl http_body::Body for Pieces {
         if this.ended {
             return Poll::Ready(None);
         }
-        let next = ready!(this.poll_next(cx));
+        let next = match this.first.take() {
+            Some(first) => Ok(Some(first)),
+            None => ready!(this.messages.poll_next(cx)),
+        };
         this.ended = !matches!(next, Ok(Some(_)));
         Poll::Ready(match next {
             Ok(piece) => piece.map(|piece| Ok(Frame::data(piece.text.into()))),

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use axum::body::Body;
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
+use futures_util::StreamExt as _;
 use http_body::{Body as _, Frame};
 use mainstay_proto::mvccpb::{Event, KeyValue};
 use mainstay_proto::{TXN_DEPTH_MAX, descriptors, etcdserverpb as pb};
@@ -22,7 +23,7 @@ use tonic::{Code, Status};
 use super::paths::methods;
 use super::reader::from_json;
 use super::request::Requests;
-use super::response::{Messages, Pieces as ResponseBody};
+use super::response::{Lines, Messages, Pieces as ResponseBody};
 use super::writer::{PIECE_BYTES, write_json};
 
 fn kind(name: &str) -> MessageDescriptor {
@@ -244,7 +245,7 @@ fn a_large_response_is_translated_only_as_far_as_the_client_takes_it() {
     let (mut messages, taken) = respond("kv/range", &range.encode_to_vec(), "0");
     let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
     assert!(!first.is_last);
-    let mut body = ResponseBody::new(messages, first, /* is_chunked */ true);
+    let mut body = ResponseBody::new(messages, first);
     let mut text = Vec::new();
     while let Some(frame) = ready(|cx| Pin::new(&mut body).poll_frame(cx)) {
         let piece = frame.expect("no error").into_data().expect("no trailers");
@@ -257,33 +258,29 @@ fn a_large_response_is_translated_only_as_far_as_the_client_takes_it() {
 }
 
 #[test]
-fn a_message_of_a_stream_is_one_frame_only_if_the_client_sees_chunks() {
-    let frame_count = |value_bytes: usize, is_chunked: bool| {
+fn a_message_of_a_stream_is_one_chunk_whose_text_is_not_in_memory() {
+    for value_bytes in [1, 6_000, 6_200, 1_000_000, 5_000_000] {
         let kv = KeyValue { value: vec![7; value_bytes].into(), ..Default::default() };
         let events = vec![Event { kv: Some(kv), ..Default::default() }];
         let response = pb::WatchResponse { events, ..Default::default() };
-        let (mut messages, _) = respond("watch", &response.encode_to_vec(), "0");
+        let (mut messages, _) = respond("watch", &response.encode_to_vec(), "14");
         let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
-        let mut body = ResponseBody::new(messages, first, is_chunked);
-        let mut frames = Vec::new();
+        let mut lines = Lines::new(messages, first);
+        let mut chunks = Vec::new();
         loop {
-            match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
-                Poll::Ready(Some(frame)) => {
-                    frames.push(frame.expect("no error").into_data().expect("no trailers"));
-                }
+            match lines.poll_next_unpin(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Some(chunk)) => chunks.push(chunk.expect("no error")),
                 Poll::Ready(None) => break,
-                // The body only yields, because all pieces are there.
+                // The stream only yields, because all pieces are there.
                 Poll::Pending => {}
             }
         }
-        let expected = format!("{{\"result\":{}}}\n", show("WatchResponse", &response));
-        assert!(frames.concat() == expected.as_bytes(), "the frames are the whole message");
-        frames.len()
-    };
-    for value_bytes in [1, 6_000, 1_000_000, 8_000_000] {
-        assert_eq!(frame_count(value_bytes, true), 1, "{value_bytes} bytes");
+
+        assert!(chunks.iter().all(|chunk| chunk.chunk().len() < PIECE_BYTES + 100));
+        let texts: Vec<_> = chunks.iter_mut().map(|it| it.copy_to_bytes(it.remaining())).collect();
+        let message = format!("{{\"result\":{}}}\n", show("WatchResponse", &response));
+        assert!(texts == [&message, "{\"error\":{\"code\":14}}\n"], "{value_bytes} bytes");
     }
-    assert!(frame_count(1_000_000, false) > 100);
 }
 
 #[test]
@@ -291,7 +288,7 @@ fn a_response_that_fails_within_a_message_ends_with_an_error_of_the_connection()
     let text = |path: &str, message: &[u8], status| {
         let (mut messages, _) = respond(path, message, status);
         let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
-        let mut body = ResponseBody::new(messages, first, /* is_chunked */ true);
+        let mut body = ResponseBody::new(messages, first);
         let mut text = Vec::new();
         while let Some(frame) = ready(|cx| Pin::new(&mut body).poll_frame(cx)) {
             text.extend_from_slice(&frame.ok()?.into_data().expect("no trailers"));

@@ -2,47 +2,46 @@
 //! bidirectional streams, because it cannot stream a request body.
 //!
 //! Each message of the client is one JSON object of the request. Each line of the response is one
-//! message for the client, and a long one has several frames. The connection ends with the
-//! response, when the client closes it, or when the member stops.
+//! message for the client, in one frame. Only a large list has several. The connection ends with
+//! the response, when the client closes it, or when the member stops.
 //!
 //! A browser cannot set the header `Authorization` here. So, as with etcd, the client may send the
-//! subprotocols `Bearer` and its token.
+//! subprotocols `Bearer` and its token, or the cookie `token`.
 
 use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{
-    AUTHORIZATION, CONNECTION, HeaderValue, ORIGIN, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
-    SEC_WEBSOCKET_PROTOCOL, UPGRADE,
+    AUTHORIZATION, CONNECTION, COOKIE, HeaderMap, HeaderValue, ORIGIN, SEC_WEBSOCKET_ACCEPT,
+    SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE,
 };
-use axum::http::{Method, StatusCode, Version};
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
+use bytes::buf::{Chain, Take};
+use bytes::{Buf, Bytes};
 use futures_util::stream::{SplitSink, SplitStream};
-use futures_util::{SinkExt, StreamExt};
-use http_body::Body as _;
-use http_body_util::BodyExt;
+use futures_util::{SinkExt, StreamExt, stream};
 use hyper::upgrade::Upgraded;
 use mainstay_budget::{Charge, Claim};
 use mainstay_member::frontend::LocalMember;
-use mainstay_net::ConnectionInfo;
+use mainstay_net::{Chunk, ChunkStream, Chunks, ConnectionInfo};
 use mainstay_runtime::{BoxFuture, Executor};
 use sha1::{Digest, Sha1};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{self, Message};
 
 /// RFC 6455 defines this string. A server adds it to the client's key, to show that it knows the
 /// protocol.
@@ -53,6 +52,8 @@ const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// The memory charged for buffered output while a frame is being sent.
 const UNWRITTEN_BYTES: usize = 128 << 10;
+
+const WRITE_BYTES_PER_TURN: usize = 256 << 10;
 
 /// Tells whether a client asks for a WebSocket connection.
 pub(super) fn is_upgrade(request: &Request) -> bool {
@@ -65,22 +66,29 @@ pub(super) fn is_upgrade(request: &Request) -> bool {
 fn inner(request: &Request, messages: mpsc::Receiver<Bytes>) -> Request {
     let mut inner = Request::new(Body::new(Messages(messages)));
     *inner.method_mut() = Method::POST;
-    // Like HTTP/2, WebSocket hides its frames from the application, so no line must be sent whole.
-    *inner.version_mut() = Version::HTTP_2;
     inner.uri_mut().clone_from(request.uri());
     let headers = request.headers();
     if let Some(origin) = headers.get(ORIGIN) {
         inner.headers_mut().insert(ORIGIN, origin.clone());
     }
-    let token = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
-    let token = token.and_then(|value| value.strip_prefix("Bearer,"));
-    let token = token.and_then(|token| format!("Bearer {}", token.trim()).parse().ok());
+    let token = token(headers).and_then(|token| format!("Bearer {token}").parse().ok());
     if let Some(token) = token {
         inner.headers_mut().insert(AUTHORIZATION, token);
     }
     // The services read the caller from the extensions.
     inner.extensions_mut().extend(request.extensions().clone());
     inner
+}
+
+/// Returns the client's token. As in etcd, a cookie has priority.
+fn token(headers: &HeaderMap) -> Option<&str> {
+    let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
+    let mut cookies = cookies.flat_map(|list| list.split(';'));
+    if let Some(token) = cookies.find_map(|cookie| cookie.trim().strip_prefix("token=")) {
+        return Some(token.trim_matches('"'));
+    }
+    let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
+    protocols.strip_prefix("Bearer,").map(str::trim)
 }
 
 /// Accepts a WebSocket connection and serves it with `respond`, the JSON gateway's handler.
@@ -112,15 +120,19 @@ pub(super) fn accept(
             .max_message_size(Some(message_bytes_max))
             .max_frame_size(Some(message_bytes_max));
         let unread = Arc::new(AtomicUsize::new(0));
-        let socket = Socket { stream: upgraded, unread: unread.clone(), charge: claim.charge(0) };
+        let unsent = Unsent::default();
+        let socket = Socket {
+            stream: upgraded,
+            unsent: unsent.clone(),
+            unread: unread.clone(),
+            charge: claim.charge(0),
+        };
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
         let (mut outgoing, mut incoming) = socket.split();
 
         let read = receive(&mut incoming, &send, &unread);
-        let write = async {
-            let body = respond(inner).await.into_body();
-            send_lines(body, &mut outgoing, &claim).await;
-        };
+        let write =
+            async { send_lines(respond(inner).await, &mut outgoing, &unsent, &claim).await };
         tokio::select! {
             biased;
             () = claim.shed() => {}
@@ -150,41 +162,70 @@ async fn receive(
     }
 }
 
-/// Sends each line of `body` as one message, and then closes the connection.
+/// Sends each line of a response as one message, and then closes the connection.
 async fn send_lines(
-    mut body: Body,
+    mut response: Response,
     outgoing: &mut SplitSink<WebSocketStream<Socket>, Message>,
+    unsent: &Unsent,
     claim: &Claim,
 ) {
-    // A long line arrives in several body chunks, which become the frames of one message.
+    let is_stream = response.extensions().get::<Chunks>().is_some();
+    let mut chunks = Chunks::take(&mut response).unwrap_or_else(|| in_chunks(response.into_body()));
     let mut part = Data::Text;
-    let mut write_buffer = claim.charge(0);
-    while let Some(frame) = body.frame().await {
-        // After a body error, the client has a truncated message. Drop the connection without a
-        // close frame, so that the client notices.
-        let Ok(frame) = frame else { return };
-        let Ok(mut piece) = frame.into_data() else { continue };
-        let ends_line = piece.ends_with(b"\n");
-        if ends_line {
-            piece.truncate(piece.len() - 1);
-        }
-        let is_last = ends_line || body.is_end_stream();
+    while let Some(chunk) = chunks.next().await {
+        // After an error, the client has a truncated message. Drop the connection without a close
+        // frame, so that the client notices.
+        let Ok(chunk) = chunk else { return };
+        let is_final = chunk.ends_message;
+        let has_newline = if is_stream { is_final } else { chunk.chunk().ends_with(b"\n") };
+        let length = chunk.remaining() - usize::from(has_newline);
+        let mut head = Vec::new();
+        let header = FrameHeader { is_final, opcode: OpCode::Data(part), ..FrameHeader::default() };
+        header.format(length as u64, &mut head).expect("memory accepts all bytes");
 
-        write_buffer.set(write_buffer.bytes().max(piece.len()));
         let _unwritten = claim.charge(UNWRITTEN_BYTES);
-        let frame = Frame::message(piece, OpCode::Data(part), is_last);
-        let sent = outgoing.send(Message::Frame(frame)).await;
+        let sent = unsent.send(Bytes::from(head).chain(chunk.take(length)), outgoing).await;
         if sent.is_err() {
             return;
         }
-        part = if is_last { Data::Text } else { Data::Continue };
-    }
-
-    if part == Data::Continue {
-        let end = Frame::message(Bytes::new(), OpCode::Data(part), true);
-        let _ = outgoing.send(Message::Frame(end)).await;
+        part = if is_final { Data::Text } else { Data::Continue };
     }
     let _ = outgoing.close().await;
+}
+
+/// Returns a body with one message as chunks. Each waits until we know whether it is the last.
+fn in_chunks(body: Body) -> ChunkStream {
+    let pieces = Box::pin(body.into_data_stream().peekable());
+    Box::pin(stream::unfold(pieces, |mut pieces| async move {
+        let piece = pieces.next().await?;
+        let is_last = pieces.as_mut().peek().await.is_none();
+        Some((piece.map(|piece| Chunk::whole(piece, is_last)), pieces))
+    }))
+}
+
+/// A data frame that is being written. It bypasses the WebSocket library, which would need the
+/// whole payload in memory, and would keep a buffer of that size for good.
+#[derive(Clone, Default)]
+struct Unsent(Arc<Mutex<Option<OutgoingFrame>>>);
+
+/// The head of a frame, and its payload.
+type OutgoingFrame = Chain<Bytes, Take<Chunk>>;
+
+impl Unsent {
+    fn frame(&self) -> MutexGuard<'_, Option<OutgoingFrame>> {
+        self.0.lock().expect("a panic with this lock held ends the process")
+    }
+
+    async fn send(
+        &self,
+        frame: OutgoingFrame,
+        outgoing: &mut SplitSink<WebSocketStream<Socket>, Message>,
+    ) -> Result<(), tungstenite::Error> {
+        // The library may be in the middle of a frame of its own, such as a pong.
+        outgoing.flush().await?;
+        *self.frame() = Some(frame);
+        outgoing.flush().await
+    }
 }
 
 /// Returns the response that completes the handshake. `has_bearer` means that the client has asked
@@ -224,6 +265,8 @@ impl http_body::Body for Messages {
 /// Adapts hyper's I/O traits to tokio's, and accounts for the WebSocket library's read buffers.
 struct Socket {
     stream: Upgraded,
+    /// Is written before any bytes of the library.
+    unsent: Unsent,
     /// The bytes read since the last complete message.
     unread: Arc<AtomicUsize>,
     /// Follows the peak of `unread`, because the library never shrinks its buffers.
@@ -248,16 +291,41 @@ impl AsyncRead for Socket {
     }
 }
 
+impl Socket {
+    /// Writes the rest of `unsent`, but yields after `WRITE_BYTES_PER_TURN`.
+    fn poll_unsent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut unsent = self.unsent.frame();
+        let mut bytes = 0;
+        while let Some(frame) = unsent.as_mut().filter(|frame| frame.has_remaining()) {
+            if bytes >= WRITE_BYTES_PER_TURN {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let stream = Pin::new(&mut self.stream);
+            let written = ready!(hyper::rt::Write::poll_write(stream, cx, frame.chunk()))?;
+            frame.advance(written);
+            bytes += written;
+        }
+        *unsent = None;
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl AsyncWrite for Socket {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        hyper::rt::Write::poll_write(Pin::new(&mut self.stream), cx, bytes)
+        ready!(self.poll_unsent(cx))?;
+        let written = ready!(hyper::rt::Write::poll_write(Pin::new(&mut self.stream), cx, bytes))?;
+        // The library does not flush its reply to a close frame. Any error shows in the next call.
+        let _ = self.poll_flush(cx);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_unsent(cx))?;
         hyper::rt::Write::poll_flush(Pin::new(&mut self.stream), cx)
     }
 

@@ -51,7 +51,7 @@ pub(super) fn write_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<
 }
 
 /// A queue of protobuf bytes that have been received but not yet translated to JSON.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Arrived {
     pieces: VecDeque<Bytes>,
     bytes: usize,
@@ -63,6 +63,18 @@ impl Arrived {
             self.bytes += piece.len();
             self.pieces.push_back(piece);
         }
+    }
+
+    /// Moves the first `count` bytes to a new queue, without a copy.
+    pub(super) fn split_to(&mut self, count: usize) -> Self {
+        let mut front = Self::default();
+        while front.bytes < count {
+            let piece = self.pieces.front().expect("the bytes have arrived");
+            let piece = piece.slice(..piece.len().min(count - front.bytes));
+            self.advance(piece.len());
+            front.push(piece);
+        }
+        front
     }
 }
 
@@ -89,6 +101,7 @@ impl Buf for Arrived {
 }
 
 /// An incremental protobuf-to-JSON translator for one message.
+#[derive(Clone)]
 pub(super) struct Writer {
     /// The stack of nested messages that are being written, outermost first.
     open: Vec<Open>,
@@ -97,6 +110,7 @@ pub(super) struct Writer {
 }
 
 /// A message whose JSON object has been opened but not yet closed.
+#[derive(Clone)]
 struct Open {
     kind: MessageDescriptor,
     /// How many of the message's bytes are still to be read.
@@ -108,6 +122,7 @@ struct Open {
 }
 
 /// A length-delimited value that is being written: bytes, a string or a packed list.
+#[derive(Clone)]
 struct Value {
     kind: Kind,
     /// How many of the value's bytes are still to be read.
@@ -125,6 +140,12 @@ impl Writer {
         into.push(b'{');
         let open = Open { kind, left: bytes, last: 0, in_list: false };
         Self { open: vec![open], value: None }
+    }
+
+    /// Returns how many bytes of the encoded message are still to be translated.
+    pub(super) fn bytes_left(&self) -> usize {
+        let of_messages: usize = self.open.iter().map(|message| message.left).sum();
+        of_messages + self.value.as_ref().map_or(0, |value| value.left)
     }
 
     /// Translates until `into` reaches `PIECE_BYTES` or `from` runs out. Returns `true` at the end

@@ -225,7 +225,6 @@ fn what_cannot_be_decoded_closes_the_connection_before_any_later_request() {
         (frame(CONTINUATION, END_HEADERS, 1, b"\x83"), Problem::InvalidFrame),
         ([begun.clone(), frame(DATA, 0, 1, b"")].concat(), Problem::InvalidFrame),
         (frame(PUSH_PROMISE, END_HEADERS, 1, b"\0\0\0\x02\x83"), Problem::InvalidFrame),
-        (frame(HEADERS, END_HEADERS, 1, &b"\x5c\0".repeat(8000)), Problem::TooLarge),
         ([begun, endless].concat(), Problem::TooLarge),
     ] {
         let later = frame(HEADERS, END_HEADERS, 3, &Encoder::new().request(3, &[]));
@@ -239,7 +238,6 @@ fn what_cannot_be_decoded_closes_the_connection_before_any_later_request() {
 #[derive(Clone, Debug)]
 enum Drawn {
     Kept(Header),
-    Renamed(String),
     LeftOut(Header),
     Invalid(Header),
 }
@@ -260,8 +258,7 @@ fn any_request() -> impl Strategy<Value = DrawnRequest> {
     ];
     let other = prop_oneof![
         20 => named("[abc]|user-agent", "[xy]{0,2}|z{900}|z{4090}").prop_map(Drawn::Kept),
-        3 => "[0-2x]".prop_map(Drawn::Renamed),
-        10 => named("te|upgrade|stated-length", "[xy]{0,2}|z{900}").prop_map(Drawn::LeftOut),
+        10 => named("te|upgrade|content-length", "[xy]{0,2}|z{900}").prop_map(Drawn::LeftOut),
         1 => named("[abcD]", "\n|\nz{4090}").prop_map(Drawn::Invalid),
     ];
     let table_bytes = prop::option::weighted(0.1, prop_oneof![Just(4096), 0..300_usize]);
@@ -277,7 +274,6 @@ impl DrawnRequest {
     fn sent(&self) -> Vec<Header> {
         let sent = |drawn: &Drawn| match drawn {
             Drawn::Kept(it) | Drawn::LeftOut(it) | Drawn::Invalid(it) => it.clone(),
-            Drawn::Renamed(value) => header("content-length", value),
         };
         self.headers.iter().map(sent).collect()
     }
@@ -288,7 +284,6 @@ impl DrawnRequest {
         for drawn in &self.headers {
             match drawn {
                 Drawn::Kept(kept) => seen.push(kept.clone()),
-                Drawn::Renamed(value) => seen.push(header(super::super::DECLARED_LENGTH, value)),
                 Drawn::LeftOut(_) => {}
                 Drawn::Invalid(_) => return None,
             }
