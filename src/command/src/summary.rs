@@ -167,7 +167,7 @@ impl Outcome {
     pub fn summary(&self) -> String {
         let size = match self {
             Self::Rejected(rejection, _) => return rejection.to_string(),
-            // These keys are read after the entry was applied. If that is slow, it has its own line.
+            // These keys are read later. If that is slow, it gets a line of its own.
             Self::Later(_) => return NOT_READ_YET.to_owned(),
             Self::Txn(txn) if txn.has_later() => return NOT_READ_YET.to_owned(),
             Self::Put { prev, .. } => bytes(prev.as_slice()),

@@ -173,7 +173,7 @@ enum Eof {
 enum Handover {
     /// The HTTP library has got the bytes, or there are none left because of EOF.
     Done,
-    /// The HTTP library has got nothing, because the normaliser needs more bytes or the EOF is held.
+    /// The HTTP library has got nothing: the normaliser needs more bytes, or the EOF is held.
     Withheld,
 }
 

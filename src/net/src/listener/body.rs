@@ -45,9 +45,9 @@ pub struct RequestBody {
 
 /// What a handler has not read of a body that it has dropped.
 ///
-/// A handler may not need the body, or only its first JSON object. If we responded before the body's
-/// end, hyper would close the connection and h2 would reset the stream. Clients then fail in their
-/// next write, and many never look at the response, although their put has been applied.
+/// A handler may not need the body, or only its first JSON object. If we responded before the
+/// body's end, hyper would close the connection and h2 would reset the stream. Clients then fail in
+/// their next write, and many never look at the response, although their put has been applied.
 #[derive(Default)]
 pub(super) struct Leftover(Option<Arc<Mutex<Option<Source>>>>);
 

@@ -88,7 +88,7 @@ impl Messages {
         }
     }
 
-    /// Adds the response's next bytes to `arrived`. Returns `false` at the end of a successful call.
+    /// Adds the response's next bytes to `arrived`. Returns `false` if the call has succeeded.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Status>> {
         let end = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) => match frame.into_data() {

@@ -318,7 +318,9 @@ proptest! {
     }
 
     #[test]
-    fn nothing_panics(blocks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 0..9)) {
+    fn nothing_panics(
+        blocks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 0..9),
+    ) {
         let streams = (1..).step_by(2).zip(&blocks);
         let frames = streams.map(|(stream, block)| frame(HEADERS, END_HEADERS, stream, block));
         serve(&frames.collect::<Vec<_>>(), 7);

@@ -191,7 +191,7 @@ impl Stream for Lines {
             Ok(chunk) => return Poll::Ready(chunk.map(Ok)),
             Err(status) => status,
         };
-        // After a part of a message, only an aborted response tells the client that it is truncated.
+        // Only an aborted response can tell the client that a message is truncated.
         let has_sent_part = matches!(self.state, State::InPieces);
         self.state = State::Ended;
         Poll::Ready(Some(if has_sent_part {
