@@ -64,7 +64,11 @@ impl<'a> Representation<'a> {
         Some(Self::Literal(Literal { name, value: string(block)?, is_added }))
     }
 
-    /// Appends the element to `block`, without Huffman code.
+    /// Appends the element to `block`.
+    ///
+    /// NB: A header for the dynamic table must be in Huffman code. h2 keeps a plain `:path` or
+    /// `:authority` as a slice of its read buffer, so a table of 4 KB could hold 1 MB that no claim
+    /// pays for.
     pub(super) fn write(&self, block: &mut Vec<u8>) {
         let literal = match self {
             Self::Indexed(index) => return put_integer(0x80, 7, *index, block),
@@ -72,6 +76,7 @@ impl<'a> Representation<'a> {
             Self::Literal(literal) => literal,
         };
         let (flags, prefix) = if literal.is_added { (0x40, 6) } else { (0, 4) };
+        let put_string = if literal.is_added { put_coded } else { put_plain };
         match &literal.name {
             Name::Indexed(index) => put_integer(flags, prefix, *index, block),
             Name::Text(name) => {
@@ -120,7 +125,12 @@ fn integer(block: &mut &[u8], prefix: u32) -> Option<usize> {
     Some(value)
 }
 
-fn put_string(string: &[u8], block: &mut Vec<u8>) {
+fn put_coded(string: &[u8], block: &mut Vec<u8>) {
+    put_integer(HUFFMAN, 7, huffman::encoded_len(string), block);
+    huffman::encode(string, block);
+}
+
+fn put_plain(string: &[u8], block: &mut Vec<u8>) {
     put_integer(0, 7, string.len(), block);
     block.extend_from_slice(string);
 }

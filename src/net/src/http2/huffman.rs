@@ -1,7 +1,9 @@
-//! Decodes HPACK's Huffman code (RFC 7541, appendix B).
+//! HPACK's Huffman code (RFC 7541, appendix B).
 //!
 //! The code is canonical: codes of the same length are consecutive numbers, and longer ones follow.
 //! So the order of the symbols and the number of codes of each length define it completely.
+
+use std::sync::LazyLock;
 
 /// All bytes, ordered by their codes.
 const SYMBOLS: &[u8; 256] =
@@ -21,6 +23,52 @@ const LEN_MIN: usize = 5;
 /// is left over marks the end of a string, and must not be sent.
 const CODES_OF_LEN: [u8; 26] =
     [10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19, 29, 0, 3];
+
+/// The code of each byte.
+static CODES: LazyLock<[Bits; 256]> = LazyLock::new(|| {
+    let mut codes = [Bits::default(); 256];
+    let mut symbols = SYMBOLS.iter();
+    let mut value = 0;
+    for (len, count) in (LEN_MIN..).zip(CODES_OF_LEN) {
+        for &symbol in symbols.by_ref().take(count.into()) {
+            codes[usize::from(symbol)] = Bits { value, len };
+            value += 1;
+        }
+        value <<= 1;
+    }
+    codes
+});
+
+/// The lowest `len` bits of `value`.
+#[derive(Clone, Copy, Default)]
+struct Bits {
+    value: u64,
+    len: usize,
+}
+
+/// Returns the number of bytes that [`encode`] appends.
+pub(super) fn encoded_len(plain: &[u8]) -> usize {
+    let bits: usize = plain.iter().map(|&byte| CODES[usize::from(byte)].len).sum();
+    bits.div_ceil(8)
+}
+
+/// Appends the code of `plain` to `coded`, padded with ones to a whole byte.
+pub(super) fn encode(plain: &[u8], coded: &mut Vec<u8>) {
+    let mut pending = Bits::default();
+    for &byte in plain {
+        let code = CODES[usize::from(byte)];
+        pending.value = pending.value << code.len | code.value;
+        pending.len += code.len;
+        while pending.len >= 8 {
+            pending.len -= 8;
+            coded.push((pending.value >> pending.len).to_le_bytes()[0]);
+        }
+    }
+    if pending.len > 0 {
+        let padded = (pending.value << 8 | 0xff) >> pending.len;
+        coded.push(padded.to_le_bytes()[0]);
+    }
+}
 
 /// Returns `None` if `coded` has an invalid code or invalid padding.
 pub(super) fn decode(coded: &[u8]) -> Option<Vec<u8>> {
@@ -108,6 +156,14 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn what_is_encoded_is_decoded(plain in proptest::collection::vec(any::<u8>(), 0..64)) {
+            let mut coded = Vec::new();
+            encode(&plain, &mut coded);
+            prop_assert_eq!(coded.len(), encoded_len(&plain));
+            prop_assert_eq!(decode(&coded), Some(plain));
+        }
+
         #[test]
         fn nothing_panics(coded in proptest::collection::vec(any::<u8>(), 0..64)) {
             decode(&coded);
