@@ -42,7 +42,7 @@ def check_unread_bodies():
     check("a client learns that its request is far too large", seen == [429, 200], seen)
 
 
-def check_abandoned_lock():
+def check_abandoned_lock(is_chunked):
     def request():
         lease = member.post("lease/grant", {"TTL": 600})["ID"]
         return {"name": b64("lock"), "lease": lease}
@@ -53,7 +53,9 @@ def check_abandoned_lock():
 
     held = member.post("lock/lock", request())
     waiter = connect()
-    waiter.request("POST", "/v3/lock/lock", json.dumps(request()))
+    body = json.dumps(request()).encode()
+    # The handler has no use for the chunks after the first one.
+    waiter.request("POST", "/v3/lock/lock", [body, b"\n", b"\n"] if is_chunked else body)
     until(lambda: count() == 2)
     waiter.close()
     # The member notices the closed connection within these round trips.
@@ -152,7 +154,8 @@ def check_cookie():
 
 member = Member(f"--memory-budget-bytes={88 << 20}")
 check_unread_bodies()
-check_abandoned_lock()
+check_abandoned_lock(is_chunked=False)
+check_abandoned_lock(is_chunked=True)
 check_many_watchers()
 check_websockets()
 check_cookie()

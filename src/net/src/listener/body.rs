@@ -8,14 +8,16 @@
 //! A plain HTTP response waits until the client has sent the rest of its body ([`Leftover`]).
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use axum::BoxError;
 use bytes::Bytes;
+use futures_util::future::MaybeDone;
 use h2::RecvStream;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -32,9 +34,10 @@ const SHARED_BYTES_MIN: usize = 8 << 10;
 /// covers it.
 const WHOLE_BYTES_MAX: usize = 2 << 10;
 
-/// How much of a [`Leftover`] is read, and how long it may pause. The pause is limited because the
-/// client of a stream may wait for our error before it sends more.
+/// How much of a [`Leftover`] is read, for how long, and how long it may pause. The pause is
+/// limited because the client of a stream may wait for our error before it sends more.
 const LEFTOVER_BYTES_MAX: usize = 64 << 20;
+const LEFTOVER_TIME_MAX: Duration = Duration::from_secs(60);
 const LEFTOVER_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 pub struct RequestBody {
@@ -53,13 +56,31 @@ pub(super) struct Leftover(Option<Arc<Mutex<Option<Source>>>>);
 
 impl Leftover {
     /// Awaits a handler's `call`, and reads the leftover, if there is one, before it returns.
-    pub(super) async fn discard_after<F: Future>(self, call: F, runtime: Runtime) -> F::Output {
-        let response = call.await;
-        let source = self.0.and_then(|slot| lock(&slot).take());
-        if let Some(source) = source {
-            Box::pin(discard(RequestBody::new(source), &runtime)).await;
-        }
-        response
+    ///
+    /// NB: Read it while the call still runs. hyper does not read the socket behind an unread body,
+    /// so it would miss that the client has gone, and that client could still win a lock.
+    pub(super) async fn discard_during<F: Future>(self, call: F, runtime: Runtime) -> F::Output {
+        let mut call = pin!(MaybeDone::Future(call));
+        let mut discarding = None;
+        poll_fn(|cx| {
+            let called = call.as_mut().poll(cx);
+            if let Some(source) = self.take() {
+                let discarded = discard(RequestBody::new(source), &runtime);
+                discarding = Some(Box::pin(timeout(&runtime, LEFTOVER_TIME_MAX, discarded)));
+            }
+            if let Some(future) = &mut discarding {
+                // After a timeout, the response leaves anyway.
+                let _ = ready!(future.as_mut().poll(cx));
+                discarding = None;
+            }
+            called
+        })
+        .await;
+        call.take_output().expect("the call has returned")
+    }
+
+    fn take(&self) -> Option<Source> {
+        lock(self.0.as_ref()?).take()
     }
 }
 

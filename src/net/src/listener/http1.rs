@@ -64,7 +64,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             let mut body = RequestBody::http1(body);
             let leftover = body.leftover();
             let call = handler.clone().call(Request::from_parts(head, body));
-            Admitted { call: leftover.discard_after(call, shared.runtime.clone()), claim }
+            Admitted { call: leftover.discard_during(call, shared.runtime.clone()), claim }
         });
         let queued = queued.clone();
         let responding = responding.clone();

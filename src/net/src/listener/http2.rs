@@ -236,7 +236,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
         let leftover = if is_grpc { Leftover::default() } else { body.leftover() };
         let call = self.handler.call(Request::from_parts(head, body));
         let runtime = self.shared.runtime.clone();
-        let call = leftover.discard_after(call, runtime.clone());
+        let call = leftover.discard_during(call, runtime.clone());
         let exchange = Exchange { feeder, claim, is_grpc, queued: queued.clone(), runtime };
         self.starter.start(Box::pin(exchange.run(call, respond)));
     }
