@@ -257,7 +257,8 @@ impl Hub {
             let watchers: Vec<_> = covered
                 .map(|&(next, key)| {
                     let watcher = self.watchers.get(key);
-                    watcher.is_far_behind |= is_congested;
+                    let lags = self.revision.0 - next.0 >= self.options.far_behind_revisions;
+                    watcher.is_far_behind |= is_congested && lags;
                     let merge_bytes = watcher.is_far_behind.then_some(message_bytes);
                     Planned { key, next, spec: watcher.spec.clone(), merge_bytes }
                 })

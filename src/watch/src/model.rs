@@ -428,6 +428,7 @@ proptest! {
             ring_bytes: ring * 180,
             stream_bytes: queue * 64,
             far_behind_items,
+            far_behind_revisions: 0,
             slice,
             stream_reports_max: 3,
         });

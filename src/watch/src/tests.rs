@@ -151,6 +151,7 @@ impl World {
                 default.stream_bytes,
             )),
             far_behind_items: line.number("far", default.far_behind_items),
+            far_behind_revisions: line.number("lag", default.far_behind_revisions),
             ..default
         };
         self.streams.clear();

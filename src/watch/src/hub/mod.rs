@@ -33,6 +33,9 @@ pub struct HubOptions {
     /// If this many items wait for a stream, its client does not keep up, and its unsynced watchers
     /// get several revisions per message. etcd's limit is 128, but we publish in larger bursts.
     pub far_behind_items: usize,
+    /// Such a watcher must also lack this many revisions, because a single revision can fill the
+    /// queue of a stream with many watchers.
+    pub far_behind_revisions: i64,
     /// The number of watchers or items that one call handles while it holds the hub's lock.
     pub slice: usize,
 }
@@ -44,6 +47,7 @@ impl Default for HubOptions {
             stream_bytes: 2 << 20,
             stream_reports_max: 64,
             far_behind_items: 1024,
+            far_behind_revisions: 128,
             slice: 2048,
         }
     }
@@ -293,8 +297,11 @@ impl Hub {
         let default = HubOptions::default();
         let ring_bytes = default.ring_bytes.min(budget.limit(Pool::Events));
         let slice = buggify!("hub_has_small_slices", 8, default.slice);
-        let far_behind_items = buggify!("hub_merges_early", 2, default.far_behind_items);
-        let options = HubOptions { ring_bytes, slice, far_behind_items, ..default };
+        let mut options = HubOptions { ring_bytes, slice, ..default };
+        if buggify!("hub_merges_early") {
+            options.far_behind_items = 2;
+            options.far_behind_revisions = 0;
+        }
         let hub = Self::new(revision, options, catch_up);
         Self { budget: Some(budget.clone()), ..hub }
     }
