@@ -169,6 +169,9 @@ def observe(case, transport, member, client):
             seen["headers-before-first-request"] = responds_early(call, client)
         messages = exchange(call, case)
     seen |= json_form(call, transport, messages) if transport.is_json else grpc_form(call.response)
+    if seen.get("headers-before-first-request"):
+        # They cannot be missing before an error then, so that is no further difference.
+        seen.pop("headers-before-error", None)
     named = {f"{transport.family}/{name}": value for name, value in seen.items() if value}
     current = client.call(calls.RANGE, {"key": b"-"})["header"]
     named[f"response-header/{method.name}"] = response_headers(messages, current)
