@@ -1,8 +1,11 @@
 #!/usr/bin/env python3
-"""Tests that an idle connection holds little memory after calls that have filled HPACK's table."""
+"""Tests that HTTP/2 connections hold little memory: idle ones whose calls have filled HPACK's
+table, and one whose requests never end."""
 
+import contextlib
 import socket
 import struct
+import time
 
 from harness import Member, check, end
 
@@ -42,10 +45,25 @@ def await_trailers(incoming):
             return
 
 
-def used_connection():
+def connect():
     connection = socket.create_connection(("127.0.0.1", member.port), 60)
-    incoming = connection.makefile("rb")
     connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, b""))
+    return connection
+
+
+def open_requests(count):
+    """Opens GET requests for / without ending them, until the member stops reading."""
+    connection = connect()
+    connection.settimeout(2)
+    requests = [frame(HEADERS, END_HEADERS, 2 * it + 1, b"\x82\x86\x84") for it in range(count)]
+    with contextlib.suppress(OSError):
+        connection.sendall(b"".join(requests))
+    return connection
+
+
+def used_connection():
+    connection = connect()
+    incoming = connection.makefile("rb")
     for stream in range(1, 2 * CALLS, 2):
         connection.sendall(range_call(stream))
         await_trailers(incoming)
@@ -58,4 +76,11 @@ before = member.resident_mb()
 connections += [used_connection() for _ in range(CONNECTIONS)]
 grown = member.resident_mb() - before
 check(f"{CONNECTIONS} idle connections take less than 20 MB", grown < 20, grown)
+
+before = member.resident_mb()
+connections.append(open_requests(300_000))
+# The member needs this time to read what the kernel has buffered.
+time.sleep(3)
+grown = member.resident_mb() - before
+check("requests that never end take less than 50 MB", grown < 50, grown)
 end()

@@ -24,6 +24,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mainstay_budget::{Charge, Claim};
 use mainstay_runtime::{Runtime, timeout};
+use tokio::sync::Semaphore;
 
 use crate::lock;
 
@@ -40,6 +41,10 @@ const LEFTOVER_BYTES_MAX: usize = 64 << 20;
 const LEFTOVER_TIME_MAX: Duration = Duration::from_secs(60);
 const LEFTOVER_PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// For how many leftovers one connection may wait. A response that waits puts no pressure on its
+/// client, which could otherwise open a hundred thousand streams with one megabyte.
+const LEFTOVERS_MAX: usize = 128;
+
 pub struct RequestBody {
     source: Source,
     /// Gets `source` when the body is dropped.
@@ -54,18 +59,33 @@ pub struct RequestBody {
 #[derive(Default)]
 pub(super) struct Leftover(Option<Arc<Mutex<Option<Source>>>>);
 
+/// Limits the leftovers that one connection reads concurrently.
+#[derive(Clone)]
+pub(super) struct Discards(Arc<Semaphore>);
+
+impl Default for Discards {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(LEFTOVERS_MAX)))
+    }
+}
+
 impl Leftover {
     /// Awaits a handler's `call`, and reads the leftover, if there is one, before it returns.
     ///
     /// NB: Read it while the call still runs. hyper does not read the socket behind an unread body,
     /// so it would miss that the client has gone, and that client could still win a lock.
-    pub(super) async fn discard_during<F: Future>(self, call: F, runtime: Runtime) -> F::Output {
+    pub(super) async fn discard_during<F: Future>(
+        self,
+        call: F,
+        discards: Discards,
+        runtime: Runtime,
+    ) -> F::Output {
         let mut call = pin!(MaybeDone::Future(call));
         let mut discarding = None;
         poll_fn(|cx| {
             let called = call.as_mut().poll(cx);
             if let Some(source) = self.take() {
-                let discarded = discard(RequestBody::new(source), &runtime);
+                let discarded = discard(RequestBody::new(source), &discards, &runtime);
                 discarding = Some(Box::pin(timeout(&runtime, LEFTOVER_TIME_MAX, discarded)));
             }
             if let Some(future) = &mut discarding {
@@ -84,7 +104,8 @@ impl Leftover {
     }
 }
 
-async fn discard(mut body: RequestBody, runtime: &Runtime) {
+async fn discard(mut body: RequestBody, discards: &Discards, runtime: &Runtime) {
+    let Ok(_permit) = discards.0.try_acquire() else { return };
     let mut bytes = 0;
     while bytes < LEFTOVER_BYTES_MAX && !body.is_end_stream() {
         let next = timeout(runtime, LEFTOVER_PAUSE_MAX, body.frame()).await;

@@ -19,7 +19,7 @@ use mainstay_metrics::Protocol;
 use mainstay_runtime::latest;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::body::RequestBody;
+use super::body::{Discards, RequestBody};
 use super::chunks::{AcceptsChunks, Chunk, ChunkStream, Chunks};
 use super::memory::{Backlog, Piece, Queued, overloaded};
 use super::serve::{Handler, Phase, Shared};
@@ -55,6 +55,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let queued = backlog.queued.clone();
     // Has a further reference while a request without side effects is being served.
     let safe_requests = Arc::new(());
+    let discards = Discards::default();
 
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
         let (mut head, body) = request.into_parts();
@@ -64,7 +65,8 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             let mut body = RequestBody::http1(body);
             let leftover = body.leftover();
             let call = handler.clone().call(Request::from_parts(head, body));
-            Admitted { call: leftover.discard_during(call, shared.runtime.clone()), claim }
+            let call = leftover.discard_during(call, discards.clone(), shared.runtime.clone());
+            Admitted { call, claim }
         });
         let queued = queued.clone();
         let responding = responding.clone();

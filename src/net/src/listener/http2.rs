@@ -23,7 +23,7 @@ use mainstay_metrics::Protocol;
 use mainstay_runtime::{BoxFuture, Instant, Runtime, buggify, latest, timeout};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::body::{Feeder, Leftover, RequestBody};
+use super::body::{Discards, Feeder, Leftover, RequestBody};
 use super::memory::{Backlog, Piece, Queued, is_grpc, overloaded};
 use super::serve::{Handler, Phase, Shared, reached};
 use super::turns::{SHED, admit, turns};
@@ -99,6 +99,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         streams: &mut streams,
         pool_bytes,
         backlog: Backlog::default(),
+        discards: Discards::default(),
         reported_resets: 0,
         link: Link::new(shared, pings, window, began),
         connection,
@@ -143,6 +144,7 @@ struct Session<'a, T, H> {
     /// The size of the memory pool that pays for requests by default.
     pool_bytes: usize,
     backlog: Backlog,
+    discards: Discards,
     /// How many of the connection's [`Resets`] have been logged and counted.
     reported_resets: usize,
     link: Link,
@@ -236,7 +238,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
         let leftover = if is_grpc { Leftover::default() } else { body.leftover() };
         let call = self.handler.call(Request::from_parts(head, body));
         let runtime = self.shared.runtime.clone();
-        let call = leftover.discard_during(call, runtime.clone());
+        let call = leftover.discard_during(call, self.discards.clone(), runtime.clone());
         let exchange = Exchange { feeder, claim, is_grpc, queued: queued.clone(), runtime };
         self.starter.start(Box::pin(exchange.run(call, respond)));
     }
