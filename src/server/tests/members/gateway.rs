@@ -157,7 +157,7 @@ fn web_pages_are_restricted_by_their_origin_and_by_the_host() {
         let flags =
             ["--cors=http://good:81", "--host-whitelist=me,::1", "--enable-grpc-gateway=false"];
         let server = start(config(dir.path(), &flags), rt.clone()).await.expect("started");
-        let good = "\r\naccess-control-allow-origin: http://good:81\r\n";
+        let good = "\r\nAccess-Control-Allow-Origin: http://good:81\r\n";
         for (head, status, allowed) in [
             ("GET /version\nHost: me:1\r\nOrigin: http://good:81", 200, true),
             ("GET /version\nHost: [::1]:1\r\nOrigin: http://bad", 200, false),
@@ -184,7 +184,7 @@ fn a_path_with_two_slashes_leads_to_the_right_one() {
         ] {
             let response = ask(&rt, &server, head, "").await;
             assert!(response.starts_with("HTTP/1.1 307 "), "{response}");
-            assert!(response.contains(&format!("\r\nlocation: {location}\r\n")), "{response}");
+            assert!(response.contains(&format!("\r\nLocation: {location}\r\n")), "{response}");
         }
         server.stop().await;
     });
