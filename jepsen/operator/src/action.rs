@@ -85,7 +85,7 @@ pub enum Action {
     /// Saves a backup (`snapshot save`) from each of these members that responds.
     Backup,
     /// Replaces the content of the data directory with a restored backup (`snapshot restore` with
-    /// the correct flags, and no bump of the revision). Precondition: there is a backup.
+    /// the correct flags, unless [`Source`] says otherwise). Precondition: there is a backup.
     Restore(Source),
     /// Starts a second cluster with the same names and token on spare machines, from a copy of the
     /// configuration in which the addresses of these members were not changed. As a result, only
@@ -112,6 +112,55 @@ pub enum Action {
     /// after [`Action::DELAY`]. It may refuse. Only [`crate::draw_with_recoveries`] draws
     /// it, because etcd has no such command.
     Recover,
+    /// Runs `mainstayctl recover --yes` with the peer URLs of all members, and with `--keep` for
+    /// the first member of the step. It is interrupted after [`Action::KEEP_LIMIT`], and may
+    /// refuse. Only [`crate::draw_with_recoveries`] draws it.
+    Keep,
+
+    /// Takes the first member's machine without `member remove`, wipes it, and makes it one of the
+    /// three members of a new cluster. It starts [`Action::DELAY`] before the other two. That
+    /// *bystander cluster* has clients of its own, and must never be harmed. Later steps skip the
+    /// machine, but `recover` still gets its address. At the end, it is wiped and given back.
+    /// Precondition: there is no bystander cluster or duplicate, and nothing is wrong with the
+    /// machine's mount, volume, flags, free space or links.
+    Bystander(Likeness),
+    /// [`Action::Remove`], and then [`Action::Bystander`]. Our flags still list the address.
+    HandOver(Likeness),
+    /// Copies the first member's data directory to a spare machine with another peer URL in a
+    /// closed network, and runs `recover` there. The copy keeps running, or is deleted if that
+    /// fails. Precondition: no such copy runs.
+    Drill(Rehearsal),
+    /// Connects the network of the drill to ours, and lets [`Action::WAIT`] pass. Precondition: a
+    /// copy runs in a closed network.
+    OpenDrill,
+    /// Kills the first member, removes it, and writes. Then it starts the member with its old
+    /// directory, which knows nothing of the removal, and lets [`Action::WAIT`] pass.
+    Comeback,
+    /// Writes a key, takes a snapshot of every voter, deletes the key, writes and compacts. Then it
+    /// reverts all voters together to get the key back, while learners keep running, and lets
+    /// [`Action::WAIT`] pass. Precondition: all voters are healthy. Only the simulator executes it.
+    RollBack,
+    /// Kills all members, of which the first of the step has one more entry than the others, and
+    /// damages a row in its store. Then it starts only the first two, and runs [`Action::Keep`] for
+    /// the second. Precondition: there are at least four members, and all are healthy voters.
+    /// Only the simulator executes it.
+    DamagedSurvivor,
+}
+
+/// How much the bystander cluster resembles ours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Likeness {
+    /// It has our token and names, and our machine keeps its name.
+    Twin,
+    /// It has another token and other names.
+    Unrelated,
+}
+
+/// Whether clients write to the copy of a drill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rehearsal {
+    Idle,
+    Written,
 }
 
 /// One of the two folders of a data directory.
@@ -151,13 +200,25 @@ pub enum Flag {
     ForceNewCluster,
 }
 
-/// Which backup a member is restored from.
+/// Which backup a member is restored from, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Newest,
     /// The step's first member gets the oldest backup, the second one the next, and so on,
     /// wrapping around.
     Mixed,
+    /// The newest, with `--bump-revision` of [`Source::BUMP`] and `--mark-compacted`.
+    Bumped,
+    /// Like [`Source::Bumped`], with another token. The server's flags keep their token.
+    BumpedWithOtherToken,
+}
+
+impl Source {
+    pub const BUMP: u64 = 1_000_000_000;
+
+    pub fn is_bumped(self) -> bool {
+        matches!(self, Self::Bumped | Self::BumpedWithOtherToken)
+    }
 }
 
 /// How a change that needs a restart is rolled out.
@@ -188,8 +249,8 @@ impl Pace {
 
 /// Each action, its name in a spec, and its instruction, in which `{}` stands for the members.
 #[rustfmt::skip]
-const ACTIONS: [(Action, &str, &str); 45] = {
-    use {Action::*, Address::*, Flag::*, Part::*, Source::*};
+const ACTIONS: [(Action, &str, &str); 58] = {
+    use {Action::*, Address::*, Flag::*, Likeness::*, Part::*, Rehearsal::*, Source::*};
     [
         (Write, "write", "Write some keys through each member"),
         (Wait, "wait", "Wait for 15 seconds"),
@@ -230,18 +291,32 @@ const ACTIONS: [(Action, &str, &str); 45] = {
         (Backup, "backup", "Save a backup from {}"),
         (Restore(Newest), "restore", "Restore {} from the newest backup"),
         (Restore(Mixed), "restore-mixed", "Restore {} from one backup each, oldest first"),
+        (Restore(Bumped), "restore-bumped", "Restore {} from the newest backup, with a bump"),
+        (Restore(BumpedWithOtherToken), "restore-token", "Restore {} with a bump and a new token"),
         (SecondCluster, "second-cluster", "Start a copy of the cluster that still lists our {}"),
         (Reuse, "reuse", "Wipe {}, and run a scratch cluster of one there with another token"),
         (Remove, "remove", "Remove {} by the stored member ID"),
         (Replace, "replace", "Remove {} by the stored member ID, then add, wipe and start it"),
         (Demote, "demote", "Remove {}, then add it as a learner, wipe and start it"),
         (Recover, "recover", "Run `mainstayctl recover --yes` at {} for up to 10 seconds"),
+        (Keep, "keep", "Run `mainstayctl recover --yes --keep={}` at all members"),
+        (Bystander(Twin), "twin", "Wipe {} for a new cluster with our names and token"),
+        (Bystander(Unrelated), "bystander", "Wipe {} for a new, unrelated cluster"),
+        (HandOver(Twin), "hand-to-twin", "Remove {} for a new cluster with our names and token"),
+        (HandOver(Unrelated), "hand-over", "Remove {} for a new, unrelated cluster"),
+        (Drill(Idle), "idle-drill", "Recover a copy of {} in a closed network"),
+        (Drill(Written), "drill", "Recover a copy of {} in a closed network, and write to it"),
+        (OpenDrill, "open-drill", "Let the copy of the drill reach the cluster"),
+        (Comeback, "comeback", "Kill and remove {}, write, and start it with its old directory"),
+        (RollBack, "roll-back", "Delete a key, compact, and revert all voters to get it back"),
+        (DamagedSurvivor, "damaged-survivor", "Lose all but {}, damage the first, keep the second"),
     ]
 };
 
 impl Action {
     pub const WAIT: Duration = Duration::from_secs(15);
     pub const DELAY: Duration = Duration::from_secs(10);
+    pub const KEEP_LIMIT: Duration = Duration::from_secs(60);
 
     pub fn all() -> impl Iterator<Item = Self> {
         ACTIONS.iter().map(|(action, ..)| *action)
@@ -263,7 +338,15 @@ impl Action {
     }
 
     pub fn has_members(self) -> bool {
-        !matches!(self, Self::Write | Self::Wait | Self::Heal | Self::StopDuplicate)
+        !matches!(
+            self,
+            Self::Write
+                | Self::Wait
+                | Self::Heal
+                | Self::StopDuplicate
+                | Self::OpenDrill
+                | Self::RollBack
+        )
     }
 
     /// Returns `true` if the change is made between a kill and a start, at the step's [`Pace`].

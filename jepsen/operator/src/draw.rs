@@ -6,6 +6,7 @@
 //! the members into a minority and a majority, and each family prefers one of these *camps*,
 //! because mistakes interact most if they hit the same members, or exactly the others.
 
+use crate::story::Story;
 use crate::{Action, Address, Flag, Pace, Part, Sequence, Source, Step};
 
 /// The families of mistakes, each with its weight. An action that is listed twice is twice as
@@ -50,9 +51,18 @@ const MISTAKES: [(usize, &[Action]); 11] = {
                 FixFlags,
             ],
         ),
-        (2, &[Restore(Source::Newest), Restore(Source::Newest), Restore(Source::Mixed)]),
+        (
+            2,
+            &[
+                Restore(Source::Newest),
+                Restore(Source::Newest),
+                Restore(Source::Mixed),
+                Restore(Source::Bumped),
+                Restore(Source::BumpedWithOtherToken),
+            ],
+        ),
         (2, &[SecondCluster, Reuse]),
-        (1, &[Remove, Replace, Demote]),
+        (1, &[Remove, Replace, Demote, Comeback]),
     ]
 };
 
@@ -76,9 +86,20 @@ struct Family<'a> {
     camp: &'a [usize],
 }
 
-/// Returns the sequence of `seed`: about five mistakes and faults, the snapshots and backups that
-/// they need, and some writes and pauses between them.
+/// Returns the sequence of `seed`, which both harnesses can execute, also on etcd. One in five
+/// contains a story.
 pub fn draw(seed: u64) -> Sequence {
+    let mut rng = SplitMix(!seed);
+    if rng.below(5) == 0 {
+        draw_with_story(&Story::PORTABLE, &mut rng)
+    } else {
+        draw_mistakes(seed)
+    }
+}
+
+/// Returns about five mistakes and faults, the snapshots and backups that they need, and some
+/// writes and pauses between them.
+fn draw_mistakes(seed: u64) -> Sequence {
     let mut rng = SplitMix(seed);
     let size = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5]);
     let mut everyone: Vec<usize> = (0..size).collect();
@@ -139,14 +160,36 @@ pub fn draw(seed: u64) -> Sequence {
     Sequence { members: size, steps }
 }
 
-/// Like [`draw`], but in one sequence of six, an impatient operator runs `recover` in between.
+/// Like [`draw`], but with the actions that only the simulator executes. Two sequences in five
+/// contain a story, and in one of six, an impatient operator runs `recover` in between.
 pub fn draw_with_recoveries(seed: u64) -> Sequence {
-    let mut sequence = draw(seed);
     let mut rng = SplitMix(!seed);
+    let mut sequence =
+        if rng.below(5) < 2 { draw_with_story(&Story::ALL, &mut rng) } else { draw_mistakes(seed) };
     let everyone = Vec::from_iter(0..sequence.members);
     for _ in 0..if rng.below(6) == 0 { 1 + rng.below(2) } else { 0 } {
         let step = draw_step(Action::Recover, sequence.members, &everyone, &mut rng);
         sequence.steps.insert(1 + rng.below(sequence.steps.len()), step);
+    }
+    sequence
+}
+
+/// Returns a random sequence with the steps of one of `stories` among its own.
+fn draw_with_story(stories: &[Story], rng: &mut SplitMix) -> Sequence {
+    let story = *rng.pick(stories);
+    let mut sequence = draw_mistakes(rng.next());
+    while sequence.members < story.members_min() {
+        sequence = draw_mistakes(rng.next());
+    }
+    // Most stories need a healthy cluster, so they usually come first.
+    let mut at = if rng.below(3) == 0 { rng.below(sequence.steps.len() + 1) } else { 0 };
+    let is_interleaved = rng.below(4) == 0;
+    for step in story.draw(sequence.members, rng) {
+        sequence.steps.insert(at, step);
+        at += 1;
+        if is_interleaved {
+            at = sequence.steps.len().min(at + rng.below(3));
+        }
     }
     sequence
 }
@@ -183,7 +226,10 @@ fn draw_step(action: Action, size: usize, preferred: &[usize], rng: &mut SplitMi
     } else {
         members.truncate(*rng.pick(&[1, 1, size / 2 + 1, size, size]));
     }
-    if matches!(action, Action::BlankDuplicate(_) | Action::ClonedDuplicate(_) | Action::Reuse) {
+    if matches!(
+        action,
+        Action::BlankDuplicate(_) | Action::ClonedDuplicate(_) | Action::Reuse | Action::Comeback
+    ) {
         members.truncate(1);
     }
     if !action.has_members() {
@@ -200,8 +246,8 @@ fn draw_step(action: Action, size: usize, preferred: &[usize], rng: &mut SplitMi
 fn prepare(step: &Step, size: usize, steps: &mut Vec<Step>, rng: &mut SplitMix) {
     let (action, needed) = match step.action {
         Action::Revert | Action::RevertPart(_) => (Action::Snapshot, 1),
-        Action::Restore(Source::Newest) => (Action::Backup, 1),
         Action::Restore(Source::Mixed) => (Action::Backup, 2),
+        Action::Restore(_) => (Action::Backup, 1),
         _ => return,
     };
     for _ in steps.iter().filter(|it| it.action == action).count()..needed {
@@ -213,27 +259,31 @@ fn prepare(step: &Step, size: usize, steps: &mut Vec<Step>, rng: &mut SplitMix) 
     }
 }
 
-fn plain(action: Action, members: Vec<usize>) -> Step {
+pub(crate) fn plain(action: Action, members: Vec<usize>) -> Step {
     Step { action, members, pace: Pace::AllAtOnce }
 }
 
 /// The generator SplitMix64. With a library's generator, an update could change what seeds mean.
-struct SplitMix(u64);
+pub(crate) struct SplitMix(u64);
 
 impl SplitMix {
-    fn below(&mut self, bound: usize) -> usize {
+    fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.0;
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from((bits ^ (bits >> 31)) >> 32).expect("32 bits fit") % bound
+        bits ^ (bits >> 31)
     }
 
-    fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+    pub(crate) fn below(&mut self, bound: usize) -> usize {
+        usize::try_from(self.next() >> 32).expect("32 bits fit") % bound
+    }
+
+    pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.below(items.len())]
     }
 
-    fn shuffle<T>(&mut self, items: &mut [T]) {
+    pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
         for i in 1..items.len() {
             items.swap(i, self.below(i + 1));
         }

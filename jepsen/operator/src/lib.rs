@@ -14,17 +14,19 @@
 //! - A step whose precondition is missing does nothing for that member, not even a restart. Any
 //!   subsequence can therefore be executed, which [`shrink`] relies on.
 //! - After the last step, the operator undoes what can be undone: partitions, full disks,
-//!   duplicates, the second cluster, mounts, swaps, flags and stopped processes. Only members whose
-//!   mount, volume or flags change are restarted for this, all at the same time.
+//!   duplicates, the second and the bystander cluster, mounts, swaps, flags and stopped processes.
+//!   Only members whose mount, volume or flags change are restarted for this, all at the same time.
+//!   The copy of a drill keeps running.
 
 mod action;
 mod draw;
+mod story;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-pub use self::action::{Action, Address, Flag, Pace, Part, Source};
+pub use self::action::{Action, Address, Flag, Likeness, Pace, Part, Rehearsal, Source};
 pub use self::draw::{draw, draw_with_recoveries};
 
 /// What happens to one cluster. `Display` prints instructions for a person, and
@@ -196,7 +198,7 @@ mod tests {
 
     #[test]
     fn a_drawn_sequence_can_be_read_back() {
-        for sequence in (0..500).map(draw) {
+        for sequence in (0..500).map(draw_with_recoveries) {
             assert_eq!(sequence.spec().parse(), Ok(sequence));
         }
     }
@@ -213,6 +215,14 @@ mod tests {
         let steps: Vec<Step> = (0..500).flat_map(|seed| draw_with_recoveries(seed).steps).collect();
         for action in Action::all() {
             assert!(steps.iter().any(|it| it.action == action), "{action:?}");
+        }
+    }
+
+    #[test]
+    fn real_processes_get_no_action_that_they_or_etcd_lack() {
+        use Action::{DamagedSurvivor, Keep, Recover, RollBack};
+        for step in (0..2_000).flat_map(|seed| draw(seed).steps) {
+            assert!(!matches!(step.action, Recover | Keep | RollBack | DamagedSurvivor), "{step}");
         }
     }
 

@@ -7,8 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::files::{key, write_of};
-use super::oracle::{Oracle, Read};
+use super::files::{Writes, key, write_of};
+use super::oracle::{Identity, Oracle, Read};
+use super::outsiders::DRILL_PREFIX;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::world::World;
@@ -50,8 +51,8 @@ impl Client {
         is_done
     }
 
-    /// Reads all keys through the process in slot `i`, without telling the oracle.
-    pub(super) async fn read(&mut self, i: usize) -> Option<Read> {
+    /// Reads all keys linearizably through the process in slot `i`.
+    pub(super) async fn range(&mut self, i: usize) -> Option<pb::RangeResponse> {
         let all = Bytes::from_static(b"\0");
         let request = pb::RangeRequest {
             key: all.clone(),
@@ -60,11 +61,33 @@ impl Client {
             ..pb::RangeRequest::default()
         };
         let response = within(TIMEOUT, self.endpoint.kv(&name(i)).range(request)).await?.ok()?;
-        let response = response.into_inner();
-        let writes = response.kvs.iter().filter_map(|it| write_of(&it.key)).collect();
+        Some(response.into_inner())
+    }
+
+    /// Reads the writes through the process in slot `i`, without telling the oracle.
+    pub(super) async fn read(&mut self, i: usize) -> Option<Read> {
+        let response = self.range(i).await?;
+        let writes: Writes = response.kvs.iter().filter_map(|it| write_of(&it.key)).collect();
         let header = response.header?;
-        let recoveries = usize::try_from(header.revision / 1_000_000_000).ok()?;
-        Some(Read { cluster_id: header.cluster_id, writes, recoveries })
+        Some(Read {
+            identity: Identity::of(&header),
+            revision: header.revision,
+            writes: &writes - &self.oracle.borrow().keepsakes,
+            is_from_drill: response
+                .kvs
+                .iter()
+                .any(|it| it.key.starts_with(DRILL_PREFIX.as_bytes())),
+        })
+    }
+
+    /// Writes `value` to a key that the oracle ignores, and returns `true` if that succeeded.
+    pub(super) async fn put_value(&mut self, i: usize, value: &[u8]) -> bool {
+        let request = pb::PutRequest {
+            key: Bytes::from_static(b"value"),
+            value: Bytes::copy_from_slice(value),
+            ..pb::PutRequest::default()
+        };
+        within(TIMEOUT, self.endpoint.kv(&name(i)).put(request)).await.is_some_and(|it| it.is_ok())
     }
 
     fn disturbances(&self, i: usize) -> u64 {
@@ -85,6 +108,9 @@ impl Client {
     pub(super) async fn keep_reading(mut self, i: usize, mut rng: Rng) {
         loop {
             sleep(Duration::from_millis(rng.between(200, 1_000))).await;
+            if self.oracle.borrow().machines[i].is_lent {
+                continue;
+            }
             let disturbances = self.disturbances(i);
             let before = self.oracle.borrow().acknowledged.clone();
             let read = self.read(i).await;
@@ -103,7 +129,7 @@ impl Client {
                 && disturbances == self.disturbances(i)
                 && !self.oracle.borrow().machines[i].is_scratch
             {
-                self.oracle.borrow_mut().check_members(i, &read, &members);
+                self.oracle.borrow_mut().check_members(i, &members);
             }
         }
     }

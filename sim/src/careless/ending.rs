@@ -5,20 +5,17 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use mainstay_client::recover::Members;
-use mainstay_identity::{Plan, plan};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
-use mainstay_runtime::Runtime;
 use operator::{Action, Flag, Sequence};
 
 use super::Operator;
 use super::clients::name;
 use super::oracle::Read;
-use crate::runtime::time::{sleep, within};
+use super::recover::Command;
 
-/// How long the operator waits before each command. It is enough for the members to find that all
-/// of them are present, and then to rejoin one after the other.
+/// How long the operator waits before each command. It is enough for the members to rejoin one
+/// after the other.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const RECOVER_LIMIT: Duration = Duration::from_secs(300);
@@ -76,17 +73,11 @@ pub(super) enum Trouble {
     Diverged,
 }
 
-/// Runs `mainstayctl recover --yes --empty` on the operator's machine. With `keep`, it chooses the
-/// history of that member.
-pub(crate) async fn recover(
-    runtime: Runtime,
-    peer_urls: Vec<String>,
-    keep: Option<String>,
-) -> Result<(), String> {
-    let members = Members { runtime, tls: None };
-    let survey = members.survey(&peer_urls).await;
-    let plan = plan(&survey.reports, keep.as_deref(), true).map_err(|it| it.to_string())?;
-    carry_out(&members, &plan).await
+/// Returns the values of `--keep=` that a refusal of `recover` offers.
+fn offered_choices(refusal: &str) -> Vec<&str> {
+    let rests = refusal.split("--keep=").skip(1);
+    let words = rests.filter_map(|it| it.split_whitespace().next());
+    words.map(|it| it.trim_end_matches(|end: char| !end.is_alphanumeric())).collect()
 }
 
 /// Reads the member's name, its id and its new URL from an error that advises `member update`.
@@ -95,18 +86,12 @@ fn advised_update(error: &str) -> Option<(&str, u64, &str)> {
     Some((error.split(' ').next()?, u64::from_str_radix(id, 16).ok()?, url.trim_end_matches('`')))
 }
 
-async fn carry_out(members: &Members, plan: &Plan<'_>) -> Result<(), String> {
-    let chosen = members.order(plan).await.map_err(|it| it.to_string())?;
-    while !members.pending(plan, &chosen).await.is_empty() {
-        sleep(Duration::from_secs(1)).await;
-    }
-    Ok(())
-}
-
 impl Operator {
     pub(super) async fn end(&mut self, sequence: &Sequence) -> Option<Ending> {
         tracing::info!(target: "mainstay_operator", "Undo what can be undone.");
         self.undo().await;
+        self.oracle().is_ending = true;
+        self.kept_cluster_id = None;
         let needs_no_command = heals_by_itself(sequence)
             && self.oracle().fork.is_none()
             && !self.oracle().has_recovered;
@@ -118,6 +103,7 @@ impl Operator {
             let trouble = match settled {
                 _ if self.found.any() => return None,
                 Ok(read) => {
+                    self.stop_drill().await;
                     let oracle = self.oracle();
                     oracle.check_outcome(&read.writes);
                     let lacks_writes = !oracle.acknowledged.is_subset(&read.writes);
@@ -131,7 +117,7 @@ impl Operator {
                 exit = exit.max(Exit::Remedy);
                 remedies_left -= 1;
             } else if exit == Exit::Recover {
-                self.oracle().report("wait-has-exit", &format!("after recover, {trouble}"));
+                self.oracle().report("promise-c", &format!("after recover, {trouble}"));
             } else if self.recover_if_asked().await {
                 // A removed member can only be added again now that there is a quorum.
                 exit = Exit::Recover;
@@ -148,6 +134,7 @@ impl Operator {
 
     async fn undo(&mut self) {
         self.stop_second_cluster().await;
+        self.stop_bystander().await;
         self.stop_duplicate().await;
         self.partition(&[]);
         let all: Vec<usize> = (0..self.size).collect();
@@ -258,24 +245,6 @@ impl Operator {
         }
     }
 
-    /// Executes [`Action::Recover`].
-    pub(super) async fn recover_in_haste(&mut self, members: &[usize]) {
-        let urls = Vec::from_iter(members.iter().map(|i| self.world.peer_url(&name(*i))));
-        let runtime = self.world.endpoint("recover").runtime().clone();
-        let members = Members { runtime, tls: None };
-        let oracle = self.oracle.clone();
-        let size = self.size;
-        let command = async move {
-            let survey = members.survey(&urls).await;
-            let plan = plan(&survey.reports, None, false).ok()?;
-            (0..size).for_each(|i| oracle.borrow_mut().disturb(i));
-            oracle.borrow_mut().has_recovered = true;
-            oracle.borrow_mut().allow_fork(true);
-            carry_out(&members, &plan).await.ok()
-        };
-        self.during(within(Action::DELAY, command)).await;
-    }
-
     /// As with etcd, whoever frees a disk also disarms the alarm.
     async fn disarm_no_space(&mut self) {
         let mut admin = self.client.admin.clone();
@@ -315,6 +284,15 @@ impl Operator {
             self.restart(Action::Wipe, &all, 0).await;
             return true;
         }
+        let mut leftovers = Vec::new();
+        for i in 0..self.size {
+            if self.is_leftover(i).await {
+                leftovers.push(i);
+            }
+        }
+        for &i in &leftovers {
+            self.move_directory_away(i).await;
+        }
         let mut has_followed = false;
         for i in 0..self.size {
             let live = self.live_members().await;
@@ -334,6 +312,7 @@ impl Operator {
                 continue;
             }
             let is_asked = REMEDIES.iter().any(|it| exit.contains(it))
+                || leftovers.contains(&i)
                 // Whoever swaps volumes and then uses them gets directories of other members.
                 || (did(Action::Swap) && !exit.is_empty());
             if !(is_asked || (has_removed && listed == Some(None))) {
@@ -341,13 +320,7 @@ impl Operator {
             }
             tracing::info!(target: "mainstay_operator", exit, "Replace {}.", name(i));
             has_followed = true;
-            self.machine(i).is_stopped = true;
-            self.kill(i).await;
-            self.change_files(|this| {
-                let moved = this.read_dir(&this.world.slots[i].disk.data_dir());
-                this.moved_away.extend(moved.anywhere.traces);
-                this.change(Action::Wipe, i, 0);
-            });
+            self.move_directory_away(i).await;
             let is_gone = match listed {
                 Some(Some(member)) => self.remove(i, member.id).await,
                 Some(None) => true,
@@ -376,33 +349,77 @@ impl Operator {
         if !is_asked && !is_split {
             return false;
         }
-        // The command makes the operator choose if a cluster that serves lacks some writes.
-        let keep = (!live.is_empty()).then(|| name(self.rng.pick(&live).0));
-        tracing::info!(target: "mainstay_operator", keep, "Run recover.");
-        self.oracle().has_recovered = true;
-        (0..self.size).for_each(|i| self.oracle().disturb(i));
-        let urls = Vec::from_iter((0..self.size).map(|i| self.world.peer_url(&name(i))));
-        let runtime = self.world.endpoint("recover").runtime().clone();
-        let command =
-            || within(RECOVER_LIMIT, recover(runtime.clone(), urls.clone(), keep.clone()));
-        let mut result = self.during(command()).await;
-        if let Some(Err(error)) = &result
+        tracing::info!(target: "mainstay_operator", "Run recover.");
+        let peer_urls = self.peer_urls(0..self.size);
+        let mut command = Command { peer_urls, keep: None, allows_empty: true };
+        let mut result = self.recover(&command, RECOVER_LIMIT).await;
+        // A refusal that asks for a choice has changed nothing, so this is still one command.
+        if let Err(refusal) = &result
+            && let Some(choice) = self.choose(&offered_choices(refusal))
+        {
+            command.keep = Some(choice);
+            result = self.recover(&command, RECOVER_LIMIT).await;
+        }
+        if let Err(error) = &result
             && let Some((member, id, url)) = advised_update(error)
         {
             let mut admin = self.client.admin.clone();
             // After an error, `recover` fails again.
             let _ = self.during(admin.member_update(member, id, url)).await;
-            result = self.during(command()).await;
+            result = self.recover(&command, RECOVER_LIMIT).await;
         }
-        if let Err(error) = result.unwrap_or_else(|| Err("it does not return".to_owned())) {
-            self.oracle().report("wait-has-exit", &format!("recover fails: {error}"));
+        if let Err(error) = result {
+            self.oracle().report("promise-c", &format!("recover fails: {error}"));
         }
         true
+    }
+
+    /// Picks a value for `--keep`: the member with the most writes that are due, or any member if
+    /// the operator has caused histories that are equally valid.
+    fn choose(&mut self, offered: &[&str]) -> Option<String> {
+        // The operator would never choose the copy of a drill.
+        let mut choices = offered.to_vec();
+        choices.retain(|it| self.member_called(it).is_some());
+        if choices.is_empty() {
+            return None;
+        }
+        let due = self.oracle().due().cloned();
+        let Some(due) = due else { return Some((*self.rng.pick(&choices)).to_owned()) };
+        let due_writes_of = |choice: &str| {
+            let member = self.member_called(choice)?;
+            let held = self.read_dir(&self.world.slots[member].disk.data_dir()).in_use.traces;
+            Some(held.intersection(&due).count())
+        };
+        choices.iter().max_by_key(|it| due_writes_of(it)).map(|it| (*it).to_owned())
+    }
+
+    /// Returns `true` if member `i` still serves another cluster than the one that was kept, from a
+    /// directory in which the operator has let one begin. `recover` never touches such a process.
+    async fn is_leftover(&mut self, i: usize) -> bool {
+        let past = self.machine(i).past();
+        let Some(kept) = self.kept_cluster_id else { return false };
+        if !past.is_foreign && !past.is_founder {
+            return false;
+        }
+        let mut client = self.client.clone();
+        self.during(client.read(i)).await.is_some_and(|it| it.identity.cluster_id != kept)
+    }
+
+    /// Stops member `i`, and gives it an empty directory.
+    async fn move_directory_away(&mut self, i: usize) {
+        self.machine(i).is_stopped = true;
+        self.kill(i).await;
+        self.change_files(|this| {
+            let moved = this.read_dir(&this.world.slots[i].disk.data_dir());
+            this.moved_away.extend(moved.anywhere.traces);
+            this.change(Action::Wipe, i, 0);
+        });
     }
 }
 
 /// Returns `true` if `sequence` must end without a command, unless it has allowed a fork: either it
 /// destroys nothing, or it damages only a minority, and not so often that the repairs run out.
+/// Half the voters are no minority, so a cluster of two waits for `recover` after any damage.
 fn heals_by_itself(sequence: &Sequence) -> bool {
     let mut damaged = BTreeSet::new();
     let mut restarts = vec![0; sequence.members];
@@ -414,8 +431,16 @@ fn heals_by_itself(sequence: &Sequence) -> bool {
             | Action::Damage(_)
             | Action::Delete(_)
             | Action::RevertPart(_)
-            | Action::Reuse => damaged.extend(step.members.iter().copied()),
-            Action::Restore(_) | Action::Remove | Action::Replace | Action::Demote => return false,
+            | Action::Reuse
+            | Action::Bystander(_) => damaged.extend(step.members.iter().copied()),
+            Action::Restore(_)
+            | Action::Remove
+            | Action::Replace
+            | Action::Demote
+            | Action::HandOver(_)
+            | Action::Comeback
+            | Action::RollBack
+            | Action::DamagedSurvivor => return false,
             // These can use up a member's repairs, or put its damage on another member's volume.
             Action::Swap
             | Action::Fill

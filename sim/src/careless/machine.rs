@@ -28,6 +28,10 @@ pub(super) struct Machine {
     pub(super) wrong_flags: Vec<Flag>,
     /// Whether it has the flags of [`operator::Action::Reuse`].
     pub(super) is_scratch: bool,
+    /// Whether the bystander cluster has it. It then counts as a scratch server too.
+    pub(super) is_lent: bool,
+    /// Whether its log and its store may ever have come from different directories or times.
+    pub(super) has_mixed_files: bool,
     /// `--initial-cluster` as `member add` printed it, if the member was ever added again.
     pub(super) added_with: Option<String>,
 
@@ -38,6 +42,8 @@ pub(super) struct Machine {
     pub(super) is_healthy: bool,
     /// Whether it has served the last read.
     pub(super) is_serving: bool,
+    /// The revision of the last read, or 0 if the operator has changed its directory since.
+    pub(super) revision_seen: i64,
     /// Whether the directory had no files when the operator last started the process.
     pub(super) started_empty: bool,
     /// The error of the last exit, unless it has been disturbed or has served since.
@@ -120,6 +126,19 @@ impl Machine {
             && self.volume_owner == self.member
             && !(self.is_full || self.is_scratch || self.has(Flag::WrongWalDir))
             && self.exit.is_none()
+    }
+
+    /// Returns `true` if nothing is wrong with its mount, volume, flags, free space or links.
+    pub(super) fn is_plain(&self) -> bool {
+        self.volume_owner == self.member
+            && self.wrong_flags.is_empty()
+            && !(self.is_unmounted || self.is_full || self.is_cut_off || self.is_scratch)
+    }
+
+    /// Returns `true` if its process uses the correct flags, on files that are at worst old.
+    pub(super) fn has_sound_files(&self) -> bool {
+        self.wrong_flags.is_empty()
+            && !(self.past().is_damaged || self.has_mixed_files || self.is_scratch)
     }
 
     pub(super) fn disturb(&mut self) {

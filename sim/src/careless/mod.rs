@@ -3,6 +3,9 @@
 //!
 //! | promise | checks |
 //! |---|---|
+//! | A: a cluster that the operator has left alone is never harmed | `promise-a` |
+//! | B: no automatic step starts a new history | `promise-b` |
+//! | C: at most one command brings back a write that a disk still holds | `promise-c` |
 //! | damage to a minority heals without a command | `heals-by-itself` |
 //! | the server never destroys the last copy of a write | `last-copy-stays` |
 //! | a repair fetches the new files before it gives up the old ones | `repair-keeps-copy` |
@@ -13,8 +16,9 @@
 //! | every wait has an exit | `wait-has-exit` |
 //!
 //! `jepsen/operator` defines the steps. Here, `steps` executes them, `ending` brings the cluster
-//! back, and `oracle` says what a correct server may do in between. The history checker is not
-//! used, because it assumes that there is one history.
+//! back, and `oracle` says what a correct server may do in between. The steps in `outsiders`,
+//! `recover` and `salvage` come with checks of their own. The history checker is not used, because
+//! it assumes that there is one history.
 //!
 //! One task plays both the operator and the init system, so a process never starts while its files
 //! are being changed. Every wait of that task must therefore go through `Operator::during`.
@@ -22,8 +26,12 @@
 mod clients;
 mod ending;
 mod files;
+mod guard;
 mod machine;
 mod oracle;
+mod outsiders;
+mod recover;
+mod salvage;
 mod steps;
 
 use std::cell::{RefCell, RefMut};
@@ -36,11 +44,14 @@ use std::time::Duration;
 use operator::{Action, Flag, Sequence};
 
 use self::clients::{Client, name};
-pub(crate) use self::ending::recover;
 pub use self::ending::{Ending, Exit};
 use self::files::{Holdings, Writes};
 use self::machine::{Machine, Past};
 use self::oracle::Oracle;
+pub(crate) use self::outsiders::OUTSIDER_MACHINES;
+use self::outsiders::{Bystander, Drill};
+pub(crate) use self::recover::recover;
+use self::salvage::PutBack;
 use crate::invariants::Found;
 use crate::runtime::rng::Rng;
 use crate::runtime::spawn;
@@ -73,6 +84,12 @@ pub async fn run(world: Arc<World>, sequence: &Sequence, found: Found) -> Option
         stored_ids: Vec::new(),
         exited_at: BTreeMap::new(),
         checked_repairs: BTreeSet::new(),
+        demoted: BTreeSet::new(),
+        bystander: None,
+        drill: None,
+        is_drill_closed: false,
+        put_back: None,
+        kept_cluster_id: None,
     };
     // A hasty operator begins before the members have flushed their first entries to their stores.
     let is_hasty = Rng::new(seed, "haste").below(6) == 0;
@@ -106,8 +123,8 @@ struct Operator {
     oracle: Rc<RefCell<Oracle>>,
     client: Client,
     rng: Rng,
-    /// The number of members. Slot `size` is for a duplicate, and the later ones are for the second
-    /// cluster.
+    /// The number of members. Slot `size` is for a duplicate, the next `size` are for the second
+    /// cluster, and the rest are [`OUTSIDER_MACHINES`].
     size: usize,
     /// Holds the files of `snapshots` and `backups`.
     shelf: tempfile::TempDir,
@@ -122,6 +139,15 @@ struct Operator {
     exited_at: BTreeMap<usize, Duration>,
     /// The random names of the folders in quarantine that `check_repairs` has seen.
     checked_repairs: BTreeSet<std::ffi::OsString>,
+    /// The members that the operator has last added as learners.
+    demoted: BTreeSet<usize>,
+    bystander: Option<Bystander>,
+    drill: Option<Drill>,
+    /// Whether the machine for drills is cut off from all others.
+    is_drill_closed: bool,
+    put_back: Option<PutBack>,
+    /// The cluster that served after the last `recover --keep`.
+    kept_cluster_id: Option<u64>,
 }
 
 struct Snapshot {
@@ -160,7 +186,7 @@ impl Operator {
             let Ok((members, read)) = self.inspect().await else { continue };
             let id = |i| members.iter().find(|it| it.name == name(i)).map(|it| it.id);
             self.stored_ids = (0..self.size).filter_map(id).collect();
-            self.oracle().cluster_id = read.cluster_id;
+            self.oracle().cluster_id = read.identity.cluster_id;
             return Some(());
         }
         self.oracle().report("heals-by-itself", "the cluster does not form");
@@ -292,6 +318,7 @@ impl Operator {
     fn change_files(&mut self, change: impl FnOnce(&mut Self)) {
         self.audit();
         change(self);
+        self.forget_put_back_if_gone();
         let (held, intact) = self.holdings();
         self.oracle().note_holdings(held, &intact);
     }
@@ -310,6 +337,7 @@ impl Operator {
     }
 
     fn audit(&self) {
+        self.check_put_back();
         let mut shelved = self.moved_away.clone();
         shelved.extend(self.snapshots.values().flat_map(|it| &it.writes));
         shelved.extend(self.backups.iter().flat_map(|it| &it.writes));

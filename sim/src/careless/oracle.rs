@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_proto::etcdserverpb as pb;
-use operator::{Address, Flag};
+use operator::{Address, Flag, Source};
 
 use super::files::{Holdings, Writes, key};
 use super::machine::{Machine, Past};
@@ -24,22 +24,32 @@ const OUTAGE_MAX: Duration = Duration::from_secs(8);
 /// How long it may take until all members know that all of them have a write.
 const GOSSIP: Duration = Duration::from_secs(2);
 
+/// How long a member may hold on to a write that it has not yet proposed.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(3);
+
 /// How many repairs a member may begin in a day, which it counts in its directory.
 const REPAIRS_MAX: usize = 3;
 
 pub(super) struct Oracle {
     world: Arc<World>,
     found: Found,
-    size: usize,
+    pub(super) size: usize,
     /// The members' machines, then the duplicate's. Indexes are those of the world's slots.
     pub(super) machines: Vec<Machine>,
     pub(super) duplicate: Option<Duplicate>,
     pub(super) cluster_id: u64,
     pub(super) second_cluster_id: Option<u64>,
+    pub(super) bystander_cluster_id: Option<u64>,
+    /// Whether the copy of a drill can reach our members.
+    pub(super) is_drill_open: bool,
     /// Whether the operator has tried to remove a member.
     pub(super) has_removed: bool,
     /// Whether `recover` has run, which may put any directory into quarantine.
     pub(super) has_recovered: bool,
+    /// Whether the operator has begun the ending, after which every member takes part in `recover`.
+    pub(super) is_ending: bool,
+    /// How many jumps of the revision the operator's commands can explain.
+    pub(super) jumps_allowed: u64,
 
     /// When each write was sent.
     sent: Vec<Duration>,
@@ -47,6 +57,10 @@ pub(super) struct Oracle {
     pub(super) acknowledged: Writes,
     /// The writes that the operator has taken from all intact volumes.
     destroyed: Writes,
+    /// The writes that a `recover --keep` may have given up.
+    given_up: Writes,
+    /// The writes that the operator deletes and then wants back. Reads leave them out.
+    pub(super) keepsakes: Writes,
     /// What the machines held after the operator's last change.
     held: Holdings,
     pub(super) fork: Option<Fork>,
@@ -78,11 +92,27 @@ pub(super) struct Fork {
 
 /// A response to a linearizable read of all keys.
 pub(super) struct Read {
-    pub(super) cluster_id: u64,
+    pub(super) identity: Identity,
+    pub(super) revision: i64,
     pub(super) writes: Writes,
-    /// How many times a member has continued alone. Each time adds a billion to the revision, and
-    /// gives the others a new ID. It can happen in a cluster of three, while one is a learner.
-    pub(super) recoveries: usize,
+    /// Whether it has keys that were only written to the copy of a drill.
+    pub(super) is_from_drill: bool,
+}
+
+/// What stays the same while a member is left alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Identity {
+    pub(super) cluster_id: u64,
+    member_id: u64,
+    /// How many times a recovery or a restore has added a billion to the revision.
+    jumps: u64,
+}
+
+impl Identity {
+    pub(super) fn of(header: &pb::ResponseHeader) -> Self {
+        let jumps = header.revision.unsigned_abs() / Source::BUMP;
+        Self { cluster_id: header.cluster_id, member_id: header.member_id, jumps }
+    }
 }
 
 impl Oracle {
@@ -97,11 +127,17 @@ impl Oracle {
             duplicate: None,
             cluster_id: 0,
             second_cluster_id: None,
+            bystander_cluster_id: None,
+            is_drill_open: false,
             has_removed: false,
             has_recovered: false,
+            is_ending: false,
+            jumps_allowed: 0,
             sent: Vec::new(),
             acknowledged: Writes::new(),
             destroyed: Writes::new(),
+            given_up: Writes::new(),
+            keepsakes: Writes::new(),
             held: Holdings::default(),
             fork: None,
             available_at: Duration::ZERO,
@@ -126,6 +162,43 @@ impl Oracle {
     pub(super) fn next_write(&mut self) -> usize {
         self.sent.push(self.now());
         self.sent.len() - 1
+    }
+
+    /// Like [`Oracle::next_write`], for one of the `keepsakes`.
+    pub(super) fn next_keepsake(&mut self) -> usize {
+        let write = self.next_write();
+        self.keepsakes.insert(write);
+        write
+    }
+
+    pub(super) fn writes_sent(&self) -> usize {
+        self.sent.len()
+    }
+
+    /// Returns `true` if a member may not yet have proposed `write` at `time`.
+    pub(super) fn may_be_pending(&self, write: usize, time: Duration) -> bool {
+        self.sent[write] + REQUEST_LIFETIME > time
+    }
+
+    /// Notes that `recover` is about to give orders.
+    pub(super) fn note_recovery(&mut self) {
+        (0..self.size).for_each(|i| self.disturb(i));
+        self.has_recovered = true;
+        self.jumps_allowed += 1;
+        // The members that the command does not reach may continue their history.
+        if !self.is_ending {
+            self.allow_fork(true);
+        }
+    }
+
+    /// Notes that the operator has chosen a history which has at least the writes `kept`.
+    pub(super) fn note_choice(&mut self, kept: &Writes) {
+        self.given_up.extend((0..self.sent.len()).filter(|it| !kept.contains(it)));
+    }
+
+    /// Returns those of `writes` that were acknowledged, and that no choice has given up.
+    pub(super) fn not_given_up(&self, writes: &Writes) -> Writes {
+        &(writes & &self.acknowledged) - &self.given_up
     }
 
     pub(super) fn disturb(&mut self, i: usize) {
@@ -236,7 +309,11 @@ impl Oracle {
                 "{healthy} voters were healthy and have not been touched, but none has served for \
                  {OUTAGE_MAX:?}"
             );
-            self.report("quorum-stays", &text);
+            if self.is_drill_open {
+                self.report("promise-a", &format!("beside the copy of a drill, {text}"));
+            } else {
+                self.report("quorum-stays", &text);
+            }
         }
         if healthy == self.size {
             let calm_since = *self.calm_since.get_or_insert(now);
@@ -252,7 +329,7 @@ impl Oracle {
     pub(super) fn check_read(&mut self, i: usize, before: &Writes, read: &Read) {
         let machine = &self.machines[i];
         let name = &self.world.slots[i].name;
-        let is_original = read.cluster_id == self.cluster_id;
+        let is_original = read.identity.cluster_id == self.cluster_id;
         let is_fresh = machine.started_empty && !machine.has(Flag::WrongWalDir);
         // An order of `recover` outranks the flags.
         let wants_other = machine.says_new() && machine.has_other_token() && !self.has_recovered;
@@ -262,13 +339,14 @@ impl Oracle {
         }
         // If a member's flags name only itself, it cannot tell which caller is its cluster, and we
         // have allowed a fork.
-        if Some(read.cluster_id) == self.second_cluster_id && self.fork.is_none() {
+        if Some(read.identity.cluster_id) == self.second_cluster_id && self.fork.is_none() {
             let text = format!("{name} has joined the second cluster, which its flags do not name");
             self.report("settings-outrank-callers", &text);
         }
         if machine.is_scratch {
             return;
         }
+        self.check_origin(name, read);
         if self.fork.is_none() {
             if let Some(missing) = self.first_missing(before, &read.writes) {
                 let text = format!("{name} serves without {missing}, and could have known better");
@@ -285,14 +363,28 @@ impl Oracle {
         }
         self.acknowledged.extend(&read.writes);
         self.machines[i].is_serving = true;
+        self.machines[i].revision_seen = read.revision;
         self.machines[i].exit = None;
         if self.machines[i].is_healthy {
             self.available_at = self.now();
         }
     }
 
+    /// Checks that the history which `name` serves was begun by the operator, for our cluster.
+    fn check_origin(&self, name: &str, read: &Read) {
+        let has_jumped = read.identity.jumps > self.jumps_allowed;
+        if Some(read.identity.cluster_id) == self.bystander_cluster_id {
+            self.report("promise-a", &format!("{name} has joined the bystander cluster"));
+        } else if read.is_from_drill {
+            self.report("promise-a", &format!("{name} serves the data of a drill"));
+        } else if has_jumped {
+            let text = format!("{name} has jumped to revision {} without a command", read.revision);
+            self.report("promise-b", &text);
+        }
+    }
+
     /// Judges the list of members that member `i` has returned just after a read.
-    pub(super) fn check_members(&mut self, i: usize, read: &Read, members: &[pb::Member]) {
+    pub(super) fn check_members(&mut self, i: usize, members: &[pb::Member]) {
         for (member, directories) in self.directories.iter().enumerate() {
             let name = &self.world.slots[member].name;
             let url = self.world.peer_url(name);
@@ -302,13 +394,7 @@ impl Oracle {
             let ids = self.ids.entry(url).or_default();
             ids.insert(listed.id);
             let count = ids.len();
-            // If half the voters are lost, an automatic recovery follows, which costs each of them
-            // another ID.
-            let per_repair = if self.size.is_multiple_of(2) { 2 } else { 1 };
-            if count > 1 + per_repair * REPAIRS_MAX * directories + read.recoveries
-                && self.fork.is_none()
-                && !self.has_recovered
-            {
+            if count > 1 + REPAIRS_MAX * directories && self.fork.is_none() && !self.has_recovered {
                 self.report("repairs-are-limited", &format!("{name} has had {count} member IDs"));
             }
             // While its address leads elsewhere, a member depends on connections that it had.
@@ -355,17 +441,22 @@ impl Oracle {
         self.destroyed.extend((0..self.sent.len()).filter(|it| !intact.contains(it)));
     }
 
+    /// Returns the writes that the cluster must serve at the end, unless the operator has destroyed
+    /// them. Returns `None` if the operator may choose any history.
+    pub(super) fn due(&self) -> Option<&Writes> {
+        let is_intact = self.machines[..self.size].iter().all(|it| it.volume.is_intact());
+        match &self.fork {
+            None => Some(&self.acknowledged),
+            Some(fork) if is_intact && !fork.shares_prefix => Some(&fork.earlier),
+            Some(_) => None,
+        }
+    }
+
     /// Judges the writes that all members serve at the end.
     pub(super) fn check_outcome(&self, served: &Writes) {
-        let is_intact = self.machines[..self.size].iter().all(|it| it.volume.is_intact());
-        let due = match &self.fork {
-            None => &self.acknowledged,
-            Some(fork) if is_intact && !fork.shares_prefix => &fork.earlier,
-            Some(_) => return,
-        };
-        if let Some(missing) = self.first_missing(due, served) {
+        if let Some(missing) = self.due().and_then(|due| self.first_missing(due, served)) {
             let text = format!("the cluster ends without {missing}, which an intact volume had");
-            self.report("no-stale-history", &text);
+            self.report("promise-c", &text);
         }
     }
 

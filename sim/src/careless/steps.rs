@@ -12,7 +12,7 @@ use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::machine::{backup, bootstrap_entries};
 use mainstay_wal::WalOptions;
-use operator::{Action, Address, Pace, Part, Source, Step};
+use operator::{Action, Address, Flag, Pace, Part, Source, Step};
 
 use super::clients::name;
 use super::files::{self, REAL_FILES};
@@ -27,7 +27,13 @@ const CRASH_LOOP: [u64; 5] = [100, 300, 600, 1_000, 2_000];
 impl Operator {
     #[expect(clippy::cognitive_complexity, reason = "a flat match with one arm for each action")]
     pub(super) async fn execute(&mut self, step: &Step) {
-        let Step { action, ref members, pace } = *step;
+        let Step { action, pace, .. } = *step;
+        // The operator leaves the bystander cluster alone.
+        let ours = step.members.iter().copied().filter(|i| !self.machine(*i).is_lent);
+        let members = &Vec::from_iter(ours);
+        if action.has_members() && members.is_empty() {
+            return;
+        }
         match action {
             Action::Write => self.write().await,
             Action::Wait => self.pause(Action::WAIT).await,
@@ -78,15 +84,27 @@ impl Operator {
                 }
             }
             Action::SecondCluster => self.start_second_cluster(members).await,
-            Action::Recover => self.recover_in_haste(members).await,
+            Action::Recover => self.recover_in_haste(&step.members).await,
+            // A refusal is one of the expected results.
+            Action::Keep => drop(self.recover_keeping(members[0]).await),
+            Action::Bystander(likeness) => {
+                self.start_bystander(members[0], likeness, /* removes */ false).await;
+            }
+            Action::HandOver(likeness) => {
+                self.start_bystander(members[0], likeness, /* removes */ true).await;
+            }
+            Action::Drill(rehearsal) => self.start_drill(members[0], rehearsal).await,
+            Action::OpenDrill => self.open_drill().await,
+            Action::Comeback => self.come_back(members[0]).await,
+            Action::RollBack => self.roll_back().await,
+            Action::DamagedSurvivor => {
+                if let [damaged, intact, ..] = members[..] {
+                    self.recover_beside_damage(damaged, intact).await;
+                }
+            }
             Action::Remove | Action::Replace | Action::Demote => {
                 for &i in members {
-                    let mut is_removed = self.remove(i, self.stored_ids[i]).await;
-                    if !is_removed {
-                        // The leader refuses until the voters have been connected for five seconds.
-                        self.pause(Action::DELAY).await;
-                        is_removed = self.remove(i, self.stored_ids[i]).await;
-                    }
+                    let is_removed = self.remove_patiently(i).await;
                     if is_removed && action != Action::Remove {
                         self.add_again(i, action == Action::Demote).await;
                     }
@@ -182,6 +200,10 @@ impl Operator {
         let dir = world.slots[i].disk.data_dir();
         if !matches!(action, Action::Restart | Action::StartSlowly | Action::Damage(_)) {
             self.oracle().directories[i] += 1;
+            self.machine(i).revision_seen = 0;
+        }
+        if matches!(action, Action::RevertPart(_) | Action::SetFlag(Flag::WrongWalDir)) {
+            self.machine(i).has_mixed_files = true;
         }
         match action {
             Action::StartSlowly => self.machine(i).starts_slowly = true,
@@ -212,8 +234,7 @@ impl Operator {
                     self.wipe(i);
                 }
             }
-            Action::Restore(Source::Newest) => self.restore(i, self.backups.len() - 1),
-            Action::Restore(Source::Mixed) => self.restore(i, position % self.backups.len()),
+            Action::Restore(source) => self.restore(i, source, position),
             Action::Reuse => {
                 self.wipe(i);
                 self.machine(i).is_scratch = true;
@@ -227,7 +248,7 @@ impl Operator {
         *self.machine(i).data_dir() = Past::blank();
     }
 
-    async fn write(&mut self) {
+    pub(super) async fn write(&mut self) {
         let until = self.now() + Duration::from_secs(4);
         for i in 0..self.size {
             let mut client = self.client.clone();
@@ -250,9 +271,11 @@ impl Operator {
         self.start(&stopped).await;
     }
 
-    pub(super) fn partition(&self, members: &[usize]) {
+    /// Cuts the links between `members` and all other machines, and heals the rest.
+    pub(super) fn cut_links(&self, members: &[usize]) {
         let world = &self.world;
         world.network.heal_all();
+        self.cut_off_drill();
         for other in (0..world.slots.len()).filter(|i| !members.contains(i)) {
             let other = &world.slots[other];
             for member in members.iter().map(|it| &world.slots[*it]) {
@@ -260,6 +283,10 @@ impl Operator {
                 world.network.cut(other.host, member.host);
             }
         }
+    }
+
+    pub(super) fn partition(&self, members: &[usize]) {
+        self.cut_links(members);
         for i in 0..self.size {
             self.machine(i).is_cut_off = members.contains(&i);
             self.oracle().disturb(i);
@@ -271,10 +298,14 @@ impl Operator {
         let room = is_full.then(|| self.rng.between(4_000, 100_000));
         self.world.slots[i].disk.set_room(room);
         self.machine(i).is_full = is_full;
+        // A member that runs short of space may delete old files.
+        if is_full {
+            self.put_back = None;
+        }
         self.oracle().disturb(i);
     }
 
-    fn snapshot(&mut self, i: usize) {
+    pub(super) fn snapshot(&mut self, i: usize) {
         // The earlier snapshot may have excused the server for the loss of a copy.
         if self.snapshots.contains_key(&i) {
             self.audit();
@@ -317,6 +348,8 @@ impl Operator {
         let [a, b] = oracle.machines.get_disjoint_mut([a, b]).expect("they are two members");
         std::mem::swap(&mut a.volume, &mut b.volume);
         std::mem::swap(&mut a.volume_owner, &mut b.volume_owner);
+        a.has_mixed_files = true;
+        b.has_mixed_files = true;
     }
 
     async fn backup(&mut self, i: usize) {
@@ -327,12 +360,21 @@ impl Operator {
         self.backups.push(Backup { file, writes: files::traces(&bytes) });
     }
 
-    /// Does what `mainstayutl snapshot restore` does.
-    fn restore(&mut self, i: usize, backup: usize) {
+    /// Does what `mainstayutl snapshot restore` does, for the member at `position` in its step.
+    fn restore(&mut self, i: usize, source: Source, position: usize) {
         self.wipe(i);
+        let count = self.backups.len();
+        let backup = if source == Source::Mixed { position % count } else { count - 1 };
+        let bump = if source.is_bumped() { Source::BUMP } else { 0 };
+        if source.is_bumped() {
+            self.oracle().jumps_allowed += 1;
+        }
         let file = Files.open(&self.backups[backup].file, OpenMode::Read).expect(REAL_FILES);
         let image = Image::open(file, "the backup").expect("the backup is complete");
-        let token = self.world.token();
+        let token = match source {
+            Source::BumpedWithOtherToken => "restored".to_owned(),
+            _ => self.world.token(),
+        };
         let host = self.world.slots[i].disk.clone();
         let members: Vec<_> =
             (0..self.size).map(|it| (name(it), vec![self.world.peer_url(&name(it))])).collect();
@@ -340,7 +382,7 @@ impl Operator {
         let id = bootstrap_member_id(&members[i].1, &token);
         let member = NewMember { id, cluster_id, entries };
         let fill = |dir: &Path| {
-            let restored = backup::restore(&image, dir, /* bump_revision */ 0);
+            let restored = backup::restore(&image, dir, bump);
             Ok::<_, BootError>(restored.expect("the backup is sound").storage)
         };
         // On a full disk, the operator makes just enough room.
@@ -416,11 +458,11 @@ impl Operator {
     }
 
     pub(super) async fn stop_second_cluster(&mut self) {
-        for i in self.size + 1..self.world.slots.len() {
+        for i in self.size + 1..=2 * self.size {
             let mut client = self.client.clone();
             if self.world.phase(i) == Phase::Serving
                 && let Some(read) = self.during(client.read(i)).await
-                && read.cluster_id == self.oracle().cluster_id
+                && read.identity.cluster_id == self.oracle().cluster_id
             {
                 let text = format!("{} of the second cluster has joined the first", name(i));
                 self.oracle().report("settings-outrank-callers", &text);
@@ -451,6 +493,16 @@ impl Operator {
         false
     }
 
+    /// Removes member `i` by its stored ID, with a second attempt. Returns `true` on success.
+    pub(super) async fn remove_patiently(&mut self, i: usize) -> bool {
+        if self.remove(i, self.stored_ids[i]).await {
+            return true;
+        }
+        // The leader refuses until the voters have been connected for five seconds.
+        self.pause(Action::DELAY).await;
+        self.remove(i, self.stored_ids[i]).await
+    }
+
     /// Runs `member add` for member `i`. If that succeeds, wipes it and starts it with the flags
     /// that the command prints.
     pub(super) async fn add_again(&mut self, i: usize, is_learner: bool) {
@@ -463,6 +515,11 @@ impl Operator {
                 continue;
             };
             self.stored_ids[i] = added.member.map_or(0, |it| it.id);
+            if is_learner {
+                self.demoted.insert(i);
+            } else {
+                self.demoted.remove(&i);
+            }
             self.set_initial_cluster(i, &added.members);
             return self.restart(Action::Wipe, &[i], 0).await;
         }

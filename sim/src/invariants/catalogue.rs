@@ -359,6 +359,19 @@ pub const CHECKS: &[Check] = &[
     ),
     check(
         "L1",
+        "promise-a",
+        REPAIR,
+        "a cluster that the operator has left alone keeps serving its own data with its IDs",
+    ),
+    check("L1", "promise-b", REPAIR, "no new history begins without the operator's command"),
+    check(
+        "L1",
+        "promise-c",
+        REPAIR,
+        "one `recover` serves the writes that the disks hold, or the history that was chosen",
+    ),
+    check(
+        "L1",
         "heals-by-itself",
         REPAIR,
         "damage to a minority, and mistakes that destroy nothing, need no command",

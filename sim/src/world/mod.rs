@@ -35,6 +35,7 @@ use mainstay_runtime::Runtime;
 use tokio::sync::oneshot;
 
 use self::endpoint::{CLIENT_PORT, Endpoint, RootToken};
+use crate::careless::OUTSIDER_MACHINES;
 use crate::plan::{Link, Plan};
 use crate::runtime::cpu::Cpu;
 use crate::runtime::crypto::Files;
@@ -133,7 +134,7 @@ pub struct World {
     pub trace: Trace,
     pub network: Network,
     /// The initial members, then one spare, then [`World::foreign_members`] or the machines for a
-    /// careless operator's second cluster.
+    /// careless operator's second cluster, bystanders and drill.
     pub slots: Vec<Slot>,
     pub logs: Logs,
     pub audit: audit::AuditLogs,
@@ -168,9 +169,10 @@ impl World {
     /// if the plan has one. No process is started yet.
     pub fn new(plan: Plan, logs: Logs, in_process: InProcess) -> Arc<Self> {
         let foreign_members = if plan.rare.foreign_cluster { FOREIGN_MEMBERS } else { 0 };
-        let second_cluster = if plan.careless.is_some() { plan.members } else { 0 };
+        let careless_spares =
+            if plan.careless.is_some() { plan.members + OUTSIDER_MACHINES } else { 0 };
         let spares =
-            1 + second_cluster + u32::try_from(foreign_members).expect("a handful of members");
+            1 + careless_spares + u32::try_from(foreign_members).expect("a handful of members");
         let trace = Trace::new();
         let network =
             Network::new(plan.network.clone(), Rng::new(plan.seed, "network"), trace.clone());

@@ -12,7 +12,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use harness::{Disk, ENDS_WITH_PARENT, Endpoint, Plan, flags};
-use operator::{Flag, Part};
+use operator::{Flag, Part, Source};
 
 use super::supervisor::Supervisor;
 use super::{Job, tool};
@@ -33,7 +33,7 @@ pub(super) struct Machine<'a> {
     /// Whether the operator has stopped the server, so that [`Self::start`] does nothing.
     pub is_stopped: bool,
     root: Disk,
-    host: usize,
+    pub host: usize,
     job: &'a Job,
 }
 
@@ -205,12 +205,21 @@ impl<'a> Machine<'a> {
         self.volume.heal()
     }
 
-    /// Wipes the data directory, and restores `backup` into it with the correct flags.
-    pub(super) fn restore(&mut self, backup: &Path) -> Result<()> {
+    /// Wipes the data directory, and restores `backup` into it with the correct flags, except for
+    /// those that `source` changes.
+    pub(super) fn restore(&mut self, backup: &Path, source: Source) -> Result<()> {
         self.wipe()?;
-        let correct = Settings { mistakes: Vec::new(), is_scratch: false, ..self.settings.clone() };
+        let mut correct =
+            Settings { mistakes: Vec::new(), is_scratch: false, ..self.settings.clone() };
+        if source == Source::BumpedWithOtherToken {
+            correct.mistakes.push(Flag::OtherToken);
+        }
         let mut command = harness::command(&self.launcher(), &tool(&self.job.server, "utl"));
-        harness::run(command.args(["snapshot", "restore"]).arg(backup).args(correct.identity()))
+        command.args(["snapshot", "restore"]).arg(backup).args(correct.identity());
+        if source.is_bumped() {
+            command.arg(format!("--bump-revision={}", Source::BUMP)).arg("--mark-compacted");
+        }
+        harness::run(&mut command)
     }
 
     /// Restores the member from what is left of its own data directory, and starts it.
@@ -218,7 +227,7 @@ impl<'a> Machine<'a> {
         self.kill();
         let remains = Path::new("/run/remains");
         self.copy_data(remains)?;
-        self.restore(remains)?;
+        self.restore(remains, Source::Newest)?;
         self.start()
     }
 }

@@ -1,5 +1,5 @@
 //! The `operator` subcommand: runs a careless operator's mistakes on real clusters of two servers,
-//! and compares how they end.
+//! checks the promises of repair, and shows how both end.
 //!
 //! There are two modes. [`sequences`] draws from the crate `operator`, as the simulator does, and
 //! [`trials`] damages one member's files under load. Each cluster is a [`site`] of [`machine`]s,
@@ -7,6 +7,7 @@
 
 mod clients;
 mod machine;
+mod outsiders;
 mod sequences;
 mod site;
 mod supervisor;
@@ -45,10 +46,10 @@ pub(crate) struct Options {
     /// Runs this sequence instead of random ones, and keeps its logs. May be repeated.
     #[arg(long, value_name = "SEQUENCE")]
     replay: Vec<Sequence>,
-    /// How many repeats must all confirm that etcd does better.
+    /// How many repeats must all confirm that a promise is broken.
     #[arg(long, default_value_t = 2)]
     repeats: usize,
-    /// How many of the sequences in which etcd does better to shrink, shortest first.
+    /// How many of the sequences that break a promise to shrink, shortest first.
     #[arg(long, default_value_t = 1)]
     shrink: usize,
     /// Runs this many damage trials instead of sequences.

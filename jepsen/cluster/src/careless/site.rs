@@ -1,7 +1,7 @@
 //! One cluster with its network and its spare machines, and the operator's actions on it.
 //!
 //! Member `n` runs on host `n`. The next host is the duplicate's, and the remaining ones belong to
-//! the second cluster. `operator::Action` says what each action means.
+//! the second cluster and to `outsiders`. `operator::Action` says what each action means.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::clients::{Clients, Examination, RETRIES, Service, ask, list_members, retry};
 use super::machine::{Machine, Settings, endpoint, folder, main_file, peer_address, peer_url};
+use super::outsiders::{OUTSIDER_HOSTS, Outsider};
 use super::{Job, tool};
 use crate::hosts::{self, Link, Network};
 use crate::members::name;
@@ -31,13 +32,21 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(10);
 pub(super) struct Site<'a> {
     pub machines: Vec<Machine<'a>>,
     pub clients: Clients,
-    job: &'a Job,
+    /// What has happened to clusters that the operator has left alone.
+    pub harms: Vec<String>,
+    pub job: &'a Job,
     network: Network,
     hosts: usize,
-    duplicate: Option<Machine<'a>>,
+    /// The members that the partition has cut off.
+    pub cut_off: Vec<usize>,
+    /// Whether the host for drills is cut off from all others.
+    pub is_drill_closed: bool,
+    pub duplicate: Option<Machine<'a>>,
+    pub bystander: Option<Outsider<'a>>,
+    pub drill: Option<Outsider<'a>>,
     second_cluster: Vec<Machine<'a>>,
     /// The path of each member's own volume, by which we recognise it after a swap.
-    own_volumes: Vec<PathBuf>,
+    pub own_volumes: Vec<PathBuf>,
     /// The member IDs that the operator has written down.
     stored_ids: Vec<u64>,
     /// The members that the operator has tried to remove, and has not added back.
@@ -50,10 +59,10 @@ pub(super) struct Site<'a> {
 
 impl<'a> Site<'a> {
     /// Forms a cluster of `size`, in which `m1` leads so that a step hits the same roles on both
-    /// servers and in every repeat.
-    pub(super) async fn start(job: &'a Job, size: usize, has_second_cluster: bool) -> Result<Self> {
+    /// servers and in every repeat. With `has_neighbours`, there are hosts for other clusters.
+    pub(super) async fn start(job: &'a Job, size: usize, has_neighbours: bool) -> Result<Self> {
         hosts::prepare_sandbox()?;
-        let hosts = size + 1 + if has_second_cluster { size } else { 0 };
+        let hosts = size + 1 + if has_neighbours { size + OUTSIDER_HOSTS } else { 0 };
         let network = Network::create(hosts)?;
         let settings = |member| Settings::founder(member, (0..size).map(Some).collect());
         let machines = (0..size).map(|member| Machine::create(job, member, settings(member)));
@@ -73,7 +82,12 @@ impl<'a> Site<'a> {
             job,
             network,
             hosts,
+            harms: Vec::new(),
+            cut_off: Vec::new(),
+            is_drill_closed: false,
             duplicate: None,
+            bystander: None,
+            drill: None,
             second_cluster: Vec::new(),
             stored_ids,
             removed: Vec::new(),
@@ -98,7 +112,7 @@ impl<'a> Site<'a> {
 
     pub(super) async fn make_leader(&self, member: usize) -> Result<()> {
         let moved = retry(Duration::from_secs(30), async || {
-            let Status { id, leader } = status(member).await?;
+            let Status { id, leader, .. } = status(member).await?;
             if leader == id {
                 return Ok(());
             }
@@ -112,7 +126,12 @@ impl<'a> Site<'a> {
 
     /// Executes `step`, whose writes get `label`.
     pub(super) async fn execute(&mut self, step: &Step, label: &str) -> Result<()> {
-        let members = &step.members[..];
+        // The operator leaves the bystander cluster alone.
+        let ours = step.members.iter().copied().filter(|member| Some(*member) != self.lent());
+        let members = &Vec::from_iter(ours)[..];
+        if step.action.has_members() && members.is_empty() {
+            return Ok(());
+        }
         match step.action {
             Action::Write => self.write(label).await,
             Action::Wait => sleep(Action::WAIT).await,
@@ -123,13 +142,10 @@ impl<'a> Site<'a> {
                     if machine.is_stopped { machine.kill() } else { machine.start()? }
                 }
             }
-            Action::Partition => {
-                let others = (0..self.hosts).filter(|host| !members.contains(host));
-                let links =
-                    others.flat_map(|a| members.iter().flat_map(move |b| [(a, *b), (*b, a)]));
-                self.network.set(&links.collect::<Vec<_>>(), Link::CUT);
+            Action::Partition | Action::Heal => {
+                self.cut_off = members.to_vec();
+                self.set_links();
             }
-            Action::Heal => self.network.heal(),
             Action::MountLate => {
                 self.roll_out(Action::Unmount, members, step.pace).await?;
                 sleep(Action::DELAY).await;
@@ -159,9 +175,29 @@ impl<'a> Site<'a> {
             }
             Action::SecondCluster => self.start_second_cluster(members)?,
             Action::Recover => {
-                let command = self.recover_command(members.iter().copied());
+                let command = self.recover_command(step.members.iter().copied());
                 // A refusal is one of the expected results.
                 let _ = self.run_tool(command, Action::DELAY).await?;
+            }
+            Action::Keep => {
+                let mut command = self.recover_command(0..self.machines.len());
+                command.arg(format!("--keep={}", peer_url(members[0])));
+                // A refusal is one of the expected results.
+                let _ = self.run_tool(command, Action::KEEP_LIMIT).await?;
+            }
+            Action::Bystander(likeness) | Action::HandOver(likeness) => {
+                if self.can_lend(members[0]) {
+                    if matches!(step.action, Action::HandOver(_)) {
+                        self.remove(members[0]).await;
+                    }
+                    self.start_bystander(members[0], likeness).await?;
+                }
+            }
+            Action::Drill(rehearsal) => self.start_drill(members[0], rehearsal).await?,
+            Action::OpenDrill => self.open_drill().await?,
+            Action::Comeback => self.come_back(members[0], label).await?,
+            Action::RollBack | Action::DamagedSurvivor => {
+                bail!("only the simulator can execute `{}`", step.action.name())
             }
             Action::Remove | Action::Replace | Action::Demote => {
                 let is_learner = step.action == Action::Demote;
@@ -192,6 +228,37 @@ impl<'a> Site<'a> {
             | Action::Reuse => self.roll_out(step.action, members, step.pace).await?,
         }
         Ok(())
+    }
+
+    /// Cuts the links of the partition and of a closed drill, and heals all others.
+    pub(super) fn set_links(&self) {
+        let mut islands = vec![self.cut_off.clone()];
+        if self.is_drill_closed {
+            islands.push(vec![self.drill_host()]);
+        }
+        let mut links = Vec::new();
+        for island in &islands {
+            for outside in (0..self.hosts).filter(|host| !island.contains(host)) {
+                links.extend(island.iter().flat_map(|it| [(outside, *it), (*it, outside)]));
+            }
+        }
+        self.network.set(&links, Link::CUT);
+    }
+
+    async fn come_back(&mut self, member: usize, label: &str) -> Result<()> {
+        self.machines[member].kill();
+        self.remove(member).await;
+        self.write(label).await;
+        self.machines[member].is_stopped = false;
+        self.machines[member].start()?;
+        sleep(Action::WAIT).await;
+        Ok(())
+    }
+
+    /// Returns the highest revision that any of our members reports.
+    pub(super) async fn highest_revision(&self) -> u64 {
+        let statuses = join_all(self.in_service().map(status)).await;
+        statuses.into_iter().flatten().map(|it| it.revision).max().unwrap_or(0)
     }
 
     /// Returns the members that run and have not become scratch servers.
@@ -285,8 +352,8 @@ impl<'a> Site<'a> {
             Action::FixFlags => machine.fix_flags()?,
             Action::Restore(source) => {
                 let count = self.backups.len();
-                let index = if source == Source::Newest { count - 1 } else { position % count };
-                machine.restore(&self.backups[index])?;
+                let index = if source == Source::Mixed { position % count } else { count - 1 };
+                machine.restore(&self.backups[index], source)?;
             }
             Action::Reuse => {
                 machine.settings.is_scratch = true;
@@ -378,7 +445,11 @@ impl<'a> Site<'a> {
     }
 
     /// Runs a tool for at most `limit`. The inner error is the output of a tool that has failed.
-    async fn run_tool(&self, command: Command, limit: Duration) -> Result<Result<(), String>> {
+    pub(super) async fn run_tool(
+        &self,
+        command: Command,
+        limit: Duration,
+    ) -> Result<Result<(), String>> {
         self.note(format!("  {command:?}"));
         let mut command = tokio::process::Command::from(command);
         let Ok(output) = timeout(limit, command.kill_on_drop(true).output()).await else {
@@ -449,6 +520,7 @@ impl<'a> Site<'a> {
     /// Undoes what can be undone, except for removals, which need a quorum (see [`Self::settle`]).
     pub(super) async fn undo(&mut self) -> Result<()> {
         self.second_cluster.clear();
+        self.stop_bystander().await;
         self.stop_duplicate().await?;
         for (machine, volume) in self.machines.iter_mut().zip(&self.own_volumes) {
             if machine.data() != *volume || !machine.settings.are_correct() {
@@ -470,7 +542,8 @@ impl<'a> Site<'a> {
                 std::mem::swap(&mut owner.volume, &mut holder.volume);
             }
         }
-        self.network.heal();
+        self.cut_off.clear();
+        self.set_links();
         for machine in &mut self.machines {
             machine.is_stopped = false;
             machine.start()?;
@@ -563,11 +636,18 @@ impl<'a> Site<'a> {
             self.run_tool(command, 2 * self.job.patience).await
         };
         // If the command asks the operator to decide, we do.
-        let best = state.missing.iter().min_by_key(|(_, missing)| missing.len());
         let decision = match attempt(None).await? {
             Err(text) if text.contains("--empty") => "--empty".to_owned(),
-            Err(text) if text.contains("--keep") => {
-                format!("--keep={}", name(best.map_or(0, |(member, _)| *member)))
+            Err(text) if text.contains("--keep=") => {
+                let is_offered = |member: &usize| {
+                    let choices = [name(*member), peer_url(*member)];
+                    choices.iter().any(|it| text.contains(&format!("--keep={it}")))
+                };
+                // We only know what the members that serve lack, and prefer those.
+                let lacks =
+                    |member: &usize| state.missing.get(member).map_or(usize::MAX, |it| it.len());
+                let best = (0..size).filter(is_offered).min_by_key(lacks);
+                format!("--keep={}", name(best.unwrap_or(0)))
             }
             _ => return Ok(true),
         };
@@ -575,16 +655,22 @@ impl<'a> Site<'a> {
     }
 }
 
-/// The IDs of a member and of its leader, which is 0 if there is none.
-struct Status {
-    id: u64,
+pub(super) struct Status {
+    pub id: u64,
+    /// 0 if there is none.
     leader: u64,
+    revision: u64,
 }
 
-async fn status(member: usize) -> Result<Status> {
+pub(super) async fn status(member: usize) -> Result<Status> {
     let request = pb::StatusRequest {};
     let status = ask(member, async |it| MaintenanceClient::new(it).status(request).await).await?;
-    Ok(Status { id: status.header.context("no header")?.member_id, leader: status.leader })
+    let header = status.header.context("no header")?;
+    Ok(Status {
+        id: header.member_id,
+        leader: status.leader,
+        revision: header.revision.unsigned_abs(),
+    })
 }
 
 /// Fails unless `/readyz` returns 200.
