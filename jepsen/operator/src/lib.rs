@@ -58,18 +58,36 @@ impl Sequence {
         words.join(" ")
     }
 
-    /// Returns `true` if the steps delete, damage or roll back so many logs that the rest is no
-    /// quorum. Whether the rest has all acknowledged writes is then a matter of luck.
-    pub fn harms_most_logs(&self) -> bool {
-        let harms = |step: &&Step| match step.action {
-            Action::Wipe | Action::Revert | Action::Reuse | Action::Restore(_) => true,
-            Action::Damage(part) | Action::Delete(part) | Action::RevertPart(part) => {
-                part == Part::Log
+    /// Returns `true` if the steps damage only a minority, and do nothing else that could cost a
+    /// write or need a command. When in doubt, it returns `false`.
+    pub fn spares_a_majority(&self) -> bool {
+        use Action::*;
+        let mut damaged = BTreeSet::new();
+        let mut damages = 0;
+        for step in &self.steps {
+            match step.action {
+                Wipe | Revert | Damage(_) | Delete(_) | RevertPart(_) | Bystander(_) => {
+                    damaged.extend(step.members.iter().copied());
+                    damages += 1;
+                }
+                Write | Wait | Restart | StartSlowly | Snapshot | Backup | Heal | Start
+                | Drill(_) | OpenDrill | SecondCluster => {}
+                // An old copy that reaches no witness may vote again.
+                Kill | Partition if self.steps.iter().all(|it| it.action != Revert) => {}
+                _ => return false,
             }
-            _ => false,
+        }
+        // A member repairs itself at most three times a day.
+        2 * damaged.len() < self.members && damages <= 3
+    }
+
+    /// Returns how many times the operator's commands may have raised the revision by a billion.
+    pub fn jumps_max(&self) -> u64 {
+        let raises = |step: &&Step| match step.action {
+            Action::Restore(source) => source.is_bumped(),
+            action => matches!(action, Action::Recover | Action::Keep | Action::DamagedSurvivor),
         };
-        let harmed = self.steps.iter().filter(harms).flat_map(|step| &step.members);
-        2 * BTreeSet::from_iter(harmed).len() >= self.members
+        self.steps.iter().filter(raises).map(|_| 1).sum()
     }
 }
 

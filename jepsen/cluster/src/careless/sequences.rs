@@ -1,9 +1,9 @@
-//! Runs the operator's sequences on both servers, and shrinks those in which etcd does better.
+//! Runs the operator's sequences on both servers, and shrinks those in which Mainstay breaks one of
+//! the promises A to C (see [`Case::broken_promise`]).
 //!
-//! Where etcd needs no command, neither may Mainstay, with one exception. If half the members or
-//! more have lost their logs, etcd may let them vote again, which keeps or loses writes by chance.
-//! Mainstay waits instead, and passes if it does as well after the command that it names. The
-//! report counts these sequences separately.
+//! etcd is not the measure, because it lets members vote again that have lost their logs, which
+//! keeps or loses writes by chance. We show its outcomes beside ours, and count the sequences in
+//! which it needs no command or keeps more.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::{join_all, try_join_all};
-use operator::{Action, Sequence};
+use operator::{Action, Sequence, Source};
 use serde::{Deserialize, Serialize};
 
 use super::clients::{Examination, Service};
@@ -26,28 +26,39 @@ pub(super) struct Outcome {
     by_itself: Examination,
     /// `None` if `Site::recover` has run no command.
     after_recover: Option<Examination>,
+    /// What has happened to clusters that the operator has left alone.
+    harms: Vec<String>,
+    /// The highest revision that a member has reported before the last command.
+    highest_revision: u64,
 }
 
 /// Runs `sequence` in this process, which must be in a sandbox.
 pub(super) async fn run(job: &Job, sequence: &Sequence) -> Result<Outcome> {
-    let has_second_cluster = sequence.steps.iter().any(|it| it.action == Action::SecondCluster);
-    let mut site = Site::start(job, sequence.members, has_second_cluster).await?;
+    let has_neighbours = sequence.steps.iter().any(|step| {
+        use Action::{Bystander, Drill, HandOver, SecondCluster};
+        matches!(step.action, SecondCluster | Bystander(_) | HandOver(_) | Drill(_))
+    });
+    let mut site = Site::start(job, sequence.members, has_neighbours).await?;
+    let mut highest_revision = 0;
     // The numbers are those that `Sequence` prints.
     for (step, number) in sequence.steps.iter().zip(2..) {
         site.note(format!("{number}. {step}"));
         site.execute(step, &format!("step {number}")).await?;
+        highest_revision = highest_revision.max(site.highest_revision().await);
     }
     site.note("Undo what can be undone.");
     site.undo().await?;
     let by_itself = site.settle(CALM).await?;
     site.note(&by_itself);
+    highest_revision = highest_revision.max(site.highest_revision().await);
     let mut after_recover = None;
     if site.recover(&by_itself).await? {
         let state = site.settle(CALM).await?;
         site.note(&state);
         after_recover = Some(state);
     }
-    Ok(Outcome { by_itself, after_recover })
+    site.stop_drill().await;
+    Ok(Outcome { by_itself, after_recover, harms: site.harms.clone(), highest_revision })
 }
 
 /// A sequence that has run on both servers.
@@ -58,8 +69,8 @@ struct Case {
     outcomes: Pair<Outcome>,
 }
 
-/// Runs all sequences and prints the results. Returns `true` if each had a result, and etcd did
-/// better in none.
+/// Runs all sequences and prints the results. Returns `true` if each had a result, and none broke a
+/// promise.
 pub(super) async fn compare(runner: &Runner) -> Result<bool> {
     let options = &runner.options;
     let sequences: Vec<_> = if options.replay.is_empty() {
@@ -72,10 +83,10 @@ pub(super) async fn compare(runner: &Runner) -> Result<bool> {
         let case = Case::run(runner, name, sequence).await?;
         let Pair { server, reference } = &case.outcomes;
         eprintln!("{} ({}): {server} | {reference}", case.name, case.sequence.spec());
-        if !case.is_worse() && !server.is_suspect() && options.replay.is_empty() {
+        if !case.is_broken() && !server.is_suspect() && options.replay.is_empty() {
             runner.delete_logs(&case.name)?;
         }
-        let is_confirmed = case.is_worse() && case.repeats(runner).await?;
+        let is_confirmed = case.is_broken() && case.repeats(runner).await?;
         anyhow::Ok((case, is_confirmed))
     });
     let mut cases = Vec::new();
@@ -92,18 +103,18 @@ pub(super) async fn compare(runner: &Runner) -> Result<bool> {
     print_table(runner, cases.iter().map(|(case, _)| &case.outcomes));
 
     let total = cases.len();
-    let asked = cases.iter().filter(|(case, _)| case.needs_consent()).count();
-    println!(
-        "\nIn {asked}, half the logs or more were harmed, and only Mainstay needed a command."
-    );
-    cases.retain(|(case, _)| case.is_worse());
+    let asked = cases.iter().filter(|(case, _)| case.only_server_needs_command()).count();
+    println!("\nIn {asked}, both kept all writes, and only Mainstay needed a command.");
+    let behind = cases.iter().filter(|(case, _)| case.reference_keeps_more()).count();
+    println!("In {behind}, etcd served all writes, and Mainstay did not.");
+    cases.retain(|(case, _)| case.is_broken());
     cases.sort_by_key(|(case, is_confirmed)| (!is_confirmed, case.sequence.steps.len()));
     for (case, is_confirmed) in &cases {
         case.print(runner, if *is_confirmed { "Confirmed" } else { "Not confirmed by repeats" });
     }
     let confirmed = cases.iter().filter(|(_, is_confirmed)| *is_confirmed).count();
     let unconfirmed = cases.len() - confirmed;
-    println!("\netcd did better in {confirmed} of {total} sequences ({unconfirmed} unconfirmed)");
+    println!("\nA promise broke in {confirmed} of {total} sequences ({unconfirmed} unconfirmed)");
     let shortest = cases.iter().take(confirmed.min(options.shrink));
     try_join_all(shortest.map(|(case, _)| shrink(runner, case))).await?;
     Ok(confirmed == 0 && errors == 0)
@@ -115,37 +126,66 @@ impl Case {
         Ok(Self { name, sequence, outcomes })
     }
 
-    /// Returns `true` if the reference serves all writes, and `service` is worse than that.
-    fn is_behind(&self, service: Service) -> bool {
-        let reference = self.outcomes.reference.by_itself.service;
-        reference <= Service::Degraded && service > reference
+    /// Returns `true` if the reference serves all writes without a command.
+    fn reference_keeps_all(&self) -> bool {
+        self.outcomes.reference.by_itself.service <= Service::Degraded
     }
 
-    /// Returns `true` for the exception in the module docs.
-    fn needs_consent(&self) -> bool {
+    /// Returns `true` if both servers keep all writes, but only the reference without a command.
+    fn only_server_needs_command(&self) -> bool {
         let server = &self.outcomes.server;
-        self.sequence.harms_most_logs()
-            && server.by_itself.service == Service::Stuck
-            && self.is_behind(Service::Stuck)
-            && !self.is_behind(server.row().0)
+        self.reference_keeps_all()
+            && server.after_recover.is_some()
+            && server.last().service <= Service::Degraded
     }
 
-    fn is_worse(&self) -> bool {
-        self.is_behind(self.outcomes.server.by_itself.service) && !self.needs_consent()
+    fn reference_keeps_more(&self) -> bool {
+        self.reference_keeps_all() && self.outcomes.server.last().service > Service::Degraded
     }
 
-    /// Returns `true` if the server does worse in all repeats too. One run proves little, because
-    /// elections and races give many sequences more than one outcome on the same server.
+    /// Says which promise the server has broken, if any. Unlike the simulator, we don't read the
+    /// disks, so we blame the server for a lost write only if a majority was left untouched.
+    fn broken_promise(&self) -> Option<String> {
+        let server = &self.outcomes.server;
+        let service = server.last().service;
+        let has_run_command = server.after_recover.is_some();
+        if let Some(harm) = server.harms.first() {
+            return Some(format!("A: {harm}"));
+        }
+        if server.highest_revision / Source::BUMP > self.sequence.jumps_max() {
+            return Some("B: the revision has jumped without a command".to_owned());
+        }
+        if self.sequence.spares_a_majority() && (has_run_command || service > Service::Degraded) {
+            return Some("C: damage to a minority has not healed by itself".to_owned());
+        }
+        // Without a command, the members may have asked for a remedy that we don't follow.
+        let has_exit = has_run_command || self.reference_keeps_all();
+        if has_exit && service >= Service::Split {
+            return Some("C: one command has not brought back one cluster".to_owned());
+        }
+        None
+    }
+
+    fn is_broken(&self) -> bool {
+        self.broken_promise().is_some()
+    }
+
+    /// Returns `true` if the server breaks a promise in all repeats too. One run proves little,
+    /// because elections and races give many sequences more than one outcome on the same server.
     async fn repeats(&self, runner: &Runner) -> Result<bool> {
         let repeat =
             |n| Self::run(runner, format!("{}/repeat-{n}", self.name), self.sequence.clone());
-        Ok(try_join_all((1..=runner.options.repeats).map(repeat)).await?.iter().all(Self::is_worse))
+        Ok(try_join_all((1..=runner.options.repeats).map(repeat))
+            .await?
+            .iter()
+            .all(Self::is_broken))
     }
 
     fn print(&self, runner: &Runner, title: &str) {
         let names = runner.names();
         let options = &runner.options;
         println!("\n{title}: {}\n\n{}\n", runner.directory(&self.name).display(), self.sequence);
+        println!("- broken promise {}", self.broken_promise().unwrap_or_default());
         println!("- {}: {}", names.server, self.outcomes.server);
         println!("- {}: {}\n", names.reference, self.outcomes.reference);
         println!(
@@ -157,39 +197,39 @@ impl Case {
     }
 }
 
-/// Prints the simplest variant of `original` in which the server still does worse.
+/// Prints the simplest variant of `original` in which the server still breaks a promise.
 ///
 /// A run takes about a minute, mostly waiting, so `operator::shrink` would be too slow: it tries
 /// one candidate at a time. We try all of them concurrently, and then drop several steps together.
 async fn shrink(runner: &Runner, original: &Case) -> Result<()> {
     let mut tried = 0;
-    let mut worse_among = async |sequences: Vec<Sequence>| -> Result<Vec<Case>> {
+    let mut broken_among = async |sequences: Vec<Sequence>| -> Result<Vec<Case>> {
         let names = (tried..).map(|number| format!("{}/shrink-{number}", original.name));
         tried += sequences.len();
         let runs = names.zip(sequences).map(|(name, sequence)| Case::run(runner, name, sequence));
-        let (worse, others): (_, Vec<_>) =
-            try_join_all(runs).await?.into_iter().partition(Case::is_worse);
+        let (broken, others): (_, Vec<_>) =
+            try_join_all(runs).await?.into_iter().partition(Case::is_broken);
         others.iter().try_for_each(|case| runner.delete_logs(&case.name))?;
-        Ok(worse)
+        Ok(broken)
     };
     let mut path: Vec<Case> = Vec::new();
     loop {
         let current = &path.last().unwrap_or(original).sequence;
         eprintln!("shrinking {}: {}", original.name, current.spec());
-        let worse = worse_among(operator::simplifications(current)).await?;
+        let broken = broken_among(operator::simplifications(current)).await?;
         let mut combined = current.clone();
         let mut combinations = Vec::new();
         for index in (0..current.steps.len()).rev() {
             let mut without = current.clone();
             without.steps.remove(index);
-            if worse.iter().any(|case| case.sequence == without) {
+            if broken.iter().any(|case| case.sequence == without) {
                 combined.steps.remove(index);
                 combinations.push(combined.clone());
             }
         }
         // The first combination drops only one step, and has just run.
-        let mut shorter = worse_among(combinations.into_iter().skip(1).collect()).await?;
-        match shorter.pop().or(worse.into_iter().next()) {
+        let mut shorter = broken_among(combinations.into_iter().skip(1).collect()).await?;
+        match shorter.pop().or(broken.into_iter().next()) {
             Some(case) => path.push(case),
             None => break,
         }
@@ -221,14 +261,17 @@ fn print_table<'a>(runner: &Runner, outcomes: impl Iterator<Item = &'a Pair<Outc
 }
 
 impl Outcome {
+    fn last(&self) -> &Examination {
+        self.after_recover.as_ref().unwrap_or(&self.by_itself)
+    }
+
     /// Returns the final service, and whether it took a command.
     fn row(&self) -> (Service, bool) {
-        let last = self.after_recover.as_ref().unwrap_or(&self.by_itself);
-        (last.service, self.after_recover.is_some())
+        (self.last().service, self.after_recover.is_some())
     }
 
     /// Returns `true` if some member is left without service or with other data, which deserves a
-    /// look at the logs even if etcd does no better.
+    /// look at the logs even if no promise is broken.
     fn is_suspect(&self) -> bool {
         !matches!(self.row().0, Service::Whole | Service::Lossy)
     }
