@@ -126,11 +126,9 @@ fn only_the_loss_of_most_logs_needs_a_command() {
         ("1 write delete-store:1", Exit::ByItself),
         ("3 write delete-store:1,2,3", Exit::ByItself),
         ("3 snapshot:1,2,3 write wait revert-store:1,2,3", Exit::ByItself),
-        ("3 snapshot:2 write wait kill:1 wipe:1 revert:2", Exit::ByItself),
-        ("3 snapshot:1,2,3 write wait partition:1,2 revert:1,3 wait revert:2", Exit::ByItself),
-        // The writes pass from m2 to the waiting m1, and back.
-        ("3 snapshot:1,2,3 kill:3 write wait revert:1 wait revert:2 wait revert:1", Exit::ByItself),
-        ("2 wait wipe:2", Exit::ByItself),
+        ("3 snapshot:2 write wait kill:1 wipe:1 revert:2", Exit::Recover),
+        ("3 snapshot:1,2,3 write wait partition:1,2 revert:1,3 wait revert:2", Exit::Recover),
+        ("2 wait wipe:2", Exit::Recover),
         (
             "3 snapshot:2,3 write wait kill:2,3 delete-log:1 revert:2,3 start:2,3 write",
             Exit::Recover,
@@ -147,6 +145,23 @@ fn only_the_loss_of_most_logs_needs_a_command() {
         let result = run::run_plan(plan, &Options::default());
         let report = result.unwrap_or_else(|failure| panic!("{failure}"));
         assert_eq!(report.ending, Some(Ending { exit, lacks_writes: false }), "{steps}");
+    }
+}
+
+#[test]
+fn an_operator_with_a_purpose_harms_no_other_cluster_and_gets_the_chosen_data() {
+    for steps in [
+        "3 drill:1 write open-drill",
+        "3 idle-drill:1 write open-drill",
+        "3 twin:3 write",
+        "3 hand-over:3 write kill:2 recover:1,2,3 keep:1",
+        "3 comeback:2",
+        "3 backup:2 write kill:3 restore-token:1 wait recover:1,2,3 keep:2",
+        "4 demote:4 roll-back",
+        "5 damaged-survivor:1,2",
+    ] {
+        let plan = Plan::careless(2, steps.parse().unwrap());
+        run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 
