@@ -57,6 +57,9 @@ pub(super) struct Oracle {
     pub(super) acknowledged: Writes,
     /// The writes that the operator has taken from all intact volumes.
     destroyed: Writes,
+    /// What each member must serve after an interrupted `recover` without `--keep`. It is cleared
+    /// when the operator changes any files or flags, or gives new orders.
+    pub(super) due_after_recovery: BTreeMap<usize, Writes>,
     /// The writes that a `recover --keep` may have given up.
     given_up: Writes,
     /// The writes that the operator deletes and then wants back. Reads leave them out.
@@ -136,6 +139,7 @@ impl Oracle {
             sent: Vec::new(),
             acknowledged: Writes::new(),
             destroyed: Writes::new(),
+            due_after_recovery: BTreeMap::new(),
             given_up: Writes::new(),
             keepsakes: Writes::new(),
             held: Holdings::default(),
@@ -184,6 +188,7 @@ impl Oracle {
     pub(super) fn note_recovery(&mut self) {
         (0..self.size).for_each(|i| self.disturb(i));
         self.has_recovered = true;
+        self.due_after_recovery.clear();
         self.jumps_allowed += 1;
         // The members that the command does not reach may continue their history.
         if !self.is_ending {
@@ -347,6 +352,9 @@ impl Oracle {
             return;
         }
         self.check_origin(name, read);
+        if let Some(due) = self.due_after_recovery.get(&i) {
+            self.check_recovered(i, due, read);
+        }
         if self.fork.is_none() {
             if let Some(missing) = self.first_missing(before, &read.writes) {
                 let text = format!("{name} serves without {missing}, and could have known better");
@@ -367,6 +375,15 @@ impl Oracle {
         self.machines[i].exit = None;
         if self.machines[i].is_healthy {
             self.available_at = self.now();
+        }
+    }
+
+    /// Checks that member `i` serves the writes `due`, which it had before a `recover`.
+    pub(super) fn check_recovered(&self, i: usize, due: &Writes, read: &Read) {
+        if let Some(lost) = due.difference(&read.writes).next() {
+            let name = &self.world.slots[i].name;
+            let text = format!("recover without --keep has given up {} of {name}", key(*lost));
+            self.report("promise-c", &text);
         }
     }
 

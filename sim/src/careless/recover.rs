@@ -178,7 +178,7 @@ impl Operator {
             if let Some(stakes) = stakes
                 && command.keep.is_none()
             {
-                self.check_interrupted(&stakes).await;
+                self.defer_checks(&stakes);
             }
             return Err("it does not return".to_owned());
         };
@@ -196,33 +196,29 @@ impl Operator {
         for holder in &stakes.holders {
             // If it never serves, the ending reports that.
             let Some(read) = self.read_patiently(holder.member).await else { continue };
-            self.check_own_writes(holder, &read);
+            let due = self.own_writes(holder);
+            self.oracle().check_recovered(holder.member, &due, &read);
             self.check_revision(stakes, holder, &read);
         }
     }
 
-    /// Like [`Operator::check_all_kept`], for the members that serve just after an interruption.
-    async fn check_interrupted(&mut self, stakes: &Stakes) {
-        let mut client = self.client.clone();
+    /// Leaves the checks of an interrupted `recover` to later reads. A member that rejoins serves
+    /// only after about ten seconds, so an impatient operator hardly ever sees that.
+    fn defer_checks(&self, stakes: &Stakes) {
         for holder in &stakes.holders {
-            if let Some(read) = self.during(client.read(holder.member)).await {
-                self.check_own_writes(holder, &read);
-            }
+            let due = self.own_writes(holder);
+            self.oracle().due_after_recovery.insert(holder.member, due);
         }
     }
 
-    /// Checks that a `read` through `holder` has the writes that its own store had.
-    fn check_own_writes(&self, holder: &Holder, read: &Read) {
-        let mut due = self.oracle().not_given_up(&holder.copies.applied);
+    /// Returns the writes in the store of `holder` that only `--keep` may give up.
+    fn own_writes(&self, holder: &Holder) -> Writes {
+        let mut own = self.oracle().not_given_up(&holder.copies.applied);
         // The writes in a restored backup are not its own, and the operator still has them.
         if holder.is_founder {
-            due.retain(|write| self.backups.iter().all(|it| !it.writes.contains(write)));
+            own.retain(|write| self.backups.iter().all(|it| !it.writes.contains(write)));
         }
-        if let Some(lost) = due.difference(&read.writes).next() {
-            let name = name(holder.member);
-            let text = format!("recover without --keep has given up {} of {name}", key(*lost));
-            self.oracle().report("promise-c", &text);
-        }
+        own
     }
 
     /// Checks that member `kept` serves its own data after `recover --keep`.

@@ -202,6 +202,9 @@ impl Operator {
             self.oracle().directories[i] += 1;
             self.machine(i).revision_seen = 0;
         }
+        if !matches!(action, Action::Restart | Action::StartSlowly) {
+            self.oracle().due_after_recovery.clear();
+        }
         if matches!(action, Action::RevertPart(_) | Action::SetFlag(Flag::WrongWalDir)) {
             self.machine(i).has_mixed_files = true;
         }
@@ -345,6 +348,7 @@ impl Operator {
         let mut oracle = self.oracle();
         oracle.directories[a] += 1;
         oracle.directories[b] += 1;
+        oracle.due_after_recovery.clear();
         let [a, b] = oracle.machines.get_disjoint_mut([a, b]).expect("they are two members");
         std::mem::swap(&mut a.volume, &mut b.volume);
         std::mem::swap(&mut a.volume_owner, &mut b.volume_owner);
@@ -423,6 +427,7 @@ impl Operator {
                 .redirect_peers(Some((world.slots[original].host, world.slots[spare].host)));
         }
         self.oracle().duplicate = Some(duplicate);
+        self.oracle().due_after_recovery.clear();
         self.oracle().directories[original] += 1;
         self.start(&[spare]).await;
     }
