@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use mainstay_storage::{Storage, StorageOptions, Table};
-use mainstay_store::datadir::findings::QUARANTINE;
+use mainstay_store::datadir::quarantine::QUARANTINE;
 
 pub(super) const REAL_FILES: &str = "the run's temporary directory is usable";
 

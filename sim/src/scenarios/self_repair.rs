@@ -8,7 +8,8 @@ use std::time::Duration;
 use mainstay_runtime::files::Files;
 use mainstay_storage::generations;
 use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::findings::{QUARANTINE, Record};
+use mainstay_store::datadir::findings::Record;
+use mainstay_store::datadir::quarantine::QUARANTINE;
 
 use super::slow_links::limit;
 use super::{Act, Held, Scene, calm, must, play};

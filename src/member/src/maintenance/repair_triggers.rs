@@ -12,7 +12,8 @@ use futures_util::future::join_all;
 use mainstay_metrics::stats::Verdict;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::datadir::findings::{self, Finding, Repair};
+use mainstay_store::datadir::findings::{Finding, Repair};
+use mainstay_store::datadir::quarantine;
 use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
 
@@ -254,7 +255,7 @@ pub async fn release_quarantine(mut member: Periodic) {
         let repairs = local.repairs().clone();
         let paths = repairs.paths.clone();
         drop(local);
-        match worker.ask(move || findings::release(&*disk, &paths)).await {
+        match worker.ask(move || quarantine::release(&*disk, &paths)).await {
             Some(Ok(kept)) => repairs.show_kept(kept),
             Some(Err(error)) => return warn!(%error, "the quarantine cannot be deleted"),
             None => return,

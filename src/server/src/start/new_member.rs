@@ -16,8 +16,8 @@ use mainstay_runtime::timeout;
 use mainstay_storage::generations;
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::cluster::level::{self, UnsupportedLevel};
-use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
-use mainstay_store::datadir::{self, BootError, NewMember, rebuild, replay, report};
+use mainstay_store::datadir::findings::{Finding, Record, Repair};
+use mainstay_store::datadir::{self, BootError, NewMember, quarantine, rebuild, replay, report};
 use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
 use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
@@ -159,7 +159,7 @@ impl Recovery<'_> {
             earlier.and_then(|store| leader?.seats.iter().find(|it| it.store == Some(store)));
         // Only a cluster that remembers the earlier attempt still has what it had back then.
         if seat.is_none() {
-            findings::revoke_proofs(&*self.runtime.disk(), &self.repairs.paths)?;
+            quarantine::revoke_proofs(&*self.runtime.disk(), &self.repairs.paths)?;
         }
         // A store id is spent once its learner is promoted or replaced.
         let is_unspent = |store: &StoreId| {
@@ -245,11 +245,12 @@ impl Recovery<'_> {
         self.repairs.update(give_up).await?;
         if let Some((dir, copy)) = &fetched {
             let continues = !own.has_forked_from(copy) && !own.has_writes_beyond(copy);
-            let tag = findings::tag(runtime.random_u64(), copy.contains(own));
+            let tag = quarantine::tag(runtime.random_u64(), copy.contains(own));
             rebuild::switch_without_log(disk, paths, dir, &tag, continues)?;
         } else if has_files {
-            let tag = findings::tag(runtime.random_u64(), peer.is_some_and(|it| it.contains(own)));
-            findings::quarantine_member(disk, paths, &tag)?;
+            let tag =
+                quarantine::tag(runtime.random_u64(), peer.is_some_and(|it| it.contains(own)));
+            quarantine::move_member(disk, paths, &tag)?;
         }
         drop(wal_lock);
         info!(data_dir = %self.config.data_dir.display(), "Initialize and start etcd server");

@@ -21,7 +21,8 @@ use mainstay_runtime::timeout;
 use mainstay_storage::{Storage, generations};
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::datadir::BootError;
-use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
+use mainstay_store::datadir::findings::{Finding, Record, Repair};
+use mainstay_store::datadir::quarantine;
 use mainstay_store::datadir::rebuild::{self, LogOutline};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::terms;
@@ -95,13 +96,13 @@ impl Recovery<'_> {
                 .clone()
                 .is_some_and(|own| copied.contains(&History { last_write: Index(0), ..own }));
         if !is_contained {
-            findings::revoke_proofs(disk, paths)?;
+            quarantine::revoke_proofs(disk, paths)?;
         }
         rebuild::switch(
             disk,
             paths,
             &dir,
-            &findings::tag(self.runtime.random_u64(), is_contained),
+            &quarantine::tag(self.runtime.random_u64(), is_contained),
         )?;
         self.runtime.crash_point("store_rebuilt");
         info!("rebuilt the store");

@@ -153,7 +153,7 @@ pub(super) fn is_ours_in_wal_dir(name: &str) -> bool {
     let is_numbered = stem.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
     (is_numbered && ["wal", "tmp", "wal.tmp", "wal.broken"].contains(&extension))
         || wal::is_without_data(name)
-        || [RETIRED, super::findings::QUARANTINE].contains(&name)
+        || [RETIRED, super::quarantine::QUARANTINE].contains(&name)
 }
 
 /// Returns the path of the barrier, if one ends etcd's WAL.

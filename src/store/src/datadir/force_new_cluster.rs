@@ -19,7 +19,7 @@ use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
 
 use super::identity::{self, DirectoryId};
-use super::{BootError, Booted, DataDirPaths, LOG_MARK, findings, io, report};
+use super::{BootError, Booted, DataDirPaths, LOG_MARK, io, quarantine, report};
 use crate::cluster::{Change, Member, Membership};
 use crate::codec::records;
 use crate::machine::{ApplyError, Machine, conf_change, terms};
@@ -243,8 +243,8 @@ pub fn restart_log(
     let last = machine.applied();
     super::replay::close(machine);
 
-    let tag = findings::tag(random(), /* is_contained */ false);
-    findings::quarantine(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
+    let tag = quarantine::tag(random(), /* is_contained */ false);
+    quarantine::move_files(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
 
     let hard_state = HardState { term: last.term, vote: None, commit: last.index };
     let begin = Some((last, records::stored(hard_state)));

@@ -76,6 +76,7 @@ pub mod live_etcd;
 mod open_log;
 pub mod owner;
 pub mod presence;
+pub mod quarantine;
 pub mod rebuild;
 pub mod replay;
 pub mod report;

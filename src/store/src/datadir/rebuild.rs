@@ -1,7 +1,7 @@
 //! Replaces the state of a member with a copy from another member. This repairs a member with wrong
 //! or damaged data.
 //!
-//! A finding ([`findings`]) or `mainstayutl rebuild` asks for it. At its next start, the member
+//! A recorded finding or `mainstayutl rebuild` asks for it. At its next start, the member
 //! copies the state of another member into a new generation of its store, and switches to it. The
 //! log stays, and with it the ids, the vote and all entries that the member has acknowledged. So
 //! the cluster loses no promise, and the member needs no new id.
@@ -24,7 +24,7 @@ use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{Wal, WalOptions};
 
-use super::{BootError, DataDirPaths, findings};
+use super::{BootError, DataDirPaths, quarantine};
 use crate::machine::{Machine, MachineOptions, verify};
 
 /// What the log says about a member whose state is replaced.
@@ -95,7 +95,7 @@ pub fn own_source(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) 
     verify::is_index_unreadable(&machine.reader()).then_some(machine)
 }
 
-/// Like [`switch`], but also gives up the log, as [`findings::quarantine_member`] does.
+/// Like [`switch`], but also gives up the log, as [`quarantine::move_member`] does.
 ///
 /// If the new store `continues` the old history, it fits the old log like a snapshot. It then takes
 /// over first, so that the member can show its writes after a crash at any point.
@@ -110,8 +110,8 @@ pub fn switch_without_log(
         generations::switch(disk, &paths.stores, dir)?;
     }
     let stays = |name: &str| dir.ends_with(name) || (continues && name == generations::CURRENT);
-    findings::quarantine(disk, &paths.log, tag, mainstay_wal::is_segment)?;
-    findings::quarantine(disk, &paths.stores, tag, |name| !stays(name))?;
+    quarantine::move_files(disk, &paths.log, tag, mainstay_wal::is_segment)?;
+    quarantine::move_files(disk, &paths.stores, tag, |name| !stays(name))?;
     if continues { Ok(()) } else { generations::switch(disk, &paths.stores, dir) }
 }
 
@@ -120,5 +120,5 @@ pub fn switch_without_log(
 pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: &str) -> io::Result<()> {
     generations::switch(disk, &paths.stores, dir)?;
     let is_old = |name: &str| !dir.ends_with(name) && u64::from_str_radix(name, 16).is_ok();
-    findings::quarantine(disk, &paths.stores, tag, is_old)
+    quarantine::move_files(disk, &paths.stores, tag, is_old)
 }
