@@ -77,6 +77,70 @@ running_member() {
     soon "until it is deleted" '^0$' metric 3 mainstay_quarantine_kept
 }
 
+# rebuild_m3: makes m3 rebuild its store, with the proof that the cluster contains the old one.
+rebuild_m3() {
+    for _ in 1 2 3; do until_true 20 eval 'at=3 c put named true >/dev/null'; done
+    stop 3
+    "$mainstayutl" rebuild m3.etcd >/dev/null 2>&1
+    start 3
+    soon "it keeps the old store" 'old files stay for a week' cat m3.log
+}
+proved() { find m3.etcd -name '*.contained' | wc -l; }
+
+week_in_quarantine() {
+    local folder quarantine=m3.etcd/member/snap/store/quarantine
+    three --corrupt-check-time=1s
+    rebuild_m3
+    folder=$(echo $quarantine/*)
+    like "the name has a time and a revision" '-t[0-9]{10}-r[1-9][0-9]*\.contained$' "$folder"
+    same "it raises no alert" 0 "$(metric 3 mainstay_quarantine_kept)"
+    c defrag --cluster >/dev/null 2>&1
+    soon "an erasure names it" "except from old files.*$folder" cat m3.log
+    rebuild_m3
+    same "another repair with a proof keeps the first proof" 2 "$(proved)"
+
+    stop 3
+    mkdir $quarantine/0123456789abcdef.contained
+    echo 168 >"$folder/hours"
+    start 3
+    soon "a folder goes after a week" "deleted old files.*$folder" cat m3.log
+    same "one of 0.4.0 begins its week" 0 "$(cat $quarantine/0123456789abcdef.contained/hours)"
+
+    stop 3
+    like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt m3.etcd)"
+    start 3
+    soon "a repair without a proof revokes the older ones" '^3$' metric 3 mainstay_quarantine_kept
+}
+
+# The old files of m3 get a large companion, which stands for a large store.
+quarantine_on_a_small_disk() {
+    local folder
+    mkdir m3.etcd
+    if ! mount -t tmpfs -o size=320m,mode=700 none m3.etcd 2>/dev/null; then
+        skip "a quarantine on a small disk" "mounting a tmpfs is not permitted here"
+        return
+    fi
+    three
+    rebuild_m3
+    stop 3
+    folder=$(echo m3.etcd/member/snap/store/quarantine/*)
+    head -c 320M /dev/zero >"$folder/large" 2>/dev/null
+    truncate -s -1M "$folder/large"
+    "$mainstayutl" rebuild m3.etcd >/dev/null 2>&1
+    start 3
+    like "a rebuild takes the room" "deleted old files.*$folder.*rebuilt the store" \
+        "$(tr -d '\n' <m3.log)"
+
+    soon "it keeps the next old store" 'old files stay for a week' cat m3.log
+    folder=$(echo m3.etcd/member/snap/store/quarantine/*)
+    fallocate -l $(($(df -B1M --output=avail m3.etcd | tail -1) - 20))M "$folder/large"
+    soon "so does a disk that runs short" '^0$' proved
+    same "it does not count as short" 0 "$(metric 3 mainstay_disk_short)"
+    whole
+    crash 3
+    umount -l m3.etcd
+}
+
 crash_without_damage() {
     ulimit -c 0
     three
@@ -397,4 +461,5 @@ unwritable_store() {
 cases wiped_first_member running_member crash_without_damage restored_directory watched_repair \
     all_damaged turned_off corrected_directories rolled_back_sole_voter foreign_log new_cluster \
     moved_member forced_cluster restored_with_another_token one_volume_returns unwritable_store \
-    first_member_with_a_new_token forced_after_election
+    first_member_with_a_new_token forced_after_election week_in_quarantine \
+    quarantine_on_a_small_disk

@@ -228,7 +228,7 @@ replaced_member() {
 damaged_store() {
     only_mainstay || return
     patient 3
-    # The repair deletes the old store only if m3 has committed an entry of a named history.
+    # The old store needs no warning only if m3 has committed an entry of a named history.
     for _ in 1 2 3; do until_true 20 eval 'at=3 c put named true >/dev/null'; done
     stop 3
     truncate -s 8192 "$dir"/m3.etcd/member/snap/store/*/data.mdb

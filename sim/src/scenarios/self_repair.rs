@@ -240,7 +240,7 @@ pub(super) fn wiped_majority_after_one_write(options: &Options) -> Held {
 }
 
 /// A member gets an empty volume, and rejoins on it. When the old volume comes back, the member
-/// must rejoin again. It must delete the old store, because the cluster provably contains it.
+/// must rejoin again. The old store stays, with the proof that the cluster contains it.
 pub(super) fn unmounted_volume(options: &Options) -> Held {
     play(calm(3, 38), options, async |scene| {
         let [_, b, _] = scene.start_and_write().await?;
@@ -252,7 +252,10 @@ pub(super) fn unmounted_volume(options: &Options) -> Held {
         scene.world.slots[b].disk.roll_back(&volume);
         scene.expect_recovery(b).await?;
         scene.settle().await;
-        must(!scene.paths(b).stores.join(QUARANTINE).exists(), "the old store was kept")
+        let folders = std::fs::read_dir(scene.paths(b).stores.join(QUARANTINE));
+        let paths = folders.into_iter().flatten().flatten().map(|folder| folder.path());
+        let has_proof = paths.map(|path| path.extension().is_some_and(|it| it == "contained"));
+        must(has_proof.eq([true]), "the old store is gone, or has no proof")
     })
 }
 
@@ -520,7 +523,9 @@ impl Scene {
         };
         must(recovered == Some(Ok(())), format!("recover fails: {recovered:?}"))?;
         self.settle().await;
-        must(self.paths(i).stores.join(QUARANTINE).exists(), "the only copy was deleted")
+        let folders = std::fs::read_dir(self.paths(i).stores.join(QUARANTINE));
+        let mut paths = folders.into_iter().flatten().flatten().map(|folder| folder.path());
+        must(paths.any(|path| path.extension().is_none()), "the only copy may be deleted")
     }
 }
 

@@ -1,7 +1,6 @@
 //! The state of this member's repairs, which the start, the driver and the periodic tasks share.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -12,6 +11,7 @@ use mainstay_net::tls::ClientTls;
 use mainstay_runtime::{Instant, LogLimit, Runtime};
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
+use mainstay_store::datadir::quarantine::{self, Folder};
 use mainstay_store::machine::snapshot::Chunk;
 use mainstay_types::HistoryName;
 use tokio::sync::Notify;
@@ -67,8 +67,7 @@ struct State {
     witness: String,
     /// When a peer with another history was last seen.
     conflict: Option<Instant>,
-    /// The quarantined folders that only an operator may delete.
-    kept: Vec<PathBuf>,
+    quarantine: Vec<Folder>,
 }
 
 /// A repair that runs or waits.
@@ -257,21 +256,36 @@ impl Repairs {
         self.state().conflict.is_some_and(|seen| self.runtime.now() - seen < CONFLICT_TIME)
     }
 
-    /// Publishes the quarantined folders that may have the only copy of some writes.
-    pub(crate) fn show_kept(&self, kept: Vec<PathBuf>) {
-        for path in kept.iter().filter(|path| !self.state().kept.contains(path)) {
-            warn!(
-                path = %path.display(),
-                "keeping old files, because nothing proves that the cluster has their data; delete \
-                 them when you have checked that"
-            );
+    /// Publishes the folders in quarantine, and logs the new ones.
+    pub(crate) fn show_quarantine(&self, folders: Vec<Folder>) {
+        let known = self.quarantine();
+        for folder in folders.iter().filter(|new| known.iter().all(|old| old.path != new.path)) {
+            let path = folder.path.display();
+            if folder.state == quarantine::State::Unproved {
+                warn!(
+                    %path,
+                    "keeping old files, because nothing proves that the cluster has their data; \
+                     delete them when you have checked that"
+                );
+            } else {
+                info!(%path, "old files stay for a week, although the cluster has their history");
+            }
         }
-        self.state().kept = kept;
+        self.state().quarantine = folders;
     }
 
-    /// Returns how many such folders there are.
+    pub fn quarantine(&self) -> Vec<Folder> {
+        self.state().quarantine.clone()
+    }
+
+    /// Returns how many folders in quarantine only an operator may delete.
     pub fn kept(&self) -> usize {
-        self.state().kept.len()
+        self.state().quarantine.iter().filter(|it| it.state == quarantine::State::Unproved).count()
+    }
+
+    /// Returns `true` if the quarantine has files that the member may delete.
+    pub(crate) fn has_proved_files(&self) -> bool {
+        self.state().quarantine.iter().any(|it| it.state != quarantine::State::Unproved)
     }
 
     pub fn progress(&self) -> Option<Progress> {

@@ -16,6 +16,7 @@ use std::time::Duration;
 use mainstay_config::Backups;
 use mainstay_etcdfile::Image;
 use mainstay_runtime::{Disk, DiskFile, OpenMode, Worker};
+use mainstay_store::datadir::quarantine;
 use mainstay_store::machine::backup::Piece;
 use mainstay_types::Origin;
 use tracing::{info, warn};
@@ -135,6 +136,8 @@ impl Saver {
         let due = last.map_or(self.first_due, |last| last + interval);
         show(local, last.unwrap_or_default(), due);
 
+        // If the directory is unusable, the backup itself reports that.
+        let _ = self.make_room_in_quarantine(local).await;
         if old.len() > 1 {
             // The store may have grown. If old backups cannot help, the disk monitor warns.
             let spare = self.spare_bytes(local).await?;
@@ -154,6 +157,20 @@ impl Saver {
     ) -> io::Result<T> {
         let folder = self.folder.clone();
         self.worker.ask(move || job(&folder)).await.ok_or(io::ErrorKind::Interrupted)?
+    }
+
+    /// Keeps a repair's old files from taking the room of the next backup.
+    async fn make_room_in_quarantine(&self, local: &LocalMember) -> io::Result<()> {
+        if !local.repairs().has_proved_files() {
+            return Ok(());
+        }
+        let backup_bytes = local.reader().store().storage().file_bytes();
+        let bytes = backup_bytes + self.spare_bytes(local).await?;
+        let paths = local.repairs().paths.clone();
+        self.ask(move |Folder { disk, settings, .. }| {
+            quarantine::make_room(&**disk, &paths, &settings.dir, bytes).map(drop)
+        })
+        .await
     }
 
     /// Returns what must stay free, which is 0 unless the directory is on a disk of the member.

@@ -2,7 +2,6 @@
 //! the rules.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use mainstay_command::{AlarmAction, Op};
 use mainstay_raft::Role;
 use mainstay_runtime::{Disk, Instant, Runtime, Worker};
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
+use mainstay_store::datadir::{DataDirPaths, quarantine};
 use mainstay_types::NodeId;
 use tracing::{error, info, warn};
 
@@ -35,9 +35,9 @@ fn clear_below(quota: u64) -> u64 {
     quota - (quota / QUOTA_MARGIN_PART).min(QUOTA_MARGIN_BYTES)
 }
 
-/// Checks the free space under `dirs` as long as the member runs. With `auto_clear`, also clears
+/// Checks the free space under `paths` as long as the member runs. With `auto_clear`, also clears
 /// the NOSPACE alarm automatically.
-pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], auto_clear: bool) {
+pub async fn watch(runtime: Runtime, local: LocalMember, paths: DataDirPaths, auto_clear: bool) {
     let disk_space = local.disk_space().clone();
     let mut status = local.watch_status();
     let mut member = Watched { member: local.downgrade(), auto_clear, absent_since: None };
@@ -46,7 +46,9 @@ pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], aut
     let mut is_failing = false;
     let mut has_warned_of_backups = false;
     loop {
-        match least_free_bytes(&worker, runtime.disk(), dirs.clone()).await {
+        // Old files give way well before the disk is short, so that they cause no alarm.
+        let wanted = 2 * disk_space.reserve_bytes();
+        match least_free_bytes(&worker, runtime.disk(), paths.clone(), wanted).await {
             Some(Ok(free)) => {
                 is_failing = false;
                 disk_space.observe_reusable(free, || member.reusable_bytes());
@@ -77,16 +79,18 @@ pub async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], aut
     }
 }
 
-/// Returns the smallest free space of the directories, or `None` if the worker has stopped.
+/// Returns the smallest free space of the directories, or `None` if the worker has stopped. Where
+/// less than `wanted` is free, it first makes room in the quarantine.
 async fn least_free_bytes(
     worker: &Worker,
     disk: Arc<dyn Disk>,
-    dirs: [PathBuf; 2],
+    paths: DataDirPaths,
+    wanted: u64,
 ) -> Option<std::io::Result<u64>> {
     let free = move || {
         let mut least = u64::MAX;
-        for dir in &dirs {
-            least = least.min(disk.free_bytes(dir)?);
+        for dir in [&paths.log, &paths.stores] {
+            least = least.min(quarantine::make_room(&*disk, &paths, dir, wanted)?);
         }
         Ok(least)
     };

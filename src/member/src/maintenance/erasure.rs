@@ -25,10 +25,24 @@ pub async fn run(mut member: Periodic) {
     drop(local);
     while member.unless_stopped(requested.notified()).await.is_some() {
         match erase(&mut member).await {
-            Ok(()) => info!("erased the compacted values from all files"),
+            Ok(()) => log_erasure(&member),
             Err(ServeError::Stopped) => return,
             Err(error) => warn!(%error, "compacted values were not erased; defragment again"),
         }
+    }
+}
+
+/// Logs the end of an erasure, and names the old files that it does not cover.
+fn log_erasure(member: &Periodic) {
+    let Some(local) = member.now() else { return };
+    let repairs = local.repairs();
+    let mut kept = repairs.retired();
+    kept.extend(repairs.quarantine().iter().map(|folder| folder.path.display().to_string()));
+    if kept.is_empty() {
+        info!("erased the compacted values from all files");
+    } else {
+        let kept = kept.join(" ");
+        warn!(kept, "erased the compacted values, except from old files; delete those yourself");
     }
 }
 

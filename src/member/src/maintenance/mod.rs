@@ -6,6 +6,7 @@
 //! - [`corruption`] compares the keys of the members.
 //! - [`repair_triggers`] decides when the member stops for a repair, and promotes members that
 //!   rejoin.
+//! - [`old_files`] watches the quarantine, and deletes what has expired.
 //! - [`identity`] checks that the member still belongs to its cluster.
 //! - [`first_level`] raises a new cluster to the format level of its stores.
 //! - [`scrub`] finds and repairs damage on the disk.
@@ -20,6 +21,7 @@ pub mod erasure;
 pub mod first_level;
 pub mod health_monitor;
 pub mod identity;
+pub mod old_files;
 mod periodic;
 pub mod repair_triggers;
 pub mod scrub;

@@ -13,7 +13,6 @@ use mainstay_metrics::stats::Verdict;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_store::cluster::{Change, Member};
 use mainstay_store::datadir::findings::{Finding, Repair};
-use mainstay_store::datadir::quarantine;
 use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
 
@@ -240,28 +239,6 @@ pub async fn promote_rejoined(mut member: Periodic) {
                     Err(error) => warn!(member_id = hex(id), %error, "failed to promote a member"),
                 }
             }
-        }
-    }
-}
-
-/// Deletes the quarantined files whose history the cluster has, and watches the others until an
-/// operator has deleted them. Start this task only after the member has caught up.
-pub async fn release_quarantine(mut member: Periodic) {
-    let worker = member.runtime().worker("quarantine");
-    let mut pause = Duration::ZERO;
-    while let Some(local) = member.after(pause).await {
-        pause = 10 * INTERVAL;
-        let disk = local.runtime().disk();
-        let repairs = local.repairs().clone();
-        let paths = repairs.paths.clone();
-        drop(local);
-        match worker.ask(move || quarantine::release(&*disk, &paths)).await {
-            Some(Ok(kept)) => repairs.show_kept(kept),
-            Some(Err(error)) => return warn!(%error, "the quarantine cannot be deleted"),
-            None => return,
-        }
-        if repairs.kept() == 0 {
-            return;
         }
     }
 }

@@ -28,7 +28,7 @@ use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
     Periodic, auto_backup, auto_defrag, disk_monitor, erasure, first_level, health_monitor,
-    identity, repair_triggers,
+    identity, old_files, repair_triggers,
 };
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
@@ -526,7 +526,7 @@ async fn assemble_server(
     drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
     let task = identity::publish_place_later(Periodic::new(&local));
     drop(runtime.spawn(Executor::Serve, "place", task));
-    let task = repair_triggers::release_quarantine(Periodic::new(&local));
+    let task = old_files::watch(Periodic::new(&local));
     drop(runtime.spawn(Executor::Serve, "quarantine", task));
     let rejections = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
     let services = member.local.iter().map(|local| {
@@ -586,9 +586,12 @@ fn start_maintenance(
     local: &LocalMember,
     paths: &DataDirPaths,
 ) {
-    let dirs = [paths.log.clone(), paths.stores.clone()];
-    let watch =
-        disk_monitor::watch(runtime.clone(), local.clone(), dirs, config.auto_disarm_nospace);
+    let watch = disk_monitor::watch(
+        runtime.clone(),
+        local.clone(),
+        paths.clone(),
+        config.auto_disarm_nospace,
+    );
     drop(runtime.spawn(Executor::Serve, "disk-space", watch));
     let task = assemble::follow_memory_limit(Periodic::new(local), config.memory_budget_bytes);
     drop(runtime.spawn(Executor::Serve, "memory limit", task));

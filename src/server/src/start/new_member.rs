@@ -17,7 +17,8 @@ use mainstay_storage::generations;
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::cluster::level::{self, UnsupportedLevel};
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
-use mainstay_store::datadir::{self, BootError, NewMember, quarantine, rebuild, replay, report};
+use mainstay_store::datadir::quarantine::{self, Tag};
+use mainstay_store::datadir::{self, BootError, NewMember, rebuild, replay, report};
 use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
 use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
@@ -159,7 +160,7 @@ impl Recovery<'_> {
             earlier.and_then(|store| leader?.seats.iter().find(|it| it.store == Some(store)));
         // Only a cluster that remembers the earlier attempt still has what it had back then.
         if seat.is_none() {
-            quarantine::revoke_proofs(&*self.runtime.disk(), &self.repairs.paths)?;
+            quarantine::revoke_pending_proofs(&*self.runtime.disk(), &self.repairs.paths)?;
         }
         // A store id is spent once its learner is promoted or replaced.
         let is_unspent = |store: &StoreId| {
@@ -243,14 +244,20 @@ impl Recovery<'_> {
             record.origin = origin.unwrap_or_default().0;
         };
         self.repairs.update(give_up).await?;
+        let successor = fetched.as_ref().map(|(_, copy)| copy).or(peer);
+        let is_contained = successor.is_some_and(|it| it.contains(own));
+        // A resumed attempt has a copy without a history. Its first try has revoked the proofs.
+        let is_resumed = fetched.as_ref().is_some_and(|(_, copy)| copy.history.is_none());
+        // Any cluster contains a blank directory, which says nothing about its quarantine.
+        if !is_resumed && (!is_contained || own.history.is_none()) {
+            quarantine::revoke_proofs(disk, paths)?;
+        }
+        let tag = Tag::new(runtime, own.revision, is_contained);
         if let Some((dir, copy)) = &fetched {
             let continues = !own.has_forked_from(copy) && !own.has_writes_beyond(copy);
-            let tag = quarantine::tag(runtime.random_u64(), copy.contains(own));
-            rebuild::switch_without_log(disk, paths, dir, &tag, continues)?;
+            rebuild::switch_without_log(disk, paths, dir, tag, continues)?;
         } else if has_files {
-            let tag =
-                quarantine::tag(runtime.random_u64(), peer.is_some_and(|it| it.contains(own)));
-            quarantine::move_member(disk, paths, &tag)?;
+            quarantine::move_member(disk, paths, tag)?;
         }
         drop(wal_lock);
         info!(data_dir = %self.config.data_dir.display(), "Initialize and start etcd server");

@@ -22,7 +22,7 @@ use mainstay_storage::{Storage, generations};
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::datadir::BootError;
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
-use mainstay_store::datadir::quarantine;
+use mainstay_store::datadir::quarantine::{self, Tag};
 use mainstay_store::datadir::rebuild::{self, LogOutline};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::terms;
@@ -95,15 +95,12 @@ impl Recovery<'_> {
                 .history
                 .clone()
                 .is_some_and(|own| copied.contains(&History { last_write: Index(0), ..own }));
-        if !is_contained {
+        if is_contained {
+            quarantine::revoke_pending_proofs(disk, paths)?;
+        } else {
             quarantine::revoke_proofs(disk, paths)?;
         }
-        rebuild::switch(
-            disk,
-            paths,
-            &dir,
-            &quarantine::tag(self.runtime.random_u64(), is_contained),
-        )?;
+        rebuild::switch(disk, paths, &dir, Tag::new(self.runtime, own.revision, is_contained))?;
         self.runtime.crash_point("store_rebuilt");
         info!("rebuilt the store");
         // The repair counts as unfinished until the member has caught up (`finish`).

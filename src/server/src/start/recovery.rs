@@ -550,12 +550,19 @@ impl<'a> Recovery<'a> {
         let led = async {
             if own.holds == Holds::Fragments {
                 let store = seat.store.or(own.store).unwrap_or(StoreId(random().max(1)));
-                restart_log(disk, paths, options, Binding { member: seat.id, store }, random)?;
+                restart_log(
+                    disk,
+                    paths,
+                    options,
+                    Binding { member: seat.id, store },
+                    runtime.wall(),
+                    random,
+                )?;
             }
             let address = Address { peer_urls: urls, has_moved };
             let led = lead(self.boot().await?, revision, address, random)?;
             if let Led::UnderNewId(binding) = led {
-                restart_log(disk, paths, options, binding, random)?;
+                restart_log(disk, paths, options, binding, runtime.wall(), random)?;
             }
             Ok::<_, StartError>(())
         };

@@ -17,6 +17,7 @@ use mainstay_wal as wal;
 
 use super::creation::VOLUME_NAMES;
 use super::layout::{self, create_durably, relocate};
+use super::quarantine::QUARANTINE;
 use super::{BootError, DataDirPaths, check_format, has_member_files, identity, io};
 
 /// The folder in `member/` for everything about a switch.
@@ -153,7 +154,7 @@ pub(super) fn is_ours_in_wal_dir(name: &str) -> bool {
     let is_numbered = stem.chars().all(|it| it.is_ascii_hexdigit() || it == '-');
     (is_numbered && ["wal", "tmp", "wal.tmp", "wal.broken"].contains(&extension))
         || wal::is_without_data(name)
-        || [RETIRED, super::quarantine::QUARANTINE].contains(&name)
+        || [RETIRED, QUARANTINE].contains(&name)
 }
 
 /// Returns the path of the barrier, if one ends etcd's WAL.
@@ -208,7 +209,9 @@ pub fn resume(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let swap_wal = || {
         // A `--wal-dir` may hold unrelated files too.
         let is_log = |name: &str| [".wal", ".tmp", ".broken"].iter().any(|it| name.ends_with(it));
-        swap(disk, &new.log, &paths.log, |name| is_log(name) || wal::is_without_data(name))
+        // Under etcd, nothing would ever delete a quarantine that stayed in place.
+        let is_old = |name: &str| is_log(name) || wal::is_without_data(name) || name == QUARANTINE;
+        swap(disk, &new.log, &paths.log, is_old)
     };
     let swap_snap = |kept| swap(disk, &new.snap(), &paths.snap(), |name| name != kept);
     match next.stage {

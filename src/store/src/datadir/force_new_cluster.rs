@@ -10,6 +10,7 @@
 //! entries again.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload, Restored};
@@ -19,7 +20,8 @@ use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
 
 use super::identity::{self, DirectoryId};
-use super::{BootError, Booted, DataDirPaths, LOG_MARK, io, quarantine, report};
+use super::quarantine::{self, Tag};
+use super::{BootError, Booted, DataDirPaths, LOG_MARK, io, report};
 use crate::cluster::{Change, Member, Membership};
 use crate::codec::records;
 use crate::machine::{ApplyError, Machine, conf_change, terms};
@@ -232,6 +234,7 @@ pub fn restart_log(
     paths: &DataDirPaths,
     options: WalOptions,
     binding: Binding,
+    now: Duration,
     random: impl Fn() -> u64,
 ) -> Result<(), BootError> {
     let mut machine = report::open_store(disk, paths)?;
@@ -241,10 +244,13 @@ pub fn restart_log(
     }
     flush(&machine)?;
     let last = machine.applied();
+    let revision = machine.reader().revision();
     super::replay::close(machine);
 
-    let tag = quarantine::tag(random(), /* is_contained */ false);
-    quarantine::move_files(disk, &paths.log, &tag, wal::is_segment).map_err(io(&paths.log))?;
+    // What the damaged log has lost may be in an older folder.
+    quarantine::revoke_proofs(disk, paths).map_err(io(&paths.log))?;
+    let tag = Tag { random: random(), time: now.as_secs(), revision, is_contained: false };
+    quarantine::move_files(disk, &paths.log, tag, wal::is_segment).map_err(io(&paths.log))?;
 
     let hard_state = HardState { term: last.term, vote: None, commit: last.index };
     let begin = Some((last, records::stored(hard_state)));
@@ -305,7 +311,7 @@ mod tests {
         let second = lead(open(), Revision(200), address, random).unwrap();
         assert_eq!(first, second);
         let Led::UnderNewId(binding) = second else { panic!("the old id is removed") };
-        restart_log(&Files, &paths, options, binding, random).unwrap();
+        restart_log(&Files, &paths, options, binding, Duration::ZERO, random).unwrap();
         let booted = open();
         assert!(booted.restored.conf_state.voters.iter().eq([&booted.id]));
         let reader = booted.machine.reader();

@@ -21,7 +21,7 @@ use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::creation::VOLUME_NAMES;
 use super::identity::{self, DirectoryId};
-use super::{BootError, LOG_MARK, RESTORED_MARK, findings, io, is_unused, salvage};
+use super::{BootError, LOG_MARK, RESTORED_MARK, findings, io, is_unused, quarantine, salvage};
 
 /// The small files that describe the member's data, and must never be applied to other data.
 pub(super) const RECORDS: [&str; 3] = [findings::FILE, "rebuild", "scrub"];
@@ -127,6 +127,8 @@ fn adopt_restored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError
     if disk.exists(&paths.stores) {
         generations::remove_labelled(disk, &paths.stores).map_err(io(&paths.stores))?;
     }
+    // The backup may be older than the files in quarantine.
+    quarantine::revoke_proofs(disk, paths).map_err(io(&paths.stores))?;
     move_restored_log(disk, paths, own.salt)?;
     // Without a log, the mark stays, so that a start with the right `--wal-dir` is still the first.
     if super::exists(disk, paths) { identity::publish(disk, paths, LOG_MARK) } else { Ok(()) }

@@ -24,7 +24,8 @@ use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{Wal, WalOptions};
 
-use super::{BootError, DataDirPaths, quarantine};
+use super::quarantine::{self, Tag};
+use super::{BootError, DataDirPaths};
 use crate::machine::{Machine, MachineOptions, verify};
 
 /// What the log says about a member whose state is replaced.
@@ -103,7 +104,7 @@ pub fn switch_without_log(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     dir: &Path,
-    tag: &str,
+    tag: Tag,
     continues: bool,
 ) -> io::Result<()> {
     if continues {
@@ -117,7 +118,7 @@ pub fn switch_without_log(
 
 /// Switches to the complete and closed store in `dir`, and moves the old one into quarantine. `tag`
 /// names this repair's folder in the quarantine.
-pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: &str) -> io::Result<()> {
+pub fn switch(disk: &dyn Disk, paths: &DataDirPaths, dir: &Path, tag: Tag) -> io::Result<()> {
     generations::switch(disk, &paths.stores, dir)?;
     let is_old = |name: &str| !dir.ends_with(name) && u64::from_str_radix(name, 16).is_ok();
     quarantine::move_files(disk, &paths.stores, tag, is_old)

@@ -27,6 +27,7 @@ use std::time::Duration;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, Worker, buggify};
 use mainstay_storage::{Copied, Storage, StorageError, StorageOptions, closing, generations};
+use mainstay_store::datadir::{DataDirPaths, quarantine};
 use mainstay_store::machine::Reader;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
@@ -73,7 +74,15 @@ impl Defragmentation {
         let runtime = runtime.clone();
         let disk_space = settings.disk_space.clone();
         Self {
-            parts: Parts { runtime, worker, remover, stores, disk_space, events },
+            parts: Parts {
+                runtime,
+                worker,
+                remover,
+                stores,
+                paths: settings.repairs.paths.clone(),
+                disk_space,
+                events,
+            },
             metrics: settings.metrics.clone(),
             current: None,
             waiting: Vec::new(),
@@ -149,6 +158,7 @@ struct Parts {
     /// The worker that deletes directories.
     remover: Worker,
     stores: PathBuf,
+    paths: DataDirPaths,
     disk_space: Arc<DiskSpace>,
     events: mpsc::UnboundedSender<Event>,
 }
@@ -194,10 +204,11 @@ impl Run {
         loop {
             let disk = self.parts.runtime.disk();
             let stores = self.parts.stores.clone();
+            let paths = self.parts.paths.clone();
             let reserve = self.parts.disk_space.reserve_bytes();
             let begun = self.on_worker(move |storage| {
                 let needed = storage.used_bytes() + reserve;
-                let free = disk.free_bytes(&stores)?;
+                let free = quarantine::make_room(&*disk, &paths, &stores, needed)?;
                 if free < needed {
                     return Err(StorageError::NoSpace { needed, free });
                 }

@@ -39,6 +39,7 @@ use mainstay_metrics::{Metrics, Transfer};
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
 use mainstay_runtime::{Disk, Executor, LogLimit, Runtime, Worker, buggify};
 use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_store::datadir::quarantine;
 use mainstay_store::machine::snapshot::{Chunk, Decoded, ReceiveError, Receiver, Sender};
 use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
@@ -496,16 +497,14 @@ impl Incoming {
 
         let disk = runtime.disk();
         let stores = to.stores.clone();
+        let paths = to.repairs.paths.clone();
         // The snapshot may free space by replacing a larger store. So let it use half of the disk's
         // reserve, and keep the other half for the log.
         let kept = to.reserve_bytes / 2;
         let check_space = Arc::new(move |bytes: u64| {
-            let free = disk.free_bytes(&stores)?;
-            if free < bytes.saturating_add(kept) {
-                Err(IncomingError::NoSpace(free))
-            } else {
-                Ok(())
-            }
+            let needed = bytes.saturating_add(kept);
+            let free = quarantine::make_room(&*disk, &paths, &stores, needed)?;
+            if free < needed { Err(IncomingError::NoSpace(free)) } else { Ok(()) }
         });
 
         let dirty_bytes_max = to.budget_bytes / 12;
