@@ -155,6 +155,13 @@ kept = glob.glob(f"{dir}/m1.etcd/**/quarantine/**/*.wal", recursive=True)
 check("they have its write", any(b"only at m1" in open(it, "rb").read() for it in kept), kept)
 report = client(1, "doctor")
 check("the doctor reports them", "m1 keeps old files" in report)
+folder = max(glob.glob(f"{dir}/m1.etcd/member/snap/store/quarantine/*"))
+export = [ctl.removesuffix("ctl") + "utl", "snapshot", "export", f"{dir}/old.db"]
+done = subprocess.run([*export, f"--data-dir={folder}"], capture_output=True, text=True)
+check("they are exported while m1 runs", done.returncode == 0, done.stderr)
+with open(f"{dir}/old.db", "rb") as file:
+    exported = file.read()
+check("with only their history", b"only at m1" in exported and b"second history" not in exported)
 
 print("-- a survivor with a damaged log")
 put(1, "in the store")

@@ -5,7 +5,7 @@
 //! - `snapshot restore FILE` creates the data directory of a new cluster's member. Backups of etcd
 //!   work as well, because both servers use the same format. FILE can also be a data directory that
 //!   does not start, whose data is then salvaged.
-//! - `snapshot export FILE` saves the data of a stopped member as a backup.
+//! - `snapshot export FILE` saves the data of a stopped member, or a quarantine, as a backup.
 //! - `hashkv PATH` computes the hash of the keys in a data directory, a backup or a database of
 //!   etcd. `endpoint hashkv` returns the same number for the same revision.
 //! - `defrag` shrinks the store of a stopped member. `mainstayctl defrag` does it while the member

@@ -39,7 +39,10 @@ pub(super) fn definition() -> Command {
             Command::new("export")
                 .about("Saves a stopped member's data as a backup, which etcd can restore too")
                 .arg(file())
-                .arg(text("data-dir", "the member's data directory, which does not change"))
+                .arg(text(
+                    "data-dir",
+                    "a data directory or a quarantined folder; it does not change",
+                ))
                 .arg(text("wal-dir", "the member's --wal-dir, if it has one"))
                 .arg(
                     text("etcd-version", "the oldest etcd that may restore it")

@@ -19,6 +19,7 @@ use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_types::Index;
 use mainstay_wal::{self as wal, WalError};
 
+use super::quarantine::{QUARANTINE, Tag};
 use super::{BootError, DataDirPaths, check_format, has_member_files, io};
 use crate::cluster::Version;
 use crate::codec::records;
@@ -103,6 +104,8 @@ pub enum SalvageError {
 pub struct Source {
     store: PathBuf,
     log: Option<PathBuf>,
+    /// Set for a quarantine whose member's WAL was found. A rebuild leaves that WAL in use.
+    needs_no_log: bool,
     _lock: Option<Lock>,
 }
 
@@ -117,8 +120,8 @@ pub struct Salvaged {
 
 impl Source {
     /// Finds the store and the log to salvage. `path` is a data directory, a directory within its
-    /// `member` folder, its `member/snap/db`, or an `.mdb` file. Returns `None` for any other file,
-    /// which may be a backup.
+    /// `member` folder, its `member/snap/db`, a folder in quarantine, or an `.mdb` file. Returns
+    /// `None` for any other file, which may be a backup.
     ///
     /// # Errors
     /// If there is no store, if the directory is too old, or if the member is running.
@@ -134,6 +137,9 @@ impl Source {
         }
         if let Some(dir) = wal_dir {
             disk.list(dir).map_err(io(dir))?;
+        }
+        if let Some(folder) = enclosing_quarantine(path) {
+            return Self::in_quarantine(disk, &folder, wal_dir).map(Some);
         }
         let paths = enclosing_directory(disk, path, wal_dir)?;
         let lock = match &paths {
@@ -151,12 +157,36 @@ impl Source {
             Some(paths) => Some(paths.log),
             None => wal_dir.map(Path::to_owned),
         };
-        Ok(Some(Self { store, log, _lock: lock }))
+        Ok(Some(Self { store, log, needs_no_log: false, _lock: lock }))
     }
 
+    /// Finds both parts of the quarantine that `folder` belongs to. No member has these files open,
+    /// so this takes no lock.
+    fn in_quarantine(
+        disk: &dyn Disk,
+        folder: &Path,
+        wal_dir: Option<&Path>,
+    ) -> Result<Self, BootError> {
+        let name = folder.file_name().expect("it has a tag as its name");
+        let part_in = |dir: &Path| dir.join(QUARANTINE).join(name);
+        let data_dir = folder.ancestors().find(|it| it.ends_with("member")).and_then(Path::parent);
+        let paths = data_dir.map(|dir| DataDirPaths::new(dir, wal_dir));
+
+        let store = find_store(disk, folder)
+            .or_else(|| find_store(disk, &part_in(&paths.as_ref()?.stores)))
+            .ok_or_else(|| StorageError::Missing(folder.to_owned()))?;
+        let Some(wal_dir) = wal_dir.map(Path::to_owned).or(paths.map(|it| it.log)) else {
+            return Ok(Self { store, log: None, needs_no_log: false, _lock: None });
+        };
+        // NB: Never use the member's current WAL, whose entries may be those of another history.
+        let log = if wal_dir.ends_with(name) { wal_dir.clone() } else { part_in(&wal_dir) };
+        let needs_no_log = has_segments(disk, &wal_dir);
+        Ok(Self { store, log: Some(log), needs_no_log, _lock: None })
+    }
+
+    /// Returns `false` if the log seems to be in a `--wal-dir` that was not given.
     pub fn has_log(&self, disk: &dyn Disk) -> bool {
-        let names = self.log.as_ref().and_then(|dir| disk.list(dir).ok());
-        names.is_some_and(|names| names.iter().any(|name| wal::is_segment(name)))
+        self.needs_no_log || self.log.as_ref().is_some_and(|dir| has_segments(disk, dir))
     }
 
     /// Salvages the data into the new file `backup`. It copies the store into the empty directory
@@ -196,6 +226,22 @@ impl Source {
         write_backup(disk, steps, backup, || {})?;
         Ok(Salvaged { store: store.index, last: machine.applied().index })
     }
+}
+
+fn has_segments(disk: &dyn Disk, dir: &Path) -> bool {
+    disk.list(dir).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
+}
+
+/// Returns the folder of a repair's old files that is `path` or contains it, even if an operator
+/// has copied it elsewhere.
+fn enclosing_quarantine(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let is_tagged = |dir: &&Path| {
+        let tag = dir.file_name().and_then(|name| Tag::parse(name.to_str()?));
+        // Without a time, the name could also be that of a store's generation.
+        tag.is_some_and(|tag| tag.time != 0 || dir.with_file_name("").ends_with(QUARANTINE))
+    };
+    path.ancestors().find(is_tagged).map(Path::to_owned)
 }
 
 /// Locks the data directory around `source` if it has a lock file. Locking would otherwise create
