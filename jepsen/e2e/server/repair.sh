@@ -94,6 +94,10 @@ week_in_quarantine() {
     folder=$(echo $quarantine/*)
     like "the name has a time and a revision" '-t[0-9]{10}-r[1-9][0-9]*\.contained$' "$folder"
     same "it raises no alert" 0 "$(metric 3 mainstay_quarantine_kept)"
+    like "the doctor lists it" "m3 has a quarantine .age [0-9].*, revision [1-9].*$folder" \
+        "$(c doctor --verbose)"
+    like "it can be exported" '^Saved' \
+        "$("$mainstayutl" snapshot export old.db --data-dir "$folder" 2>/dev/null)"
     c defrag --cluster >/dev/null 2>&1
     soon "an erasure names it" "except from old files.*$folder" cat m3.log
     rebuild_m3

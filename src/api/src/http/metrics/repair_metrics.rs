@@ -2,6 +2,7 @@
 
 use mainstay_member::common::Repairs;
 use mainstay_store::datadir::findings::Repair;
+use mainstay_store::datadir::quarantine::State;
 
 use super::page::Page;
 
@@ -22,6 +23,7 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     page.gauge("mainstay_history_conflict", help, u8::from(repairs.has_conflict()));
     let help = "The folders with old files that may have the only copy of some writes.";
     page.gauge("mainstay_quarantine_kept", help, repairs.kept() as u64);
+    quarantine(page, repairs);
     let retired = repairs.retired().join(" ");
     if !retired.is_empty() {
         let help = "The files from etcd's time that this member still has.";
@@ -39,6 +41,23 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     page.gauge("mainstay_repair_received_bytes", help, progress.received_bytes);
     let help = "The size of the store that the current repair copies, or 0 if it is not known.";
     page.gauge("mainstay_repair_expected_bytes", help, progress.expected_bytes);
+}
+
+fn quarantine(page: &mut Page, repairs: &Repairs) {
+    let folders = repairs.quarantine();
+    let paths = Vec::from_iter(folders.iter().map(|it| it.path.display().to_string()));
+    let mut times = Vec::new();
+    let mut revisions = Vec::new();
+    for (folder, path) in folders.iter().zip(&paths) {
+        let proved = if folder.state == State::Unproved { "false" } else { "true" };
+        let labels = [("path", path.as_str()), ("proved", proved)];
+        times.push((labels, folder.time));
+        revisions.push((labels, folder.revision.0.unsigned_abs()));
+    }
+    let help = "When a repair has moved old files into this folder, or 0 if that is not known.";
+    page.family("mainstay_quarantine_timestamp_seconds", "gauge", help, times);
+    let help = "The revision of the old store, or 0 if it is not known.";
+    page.family("mainstay_quarantine_revision", "gauge", help, revisions);
 }
 
 /// Returns the metrics of a member that does not serve yet.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use mainstay_identity::{CASES, Step};
-use mainstay_metrics::stats::units;
+use mainstay_metrics::stats::{Scrape, units};
 
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, quoted, runbook, variable};
@@ -21,6 +21,8 @@ const ROUND_TRIPS_MIN: f64 = 100.0;
 
 /// The longest election timeout that a member accepts, in milliseconds.
 const ELECTION_MILLIS_MAX: f64 = 50_000.0;
+
+const QUARANTINE_TIME: &str = "mainstay_quarantine_timestamp_seconds";
 
 /// The condition under which a cluster without a leader needs `recover`.
 const MAJORITY_IS_LOST: &str = "If a majority is lost for good";
@@ -147,6 +149,32 @@ fn old_files(facts: &Facts, check: &mut Check, seen: &Seen) {
             .why("They take disk space until you have checked and deleted them.")
             .act(facts, seen, "Its log names the folders", Action::SearchLog("quarantine"));
     }
+    if let Some(scrape) = seen.scrape() {
+        for path in scrape.by_label(QUARANTINE_TIME, "path").into_keys() {
+            quarantined_folder(facts, check, &name, scrape, path);
+        }
+    }
+}
+
+/// Lists one folder of the member `name` with its age and revision.
+fn quarantined_folder(facts: &Facts, check: &mut Check, name: &str, scrape: &Scrape, path: &str) {
+    let paths = [path];
+    let filter = Some(("path", &paths[..]));
+    let known = |metric| scrape.sum(metric, filter).filter(|value| *value > 0.0);
+    let age = match known(QUARANTINE_TIME) {
+        Some(time) => units::time((facts.time.as_secs_f64() - time).max(1.0).round()),
+        None => "unknown".to_owned(),
+    };
+    let revision = known("mainstay_quarantine_revision");
+    let revision = revision.map_or("unknown".to_owned(), |it| it.to_string());
+    let why = if scrape.label(QUARANTINE_TIME, filter, "proved") == Some("true") {
+        "The cluster has its history, so it is deleted after a week, or when its room is needed."
+    } else {
+        "It stays until you delete it. `mainstayutl snapshot export` reads it."
+    };
+    let path = units::printable(path);
+    let problem = format!("{name} has a quarantine (age {age}, revision {revision}): {path}.");
+    check.add(Note, runbook::KEPT, problem).why(why);
 }
 
 /// Reports a member's repair if it is blocked, is running, or has ended recently.
