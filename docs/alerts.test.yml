@@ -39,6 +39,9 @@ tests:
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-good"}', values: 0+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="kube-etcd"}', values: 50000+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-old"}', values: 60+0x900}
+      - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-recovered"}', values: 50000+0x900}
+      - {series: 'mainstay_recovery_last_timestamp_seconds{job="mainstay-recovered"}', values: 50000+0x900}
+      - {series: 'mainstay_recovery_last_timestamp_seconds{job="mainstay-good"}', values: 0+0x900}
       - {series: 'mainstay_repair_in_progress{job="mainstay-good"}', values: 0 1 1 0+0x900}
       - {series: 'mainstay_repair_in_progress{job="mainstay-damaged"}', values: 1+0x900}
       - {series: 'up{job="mainstay-damaged"}', values: 1+0x900}
@@ -70,6 +73,7 @@ tests:
           - {labels: '{alertname="MainstayNoSpace"}', value: 1}
           - {labels: '{alertname="MainstayCorrupt"}', value: 1}
           - {labels: '{alertname="MainstayRepaired"}', value: 1}
+          - {labels: '{alertname="MainstayRecovered"}', value: 1}
           - {labels: '{alertname="MainstayRepairUnfinished"}', value: 1}
           - {labels: '{alertname="MainstayTwoHistories"}', value: 1}
           - {labels: '{alertname="MainstayOldFilesKept"}', value: 1}

@@ -133,6 +133,12 @@ proposal = recover("--dry-run")[1]
 check("a dry run names the loss", "LOST: any writes" in proposal)
 check("neither gives an order", not any("got an order" in log(it) for it in ALL))
 recovers("the survivor goes on", "old")
+for member in ALL:
+    metric = "mainstay_recovery_last_timestamp_seconds "
+    check(f"m{member} remembers the recovery", f"\n{metric}0" not in page(member, "metrics"))
+for tool in (["doctor", "--verbose"], ["top", "--once"]):
+    report = client(1, *tool)
+    check(f"{tool[0]} mentions it", "was recovered" in report and "was repaired" not in report)
 watched = client(1, "watch", "key", f"--rev={seen + 1}")
 check("a watcher that resumes must reload", "has been compacted" in watched, watched)
 

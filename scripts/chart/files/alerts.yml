@@ -48,10 +48,17 @@ groups:
         annotations: {summary: "The members of {{ $labels.job }} have different data.", runbook: "runbooks/corrupt.md"}
       - alert: MainstayRepaired
         expr: time() - (mainstay_repair_last_timestamp_seconds > 0) < 3600
+          unless mainstay_repair_last_timestamp_seconds == mainstay_recovery_last_timestamp_seconds
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} was repaired. Check its disk."
           runbook: "runbooks/damaged-member.md#a-repair-runs-or-has-ended"
+      - alert: MainstayRecovered
+        expr: time() - max by (job) (mainstay_recovery_last_timestamp_seconds > 0) < 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} was recovered, which may have lost writes. Take a backup."
+          runbook: "runbooks/lost-quorum.md#recover"
       # A member answers scrapes during its repair, so it does not count as down.
       - alert: MainstayRepairUnfinished
         expr: mainstay_repair_in_progress == 1

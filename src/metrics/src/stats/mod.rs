@@ -57,6 +57,8 @@ pub struct Stats {
     pub repair: Option<Repair>,
     /// The age of the last repair, if it is less than a day.
     pub seconds_since_repair: Option<f64>,
+    /// The age of the last `mainstayctl recover`, if it is less than a day.
+    pub seconds_since_recovery: Option<f64>,
     /// Whether the member sees a peer with another history.
     pub has_conflict: bool,
     /// The number of quarantined folders that only an operator may delete.
@@ -123,7 +125,16 @@ impl Stats {
             elections: Elections::of(now, &change, time),
             absent_members: now.value("mainstay_initial_members_absent"),
             repair: Repair::of(now),
-            seconds_since_repair: Repair::seconds_since_last(now, time),
+            seconds_since_repair: Repair::seconds_since(
+                now,
+                "mainstay_repair_last_timestamp_seconds",
+                time,
+            ),
+            seconds_since_recovery: Repair::seconds_since(
+                now,
+                "mainstay_recovery_last_timestamp_seconds",
+                time,
+            ),
             has_conflict: now.value("mainstay_history_conflict") == Some(1.0),
             kept_folders: now.value("mainstay_quarantine_kept"),
             repairs: now.sum("mainstay_repairs_total", None),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Notice, Scrape, Stats, units};
 
-/// How long a finished repair is still reported.
+/// How long a finished repair or recovery is still reported.
 const RECENT: Duration = Duration::from_secs(24 * 3600);
 
 /// An automatic repair of a member's data that is running or blocked.
@@ -36,9 +36,9 @@ impl Repair {
         })
     }
 
-    /// Returns the seconds since the last repair, if that is recent.
-    pub(super) fn seconds_since_last(metrics: &Scrape, time: Duration) -> Option<f64> {
-        let last = metrics.value("mainstay_repair_last_timestamp_seconds")?;
+    /// Returns the seconds since the time in `metric`, if that is recent.
+    pub(super) fn seconds_since(metrics: &Scrape, metric: &str, time: Duration) -> Option<f64> {
+        let last = metrics.value(metric)?;
         let seconds = (time.as_secs_f64() - last).max(1.0).round();
         (last > 0.0 && seconds < RECENT.as_secs_f64()).then_some(seconds)
     }
@@ -78,13 +78,36 @@ impl Stats {
             return None;
         }
         let seconds = self.seconds_since_repair?;
+        // A rejoin that `recover` has ordered says nothing about the member's disk.
+        if self.seconds_since_recovery == Some(seconds) {
+            return None;
+        }
         Some(format!("{name} was repaired {} ago", units::time(seconds)))
+    }
+
+    /// Describes the latest recovery that any of `members` has taken part in within the last day.
+    pub fn recovered<'a>(members: impl IntoIterator<Item = &'a Self>) -> Option<String> {
+        let ages = members.into_iter().filter_map(|stats| stats.seconds_since_recovery);
+        let age = units::time(ages.reduce(f64::min)?);
+        Some(format!("The cluster was recovered {age} ago, which may have lost writes"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_recovery_is_mentioned_for_a_day_and_is_no_repair() {
+        let scrape = Scrape::parse(
+            "mainstay_repair_last_timestamp_seconds 100\n\
+             mainstay_recovery_last_timestamp_seconds 100",
+        );
+        let at = |now| Stats::between(&scrape, &scrape, Duration::ZERO, Duration::from_secs(now));
+        assert!(Stats::recovered([&at(700)]).is_some_and(|text| text.contains("10min ago")));
+        assert_eq!(at(700).repaired("m1"), None);
+        assert_eq!(Stats::recovered([&at(86_500)]), None);
+    }
 
     #[test]
     fn a_repair_is_mentioned_for_a_day() {

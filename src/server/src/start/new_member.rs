@@ -294,8 +294,10 @@ impl Recovery<'_> {
             if let Some(repair) = record.unfinished.filter(|_| !record.reason.is_empty()) {
                 record.count(repair, &record.reason.clone(), now);
             }
+            let recovered = if record.order.is_some() { now } else { record.recovered };
             let Record { reason, unfinished, counts, times, origin, .. } = std::mem::take(record);
-            *record = Record { reason, unfinished, counts, times, origin, ..Record::default() };
+            let blank = Record::default();
+            *record = Record { reason, unfinished, counts, times, origin, recovered, ..blank };
         };
         self.repairs.update(end).await?;
         datadir::rebuild::end_request(&*self.runtime.disk(), &self.repairs.paths)

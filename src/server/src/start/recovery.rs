@@ -572,6 +572,7 @@ impl<'a> Recovery<'a> {
             record.order = None;
             if led.is_ok() {
                 record.origin = origin.0;
+                record.recovered = runtime.wall().as_secs();
                 record.finding = None;
                 record.unfinished = None;
             }

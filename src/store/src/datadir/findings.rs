@@ -25,6 +25,9 @@ const JSON_BYTES: usize = RECORD_BYTES - 4;
 /// the next start that the process has crashed.
 pub const CRASH_MARK_OFFSET: u64 = RECORD_BYTES as u64;
 
+/// The highest stored count of repairs. Four digits leave room in the record for other fields.
+const COUNT_MAX: u32 = 9_999;
+
 /// What is wrong with a data directory, in ascending order of severity. Only the most severe
 /// finding is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -85,7 +88,7 @@ pub struct Record {
     pub reason: String,
     /// The repair in progress. It is cleared when the member serves clients again.
     pub unfinished: Option<Repair>,
-    /// The number of repairs of each kind.
+    /// The number of repairs of each kind, up to [`COUNT_MAX`].
     pub counts: [u32; 4],
     /// The times of the last three repairs in seconds since the Unix epoch, newest first, or 0.
     pub times: [u64; 3],
@@ -115,6 +118,14 @@ pub struct Record {
     /// copy, a member with an unreadable store could not prove that its cluster has its history.
     #[serde(default)]
     pub named: [u64; 2],
+    /// When this member last completed its part of `mainstayctl recover`, in seconds since the Unix
+    /// epoch, or 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub recovered: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Record {
@@ -145,13 +156,19 @@ impl Record {
         }
     }
 
-    /// Returns the record as JSON, with as much of `reason` as fits into [`JSON_BYTES`].
+    /// Returns the record as JSON. `recovered` and `reason` only inform operators, so they get the
+    /// room that the other fields leave in [`JSON_BYTES`].
     fn to_json(&self) -> io::Result<Vec<u8>> {
-        let with_reason = |reason| serde_json::to_vec(&Self { reason, ..self.clone() });
-        let room = JSON_BYTES.saturating_sub(with_reason(String::new())?.len());
+        let counts = self.counts.map(|count| count.min(COUNT_MAX));
+        let mut stored = Self { reason: String::new(), counts, ..self.clone() };
+        if serde_json::to_vec(&stored)?.len() > JSON_BYTES {
+            stored.recovered = 0;
+        }
+        let room = JSON_BYTES.saturating_sub(serde_json::to_vec(&stored)?.len());
         // JSON needs exactly one byte for each of these characters.
         let is_plain = |c: &char| (' '..='~').contains(c) && !"\"\\".contains(*c);
-        let json = with_reason(self.reason.chars().filter(is_plain).take(room).collect())?;
+        stored.reason = self.reason.chars().filter(is_plain).take(room).collect();
+        let json = serde_json::to_vec(&stored)?;
         assert!(json.len() <= JSON_BYTES, "a record has {} bytes", json.len());
         Ok(json)
     }
@@ -192,7 +209,8 @@ impl Record {
 
     /// Counts a repair at `now`, in seconds since the Unix epoch.
     pub fn count(&mut self, repair: Repair, reason: &str, now: u64) {
-        self.counts[repair as usize] += 1;
+        let count = &mut self.counts[repair as usize];
+        *count = count.saturating_add(1).min(COUNT_MAX);
         self.times = [now, self.times[0], self.times[1]];
         reason.clone_into(&mut self.reason);
     }
@@ -249,8 +267,8 @@ mod tests {
 
     #[test]
     fn the_largest_record_fits_its_sector() {
-        // The kernel counts nanoseconds in 64 bits.
-        const LATEST: u64 = u64::MAX / 1_000_000_000;
+        // The kernel counts nanoseconds in a signed number of 64 bits.
+        const LATEST: u64 = i64::MAX.unsigned_abs() / 1_000_000_000;
         let (disk, paths) = directory();
         let record = Record {
             finding: Some(Finding::LostPromises),
@@ -265,12 +283,18 @@ mod tests {
             origin: u64::MAX,
             has_served: false,
             new_store: u64::MAX,
-            order: Some(Order::Lead { origin: u64::MAX.into(), revision: i64::MAX.into() }),
+            order: Some(Order::Follow { cluster: u64::MAX.into(), origin: u64::MAX.into() }),
+            recovered: LATEST,
         };
         record.write(&disk, &paths).expect("written");
         let read = Record::read(&disk, &paths);
         assert!(read.reason.starts_with("xxx"), "{read:?}");
-        assert_eq!(read, Record { reason: read.reason.clone(), ..record });
+        let counts = [COUNT_MAX; 4];
+        assert_eq!(read, Record { reason: read.reason.clone(), counts, ..record });
+
+        let essential = Record { reason: String::new(), recovered: 0, ..read };
+        let spare_bytes = JSON_BYTES - essential.to_json().expect("encoded").len();
+        assert!(spare_bytes >= 40, "only {spare_bytes} bytes are left for a longer order");
     }
 
     #[test]

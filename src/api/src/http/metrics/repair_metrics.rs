@@ -17,6 +17,8 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     );
     let help = "When this data directory was last repaired, or 0.";
     page.gauge("mainstay_repair_last_timestamp_seconds", help, record.times[0]);
+    let help = "When this member last took part in `mainstayctl recover`, or 0.";
+    page.gauge("mainstay_recovery_last_timestamp_seconds", help, record.recovered);
     let help = "1 while this member is being repaired, or waits for its repair.";
     page.gauge("mainstay_repair_in_progress", help, u8::from(progress.is_some()));
     let help = "1 while this member sees a peer with another history.";

@@ -43,6 +43,9 @@ pub(super) fn page(
         element("h1", "", &format!("Mainstay · {name}")),
         element("p", "dim", &facts),
         notices(local, stats, verdict),
+        Stats::recovered([stats])
+            .map(|it| element("p", "dim", &format!("{it}.")))
+            .unwrap_or_default(),
         stats.repaired(&name).map(|it| element("p", "dim", &format!("{it}."))).unwrap_or_default(),
         members(local),
         format!("<div class=\"cards\">{}</div>", graphs(trend)),

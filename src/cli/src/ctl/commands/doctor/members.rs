@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use mainstay_identity::{CASES, Step};
-use mainstay_metrics::stats::{Scrape, units};
+use mainstay_metrics::stats::{Scrape, Stats, units};
 
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, quoted, runbook, variable};
@@ -127,6 +127,12 @@ fn repairs(facts: &Facts, check: &mut Check) {
             .add(Error, runbook::ALL_DAMAGED, format!("No {which} has an undamaged store."))
             .why("If the cluster has no other member, restore a backup as the runbook says.")
             .act(facts, first, "The log names the damage", Action::SearchLog("repair"));
+    }
+    let stats = Vec::from_iter(members.iter().map(|seen| facts.stats(seen)));
+    if let Some(text) = Stats::recovered(&stats) {
+        check
+            .add(Note, runbook::LOST_QUORUM, format!("{text}."))
+            .why("Check the latest writes, take a backup, and point the archiver to a new URL.");
     }
     for seen in members {
         old_files(facts, check, seen);

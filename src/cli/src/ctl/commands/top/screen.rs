@@ -221,10 +221,11 @@ fn why_unchecked(view: &View) -> Option<String> {
     comparison.left_out.first().map(|reason| format!("keys not compared: {reason}"))
 }
 
-/// Returns a NOTE line for each member that has repaired itself within the last day.
+/// Returns a NOTE line for a recovery and for each member's repair within the last day.
 fn repaired(view: &View) -> Vec<Line<'static>> {
     let members = view.probe.members.iter().zip(&view.stats);
     let texts = members.filter_map(|(seen, stats)| stats.repaired(&seen.name()));
+    let texts = Stats::recovered(&view.stats).into_iter().chain(texts);
     texts.map(|text| format!("NOTE  {text}").into()).collect()
 }
 
