@@ -14,6 +14,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use futures_util::future::join_all;
 use mainstay_client::Endpoint;
+use mainstay_client::recover::Survey;
 use mainstay_metrics::stats::{Scrape, Stats, Verdict, WINDOW};
 use mainstay_net::tls::Validity;
 use mainstay_proto::etcdserverpb::RangeRequest;
@@ -21,7 +22,7 @@ use mainstay_runtime::timeout;
 use mainstay_types::NodeId;
 
 use super::backups::Backups;
-use super::{Gap, quoted, variable};
+use super::{Gap, peer_ports, quoted, variable};
 use crate::ctl::cli::Args;
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::consistency::{Comparison, compare};
@@ -49,6 +50,8 @@ pub(super) struct Facts {
     pub failed_reads: BTreeMap<u64, Silence>,
     /// Why the test request that goes through the Raft log failed, if it did.
     pub failed_write: Option<Silence>,
+    /// What the peer ports have reported. They are asked only if one voter is left.
+    pub peer_ports: Option<Survey>,
     pub comparison: Option<Comparison>,
     /// The validity of each certificate that a member presented in a TLS handshake, or the error.
     pub shown: BTreeMap<Port, Result<Validity, String>>,
@@ -90,11 +93,12 @@ impl Facts {
 
         let names: Vec<String> = before.members.iter().map(Seen::name).collect();
         let client = readable_member(&before).and_then(|seen| prober.client(&seen.endpoint));
-        let (failed_reads, failed_write, shown, supervisor) = tokio::join!(
+        let (failed_reads, failed_write, shown, peer_ports, supervisor) = tokio::join!(
             biased;
             read_everywhere(shell, &prober, &before),
             write_for_a_while(shell, &prober, &before),
             certificates(shell, &before),
+            peer_ports::survey(shell, &before),
             Supervisor::find(matches, environment.get("MAINSTAY_SUPERVISOR"), client, &names),
         );
         let own = own_certificates(globals);
@@ -118,6 +122,7 @@ impl Facts {
             now,
             failed_reads,
             failed_write,
+            peer_ports,
             comparison,
             shown,
             own,

@@ -7,7 +7,7 @@ use mainstay_identity::{CASES, Step};
 use mainstay_metrics::stats::{Scrape, Stats, units};
 
 use super::Severity::{Error, Note, Warning};
-use super::{Check, Facts, Finding, Gap, quoted, runbook, variable};
+use super::{Check, Facts, Finding, Gap, peer_ports, quoted, runbook, variable};
 use crate::ctl::NAME;
 use crate::ctl::probe::{Probe, Seen, Silence};
 use crate::ctl::supervisor::Action;
@@ -45,6 +45,7 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     } else if let Some(failed) = &facts.failed_write {
         failed_write(facts, check, failed);
     }
+    peer_ports::report(facts, check);
     check.each_member(facts, |check, seen| member_health(facts, check, seen))
 }
 
@@ -377,10 +378,20 @@ fn silent_member(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
             )
             .act(facts, seen, "If it hangs, restart it", Action::Restart);
     } else if seen.member.is_learner {
-        check
-            .add(Warning, runbook::LOST_MEMBER, problem)
-            .why("It has no vote, so only its own clients are affected.")
-            .act(facts, seen, "Find out why, and start it", Action::Revive);
+        // `recover` lists the voters that were down as learners.
+        let voters = probe.members.iter().filter(|it| !it.member.is_learner).count();
+        let why = if voters == 1 {
+            "Only one voter is left, so the cluster survives no further failure, and new writes \
+             may have no second copy."
+        } else {
+            "It has no vote, so only its own clients are affected."
+        };
+        check.add(Warning, runbook::LOST_MEMBER, problem).why(why).act(
+            facts,
+            seen,
+            "Find out why, and start it",
+            Action::Revive,
+        );
     } else {
         let finding = check.add(Error, runbook::LOST_MEMBER, problem).act(
             facts,

@@ -23,6 +23,7 @@ mod data;
 mod facts;
 mod machines;
 mod members;
+mod peer_ports;
 mod report;
 mod runbook;
 #[cfg(test)]
