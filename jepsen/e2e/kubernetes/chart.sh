@@ -21,6 +21,11 @@ for source in chart cert-manager secrets; do
         "$(helm lint --strict "$chart" "${all[@]}" \
             --set monitoring.enabled=true,tls.source=$source 2>&1)"
 done
+members=$(helm template a "$chart" -s templates/members.yaml)
+for needed in 'name: '{POD,NAMESPACE}',' 'MAINSTAY_SUPERVISOR, value: helm' \
+    =/etc/mainstay/peer/{ca.crt,tls.crt,tls.key}; do
+    like "the printed commands for recover can rely on $needed" "$needed" "$members"
+done
 helm template a "$chart" --set monitoring.enabled=true -s templates/monitoring.yaml |
     sed -n '/^  groups:/,/^---/s/^  //p' >rules.yml
 like "the release has all rules" \

@@ -4,7 +4,9 @@ recover`. The members keep the files that `mainstayctl setup` has written."""
 
 import glob
 import json
+import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -181,6 +183,21 @@ ready(1)
 report = client(1, "doctor")
 check("the doctor names the risk", "Only one voter" in report and "own clients" not in report)
 start(2, 3)
+ready(*ALL)
+
+print("-- the command that a pod of the chart logs")
+put(1, "in a pod")
+wipe(2, 3)
+os.environ.update(MAINSTAY_SUPERVISOR="helm", NAMESPACE="store", POD="mainstay-1")
+start(2, 3)
+waiting(2, 3)
+in_pod = "kubectl exec -it -n ${NAMESPACE:?} pod/${POD:?} -- mainstayctl recover --dry-run"
+check("the doctor names the pod", in_pod in client(1, "doctor"))
+del os.environ["MAINSTAY_SUPERVISOR"]
+logged = re.findall(r"`kubectl -n store exec -it mainstay-1 -- mainstayctl (.*?)`", log(2))
+check("so does the log", logged)
+code, output = run(*logged[-1].split(), "--yes")
+check("its command works without a shell", code == 0, output if code else "")
 ready(*ALL)
 
 print("-- a survivor with a damaged log")

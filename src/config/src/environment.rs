@@ -93,6 +93,14 @@ pub(super) fn apply(
     bad.map_or(Ok(()), |text| Err(Rejection::BadValue(text)))
 }
 
+/// Returns the pod that the Helm chart's variables describe.
+pub(super) fn chart_pod(env: &BTreeMap<String, String>) -> Option<crate::Pod> {
+    if env.get("MAINSTAY_SUPERVISOR")? != "helm" {
+        return None;
+    }
+    Some(crate::Pod { namespace: env.get("NAMESPACE")?.clone(), name: env.get("POD")?.clone() })
+}
+
 /// Takes the compaction retention from the variable [`DEFAULT_RETENTION`], unless the operator has
 /// set a retention or a mode other than `periodic`.
 pub(super) fn apply_default_retention(raw: &mut Raw, env: &BTreeMap<String, String>) {

@@ -69,8 +69,8 @@ pub use logline::{
 use raw::Raw;
 pub use secrets::without_secrets;
 pub use settings::{
-    AuthToken, AutoCompaction, Backups, ClusterState, Config, Discovery, TlsSettings, TlsVersion,
-    Tracing,
+    AuthToken, AutoCompaction, Backups, ClusterState, Config, Discovery, Pod, TlsSettings,
+    TlsVersion, Tracing,
 };
 pub use url::{Url, texts};
 use validate::ValidationError;
@@ -207,7 +207,10 @@ pub fn parse_for(
     }
     log.push(running(args));
     match resolve::resolve(&raw, &logging, &mut log) {
-        Ok(config) => Ok(Parsed { config, log: shown(log, logging.level) }),
+        Ok(mut config) => {
+            config.chart_pod = environment::chart_pod(env);
+            Ok(Parsed { config, log: shown(log, logging.level) })
+        }
         Err(error) => Err(reject(args, log, &logging, error)),
     }
 }

@@ -337,6 +337,7 @@ fn assemble(
             count: raw.backup_count as usize,
         }),
         failure_domain: raw.failure_domain.clone(),
+        chart_pod: None,
         auto_defrag: raw.auto_defrag,
         auto_repair: raw.auto_repair,
         read_replica: raw.read_replica,

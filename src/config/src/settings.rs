@@ -118,6 +118,8 @@ pub struct Config {
     pub backups: Option<Backups>,
     /// The machine or zone that this member fails with, or empty.
     pub failure_domain: String,
+    /// Where the member runs, if that is a pod of the Helm chart.
+    pub chart_pod: Option<Pod>,
     /// The backup file that fills a new data directory, or empty.
     pub from_snapshot: String,
     /// Whether the member defragments its store when most of the file stays free.
@@ -455,4 +457,13 @@ pub struct Backups {
     pub interval: Duration,
     /// How many stay. It is at least 1.
     pub count: usize,
+}
+
+/// A Kubernetes pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pod {
+    /// The namespace of the chart's release.
+    pub namespace: String,
+    /// The name within that namespace.
+    pub name: String,
 }

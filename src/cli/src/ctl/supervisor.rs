@@ -75,6 +75,16 @@ impl Action<'_> {
     }
 }
 
+/// Returns `command` as it runs in a member's pod of the chart, with that pod's peer certificate.
+/// The admin pod has none, and a network policy may keep it from the peer ports.
+pub(super) fn as_peer_in_pod(command: &str) -> String {
+    let dir = "/etc/mainstay/peer";
+    format!(
+        "kubectl exec -it {POD} -- {command} --peer-trusted-ca-file={dir}/ca.crt \
+         --peer-cert-file={dir}/tls.crt --peer-key-file={dir}/tls.key"
+    )
+}
+
 /// Returns the environment variable for a server flag, such as `ETCD_DATA_DIR` for `data-dir`.
 pub(super) fn variable_of(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))

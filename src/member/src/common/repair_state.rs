@@ -47,8 +47,7 @@ pub struct Repairs {
     pub audit: Audit,
     /// The random number that stands for this process in its reports.
     process: u64,
-    /// The flags with which `mainstayctl recover` gets a member's certificate.
-    recover_flags: String,
+    recover: RecoverCommand,
     order_arrived: Notify,
     /// Held while the record is written.
     writing: tokio::sync::Mutex<()>,
@@ -70,6 +69,14 @@ struct State {
     quarantine: Vec<Folder>,
 }
 
+/// The parts of `mainstayctl recover` that depend on how the member is installed.
+pub struct RecoverCommand {
+    /// The words that start `mainstayctl` where it can reach the peer ports.
+    pub program: String,
+    /// The flags that give it a member's certificate, each after a space.
+    pub flags: String,
+}
+
 /// A repair that runs or waits.
 #[derive(Clone, Debug)]
 pub struct Progress {
@@ -88,7 +95,7 @@ impl Repairs {
         paths: &DataDirPaths,
         is_automatic: bool,
         tls: Option<Arc<ClientTls>>,
-        recover_flags: String,
+        recover: RecoverCommand,
         audit: Audit,
     ) -> Self {
         Self {
@@ -99,7 +106,7 @@ impl Repairs {
             is_leaving: AtomicBool::new(false),
             lineage: Lineage::default(),
             process: runtime.random_u64().max(1),
-            recover_flags,
+            recover,
             audit,
             order_arrived: Notify::new(),
             writing: tokio::sync::Mutex::default(),
@@ -236,7 +243,8 @@ impl Repairs {
         let own = self.state().report.peer_urls.first().cloned();
         let distinct: BTreeSet<String> = urls.into_iter().chain(own).collect();
         let urls = Vec::from_iter(distinct).join(",");
-        format!("mainstayctl recover --peer-urls={urls}{}", self.recover_flags)
+        let RecoverCommand { program, flags } = &self.recover;
+        format!("{program} recover --peer-urls={urls}{flags}")
     }
 
     /// Publishes and logs that a peer has another history, or notes that none has. `urls` are the

@@ -421,8 +421,9 @@ async fn assemble_server(
         |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
     let [for_clients, for_peers, for_metrics] = connection_limits(runtime.descriptors_max());
     let dial = tls.dial.clone();
-    let flags = remedy::recover_flags(&config);
-    let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, flags, audit));
+    let recover = remedy::recover_command(&config);
+    let repairs =
+        Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, dial, recover, audit));
     let mut peer_sockets = Vec::new();
     let mut metrics_sockets = Vec::new();
     let mut client_sockets = Vec::new();

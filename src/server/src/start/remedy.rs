@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_config::{Config, texts};
-use mainstay_member::common::REPLACE;
+use mainstay_member::common::{REPLACE, RecoverCommand};
 use mainstay_store::datadir::salvage::Loss;
 
 use super::StartError;
@@ -50,8 +50,25 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     )
 }
 
+/// Returns how an operator runs `mainstayctl recover` for this member. With the chart, that is in
+/// the member's own pod, because no other kind of pod has a peer certificate. The image has no
+/// shell, so `kubectl` has to start the program itself.
+pub(super) fn recover_command(config: &Config) -> RecoverCommand {
+    let program = match &config.chart_pod {
+        Some(pod) => {
+            format!(
+                "kubectl -n {} exec -it {} -- mainstayctl",
+                word(&pod.namespace),
+                word(&pod.name)
+            )
+        }
+        None => "mainstayctl".to_owned(),
+    };
+    RecoverCommand { program, flags: recover_flags(config) }
+}
+
 /// Returns the flags with which `mainstayctl recover` can call the peer ports, each after a space.
-pub(super) fn recover_flags(config: &Config) -> String {
+fn recover_flags(config: &Config) -> String {
     let tls = &config.peer_tls;
     let dial = tls.dial_cert_and_key_files.as_ref();
     let files = [

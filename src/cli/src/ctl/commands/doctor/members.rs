@@ -10,7 +10,7 @@ use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, peer_ports, quoted, runbook, variable};
 use crate::ctl::NAME;
 use crate::ctl::probe::{Probe, Seen, Silence};
-use crate::ctl::supervisor::Action;
+use crate::ctl::supervisor::{Action, Supervisor, as_peer_in_pod};
 
 /// A member counts as lagging if it is more than this many entries behind. Its current applied
 /// index is compared with that of the most up-to-date member at the first probe.
@@ -236,6 +236,11 @@ fn preview_recovery(
     }
     let listed = if urls.is_empty() { variable("PEER_URLS") } else { quoted(&urls.join(",")) };
     let mut command = format!("{NAME} recover --dry-run --peer-urls={listed}");
+    let instruction = format!("{condition}, preview a recovery. Without --dry-run, it is made");
+    if facts.supervisor == Some(Supervisor::Helm) {
+        finding.step_at(seen, instruction, as_peer_in_pod(&command));
+        return;
+    }
     // A member that waits reports no flags, so `Facts::flag` gives variables for its files.
     let needs_variables = seen.is_away_for_repair()
         && urls.iter().chain([&seen.endpoint]).any(|url| url.starts_with("https:"));
@@ -244,7 +249,6 @@ fn preview_recovery(
             command += &format!(" --{flag}={}", Facts::flag(seen, flag));
         }
     }
-    let instruction = format!("{condition}, preview a recovery. Without --dry-run, it is made");
     finding.step_at(seen, instruction, command);
 }
 
