@@ -313,6 +313,11 @@ async fn interrupt(scene: &mut Scene, loses_log: bool) -> Act {
         let id = scene.id(&scene.name(b)).await;
         scene.world.power_loss(b, Persistence::All).await;
         scene.skip_a_day(b);
+        // A repair reads each earlier folder, so its calls would otherwise grow faster than `call`.
+        let paths = scene.paths(b);
+        for dir in [&paths.log, &paths.stores] {
+            let _ = std::fs::remove_dir_all(dir.join(QUARANTINE));
+        }
         if loses_log {
             std::fs::write(scene.paths(b).db(), "").expect("it is there");
         } else {
