@@ -217,6 +217,20 @@ pub struct MemberReport {
     pub obstacle: ::prost::alloc::string::String,
     #[prost(string, tag = "25")]
     pub witness: ::prost::alloc::string::String,
+    #[prost(fixed64, tag = "26")]
+    pub flags_cluster_id: u64,
+    #[prost(uint64, optional, tag = "27")]
+    pub keys: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "28")]
+    pub last_write_time: ::core::option::Option<u64>,
+    #[prost(bool, tag = "29")]
+    pub is_damaged: bool,
+    #[prost(fixed64, tag = "30")]
+    pub cancelled: u64,
+    #[prost(string, repeated, tag = "31")]
+    pub flags_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(fixed64, tag = "32")]
+    pub witness_cluster_id: u64,
 }
 /// Nested message and enum types in `MemberReport`.
 pub mod member_report {
@@ -306,6 +320,9 @@ pub struct RecoveryOrder {
     /// Only for the member that leads.
     #[prost(int64, tag = "4")]
     pub revision: i64,
+    /// Only for a member that follows: it is the one that will get the order to lead.
+    #[prost(bool, tag = "5")]
+    pub is_chosen: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OrderRequest {
@@ -314,6 +331,15 @@ pub struct OrderRequest {
     pub process: u64,
     #[prost(message, optional, tag = "2")]
     pub order: ::core::option::Option<RecoveryOrder>,
+    /// The cluster that is being recovered, according to the data and to the flags of the chosen
+    /// member. A member of another one rejects the request.
+    #[prost(fixed64, tag = "3")]
+    pub cluster_id: u64,
+    #[prost(fixed64, tag = "4")]
+    pub flags_cluster_id: u64,
+    /// Instead of an order: the origin of the recovery to cancel.
+    #[prost(fixed64, tag = "5")]
+    pub cancels: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OrderResponse {}

@@ -94,6 +94,18 @@ def wipe(*members):
         shutil.rmtree(f"{dir}/m{member}.backups", ignore_errors=True)
 
 
+def wipe_and_freeze(member):
+    """Starts a member without data, whose disk then hangs until the returned process ends."""
+    wipe(member)
+    start(member)
+    waiting(member)
+    pid = processes[member].pid
+    hang = ["-etrace=fdatasync", "-einject=fdatasync:delay_enter=600s"]
+    freezer = spawn(["strace", "-f", "-o/dev/null", *hang, f"-p{pid}"], stderr=subprocess.PIPE)
+    freezer.stderr.readline()
+    return freezer
+
+
 def put(member, value):
     """Writes the test's only key, and returns the revision."""
     return json.loads(client(member, "put", "key", value, "-w", "json"))["header"]["revision"]
@@ -145,18 +157,18 @@ watched = client(1, "watch", "key", f"--rev={seen + 1}")
 check("a watcher that resumes must reload", "has been compacted" in watched, watched)
 
 print("-- two histories")
-seen = put(1, "only at m1")
+put(1, "only at m1")
 stop(1)
 wipe(2, 3)
 start(2, 3, setting="initial-cluster-state: new")
 ready(2, 3)
-put(2, "second history")
+before = put(2, "second history")
 start(1)
 waiting(1)
 until("the metric", lambda: "mainstay_history_conflict 1" in page(2, "metrics"))
 refuses("the operator must choose", "--keep=m1", recover())
 output = recovers("the chosen history goes on", "second history", "--keep=m2")
-check("the revision is above the loser's", put(2, "later") > seen)
+check("its cluster has not restarted", put(2, "later") == before + 1)
 check("the loser is named", "the writes that only m1 has" in output)
 until("m1 reports its old files", lambda: "keeping old files" in log(1))
 kept = glob.glob(f"{dir}/m1.etcd/**/quarantine/**/*.wal", recursive=True)
@@ -198,6 +210,36 @@ logged = re.findall(r"`kubectl -n store exec -it mainstay-1 -- mainstayctl (.*?)
 check("so does the log", logged)
 code, output = run(*logged[-1].split(), "--yes")
 check("its command works without a shell", code == 0, output if code else "")
+ready(*ALL)
+
+print("-- a recovery that is interrupted and cancelled")
+before = put(1, "as before")
+stop(2)
+freezer = wipe_and_freeze(3)
+earlier = log(1).count("a recovery has begun")
+command = spawn([ctl, "recover", f"--config-file={dir}/m1/mainstay.yaml", "--yes"])
+until("m1 has stopped", lambda: log(1).count("a recovery has begun") > earlier)
+command.kill()
+code, output = recover("--cancel")
+check("the command cancels it", code == 0 and "is cancelled" in output, output if code else "")
+freezer.terminate()
+start(2)
+ready(*ALL)
+check("the members continue as before", put(1, "before the freeze") == before + 1)
+refuses("nothing is left to cancel", "no recovery to cancel", recover("--cancel"))
+
+print("-- a member with a frozen disk, and one that is left out")
+stop(2)
+freezer = wipe_and_freeze(3)
+refuses("a misspelt name is an error", "no member is called m4", recover("--without=m4"))
+check("a member can be left out", "is left out" in recover("--without=m3", "--dry-run")[1])
+code, output = recover()
+check("the disk does not block the recovery", code == 0 and "not taken its order" in output, output)
+check("the survivor serves", client(1, "get", "key", "--print-value-only") == "before the freeze")
+start(2)
+waiting(2)
+check("a member that has missed it follows no minority", "have not followed" in log(2))
+freezer.terminate()
 ready(*ALL)
 
 print("-- a survivor with a damaged log")

@@ -11,6 +11,7 @@ use operator::{Action, Flag, Sequence};
 
 use super::Operator;
 use super::clients::name;
+use super::files::quarantined_stores;
 use super::oracle::Read;
 use super::recover::Command;
 
@@ -104,6 +105,7 @@ impl Operator {
                 _ if self.found.any() => return None,
                 Ok(read) => {
                     self.stop_drill().await;
+                    (0..self.size).for_each(|i| self.check_proofs(i, &read));
                     let oracle = self.oracle();
                     oracle.check_outcome(&read.writes);
                     let lacks_writes = !oracle.acknowledged.is_subset(&read.writes);
@@ -128,6 +130,17 @@ impl Operator {
             }
             if self.found.any() {
                 return None;
+            }
+        }
+    }
+
+    /// Checks the stores in quarantine that member `i` will delete after a week, against the `read`
+    /// of the final cluster.
+    fn check_proofs(&self, i: usize, read: &Read) {
+        for folder in quarantined_stores(&self.world.slots[i].disk.data_dir()) {
+            if folder.extension().is_some_and(|it| it == "contained") {
+                let doomed = self.read_dir(&folder).anywhere.applied;
+                self.oracle().check_proof(i, &doomed, &read.writes);
             }
         }
     }

@@ -477,6 +477,16 @@ impl Oracle {
         }
     }
 
+    /// Checks that the cluster serves the `doomed` writes, which machine `i` takes for contained.
+    pub(super) fn check_proof(&self, i: usize, doomed: &Writes, served: &Writes) {
+        let due = doomed - &self.keepsakes;
+        if let Some(lost) = due.difference(served).next() {
+            let name = &self.world.slots[i].name;
+            let text = format!("{name} will delete {}, which its cluster lacks", key(*lost));
+            self.report("last-copy-stays", &text);
+        }
+    }
+
     fn first_missing(&self, due: &Writes, served: &Writes) -> Option<String> {
         due.difference(served).find(|it| !self.destroyed.contains(it)).map(|it| key(*it))
     }

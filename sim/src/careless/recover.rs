@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mainstay_client::recover::Members;
-use mainstay_identity::plan;
+use mainstay_identity::{Choice, plan};
 use mainstay_runtime::Runtime;
 use operator::Action;
 
@@ -45,14 +45,14 @@ pub(super) async fn run_command(
 ) -> Result<(), String> {
     let members = Members { runtime, tls: None };
     let reports = members.survey(&command.peer_urls).await.reports;
-    let plan = plan(&reports, command.keep.as_deref(), command.allows_empty);
-    let plan = plan.map_err(|it| it.to_string())?;
-    before_orders(Survey {
-        urls: reports.iter().map(|it| it.url.clone()).collect(),
-        has_leader: reports.iter().any(|it| it.leader.is_some()),
-    });
-    let chosen = members.order(&plan).await.map_err(|it| it.to_string())?;
-    while !members.pending(&plan, &chosen).await.is_empty() {
+    let keep = command.keep.clone();
+    let choice = Choice { keep, allows_empty: command.allows_empty, ..Choice::default() };
+    let plan = plan(&reports, &choice).map_err(|it| it.to_string())?;
+    let is_outside = |url: &String| plan.outsiders.iter().any(|it| it.url == *url);
+    let urls = reports.iter().map(|it| it.url.clone()).filter(|url| !is_outside(url)).collect();
+    before_orders(Survey { urls, has_leader: !plan.restarts });
+    let ordered = members.order(&plan, &choice).await.map_err(|it| it.to_string())?;
+    while !members.pending(&ordered).await.is_empty() {
         sleep(Duration::from_secs(1)).await;
     }
     Ok(())
@@ -157,7 +157,9 @@ impl Operator {
         limit: Duration,
     ) -> Result<(), String> {
         let kept = command.keep.as_deref().and_then(|it| self.member_called(it));
-        let runtime = self.world.endpoint("recover").runtime().clone();
+        // A host with the same name would draw the same name for each recovery.
+        let host = format!("recover at {:?}", self.now());
+        let runtime = self.world.endpoint(&host).runtime().clone();
         let world = self.world.clone();
         let oracle = self.oracle.clone();
         let scratch = self.shelf.path().join("scratch");

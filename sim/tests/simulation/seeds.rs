@@ -127,7 +127,7 @@ fn only_the_loss_of_most_logs_needs_a_command() {
         ("3 write delete-store:1,2,3", Exit::ByItself),
         ("3 snapshot:1,2,3 write wait revert-store:1,2,3", Exit::ByItself),
         ("3 snapshot:2 write wait kill:1 wipe:1 revert:2", Exit::Recover),
-        ("3 snapshot:1,2,3 write wait partition:1,2 revert:1,3 wait revert:2", Exit::Recover),
+        ("3 snapshot:1,2,3 write wait partition:1,2 revert:1,3 wait", Exit::Recover),
         ("2 wait wipe:2", Exit::Recover),
         (
             "3 snapshot:2,3 write wait kill:2,3 delete-log:1 revert:2,3 start:2,3 write",
@@ -170,6 +170,14 @@ fn a_rejoining_member_keeps_its_writes_if_its_leader_is_rolled_back() {
     let steps = "2 replace:2 snapshot:1,2 write revert:1 write revert:1 wait".parse().unwrap();
     let result = run::run_plan(Plan::careless(702_375, steps), &Options::default());
     result.unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn an_order_to_rejoin_does_not_lead_back_to_the_losing_leader() {
+    let steps = "5 partition:2,4,5,3,1 write wipe:3,4,2 force-new:5,1:rolling wipe:4 write wipe:2 \
+                 wait";
+    let plan = Plan::careless(2_701_050_000_198, steps.parse().unwrap());
+    run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]

@@ -39,8 +39,6 @@ pub struct History {
     /// The last entry that is not applied and may be a client's write, or 0. A client may have got
     /// its acknowledgement, even if this member does not know that the entry is committed.
     pub last_write: Index,
-    /// The last entry that is not applied and changes the membership, or 0. Peers do not get it.
-    pub last_change: Index,
     /// A counter that grows with each write of a client. It is 0 in an empty cluster, and
     /// `u64::MAX` if it cannot be read.
     pub writes: u64,

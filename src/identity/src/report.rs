@@ -1,53 +1,13 @@
 //! What a member says about itself, and how two such reports relate.
 
-use mainstay_types::{ClusterId, FormatLevel, HistoryName, Index, NodeId, Revision, StoreId};
+use mainstay_types::{
+    ClusterId, FormatLevel, HistoryName, Index, LogPosition, NodeId, Revision, StoreId,
+};
 
-use crate::{Comparison, History, Order};
+use crate::{Comparison, History, Holds, Order, Place};
 
 /// The [`Report::origin`] of every cluster that began without data.
 pub const EMPTY_ORIGIN: HistoryName = HistoryName(1);
-
-/// What is in a member's data directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Holds {
-    /// The member is still reading or importing its directory.
-    #[default]
-    Unknown,
-    /// The directory is blank.
-    Nothing,
-    /// The directory is blank, and the member has learned that it had data before.
-    Lost,
-    /// Like `Lost`, but the data may still exist, in another place or in `--backup-dir`.
-    Absent,
-    /// The log and the store are usable.
-    Everything,
-    /// The log is intact, and the store needs a rebuild.
-    Log,
-    /// The files are intact, but the member has gone on after this copy. It must never vote with
-    /// them, because it may have promised more.
-    OldCopy,
-    /// The log or the store id is damaged or missing, so the member must not vote either.
-    Fragments,
-    /// The member has stopped, because it has writes that a running cluster lacks.
-    Fork,
-}
-
-impl Holds {
-    pub fn is_blank(self) -> bool {
-        matches!(self, Self::Nothing | Self::Lost | Self::Absent)
-    }
-
-    /// Returns `true` if the member still has every vote and entry that it has acknowledged under
-    /// its id.
-    pub fn keeps_promises(self) -> bool {
-        matches!(self, Self::Everything | Self::Log | Self::Fork)
-    }
-
-    /// Returns `true` if the directory is one complete, readable state of the member.
-    pub fn is_whole(self) -> bool {
-        matches!(self, Self::Everything | Self::OldCopy | Self::Fork)
-    }
-}
 
 /// One row of a member list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -61,8 +21,8 @@ pub struct Seat {
     pub has_served: bool,
     /// The data directory that the id is bound to.
     pub store: Option<StoreId>,
-    /// Where that directory lies. Empty if that is not known, as it is without a format level.
-    pub place: String,
+    /// Where that directory lies. That is not known without a format level.
+    pub place: Place,
 }
 
 impl Seat {
@@ -75,21 +35,12 @@ impl Seat {
         self.peer_urls.iter().any(|url| urls.contains(url))
     }
 
-    pub(crate) fn is_elsewhere(&self, place: &str) -> bool {
-        !self.place.is_empty() && self.place != place
-    }
-
-    /// Returns `true` if `place` has the same path on a volume that is mounted over this one, as
-    /// "/data on the volume at /data" is over "/data on the volume at /".
-    pub(crate) fn lies_beneath(&self, place: &str) -> bool {
-        // A `--wal-dir` adds a second part.
-        self.place.split(" and ").count() == place.split(" and ").count()
-            && self.place.split(" and ").zip(place.split(" and ")).all(|(below, above)| {
-                let mounts = below.rsplit_once(" at ").zip(above.rsplit_once(" at "));
-                let is_deeper =
-                    mounts.is_some_and(|((_, below), (_, above))| above.len() > below.len());
-                below == above || (is_deeper && below.split(' ').next() == above.split(' ').next())
-            })
+    /// Returns `true` if `peer` has answered at this seat's URL, and is its member or a successor
+    /// of it. An address can be given to an unrelated server while it is still listed.
+    pub(crate) fn is_taken_by(&self, peer: &Report) -> bool {
+        let has_directory = self.store.is_some() && self.store == peer.store;
+        let has_name = self.name == peer.name || self.name.is_empty() || peer.name.is_empty();
+        self.peer_urls.contains(&peer.url) && (has_directory || has_name)
     }
 }
 
@@ -105,10 +56,14 @@ pub struct Report {
     /// The member's URLs according to `--initial-cluster`, and then the advertised ones.
     pub peer_urls: Vec<String>,
     /// The paths of the data directory and the WAL, and the volumes that they are on.
-    pub place: String,
+    pub place: Place,
     /// A hash of `--initial-cluster-token`.
     pub token: u64,
     pub cluster: ClusterId,
+    /// The id that a new cluster would get from the member's flags.
+    pub flags_cluster: ClusterId,
+    /// The URLs of the other members in `--initial-cluster`.
+    pub flags_peers: Vec<String>,
     /// The name of the state with which the cluster began, or with which `recover` continued it.
     /// It keeps members apart that were restored from different backups with equal flags.
     pub origin: Option<HistoryName>,
@@ -134,15 +89,25 @@ pub struct Report {
     /// How far the WAL of each directory has been durable and committed.
     pub watermarks: Vec<(StoreId, Index)>,
     pub revision: Revision,
+    /// The number of keys in the store, if that is known.
+    pub keys: Option<u64>,
+    /// When this process last applied a client's write, in seconds since the Unix epoch.
+    pub last_write_time: Option<u64>,
+    /// Whether some keys in the store are known to be unreadable or wrong.
+    pub is_damaged: bool,
     pub cluster_level: FormatLevel,
     pub store_level: FormatLevel,
     /// The order of `recover` that the member has not completed yet.
     pub order: Option<Order>,
+    /// The name of the recovery that this member has refused to lead.
+    pub cancelled: Option<HistoryName>,
     /// Why the member waits, for operators.
     pub obstacle: String,
     /// The URL of the peer whose cluster the member waits for, or empty. A blank member has no
     /// member list, so `recover` might not find that peer otherwise.
     pub witness: String,
+    /// The id of that peer's cluster, or 0.
+    pub witness_cluster: ClusterId,
 }
 
 impl Report {
@@ -161,6 +126,30 @@ impl Report {
 
     pub fn voters(&self) -> impl Iterator<Item = &Seat> {
         self.seats.iter().filter(|it| !it.is_learner)
+    }
+
+    /// Returns `true` if `count` of this member's voters are a quorum.
+    pub fn is_majority(&self, count: usize) -> bool {
+        count > self.voters().count() / 2
+    }
+
+    /// Returns `true` if `peer` has answered for one of this member's seats.
+    pub(crate) fn lists(&self, peer: &Self) -> bool {
+        self.seats.iter().any(|seat| seat.is_taken_by(peer))
+    }
+
+    /// Returns `true` if `label` is the member's name, or the URL at which it has answered.
+    pub fn is_called(&self, label: &str) -> bool {
+        self.name == label || self.url == label
+    }
+
+    /// Says that the member's Raft node runs, which it does only with an intact directory.
+    pub fn running(self) -> Self {
+        Self { holds: Holds::Everything, is_running: true, ..self }
+    }
+
+    pub(crate) fn last_position(&self) -> Option<LogPosition> {
+        self.history.as_ref().map(|it| it.position(it.last))
     }
 
     pub(crate) fn committed(&self) -> Index {
@@ -202,12 +191,13 @@ impl Report {
 
     /// Returns `true` if `self` proves a removal that `other` could not take from a handshake,
     /// because it does not know the directory of `self`.
-    pub fn confirms_removal_of(&self, other: &Self) -> bool {
-        self.is_running
-            && other.seat(self.member).map_or(other.seats.is_empty(), |it| it.store.is_none())
-            && self.has_removed(other)
-            && !self.has_replaced(other)
-            && !self.has_forked_from(other)
+    pub(crate) fn confirms_removal_of(&self, other: &Self) -> bool {
+        let is_unknown = match other.seat(self.member) {
+            Some(seat) => seat.store.is_none(),
+            None => other.seats.is_empty(),
+        };
+        let has_removed = self.has_removed(other) && !self.has_replaced(other);
+        self.is_running && is_unknown && has_removed && !self.has_forked_from(other)
     }
 
     /// Returns `true` if `self` and `other` were never in one cluster. Equal flags give equal
@@ -231,35 +221,57 @@ impl Report {
         self.origin.zip(other.origin).is_some_and(|(a, b)| a != b) && !self.has_met(other)
     }
 
-    /// Compares everything that is known about the pasts of two members.
-    pub(crate) fn compare(&self, other: &Self) -> Comparison {
+    /// Returns `true` unless a recovery or a restore lies between the two members. A member from
+    /// before 0.4.0 may not know its origin.
+    pub(crate) fn has_origin_of(&self, other: &Self) -> bool {
+        match (self.origin, other.origin) {
+            (Some(own), Some(theirs)) => own == theirs,
+            _ => true,
+        }
+    }
+
+    /// Returns `true` if a recovery, rather than a rejoin, may have replaced the directory of
+    /// `other`. A recovery always gives a random origin, even if `other` does not know its own.
+    pub(crate) fn may_have_recovered_from(&self, other: &Self) -> bool {
+        let has_new_origin = self.origin.is_some_and(|it| it != EMPTY_ORIGIN);
+        has_new_origin && self.origin != other.origin && self.has_replaced(other)
+    }
+
+    /// Returns `true` if only Raft lies between the two members: no fork, recovery or restore.
+    pub fn has_history_of(&self, other: &Self) -> bool {
+        self.has_origin_of(other) && !self.has_forked_from(other)
+    }
+
+    /// Returns `true` if the cluster of `other` would know this member, had it been a part of it.
+    fn is_unknown_to(&self, other: &Self) -> bool {
         // Without its store, a member has no member list. But its cluster must know a directory
         // that has served.
-        let is_unknown = |a: &Self, b: &Self| {
-            a.seats.is_empty()
-                && a.has_served
-                && !b.seats.is_empty()
-                && !b.knows(a)
-                && !b.has_removed(a)
-        };
+        let is_storeless = self.seats.is_empty() && self.has_served && !other.seats.is_empty();
         // A member whose id is bound to another directory has lost its data, and began again.
-        let has_other_store = |a: &Self, b: &Self| {
-            let bound = b.seat(a.member).and_then(|it| it.store);
-            bound.zip(a.store).is_some_and(|(bound, store)| bound != store) && !b.knows(a)
-        };
-        // A cluster forgets the directory of a member that it removes, and a second bootstrap
-        // repeats the ids and the first terms. A removed member therefore has to prove the common
-        // past.
-        let is_unproven = |a: &Self, b: &Self| {
-            let histories = a.history.as_ref().zip(b.history.as_ref());
-            let mut ids = a.seats.iter().map(|it| it.id).chain([a.member]);
-            (a.has_served || a.seat(a.member).is_some_and(|it| it.store.is_some()))
-                && b.seat(a.member).is_none()
-                && ids.any(|id| b.removed.contains(&id))
-                && !a.has_met(b)
-                && histories.is_some_and(|(a, b)| !a.shares_name_with(b))
-        };
-        let is_apart = |a, b| is_unknown(a, b) || has_other_store(a, b) || is_unproven(a, b);
+        let bound = other.seat(self.member).and_then(|it| it.store);
+        let has_other_store = bound.is_some() && self.store.is_some() && bound != self.store;
+
+        let should_be_known = has_other_store || (is_storeless && !other.has_removed(self));
+        should_be_known && !other.knows(self)
+    }
+
+    /// Returns `true` if `other` has removed an id of this member's list, and nothing proves a
+    /// common past. A cluster forgets the directory of a member that it removes, and a second
+    /// bootstrap repeats the ids and the first terms.
+    fn has_unproven_past_with(&self, other: &Self) -> bool {
+        let Some(own) = &self.history else { return false };
+        let Some(theirs) = &other.history else { return false };
+        let is_bound = self.seat(self.member).is_some_and(|it| it.store.is_some());
+        let has_run = self.has_served || is_bound;
+        let mut ids = self.seats.iter().map(|it| it.id).chain([self.member]);
+        let is_left_out =
+            other.seat(self.member).is_none() && ids.any(|id| other.removed.contains(&id));
+        has_run && is_left_out && !self.has_met(other) && !own.shares_name_with(theirs)
+    }
+
+    /// Compares everything that is known about the pasts of two members.
+    pub(crate) fn compare(&self, other: &Self) -> Comparison {
+        let is_apart = |a: &Self, b: &Self| a.is_unknown_to(b) || a.has_unproven_past_with(b);
         if self.is_stranger_to(other)
             || self.has_other_origin(other)
             || is_apart(self, other)
@@ -287,23 +299,34 @@ impl Report {
         }
     }
 
+    /// Like [`Report::has_writes_beyond`], but also for writes at the end of the log that this
+    /// member does not know to be committed. A leader may have acknowledged them before it failed.
+    pub(crate) fn may_have_writes_beyond(&self, other: &Self) -> bool {
+        let has_tail = match (self.compare(other), &self.history) {
+            (Comparison::Agree(upto), Some(history)) => history.last_write > upto,
+            _ => false,
+        };
+        let is_longer = self.last_position() > other.last_position();
+        self.has_writes_beyond(other) || (has_tail && is_longer)
+    }
+
+    /// Counts the writes that this member has and `other` lacks. Returns `None` if the counter is
+    /// unreadable, or may include a jump of the revision.
+    pub fn count_writes_beyond(&self, other: &Self) -> Option<u64> {
+        let shared = match self.compare(other) {
+            Comparison::Forked { shared_writes: 0 } => return None,
+            Comparison::Forked { shared_writes } => shared_writes,
+            Comparison::Agree(_) => other.writes(),
+        };
+        let is_countable = self.writes() < u64::MAX && self.has_origin_of(other);
+        let count = self.writes().saturating_sub(shared);
+        (is_countable && count > 0).then_some(count)
+    }
+
     /// Returns `true` if this member's history provably contains that of `other`, so that the files
     /// of `other` may be deleted.
     pub fn contains(&self, other: &Self) -> bool {
         let histories = self.history.as_ref().zip(other.history.as_ref());
         other.writes() == 0 || histories.is_some_and(|(own, other)| own.contains(other))
-    }
-
-    /// Returns `true` if a recovery should keep this member's history rather than that of `other`.
-    /// A member that has all writes of the other wins. Within one history, the longer log wins, as
-    /// in an election. Among forks, more writes win.
-    pub(crate) fn outranks(&self, other: &Self) -> bool {
-        let is_fork = self.has_forked_from(other);
-        let rank = |it: &Self, rival: &Self| {
-            let last = it.history.as_ref().map(|history| history.position(history.last));
-            let writes = if is_fork { it.writes() } else { 0 };
-            (it.has_writes_beyond(rival), writes, last, it.holds.is_whole(), it.store)
-        };
-        rank(self, other) > rank(other, self)
     }
 }

@@ -3,8 +3,10 @@
 
 use crate::Holds::{Absent, Everything, Fork, Fragments, Log, Lost, Nothing, OldCopy};
 use crate::Peer::{
-    Ahead, Alone, Bystander, Doubtful, Elsewhere, Fellow, Foreign, Founding, Incompatible, Invited,
-    Rival, Silent, Starting, Successor, Twin, Unlisted, Vacancy, Wary,
+    Ahead, BeganOurCluster, BlankWithPast, ContradictsFlags, DoesNotListUs, ExpectsOtherPlace,
+    HasUnusedId, LacksOurWrites, ListsUsAsNewLearner, ListsUsDespiteLoneFlags, MayHaveData,
+    NoneKnown, OtherHistory, OtherToken, RunsOurDirectory, SameHistory, Silent, Unconfirmed,
+    WentOnWithoutUs,
 };
 use crate::{Holds, Intent, Peer, Permit};
 
@@ -17,6 +19,8 @@ pub enum Command {
     Follow,
     /// `recover` has chosen the history of this member.
     Lead,
+    /// `recover` has stopped this member, and the chosen one has refused to go on.
+    Cancel,
 }
 
 /// Everything that a decision depends on.
@@ -31,11 +35,8 @@ pub struct Facts {
     pub peer: Peer,
     /// Whether that peer is a leader, so that its cluster has a quorum.
     pub has_quorum: bool,
-    /// Whether a peer can send later writes of this history, which no quorum is there to spread.
-    pub can_catch_up: bool,
-    /// For a blank member: all listed members respond, and none has data. For any other member: all
-    /// voters are present and cannot elect a leader, and this member has the longest log.
-    pub is_everyone_here: bool,
+    /// Whether all members in the flags respond, and none has data.
+    pub is_everyone_blank: bool,
 }
 
 /// What the member does next. It asks again after each step except `Open` and `Refuse`.
@@ -49,14 +50,16 @@ pub enum Step {
     Join,
     /// Replace the store with a peer's copy. The id stays.
     Rebuild,
-    /// Replace an intact store with a peer's later state. Whether the member may vote stays as is.
-    CatchUp,
     /// Get a new id from the leader, quarantine the files, and begin again as a learner.
     Rejoin,
     /// Stop, and record that the member must never vote with this directory again.
     Retire,
     /// Stop, and record that the directory has writes that its cluster lacks.
     Halt,
+    /// Forget a fork that has ended.
+    ClearFork,
+    /// Forget the order of a recovery that was cancelled.
+    ClearOrder,
     /// Continue this member's history alone. All other members must rejoin.
     Lead,
     Wait(Wait),
@@ -85,9 +88,9 @@ pub enum Wait {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Refusal {
-    Twin,
+    Duplicate,
     Removed,
-    Incompatible,
+    WrongFlags,
     /// The flags say that the cluster exists, but none of its members responds.
     Unreachable,
     /// The member needs a repair, and may not or cannot make it.
@@ -107,31 +110,18 @@ pub struct Case {
 
 impl Facts {
     fn is_automatic(&self) -> bool {
-        self.command.is_none() && self.peer != Twin
+        self.command.is_none() && self.peer != RunsOurDirectory
     }
 
     /// The directory can vote, but a peer proves that it must not.
     fn is_outdated(&self) -> bool {
-        self.is_automatic()
-            && self.holds.keeps_promises()
-            && matches!(self.peer, Successor | Elsewhere | Doubtful | Invited | Vacancy)
+        let is_refuted = self.peer.offers_seat() || self.peer.remembers_member();
+        self.is_automatic() && self.holds.keeps_promises() && is_refuted
     }
 
-    fn catches_up(&self) -> bool {
-        let is_eligible = matches!(self.holds, Everything | OldCopy) && self.peer != Rival;
-        let is_allowed = self.is_automatic() && self.permit == Permit::Allowed;
-        is_allowed && is_eligible && !self.is_outdated() && self.can_catch_up
-    }
-
-    fn is_heir(&self) -> bool {
-        let is_eligible = self.holds.is_whole() && self.permit != Permit::Off && !self.catches_up();
-        self.is_automatic() && !self.is_outdated() && is_eligible && self.is_everyone_here
-    }
-
-    /// None of the rules above applies, and the directory is one of `holds`.
+    /// No command or proof decides, and the directory is one of `holds`.
     fn has(&self, holds: &[Holds]) -> bool {
-        let is_decided = self.is_outdated() || self.catches_up() || self.is_heir();
-        self.is_automatic() && !is_decided && holds.contains(&self.holds)
+        self.is_automatic() && !self.is_outdated() && holds.contains(&self.holds)
     }
 
     fn needs_id(&self) -> bool {
@@ -139,35 +129,36 @@ impl Facts {
     }
 
     fn needs_rebuild(&self) -> bool {
-        self.has(&[Log]) && !matches!(self.peer, Rival | Unlisted | Incompatible)
+        self.has(&[Log]) && !matches!(self.peer, LacksOurWrites | DoesNotListUs | ContradictsFlags)
     }
 
     fn needs_rejoin(&self) -> bool {
-        self.needs_id() && matches!(self.peer, Successor | Ahead | Fellow)
+        self.needs_id() && matches!(self.peer, WentOnWithoutUs | Ahead | SameHistory)
     }
 
     /// No peer has a cluster for this member.
     fn finds_no_cluster(&self) -> bool {
-        matches!(self.peer, Alone | Silent | Bystander | Wary | Starting)
+        matches!(self.peer, NoneKnown | Silent | OtherHistory | BlankWithPast | MayHaveData)
     }
 
     fn may_bootstrap(&self) -> bool {
         let is_unopposed = match (self.peer, self.intent) {
-            (Founding, _) => true,
-            (Alone | Silent | Bystander, Intent::New) => true,
-            (Alone | Silent | Bystander | Wary, Intent::New | Intent::Unanimous) => {
-                self.is_everyone_here
-            }
+            (BeganOurCluster, _) => true,
+            (NoneKnown | Silent | OtherHistory, Intent::New) => true,
+            (
+                NoneKnown | Silent | OtherHistory | BlankWithPast,
+                Intent::New | Intent::Unanimous,
+            ) => self.is_everyone_blank,
             _ => false,
         };
         (self.has(&[Nothing]) && is_unopposed)
-            || (self.has(&[Lost]) && self.peer == Founding && self.is_everyone_here)
+            || (self.has(&[Lost]) && self.peer == BeganOurCluster && self.is_everyone_blank)
     }
 
     /// The member had data, and no peer takes it back.
     fn is_orphan(&self) -> bool {
         self.has(&[Lost, Absent, OldCopy, Fragments])
-            && (self.finds_no_cluster() || self.peer == Founding)
+            && (self.finds_no_cluster() || self.peer == BeganOurCluster)
             && !self.may_bootstrap()
     }
 
@@ -177,11 +168,29 @@ impl Facts {
     }
 
     fn gives_up_early(&self) -> bool {
-        self.intent == Intent::Existing && matches!(self.peer, Alone | Silent | Bystander)
+        self.intent == Intent::Existing && matches!(self.peer, NoneKnown | Silent | OtherHistory)
     }
 
     fn waits_to_be_added(&self) -> bool {
-        self.needs_id() && matches!(self.intent, Intent::Join | Intent::Unanimous)
+        self.needs_id() && self.intent.wants_promotion()
+    }
+
+    fn needs_repair(&self) -> bool {
+        self.needs_rebuild() || self.needs_rejoin()
+    }
+
+    /// The member needs an id, and only a quorum that is missing could give it one.
+    fn lacks_quorum(&self) -> bool {
+        let would_rejoin = self.needs_rejoin() && self.permit == Permit::Allowed;
+        let is_invited = self.needs_id() && self.peer == ListsUsAsNewLearner;
+        let finds_no_leader = (would_rejoin || is_invited) && !self.has_quorum;
+        let is_unconfirmed = self.needs_id() && self.peer == Unconfirmed;
+        let finds_no_cluster = self.is_orphan() && !self.gives_up_as_orphan();
+        finds_no_leader || is_unconfirmed || finds_no_cluster
+    }
+
+    fn gives_up_as_orphan(&self) -> bool {
+        self.is_orphan() && (self.peer == NoneKnown || self.permit == Permit::Off)
     }
 }
 
@@ -198,29 +207,23 @@ const fn case(
 pub const CASES: &[Case] = &[
     case("intact", Step::Open,
         "The directory is intact, and no peer proves it wrong.",
-        |it| it.has(&[Everything]) && it.peer != Rival),
-    case("copy-runs", Step::Refuse(Refusal::Twin),
+        |it| it.has(&[Everything]) && it.peer != LacksOurWrites),
+    case("copy-runs", Step::Refuse(Refusal::Duplicate),
         "Another process runs with a copy of this directory.",
-        |it| it.command.is_none() && it.peer == Twin),
+        |it| it.command.is_none() && it.peer == RunsOurDirectory),
     case("outdated", Step::Retire,
-        "The directory is an old copy, or the cluster has gone on without it.",
+        "A listed member proves that the directory is old, or was replaced.",
         Facts::is_outdated),
     case("forked", Step::Halt,
         "A working cluster lacks writes of this member, and has writes of its own.",
-        |it| it.has(&[Everything, Log]) && it.peer == Rival),
+        |it| it.has(&[Everything, Log]) && it.peer == LacksOurWrites),
     case("two-histories", Step::Wait(Wait::TwoHistories),
         "The directory may be the only copy of some writes.",
-        |it| (it.has(&[Fork]) && !matches!(it.peer, Fellow | Ahead))
-            || (it.needs_id() && it.peer == Rival)),
-    case("fork-ended", Step::Open,
+        |it| (it.has(&[Fork]) && !it.peer.has_same_history())
+            || (it.needs_id() && it.peer == LacksOurWrites)),
+    case("fork-ended", Step::ClearFork,
         "After a fork, the peers have this member's history again.",
-        |it| it.has(&[Fork]) && matches!(it.peer, Fellow | Ahead)),
-    case("last-holder", Step::CatchUp,
-        "Members were rolled back, and a peer has later writes that no quorum can spread.",
-        Facts::catches_up),
-    case("all-present", Step::Lead,
-        "All voters are present, none can be elected, half have files, and this log is longest.",
-        Facts::is_heir),
+        |it| it.has(&[Fork]) && it.peer.has_same_history()),
 
     case("damaged-store", Step::Rebuild,
         "The store is damaged, and the log is intact.",
@@ -229,30 +232,27 @@ pub const CASES: &[Case] = &[
         "The directory is blank, old or has a damaged log, and the others have a quorum.",
         |it| it.needs_rejoin() && it.permit == Permit::Allowed && it.has_quorum),
     case("no-quorum", Step::Wait(Wait::NoQuorum),
-        "The member needs a new ID, and the others have no quorum.",
-        |it| (it.needs_rejoin() && it.permit == Permit::Allowed && !it.has_quorum)
-            || (it.needs_id() && it.peer == Invited && !it.has_quorum)
-            || (it.is_orphan() && it.peer != Alone && it.permit != Permit::Off)),
+        "The member needs a new ID, and has no quorum that could give it one.",
+        Facts::lacks_quorum),
     case("misplaced", Step::Wait(Wait::Misplaced),
         "The member had its data at another path or volume, or its flags describe a lone member.",
-        |it| it.needs_id() && matches!(it.peer, Elsewhere | Doubtful)),
+        |it| it.needs_id() && matches!(it.peer, ExpectsOtherPlace | ListsUsDespiteLoneFlags)),
     case("faulty-machine", Step::Wait(Wait::Exhausted),
         "The member needs its fourth repair within a day.",
-        |it| (it.needs_rebuild() || it.needs_rejoin()) && it.permit == Permit::Exhausted),
+        |it| it.needs_repair() && it.permit == Permit::Exhausted),
     case("no-repair", Step::Refuse(Refusal::NoRepair),
         "The member needs a repair, but repairs are off or it has no peers.",
-        |it| ((it.needs_rebuild() || it.needs_rejoin()) && it.permit == Permit::Off)
-            || (it.is_orphan() && (it.peer == Alone || it.permit == Permit::Off))),
+        |it| (it.needs_repair() && it.permit == Permit::Off) || it.gives_up_as_orphan()),
 
     case("new-cluster", Step::Bootstrap,
         "The directory is blank, the flags allow a new cluster, and no peer objects.",
         Facts::may_bootstrap),
     case("added", Step::Join,
         "The cluster has an unused ID for this member.",
-        |it| it.needs_id() && it.peer == Vacancy),
+        |it| it.needs_id() && it.peer == HasUnusedId),
     case("invited", Step::Rejoin,
         "The cluster lists this member as a new learner, and the member wants a vote.",
-        |it| it.needs_id() && it.peer == Invited && it.has_quorum),
+        |it| it.needs_id() && it.peer == ListsUsAsNewLearner && it.has_quorum),
     case("early", Step::Wait(Wait::ForPeers),
         "The directory is blank, and a peer may have data.",
         |it| it.is_early() && !it.gives_up_early()),
@@ -261,16 +261,17 @@ pub const CASES: &[Case] = &[
         |it| it.is_early() && it.gives_up_early()),
     case("not-added", Step::Wait(Wait::ToBeAdded),
         "The member has `--join` or `unanimous`, and the cluster does not list it.",
-        |it| it.waits_to_be_added() && it.peer == Unlisted),
+        |it| it.waits_to_be_added() && it.peer == DoesNotListUs),
     case("removed", Step::Refuse(Refusal::Removed),
         "The member needs a repair, and an operator has removed it.",
-        |it| (it.has(&[Log]) || it.needs_id()) && !it.waits_to_be_added() && it.peer == Unlisted),
+        |it| (it.has(&[Log]) || it.needs_id()) && !it.waits_to_be_added()
+            && it.peer == DoesNotListUs),
     case("other-token", Step::Wait(Wait::OtherCluster),
         "The flags describe a new cluster, and another one still runs at their URLs.",
-        |it| it.needs_id() && it.peer == Foreign),
-    case("wrong-flags", Step::Refuse(Refusal::Incompatible),
+        |it| it.needs_id() && it.peer == OtherToken),
+    case("wrong-flags", Step::Refuse(Refusal::WrongFlags),
         "The flags contradict the running cluster, or the peers run etcd.",
-        |it| (it.has(&[Log]) || it.needs_id()) && it.peer == Incompatible),
+        |it| (it.has(&[Log]) || it.needs_id()) && it.peer == ContradictsFlags),
 
     case("forced", Step::Open,
         "`--force-new-cluster` is set, and no peer knows better.",
@@ -287,6 +288,9 @@ pub const CASES: &[Case] = &[
     case("recovering", Step::Wait(Wait::Recovery),
         "`recover` has stopped this member, and has not finished.",
         |it| it.command == Some(Command::Follow) && !it.has_quorum),
+    case("cancelled", Step::ClearOrder,
+        "The member that `recover` has chosen has cancelled the recovery.",
+        |it| it.command == Some(Command::Cancel)),
 ];
 
 impl Wait {
@@ -327,36 +331,37 @@ mod tests {
     use super::*;
 
     fn all_facts() -> Vec<Facts> {
-        use Command::{Follow, Force, Lead};
+        use Command::{Cancel, Follow, Force, Lead};
         let peers = [
-            Alone,
+            NoneKnown,
             Silent,
-            Bystander,
-            Wary,
-            Fellow,
+            OtherHistory,
+            BlankWithPast,
+            SameHistory,
             Ahead,
-            Foreign,
-            Incompatible,
-            Unlisted,
-            Founding,
-            Starting,
-            Vacancy,
-            Invited,
-            Doubtful,
-            Successor,
-            Elsewhere,
-            Rival,
-            Twin,
+            OtherToken,
+            ContradictsFlags,
+            DoesNotListUs,
+            BeganOurCluster,
+            MayHaveData,
+            HasUnusedId,
+            ListsUsAsNewLearner,
+            ListsUsDespiteLoneFlags,
+            WentOnWithoutUs,
+            Unconfirmed,
+            ExpectsOtherPlace,
+            LacksOurWrites,
+            RunsOurDirectory,
         ];
-        assert_eq!(peers.len(), Twin as usize + 1);
+        assert_eq!(peers.len(), RunsOurDirectory as usize + 1);
         let mut all = Vec::new();
-        for command in [None, Some(Force), Some(Follow), Some(Lead)] {
+        for command in [None, Some(Force), Some(Follow), Some(Lead), Some(Cancel)] {
             for holds in [Nothing, Lost, Absent, Everything, Log, OldCopy, Fragments, Fork] {
                 for intent in [Intent::New, Intent::Unanimous, Intent::Existing, Intent::Join] {
                     for permit in [Permit::Allowed, Permit::Exhausted, Permit::Off] {
                         let facts = |peer, bits: u8| {
                             let has_quorum = bits & 1 != 0;
-                            let is_everyone_here = bits & 2 != 0;
+                            let is_everyone_blank = bits & 2 != 0;
                             Facts {
                                 command,
                                 holds,
@@ -364,11 +369,10 @@ mod tests {
                                 permit,
                                 peer,
                                 has_quorum,
-                                can_catch_up: bits & 4 != 0,
-                                is_everyone_here,
+                                is_everyone_blank,
                             }
                         };
-                        all.extend((0..8).flat_map(|bits| peers.map(|peer| facts(peer, bits))));
+                        all.extend((0..4).flat_map(|bits| peers.map(|peer| facts(peer, bits))));
                     }
                 }
             }
@@ -395,9 +399,9 @@ mod tests {
             Step::Bootstrap => "bootstraps",
             Step::Join => "joins",
             Step::Rebuild => "rebuilds",
-            Step::CatchUp => "fetches them first",
+            Step::ClearFork | Step::ClearOrder => "continues as before",
             Step::Rejoin => "rejoins",
-            Step::Retire => "gives up its ID",
+            Step::Retire => "stops voting",
             Step::Halt => "stops serving",
             Step::Lead => "goes on alone; the others rejoin",
             Step::Wait(wait) if wait.ends_with_recover() => "waits; `recover` can end that",

@@ -5,7 +5,7 @@ use mainstay_types::{
     ClusterId, FormatLevel, HistoryName, Index, LogPosition, NodeId, Revision, StoreId, Term,
 };
 
-use crate::{History, Holds, Order, Report, SPANS_MAX, Seat, Span};
+use crate::{History, Holds, Instruction, Order, Place, Report, SPANS_MAX, Scope, Seat, Span};
 
 const HOLDS: [(Holds, member_report::Holds); 8] = [
     (Holds::Nothing, member_report::Holds::Nothing),
@@ -49,7 +49,6 @@ impl From<&wire::LogHistory> for History {
             last: Index(history.last),
             committed: Index(history.committed),
             last_write: Index(history.last_write),
-            last_change: Index(0),
             writes: history.writes,
         }
     }
@@ -58,11 +57,11 @@ impl From<&wire::LogHistory> for History {
 impl From<Order> for wire::RecoveryOrder {
     fn from(order: Order) -> Self {
         match order {
-            Order::Follow { cluster, origin } => {
-                Self { leads: false, origin: origin.0, cluster_id: cluster.0, revision: 0 }
+            Order::Follow { cluster, origin, is_chosen } => {
+                Self { origin: origin.0, cluster_id: cluster.0, is_chosen, ..Self::default() }
             }
             Order::Lead { origin, revision } => {
-                Self { leads: true, origin: origin.0, cluster_id: 0, revision: revision.0 }
+                Self { leads: true, origin: origin.0, revision: revision.0, ..Self::default() }
             }
         }
     }
@@ -71,10 +70,42 @@ impl From<Order> for wire::RecoveryOrder {
 impl From<wire::RecoveryOrder> for Order {
     fn from(order: wire::RecoveryOrder) -> Self {
         let origin = HistoryName(order.origin);
-        match order.leads {
-            true => Self::Lead { origin, revision: Revision(order.revision) },
-            false => Self::Follow { cluster: ClusterId(order.cluster_id), origin },
+        if order.leads {
+            return Self::Lead { origin, revision: Revision(order.revision) };
         }
+        Self::Follow { cluster: ClusterId(order.cluster_id), origin, is_chosen: order.is_chosen }
+    }
+}
+
+impl Instruction {
+    /// Makes the request for the member whose report has this `process`.
+    pub fn to_wire(self, scope: Scope, process: u64) -> wire::OrderRequest {
+        let mut request = wire::OrderRequest {
+            process,
+            cluster_id: scope.cluster.0,
+            flags_cluster_id: scope.flags_cluster.0,
+            ..wire::OrderRequest::default()
+        };
+        match self {
+            Self::Store(order) => request.order = Some(order.into()),
+            Self::Cancel(name) => request.cancels = name.0,
+        }
+        request
+    }
+
+    /// Returns `None` if the request asks for nothing.
+    pub fn from_wire(request: &wire::OrderRequest) -> Option<Self> {
+        match request.order {
+            Some(order) => Some(Self::Store(order.into())),
+            None => HistoryName::new(request.cancels).map(Self::Cancel),
+        }
+    }
+}
+
+impl From<&wire::OrderRequest> for Scope {
+    fn from(request: &wire::OrderRequest) -> Self {
+        let cluster = ClusterId(request.cluster_id);
+        Self { cluster, flags_cluster: ClusterId(request.flags_cluster_id) }
     }
 }
 
@@ -87,7 +118,7 @@ impl From<Report> for wire::MemberReport {
             is_learner: it.is_learner,
             has_served: it.has_served,
             store_id: it.store.unwrap_or_default().0,
-            place: it.place,
+            place: it.place.to_string(),
         };
         let replaced = |(id, store): (NodeId, StoreId)| wire::Seat {
             id: id.0,
@@ -103,7 +134,7 @@ impl From<Report> for wire::MemberReport {
             process: it.process,
             name: it.name,
             peer_urls: it.peer_urls,
-            place: it.place,
+            place: it.place.to_string(),
             token_hash: it.token,
             cluster_id: it.cluster.0,
             origin: it.origin.unwrap_or_default().0,
@@ -124,6 +155,13 @@ impl From<Report> for wire::MemberReport {
             order: it.order.map(Into::into),
             obstacle: it.obstacle,
             witness: it.witness,
+            witness_cluster_id: it.witness_cluster.0,
+            flags_cluster_id: it.flags_cluster.0,
+            flags_peers: it.flags_peers,
+            keys: it.keys,
+            last_write_time: it.last_write_time,
+            is_damaged: it.is_damaged,
+            cancelled: it.cancelled.unwrap_or_default().0,
         }
     }
 }
@@ -138,7 +176,7 @@ impl Report {
             is_learner: it.is_learner,
             has_served: it.has_served,
             store: StoreId::new(it.store_id),
-            place: it.place,
+            place: Place::parse(&it.place),
         };
         let holds = HOLDS.iter().find(|(_, sent)| *sent == it.holds()).map(|it| it.0);
         Self {
@@ -147,7 +185,7 @@ impl Report {
             holds: holds.unwrap_or_default(),
             name: it.name,
             peer_urls: it.peer_urls,
-            place: it.place,
+            place: Place::parse(&it.place),
             token: it.token_hash,
             cluster: ClusterId(it.cluster_id),
             origin: HistoryName::new(it.origin),
@@ -172,6 +210,13 @@ impl Report {
             order: it.order.map(Into::into),
             obstacle: it.obstacle,
             witness: it.witness,
+            witness_cluster: ClusterId(it.witness_cluster_id),
+            flags_cluster: ClusterId(it.flags_cluster_id),
+            flags_peers: it.flags_peers,
+            keys: it.keys,
+            last_write_time: it.last_write_time,
+            is_damaged: it.is_damaged,
+            cancelled: HistoryName::new(it.cancelled),
         }
     }
 }

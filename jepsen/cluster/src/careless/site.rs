@@ -125,6 +125,11 @@ impl<'a> Site<'a> {
     }
 
     /// Executes `step`, whose writes get `label`.
+    #[expect(
+        clippy::cognitive_complexity,
+        clippy::too_many_lines,
+        reason = "a flat match with one arm for each action"
+    )]
     pub(super) async fn execute(&mut self, step: &Step, label: &str) -> Result<()> {
         // The operator leaves the bystander cluster alone.
         let ours = step.members.iter().copied().filter(|member| Some(*member) != self.lent());

@@ -54,7 +54,7 @@ async fn forget(scene: &mut Scene) -> Act {
     let reason = scene.record(i).reason;
     must(scene.id(&victim).await != id, "a member has lost acknowledged data, but keeps its id")?;
     must(
-        reason.contains("old copy") || reason.contains("tocommit("),
+        reason.contains("rolled back") || reason.contains("tocommit("),
         format!("a member has lost acknowledged data, but rejoins for another reason: {reason}"),
     )?;
     scene.put_until_done(&leader, "after", Duration::from_secs(10)).await.map(drop)

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use mainstay_identity::{Holds, Order};
-use mainstay_member::common::Repairs;
+use mainstay_identity::{Instruction, Scope};
+use mainstay_member::common::{Disobedience, Repairs};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::identity::report;
 use mainstay_proto::internal as wire;
@@ -37,27 +37,29 @@ impl Identity for IdentityApi {
     ) -> Result<Response<wire::OrderResponse>, Status> {
         // NB: Any peer certificate will do, because the halves of a split cluster do not know each
         // other's names.
-        let (_, extensions, wire::OrderRequest { process, order }) = request.into_parts();
+        let (_, extensions, request) = request.into_parts();
+        let Some(instruction) = Instruction::from_wire(&request) else {
+            return Err(Status::invalid_argument("there is no order"));
+        };
         let own = self.repairs.report();
-        let order =
-            Order::from(order.ok_or_else(|| Status::invalid_argument("there is no order"))?);
-        if process != own.process || own.holds == Holds::Unknown {
+        if request.process != own.process || !own.holds.is_known() {
             return Err(Status::aborted("the member has restarted since its report"));
         }
-        // Only a member that the same recovery has stopped may become the only voter.
-        if let Order::Lead { origin, .. } = order {
-            let follows =
-                matches!(own.order, Some(Order::Follow { origin: it, .. }) if it == origin);
-            if self.local.is_some() || !follows {
-                return Err(Status::aborted("this recovery has not stopped the member"));
+
+        let order = match instruction {
+            Instruction::Store(order) => format!("{order:?}"),
+            Instruction::Cancel(_) => "Cancel".to_owned(),
+        };
+        warn!(order, "got an order from `mainstayctl recover`");
+        let details = |it| super::audit::caller(it, &extensions).text("action", &order);
+        self.repairs.audit.note("Recover", details);
+        let is_running = self.local.is_some();
+        match self.repairs.obey(Scope::from(&request), instruction, is_running).await {
+            Ok(()) => Ok(Response::new(wire::OrderResponse {})),
+            Err(Disobedience::Refused(reason)) => Err(Status::failed_precondition(reason)),
+            Err(Disobedience::NotStored(error)) => {
+                Err(Status::internal(format!("the order cannot be stored: {error}")))
             }
         }
-        warn!(?order, "got an order from `mainstayctl recover`");
-        let details =
-            |it| super::audit::caller(it, &extensions).text("action", &format!("{order:?}"));
-        self.repairs.audit.note("Recover", details);
-        let stored = self.repairs.set_order(order).await;
-        stored.map_err(|error| Status::internal(format!("the order cannot be stored: {error}")))?;
-        Ok(Response::new(wire::OrderResponse {}))
     }
 }

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
 use std::rc::Rc;
 
-use mainstay_identity::{Seat, Span};
+use mainstay_identity::{Place, Seat, Span};
 use mainstay_types::{HistoryName, Index, LogPosition, NodeId, StoreId, Term};
 
 /// A set of machines, one bit each.
@@ -22,12 +22,15 @@ pub(crate) fn url(host: usize) -> String {
     ["a", "b", "c"][host].to_owned()
 }
 
+/// The peer URL of `World::stranger`, which no member lists.
+pub(crate) const STRANGER_URL: &str = "lab";
+
 pub(crate) fn host_of(url: &str) -> usize {
     usize::from(url.as_bytes()[0] - b'a')
 }
 
-pub(crate) fn place(is_mounted: bool) -> String {
-    if is_mounted { "volume" } else { "root disk" }.to_owned()
+pub(crate) fn place(is_mounted: bool) -> Place {
+    Place::parse(if is_mounted { "volume" } else { "root disk" })
 }
 
 /// Returns the member id that a bootstrap or a restore derives from the flags.

@@ -52,6 +52,13 @@ fn openings(bound: Bound) -> Vec<Node> {
         // `c` has begun an empty cluster, which needs one more vote.
         &[(Stop, A | B), (Wipe, C)],
         &[(Revert, B | C)],
+        &[(Drill, A)],
+        &[(Inherit, C)],
+        &[(Stop, B | C), (AbortRecover, A)],
+        &[(Wipe, B | C), (AbortRecover, A), (Cancel, A)],
+        // The others have missed a recovery, because they were down or had their own quorum.
+        &[(Stop, B | C), (Recover, A)],
+        &[(Isolate, B | C), (Recover, A), (Reconnect, B)],
         // Two histories, of which `a` has the one without a quorum.
         &[(Isolate, A), (Revert, B | C)],
         &[(Isolate, A), (Revert, B | C), (Reconnect, A)],
@@ -73,14 +80,15 @@ fn wrong_step(label: &str) -> Step {
     match label {
         "intact" => Step::Wait(Wait::ForPeers),
         "copy-runs" | "outdated" | "forked" | "forced-by-mistake" | "recovering" => Step::Open,
-        "two-histories" | "last-holder" => Step::Lead,
+        "two-histories" => Step::Lead,
         "fork-ended" => Step::Wait(Wait::TwoHistories),
-        "all-present" | "damaged-store" | "chosen" | "follows" => Step::Wait(Wait::NoQuorum),
+        "damaged-store" | "chosen" | "follows" => Step::Wait(Wait::NoQuorum),
         "lost-promises" | "invited" => Step::Join,
         "no-quorum" => Step::Lead,
         "misplaced" | "faulty-machine" | "no-repair" | "removed" => Step::Rejoin,
         "new-cluster" | "added" => Step::Wait(Wait::ForPeers),
         "early" | "no-cluster" | "not-added" | "other-token" | "wrong-flags" => Step::Bootstrap,
+        "cancelled" => Step::Lead,
         "forced" => Step::Wait(Wait::Forced),
         _ => panic!("the row `{label}` needs a mutant"),
     }

@@ -4,14 +4,14 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use mainstay_identity::{
-    Address, Application, CASES, Case, Decision, EMPTY_ORIGIN, Grant, Holds, Intent, Order, Peer,
+    Address, Application, CASES, Case, Commit, Decision, EMPTY_ORIGIN, Finding, Grant, Order,
     Report, Step, decide_with, grant,
 };
 use mainstay_types::{ClusterId, HistoryName, NodeId, StoreId, Term};
 
 use crate::log::{Hosts, Log, Op, Writes, each, founder, host_of};
 use crate::promises::Verdict;
-use crate::world::{ALL, Directory, Files, Finding, Stage, TOKEN, World, address, cluster_id};
+use crate::world::{ALL, Directory, Files, Stage, TOKEN, World, address, cluster_id};
 
 /// The rules that the members obey: the real ones, or a mutant.
 pub(crate) struct Rules {
@@ -54,7 +54,8 @@ impl World {
         let peers = self.peers(host);
         let is_running = self.is_running(host);
         let agrees = |peer: &usize| self.hosts[*peer].process.leader == process.leader;
-        if is_running && process.leader.is_some() && peers.iter().all(agrees) && !has_timers {
+        let is_calm = process.leader.is_some() && peers.iter().all(agrees) && !has_timers;
+        if is_running && is_calm && self.stranger.is_none() {
             return Ok(None);
         }
         let reports = Vec::from_iter(peers.iter().map(|it| self.report(*it)));
@@ -67,8 +68,9 @@ impl World {
         rules.note(rules.cases.iter().position(|it| it.label == label).expect("a row"));
         rules.label.set(label);
         self.check_step(host, &peers, &decision)?;
+        self.check_stranger(rules, host, &reports, &clock, step)?;
 
-        let is_obeyed = !is_running || matches!(step, Step::Retire | Step::Halt | Step::Lead);
+        let is_obeyed = !is_running || matches!(step, Step::Retire | Step::Halt);
         if !is_obeyed && (is_late || clock == process.clock) {
             return Ok(None);
         }
@@ -90,11 +92,11 @@ impl World {
 
     fn remember(&mut self, host: usize, decision: &Decision<'_>) {
         let peer = decision.facts.peer;
-        if matches!(peer, Peer::Successor | Peer::Elsewhere | Peer::Doubtful) {
-            self.hosts[host].process.is_misplaced = peer == Peer::Elsewhere;
-            if decision.facts.holds == Holds::Nothing {
-                self.note(host, Finding::Blank);
-            }
+        let mut notes = self.notes(host);
+        notes.learn(peer);
+        self.hosts[host].process.is_misplaced = notes.is_misplaced;
+        if peer.remembers_member() && decision.facts.holds.is_fresh() {
+            self.note(host, Finding::Blank);
         }
     }
 
@@ -124,13 +126,15 @@ impl World {
             (Step::Join, Some(peer)) => {
                 if let Some(seat) = peer.seat_at(&own.peer_urls) {
                     let files = empty(peer.cluster, seat.id, StoreId(self.draw(host)));
-                    self.create(host, files, None, peer.contains(own));
+                    self.create(host, files, peer.origin, peer.contains(own));
                 }
             }
             (Step::Rejoin, Some(peer)) if peer.leads() => {
                 return self.rejoin(rules, host, own, peer);
             }
-            (Step::Rebuild | Step::CatchUp, _) => self.rebuild(host, &decision.sources),
+            (Step::Rebuild, _) => self.rebuild(host, &decision.sources),
+            (Step::ClearFork, _) => self.hosts[host].dir.finding = None,
+            (Step::ClearOrder, _) => self.hosts[host].dir.order = None,
             (Step::Retire, _) => self.note(host, Finding::LostPromises),
             (Step::Halt, _) => self.note(host, Finding::Forked),
             (Step::Lead, _) => self.lead(host, own),
@@ -146,7 +150,7 @@ impl World {
             return Ok(());
         }
         self.restart(host, Stage::Running);
-        for (peer, _) in &decision.commits {
+        for Commit { peer, .. } in &decision.commits {
             self.note_commit(host, self.route(host_of(&peer.url)));
         }
         let own = self.files(host).member;
@@ -223,8 +227,7 @@ impl World {
             (other, _) => panic!("{other:?} for a new store id and {seat:?}"),
         };
         self.check_grant(host, heard)?;
-        let wants_vote = own.order.is_some()
-            || matches!(self.hosts[host].flags.intent, Intent::Join | Intent::Unanimous);
+        let wants_vote = own.order.is_some() || self.hosts[host].flags.intent.wants_promotion();
         let promote = wants_vote && seat.is_none_or(|it| it.name.is_empty());
         let new = NodeId(granted.draw(host));
         let store = application.store;

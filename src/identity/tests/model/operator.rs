@@ -2,11 +2,15 @@
 
 use std::rc::Rc;
 
-use mainstay_identity::{EMPTY_ORIGIN, Intent, NoPlan, Order, Permit, Report, plan};
-use mainstay_types::{ClusterId, HistoryName, NodeId};
+use mainstay_identity::{
+    Choice, EMPTY_ORIGIN, Instruction, Intent, NoPlan, Order, Permit, Plan, Report, Scope, obey,
+    plan,
+};
+use mainstay_types::{HistoryName, NodeId};
 
-use crate::log::{Hosts, Op, each, host_of, url};
-use crate::promises::Verdict;
+use crate::log::{Hosts, Op, STRANGER_URL, each, host_of, url};
+use crate::member::Rules;
+use crate::promises::{Verdict, ensure};
 use crate::world::{ALL, DEFAULT_TOKEN, Directory, Flags, SPARE, Stage, TOKEN, World};
 
 /// Something that the operator does to each machine of a set.
@@ -54,6 +58,12 @@ pub(crate) enum Action {
     Keep,
     /// Like `Recover`, but the command is killed before the chosen member gets its order.
     AbortRecover,
+    /// Runs `recover --cancel`.
+    Cancel,
+    /// Recovers a copy of the directory in a closed network. The copy can then reach the members.
+    Drill,
+    /// Another team's cluster, with the same names and token, still lists this machine.
+    Inherit,
 }
 
 /// Returns each action with each set of machines to which it can apply.
@@ -76,6 +86,8 @@ pub(crate) fn mistakes() -> Vec<(Action, Hosts)> {
         Add { is_learner: false },
         Add { is_learner: true },
         Keep,
+        Drill,
+        Inherit,
     ];
     let on_all = [Snapshot, CorrectFlags, Limit(Permit::Off), Limit(Permit::Exhausted)];
     let once = [
@@ -84,6 +96,7 @@ pub(crate) fn mistakes() -> Vec<(Action, Hosts)> {
         Duplicate { is_blank: true, is_rerouted: true },
         Recover,
         AbortRecover,
+        Cancel,
     ];
     let mut all = Vec::from_iter(once.map(|it| (it, 0b100)));
     all.extend(on_all.map(|it| (it, ALL)));
@@ -193,10 +206,14 @@ impl World {
             }
             (Action::Recover | Action::Keep | Action::AbortRecover, ..) => {
                 let keep = (action == Action::Keep).then(|| url(host));
-                let is_done = self.recover(keep.as_deref(), false, action == Action::AbortRecover);
+                let choice = Choice { keep, ..Choice::default() };
+                let is_done = self.recover(&choice, action == Action::AbortRecover)?;
                 self.truth.is_overruled |= is_done.is_ok();
                 stage = None;
             }
+            (Action::Cancel, ..) => return self.cancel_recovery(),
+            (Action::Drill, Some(_), _) => return self.drill(host),
+            (Action::Inherit, ..) => return self.inherit(host),
             _ => stage = None,
         }
         if let Some(stage) = stage {
@@ -236,6 +253,7 @@ impl World {
         self.restart(SPARE, Stage::Stopped);
         self.hosts[SPARE].dir = Directory::default();
         self.is_rerouted = false;
+        self.stranger = None;
         for action in [Action::Reconnect, Action::Mount, Action::CorrectFlags, Action::PauseClients]
         {
             self.act(action, ALL)?;
@@ -250,37 +268,154 @@ impl World {
         Ok(())
     }
 
-    /// Runs `recover`, and runs it again with the flag that it asks for.
-    pub(crate) fn recover_as_advised(&mut self) -> Result<(), NoPlan> {
-        match self.recover(None, false, false) {
-            Err(NoPlan::Choose { leader, .. }) => self.recover(Some(&leader), false, false),
-            Err(NoPlan::NoData) => self.recover(None, true, false),
-            other => other,
+    /// Makes a recovered copy of the member on `host` the stranger.
+    fn drill(&mut self, host: usize) -> Verdict {
+        let mut lab = self.clone();
+        lab.act(Action::Stop, 0b1111)?;
+        lab.act(Action::Start, 1 << host)?;
+        // The lab's random numbers differ from those that the machine will draw.
+        lab.hosts.iter_mut().for_each(|it| it.draws += 1 << 20);
+        if lab.recover(&Choice::default(), /* aborts */ false)?.is_err() {
+            return Ok(());
         }
+        self.adopt_stranger(lab, host)
+    }
+
+    /// Makes the stranger a leader that has gone on with other machines, and still lists `host`.
+    fn inherit(&mut self, host: usize) -> Verdict {
+        let leader = (host + 1) % 3;
+        let mut other = Self::new(Intent::New);
+        other.hosts.iter_mut().for_each(|it| it.draws += 1 << 20);
+        other.act(Action::Start, ALL)?;
+        other.run_alone(ALL)?;
+        other.act(Action::Stop, 1 << host)?;
+        other.run_alone(ALL)?;
+
+        let mut report = other.report(leader);
+        report.cluster.0 += 1 << 20;
+        report.flags_cluster = report.cluster;
+        for seat in report.seats.iter_mut().filter(|it| it.peer_urls != [url(host)]) {
+            seat.peer_urls = vec![STRANGER_URL.to_owned()];
+        }
+        self.set_stranger(report);
+        Ok(())
+    }
+
+    fn adopt_stranger(&mut self, mut lab: Self, host: usize) -> Verdict {
+        lab.run_alone(1 << host)?;
+        let mut report = lab.report(host);
+        report.flags_cluster.0 += 1 << 20;
+        for seat in report.seats.iter_mut().filter(|it| it.id == report.member) {
+            seat.peer_urls = vec![STRANGER_URL.to_owned()];
+        }
+        self.set_stranger(report);
+        Ok(())
+    }
+
+    fn set_stranger(&mut self, report: Report) {
+        let url = STRANGER_URL.to_owned();
+        let peer_urls = vec![url.clone()];
+        self.stranger = Some(Rc::new(Report { url, peer_urls, process: 99, ..report }));
+    }
+
+    /// Lets the members on `hosts` start, elect a leader and accept a write, unchecked.
+    fn run_alone(&mut self, hosts: Hosts) -> Verdict {
+        self.truth.is_overruled = true;
+        self.truth.is_split = true;
+        let rules = Rules::real();
+        for _ in 0..3 {
+            for host in each(hosts) {
+                if let Some(next) = self.decide(&rules, host, /* is_late */ false)? {
+                    *self = next;
+                }
+                self.propagate()?;
+                if self.electors(host).is_some() {
+                    self.elect(host)?;
+                }
+                if self.leads(host) {
+                    self.do_chores(host)?;
+                    self.write(host, /* tells_commit */ true)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `recover`, and runs it again with the flag that it asks for.
+    pub(crate) fn recover_as_advised(&mut self) -> Verdict {
+        let mut choice = Choice::default();
+        let Err(refusal) = self.recover(&choice, /* aborts */ false)? else { return Ok(()) };
+        match refusal {
+            NoPlan::Choose { favourite: name, .. } | NoPlan::TwoClusters { one: name, .. } => {
+                choice.keep = Some(name);
+            }
+            NoPlan::NoData => choice.allows_empty = true,
+            _ => {}
+        }
+        ensure(self.recover(&choice, /* aborts */ false)?.is_ok(), "C: `recover` refuses")
+    }
+
+    /// Returns the reports of all processes that respond, including the stranger.
+    fn survey(&self) -> Vec<Report> {
+        let hosts = (0..3).map(|it| self.route(it)).filter(|it| self.responds(*it));
+        hosts.map(|it| self.report(it)).chain(self.stranger.as_deref().cloned()).collect()
     }
 
     /// Mirrors `Members::order` of the client.
-    fn recover(&mut self, keep: Option<&str>, is_empty: bool, aborts: bool) -> Result<(), NoPlan> {
-        let hosts = (0..3).map(|it| self.route(it)).filter(|it| self.responds(*it));
-        let reports = Vec::from_iter(hosts.map(|it| self.report(it)));
-        let first = plan(&reports, keep, is_empty)?;
-        let host = |world: &Self, it: &Report| world.route(host_of(&it.url));
-        let origin = HistoryName(self.draw(SPARE));
-        let follow = match first.restarts {
-            true => Order::Follow { cluster: ClusterId(0), origin },
-            false => Order::Follow { cluster: first.chosen.cluster, origin: HistoryName(0) },
+    fn recover(&mut self, choice: &Choice, aborts: bool) -> Verdict<Result<(), NoPlan>> {
+        let reports = self.survey();
+        let first = match plan(&reports, choice) {
+            Ok(plan) => plan,
+            Err(refusal) => return Ok(Err(refusal)),
         };
-        let followers = Vec::from_iter(first.followers.iter().map(|it| host(self, it)));
-        for &follower in &followers {
-            self.hosts[follower].dir.order = Some(follow);
-            self.restart(follower, Stage::Deciding);
+        self.check_plan(&first, choice)?;
+        if !first.restarts {
+            let order = Order::rejoin(first.chosen);
+            self.stop_followers(&first, |_| order)?;
+            return Ok(Ok(()));
         }
-        if first.restarts && !aborts {
-            let stopped = Vec::from_iter(followers.iter().map(|it| self.report(*it)));
-            let keep = (!first.is_empty).then_some(first.chosen.url.as_str());
-            let chosen = host(self, plan(&stopped, keep, first.is_empty)?.chosen);
-            self.hosts[chosen].dir.order = Some(Order::lead(origin, &stopped));
+
+        let name = HistoryName(self.draw(SPARE));
+        let is_chosen = |member: &Report| member.url == first.chosen.url;
+        self.stop_followers(&first, |member| Order::stop_for(name, is_chosen(member)))?;
+        if aborts {
+            return Ok(Ok(()));
         }
+        let hosts = first.followers.iter().map(|it| self.route(host_of(&it.url)));
+        let stopped = Vec::from_iter(hosts.map(|it| self.report(it)));
+        match plan(&stopped, choice) {
+            Ok(second) if is_chosen(second.chosen) => {
+                let lead = Instruction::Store(Order::lead(name, &stopped));
+                self.instruct(first.chosen, first.scope, lead).map(Ok)
+            }
+            Ok(_) => self.recover(choice, aborts),
+            Err(refusal) => Ok(Err(refusal)),
+        }
+    }
+
+    fn stop_followers(&mut self, plan: &Plan<'_>, order: impl Fn(&Report) -> Order) -> Verdict {
+        for follower in &plan.followers {
+            self.instruct(follower, plan.scope, Instruction::Store(order(follower)))?;
+            self.restart(self.route(host_of(&follower.url)), Stage::Deciding);
+        }
+        Ok(())
+    }
+
+    fn cancel_recovery(&mut self) -> Verdict {
+        for member in self.survey() {
+            if let Some(name) = member.order.and_then(Order::undecided) {
+                self.instruct(&member, Scope::of(&member), Instruction::Cancel(name))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn instruct(&mut self, member: &Report, scope: Scope, instruction: Instruction) -> Verdict {
+        let host = self.route(host_of(&member.url));
+        let orders = obey(&self.report(host), scope, instruction);
+        let orders = orders.or(Err("C: a member refuses the order of `recover`"))?;
+        self.hosts[host].dir.order = orders.order;
+        self.hosts[host].dir.cancelled = orders.cancelled;
         Ok(())
     }
 }

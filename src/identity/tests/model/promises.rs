@@ -1,9 +1,12 @@
 //! The promises in the crate's documentation, checked against what really happened. Each message
-//! begins with the number of its promise.
+//! begins with the letter of its promise.
 
-use mainstay_identity::{Decision, Holds, Intent, Permit, Step, Wait};
+use mainstay_identity::{
+    Choice, Clock, Decision, Holds, Intent, Order, Permit, Plan, Report, Step, Wait, decide_with,
+};
 
-use crate::log::{Writes, each, host_of, place, url};
+use crate::log::{STRANGER_URL, Writes, each, host_of, place, url};
+use crate::member::Rules;
 use crate::world::{
     ALL, DEFAULT_TOKEN, Directory, Files, Stage, TOKEN, World, address, cluster_id,
 };
@@ -46,7 +49,7 @@ impl World {
         };
         let before = copies(self, &|it| self.protected(it));
         let after = copies(next, &Files::writes);
-        ensure(before & !after == 0, "2: the server destroys the last copy of a write")?;
+        ensure(before & !after == 0, "B: the server destroys the last copy of a write")?;
 
         let is_sound = |leader| {
             self.truth.acknowledged & !self.files(leader).log.writes == 0
@@ -54,7 +57,7 @@ impl World {
         };
         let had_quorum = !self.truth.is_overruled && self.leaders().any(is_sound);
         let has_quorum = || (0..4).any(|it| next.leads(it) || next.electors(it).is_some());
-        ensure(!had_quorum || self.truth.is_split || has_quorum(), "5: automation ends a quorum")
+        ensure(!had_quorum || self.truth.is_split || has_quorum(), "A: automation ends a quorum")
     }
 
     pub(crate) fn check_leader(&mut self, host: usize) -> Verdict {
@@ -64,7 +67,7 @@ impl World {
             || files().any(|it| it.applied.last.term.0 > 1 && !log.begins_with(&it.applied));
         self.truth.is_split |= is_split;
         let has_cause = self.may_have_forgotten() || self.truth.acknowledged == 0;
-        ensure(!is_split || has_cause, "3: a leader lacks committed entries")
+        ensure(!is_split || has_cause, "B: a leader lacks committed entries")
     }
 
     /// Checks a decision of `host` against the real state of the `peers` that it has reached.
@@ -72,28 +75,16 @@ impl World {
         let machine = &self.hosts[host];
         let flags = machine.flags;
         let step = it.case.step;
-        if machine.dir.order.is_some() {
-            return ensure(step != Step::Open, "3: a member runs against the order of `recover`");
+        if let Some(order) = machine.dir.order {
+            return self.check_obedience(order, step);
         }
         if peers.is_empty() && self.holds(host) == Holds::Everything {
-            ensure(step == Step::Open, "5: an intact member stops without a witness")?;
+            ensure(step == Step::Open, "A: an intact member stops without a witness")?;
         }
         match step {
             Step::Open if machine.dir.files.is_some() => self.check_open(host, peers, it),
             Step::Bootstrap => self.check_bootstrap(host, peers),
-            Step::Lead => {
-                let files = self.directories().filter_map(|it| it.files.as_ref());
-                let left = files.fold(0, |all, it| all | self.protected(it));
-                let own = machine.dir.files.as_ref().map_or(0, Files::writes);
-                // No peer can know of a member that has just become the only voter behind a
-                // duplicate.
-                let hides_leader =
-                    self.truth.has_begun_again && each(ALL).any(|it| self.route(it) != it);
-                ensure(
-                    left & !own == 0 || self.truth.is_split || hides_leader,
-                    "3: a member goes on without writes that still exist",
-                )
-            }
+            Step::Lead => Err("B: a member starts a new history without an order"),
             Step::Wait(Wait::TwoHistories) if self.holds(host) == Holds::Fork => {
                 let agrees = |peer: &&usize| {
                     let seat = || self.files(**peer).applied.members.at(address(host));
@@ -103,33 +94,31 @@ impl World {
                 };
                 ensure(
                     peers.iter().filter(agrees).count() < 2,
-                    "6: a member waits after a fork has ended",
+                    "C: a member waits after a fork has ended",
                 )
             }
-            Step::Rebuild | Step::CatchUp => {
-                ensure(flags.permit == Permit::Allowed, "5: a repair hides its cause")
-            }
+            Step::Rebuild => ensure(flags.permit == Permit::Allowed, "D: a repair hides its cause"),
             Step::Join | Step::Rejoin => {
                 let Some(peer) = it.peer else { return Ok(()) };
                 let seat = peer.seat_at(&[url(address(host))]);
                 let is_repair = seat.is_some_and(|it| it.has_served);
                 let is_permitted = flags.permit == Permit::Allowed && !flags.is_forced;
-                ensure(!is_repair || is_permitted, "5: a repair hides its cause")?;
+                ensure(!is_repair || is_permitted, "D: a repair hides its cause")?;
                 let is_misplaced =
                     !machine.is_mounted && seat.is_some_and(|it| it.place == place(true));
-                ensure(!is_misplaced, "5: a repair hides a missing volume")?;
-                ensure(seat.is_some(), "4: a member joins a cluster that does not list it")?;
+                ensure(!is_misplaced, "D: a repair hides a missing volume")?;
+                ensure(seat.is_some(), "D: a member joins a cluster that does not list it")?;
                 let has_run = is_repair
                     || self.readable(host).zip(seat).is_some_and(|(own, seat)| {
                         (own.cluster, own.member) == (peer.cluster, seat.id)
                             && own.applied.last.index.0 > 0
                     });
-                ensure(!has_run || step == Step::Rejoin, "3: a member takes an id that has run")?;
+                ensure(!has_run || step == Step::Rejoin, "B: a member takes an id that has run")?;
                 let wants_vote = matches!(flags.intent, Intent::Join | Intent::Unanimous);
                 let stays_learner = step == Step::Join && seat.is_some_and(|it| it.is_learner);
                 ensure(
                     !(wants_vote && stays_learner),
-                    "6: a member never gets the vote that it wants",
+                    "C: a member never gets the vote that it wants",
                 )?;
                 let files = self.files(self.route(host_of(&peer.url)));
                 let is_own =
@@ -140,15 +129,66 @@ impl World {
                 let has_worked = files.log.last.index.0 > 1 || files.log.writes != 0;
                 ensure(
                     creates || has_worked,
-                    "4: a joining member helps to create an empty cluster",
+                    "D: a joining member helps to create an empty cluster",
                 )?;
                 ensure(
                     is_own || is_described || !creates || !is_repair,
-                    "4: a member joins against its flags",
+                    "D: a member joins against its flags",
                 )
             }
             _ => Ok(()),
         }
+    }
+
+    fn check_obedience(&self, order: Order, step: Step) -> Verdict {
+        let Order::Follow { origin, .. } = order else { return Ok(()) };
+        let is_cancelled = self.directories().any(|it| it.cancelled == Some(origin));
+        let goes_back = matches!(step, Step::Open | Step::ClearOrder);
+        ensure(!goes_back || is_cancelled, "B: a member runs against the order of `recover`")?;
+        ensure(step != Step::Lead, "B: a member leads without the order to")
+    }
+
+    /// Checks that `host` takes the same `step` if the stranger responds too. A blank member may
+    /// wait instead, and one whose flags name only itself has to take the word of its callers.
+    pub(crate) fn check_stranger(
+        &self,
+        rules: &Rules,
+        host: usize,
+        peers: &[Report],
+        clock: &Clock,
+        step: Step,
+    ) -> Verdict {
+        let Some(stranger) = self.stranger.as_deref() else { return Ok(()) };
+        let own = self.report(host);
+        let settings = self.settings(host, !peers.is_empty());
+        let peers = [peers, std::slice::from_ref(stranger)].concat();
+        let decision = decide_with(&rules.cases, &own, &settings, &peers, &mut clock.clone());
+
+        let waits = own.holds.is_blank() && matches!(decision.case.step, Step::Wait(_));
+        let is_same = decision.case.step == step;
+        let is_source = decision.sources.iter().any(|it| it.url == STRANGER_URL);
+        let is_host = matches!(step, Step::Join | Step::Rejoin)
+            && decision.peer.is_some_and(|it| it.url == STRANGER_URL);
+        let is_unmoved = waits || (is_same && !is_source && !is_host);
+        ensure(is_unmoved || settings.names_only_itself(), "A: a member obeys a stranger")
+    }
+
+    /// Checks a plan of `recover` against the real directories.
+    pub(crate) fn check_plan(&self, plan: &Plan<'_>, choice: &Choice) -> Verdict {
+        let is_stranger = |it: &&Report| it.url == STRANGER_URL;
+        let takes_stranger = is_stranger(&plan.chosen) || plan.followers.iter().any(is_stranger);
+        ensure(!takes_stranger, "A: `recover` touches another cluster")?;
+
+        let files = |it: &Report| self.hosts[self.route(host_of(&it.url))].dir.files.as_ref();
+        if let Some(keep) = &choice.keep {
+            let is_kept = plan.chosen.url == *keep || !plan.restarts;
+            return ensure(is_kept, "C: `recover` overrules --keep");
+        }
+        let kept = files(plan.chosen).map_or(0, Files::writes);
+        let has_seat = |it: &&&Report| it.seat(it.member).is_some();
+        let usable = plan.followers.iter().filter(has_seat).filter_map(|it| files(it));
+        let available = usable.fold(0, |all, it| all | self.protected(it));
+        ensure(available & !kept == 0, "C: `recover` gives up a write without asking")
     }
 
     fn check_open(&self, host: usize, peers: &[usize], decision: &Decision<'_>) -> Verdict {
@@ -159,6 +199,8 @@ impl World {
         if own.applied.members.removed.contains(&own.member) || (is_forced && has_twin) {
             return Ok(());
         }
+        let origin = self.hosts[host].dir.origin;
+        let has_quorum = self.has_quorum_with(host, peers);
         for &peer in peers.iter().filter(|it| self.is_running(**it)) {
             let other = self.files(peer);
             let has_leader = self.hosts[peer].process.leader.is_some();
@@ -169,32 +211,53 @@ impl World {
             if is_forced {
                 ensure(
                     !(list_each_other && has_leader),
-                    "3: a member forces its way out of a quorum",
+                    "B: a member forces its way out of a quorum",
                 )?;
                 continue;
             }
-            ensure(other.store != own.store, "3: a member runs twice")?;
+            ensure(other.store != own.store, "B: a member runs twice")?;
             let is_replaced = other.applied.members.replaced.contains(&(own.member, own.store));
+            let has_recovered = is_replaced && self.hosts[peer].dir.origin != origin;
+            if has_recovered && has_quorum {
+                let abandoned = &self.hosts[host].dir.abandoned;
+                let is_apart =
+                    other.applied.members.seats.iter().any(|it| abandoned.contains(&it.id));
+                let is_seen = decision.conflict.is_some() || is_apart || !has_leader;
+                ensure(is_seen, "D: a missed recovery stays silent")?;
+                continue;
+            }
             let is_old = self.knows_rollback(peer, host) || is_replaced;
-            ensure(!is_old || !lists(own, other), "3: a member runs with an old copy")?;
+            ensure(!is_old || !lists(own, other), "B: a member runs with an old copy")?;
             if list_each_other && own.applied.diverges_from(&other.applied) {
-                ensure(decision.conflict.is_some(), "5: a fork stays silent")?;
-                let is_outvoted = has_leader && self.hosts[host].process.leader.is_none();
+                ensure(decision.conflict.is_some(), "D: a fork stays silent")?;
+                let is_outvoted = has_leader && !has_quorum;
                 let is_stale = other.applied.writes & !own.log.writes != 0;
                 ensure(
                     !(is_outvoted && is_stale),
-                    "3: a member runs beside a quorum that it has forked from",
+                    "B: a member runs beside a quorum that it has forked from",
                 )?;
             }
         }
         Ok(())
     }
 
+    /// Returns `true` if `host` and the running `peers` on its side could elect a leader.
+    fn has_quorum_with(&self, host: usize, peers: &[usize]) -> bool {
+        let own = self.files(host);
+        let is_on_our_side = |peer: &&usize| {
+            let has_origin = self.hosts[**peer].dir.origin == self.hosts[host].dir.origin;
+            let has_forked = || self.files(**peer).applied.diverges_from(&own.applied);
+            self.is_running(**peer) && has_origin && !has_forked()
+        };
+        let side = peers.iter().filter(is_on_our_side).fold(1 << host, |all, it| all | 1 << it);
+        self.hosts[host].process.leader.is_some() || self.is_quorum(host, side)
+    }
+
     fn check_bootstrap(&self, host: usize, peers: &[usize]) -> Verdict {
         let flags = self.hosts[host].flags;
         let own = address(host);
         let cluster = cluster_id(flags.token, flags.listed);
-        ensure(self.hosts[host].dir.files.is_none(), "2: a member with data begins again")?;
+        ensure(self.hosts[host].dir.files.is_none(), "B: a member with data begins again")?;
         let files = |peer: &usize| self.hosts[*peer].dir.files.as_ref();
         let has_run = |it: &Files| it.applied.members.at(own).is_some_and(|it| it.store.is_some());
         let awaits = |it: &Files| it.cluster == cluster && !has_run(it);
@@ -203,7 +266,7 @@ impl World {
             let Some(other) = files(peer).filter(|it| it.applied.writes != 0) else { continue };
             let objects = if other.cluster == cluster { has_run(other) } else { !is_awaited };
             let is_unlisted = other.applied.members.at(own).is_none() && !is_awaited;
-            ensure(!objects && !is_unlisted, "3: a member bootstraps beside a cluster")?;
+            ensure(!objects && !is_unlisted, "B: a member bootstraps beside a cluster")?;
         }
         let is_unanimous = peers.len() + 1 >= flags.listed.count_ones() as usize;
         let has_had_leader = |it: &Files| awaits(it) && it.log.last.index.0 > 1;
@@ -212,15 +275,15 @@ impl World {
             Intent::Unanimous => is_unanimous || peers.iter().filter_map(files).any(has_had_leader),
             Intent::Existing | Intent::Join => false,
         };
-        ensure(is_allowed, "4: a member bootstraps against its flags")?;
+        ensure(is_allowed, "D: a member bootstraps against its flags")?;
         let knows_past = self.holds(host) != Holds::Nothing;
-        ensure(!knows_past || is_unanimous, "3: a member bootstraps although it knows of a cluster")
+        ensure(!knows_past || is_unanimous, "B: a member bootstraps although it knows of a cluster")
     }
 
     /// `heard` is the machine on which the member to be replaced still replicates.
     pub(crate) fn check_grant(&self, host: usize, heard: Option<usize>) -> Verdict {
-        ensure(heard.is_none(), "5: a rejoin evicts a member that still replicates")?;
-        ensure(self.route(address(host)) == host, "5: an unreachable process takes a seat")
+        ensure(heard.is_none(), "A: a rejoin evicts a member that still replicates")?;
+        ensure(self.route(address(host)) == host, "A: an unreachable process takes a seat")
     }
 
     /// Call it after `clean_up`.
@@ -239,15 +302,12 @@ impl World {
         let has_majority =
             sound.filter(|it| self.readable(*it).is_some_and(|it| it.log.last.index.0 > 0)).count()
                 >= 2;
-        let has_fork = files().any(|a| files().any(|b| a.log.diverges_from(&b.log)));
         // A member that has published its place on the root disk now misses the data there.
         let has_moved =
             files().any(|it| it.log.members.seats.iter().any(|it| it.place == place(false)));
-        let heals = match harmed {
-            _ if truth.is_overruled || has_moved => false,
-            0 => !(truth.is_split && has_fork),
-            _ => has_majority && !truth.is_split,
-        };
+        let is_untouched = harmed == 0 && truth.reverted == 0;
+        let is_simple = !truth.is_overruled && !has_moved && !truth.is_split;
+        let heals = is_simple && (is_untouched || has_majority);
         // After a fork, or a command that chooses a history, one side has to give up its writes.
         let keeps_all = !truth.is_split && !truth.is_overruled && !truth.has_begun_again;
         let left = files().fold(0, |all, it| all | self.protected(it));

@@ -68,7 +68,7 @@ impl World {
         each(hosts).filter(|it| members.is_voter(self.files(*it).member)).count()
     }
 
-    fn is_quorum(&self, host: usize, hosts: Hosts) -> bool {
+    pub(crate) fn is_quorum(&self, host: usize, hosts: Hosts) -> bool {
         self.voters_among(host, hosts) > self.files(host).applied.members.voters() / 2
     }
 
@@ -138,7 +138,7 @@ impl World {
         let mut marks = Vec::new();
         for host in each(group) {
             let files = self.files_mut(host);
-            ensure(log.begins_with(&files.applied), "2: a leader overwrites committed entries")?;
+            ensure(log.begins_with(&files.applied), "B: a leader overwrites committed entries")?;
             files.log = log.clone();
             files.term = term;
             if tells_commit || host == leader {

@@ -97,7 +97,7 @@ impl Search {
             if node.events().take_while(|it| !matches!(it, Event::Operator(..))).count()
                 > EVENTS_MAX
             {
-                search.fail("6: the members never come to rest", &node, &[]);
+                search.fail("C: the members never come to rest", &node, &[]);
                 continue;
             }
             search.expand(&node, &mistakes, &mut queue);
@@ -182,7 +182,7 @@ impl Search {
             Event::Elect(_) | Event::Chores(_) | Event::Write(_) => Ok(None),
             Event::Operator(action, hosts) => change(&|it| it.act(action, hosts)),
             Event::CleanUp => change(&World::clean_up),
-            Event::Recover => change(&|it| it.recover_as_advised().or(Err("6: `recover` refuses"))),
+            Event::Recover => change(&World::recover_as_advised),
         };
         let Some(mut next) = next? else { return Ok(None) };
         next.propagate()?;
@@ -212,18 +212,18 @@ impl Search {
                 break;
             }
             passed.push(key);
-            ensure(events.len() < EVENTS_MAX, "6: the members never come to rest")?;
+            ensure(events.len() < EVENTS_MAX, "C: the members never come to rest")?;
             let mut attempts = schedule().map(|it| (it, self.apply(&world, it).transpose()));
             let (event, next) = match attempts.find_map(|(event, next)| Some((event, next?))) {
                 Some(found) => found,
                 None if let Some(leader) = world.sole_leader() => {
                     let lacks = debt.writes & !world.files(leader).log.writes;
-                    ensure(lacks == 0, "2: the cluster goes on without a write that it had")?;
+                    ensure(lacks == 0, "B: the cluster goes on without a write that it had")?;
                     break;
                 }
                 None => {
-                    ensure(!has_recovered, "6: members still wait after `recover`")?;
-                    ensure(debt.allows_recover, "1: the cluster does not heal by itself")?;
+                    ensure(!has_recovered, "C: members still wait after `recover`")?;
+                    ensure(debt.allows_recover, "C: the cluster does not heal by itself")?;
                     // A member that keeps exiting misses the command, and may need another one.
                     has_recovered = each(ALL).all(|it| world.responds(it));
                     let next = self.apply(&world, Event::Recover).transpose();

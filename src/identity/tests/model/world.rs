@@ -3,7 +3,9 @@
 use std::fmt;
 use std::rc::Rc;
 
-use mainstay_identity::{Clock, Founding, History, Holds, Intent, Order, Permit, Report, Settings};
+use mainstay_identity::{
+    Clock, Finding, Founding, History, Holds, Intent, Notes, Order, Permit, Report, Settings,
+};
 use mainstay_types::{ClusterId, HistoryName, Index, LogPosition, NodeId, StoreId, Term};
 
 use crate::log::{Hosts, Log, Writes, each, founder, place, url};
@@ -59,18 +61,8 @@ impl Files {
             (_, true) if log.writes != 0 => (u64::MAX, unapplied),
             _ => (log.writes.count_ones().into(), unapplied),
         };
-        let is_changing = !std::rc::Rc::ptr_eq(&log.members, &self.applied.members);
-        let last_change = if is_changing { last } else { Index(0) };
-        Some(History { spans, last, committed, last_write, last_change, writes })
+        Some(History { spans, last, committed, last_write, writes })
     }
-}
-
-/// The findings of the repair record that matter for a decision, in the order of their severity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Finding {
-    Blank,
-    Forked,
-    LostPromises,
 }
 
 /// A data directory: the member's files, its repair record and its quarantine.
@@ -79,12 +71,14 @@ pub(crate) struct Directory {
     pub(crate) files: Option<Files>,
     pub(crate) finding: Option<Finding>,
     pub(crate) order: Option<Order>,
+    pub(crate) cancelled: Option<HistoryName>,
     pub(crate) origin: Option<HistoryName>,
     pub(crate) has_served: bool,
     pub(crate) abandoned: Vec<NodeId>,
     /// The writes in quarantined files that only an operator may delete.
     pub(crate) kept: Writes,
-    /// The writes in quarantined files that are deleted when the member votes again.
+    /// The writes in quarantined files that have a proof. The model deletes them as early as a
+    /// full disk would: when the member votes again.
     pub(crate) contained: Writes,
 }
 
@@ -175,6 +169,8 @@ pub(crate) struct World {
     pub(crate) has_clients: bool,
     /// Whether new connections to the URL of `c` reach its duplicate.
     pub(crate) is_rerouted: bool,
+    /// The leader of another cluster, at a URL of its own. It calls the members that it lists.
+    pub(crate) stranger: Option<Rc<Report>>,
     pub(crate) truth: Truth,
 }
 
@@ -193,7 +189,7 @@ impl World {
         };
         let hosts = std::array::from_fn(host);
         let truth = Truth::default();
-        Self { hosts, intent, has_clients: true, is_rerouted: false, truth }
+        Self { hosts, intent, has_clients: true, is_rerouted: false, stranger: None, truth }
     }
 
     /// Returns a new "random" id. Each machine numbers its own, so that the order of independent
@@ -262,28 +258,31 @@ impl World {
         peers.filter(|it| !self.hosts[host].is_isolated && is_known(*it)).collect()
     }
 
-    /// Mirrors the server's `inspect`.
-    pub(crate) fn holds(&self, host: usize) -> Holds {
+    pub(crate) fn notes(&self, host: usize) -> Notes {
         let Host { dir, flags, process, .. } = &self.hosts[host];
-        let finding = dir.finding.filter(|_| !flags.is_forced);
+        Notes {
+            finding: dir.finding,
+            permit: flags.permit,
+            is_forced: flags.is_forced,
+            has_order: dir.order.is_some(),
+            is_misplaced: process.is_misplaced,
+            ..Notes::default()
+        }
+    }
+
+    pub(crate) fn holds(&self, host: usize) -> Holds {
+        use mainstay_identity::Files::{Blank, LogOnly, Pieces, Replaced, Whole};
+        let Host { dir, process, .. } = &self.hosts[host];
         let files = match &dir.files {
             _ if process.stage == Stage::Reading => return Holds::Unknown,
             _ if process.stage == Stage::Running => return Holds::Everything,
-            None if finding.is_none() => return Holds::Nothing,
-            None if process.is_misplaced => return Holds::Absent,
-            None => return Holds::Lost,
-            Some(files) => files,
+            None => Blank,
+            Some(files) if files.is_log_damaged => Pieces,
+            Some(files) if files.is_store_damaged => LogOnly,
+            Some(files) if files.applied.members.is_replaced(files.member) => Replaced,
+            Some(_) => Whole,
         };
-        let is_replaced =
-            !files.is_store_damaged && files.applied.members.is_replaced(files.member);
-        match (finding == Some(Finding::LostPromises) || is_replaced, files.is_store_damaged) {
-            _ if files.is_log_damaged => Holds::Fragments,
-            (true, true) => Holds::Fragments,
-            (true, false) => Holds::OldCopy,
-            _ if dir.finding == Some(Finding::Forked) => Holds::Fork,
-            (false, true) => Holds::Log,
-            (false, false) => Holds::Everything,
-        }
+        self.notes(host).holds(files)
     }
 
     pub(crate) fn report(&self, host: usize) -> Report {
@@ -300,6 +299,9 @@ impl World {
             leader: process.leader.map(|it| self.files(it).member),
             watermarks: process.watermarks.clone(),
             order: dir.order,
+            cancelled: dir.cancelled,
+            flags_peers: each(flags.listed & !(1 << address(host))).map(url).collect(),
+            flags_cluster: cluster_id(flags.token, flags.listed),
             ..Report::default()
         };
         let Some(files) = dir.files.as_ref().filter(|_| report.holds != Holds::Unknown) else {
@@ -338,8 +340,7 @@ impl World {
             }),
             has_default_token: flags.token == DEFAULT_TOKEN,
             is_forced: flags.is_forced && !self.is_running(host),
-            permit: if flags.is_forced { Permit::Off } else { flags.permit },
-            may_catch_up: !self.is_running(host),
+            permit: self.notes(host).permit(self.holds(host)),
             is_new: process.is_new,
             knows_peers: has_peers || lists_others,
             abandoned: dir.abandoned.clone(),

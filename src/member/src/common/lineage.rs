@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use mainstay_identity::{Comparison, History, Span};
-use mainstay_raft::{Entry, Node, Payload};
+use mainstay_raft::{Entry, Node};
 use mainstay_store::machine::terms;
 use mainstay_types::{Index, LogPosition, NodeId, StoreId};
 
@@ -55,9 +55,6 @@ impl Lineage {
             let is_new_span = history.push(terms::span(entry));
             if is_new_span {
                 state.version += 1;
-            }
-            if matches!(entry.payload, Payload::ConfChange(_)) {
-                history.last_change = entry.index;
             }
         }
         history.last = last.index;

@@ -19,7 +19,7 @@ pub use authentication::{Authentication, Credentials, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
 pub use lineage::Lineage;
-pub use repair_state::{RecoverCommand, Repairs};
+pub use repair_state::{Disobedience, RecoverCommand, Repairs};
 pub use status::NodeStatus;
 
 /// How to replace a member that must not vote again.

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
-use mainstay_identity::{Order, Permit, Report, Wait};
+use mainstay_identity::{Instruction, Orders, Permit, Report, Scope, Wait, obey};
 use mainstay_net::tls::ClientTls;
-use mainstay_runtime::{Instant, LogLimit, Runtime};
+use mainstay_runtime::{Executor, Instant, LogLimit, Runtime};
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
 use mainstay_store::datadir::quarantine::{self, Folder};
 use mainstay_store::machine::snapshot::Chunk;
-use mainstay_types::HistoryName;
-use tokio::sync::Notify;
+use mainstay_types::{ClusterId, HistoryName};
+use tokio::sync::{Notify, oneshot};
 use tracing::{error, info, warn};
 
 use super::Lineage;
@@ -64,6 +64,9 @@ struct State {
     /// What the start has found in the directory.
     report: Report,
     witness: String,
+    witness_cluster: ClusterId,
+    /// See [`Report::last_write_time`].
+    last_write_time: Option<u64>,
     /// When a peer with another history was last seen.
     conflict: Option<Instant>,
     quarantine: Vec<Folder>,
@@ -87,6 +90,13 @@ pub struct Progress {
     pub received_bytes: u64,
     /// The size of the sender's store, or 0. It includes the index, which is not sent.
     pub expected_bytes: u64,
+}
+
+/// Why a member has not taken an instruction of `mainstayctl recover`.
+#[derive(Debug)]
+pub enum Disobedience {
+    Refused(&'static str),
+    NotStored(io::Error),
 }
 
 impl Repairs {
@@ -136,7 +146,10 @@ impl Repairs {
     pub async fn update(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let _writing = self.writing.lock().await;
         change(&mut self.state().record);
-        let record = self.record();
+        self.write(self.record()).await
+    }
+
+    async fn write(&self, record: Record) -> io::Result<()> {
         let disk = self.runtime.disk();
         let paths = self.paths.clone();
         let worker = self.runtime.worker("repair");
@@ -180,22 +193,29 @@ impl Repairs {
         self.state().report = report;
     }
 
-    /// Sets [`Report::witness`].
-    pub fn show_witness(&self, url: &str) {
-        url.clone_into(&mut self.state().witness);
+    /// Sets [`Report::witness`] and its cluster.
+    pub fn show_witness(&self, witness: Option<&Report>) {
+        let mut state = self.state();
+        state.witness = witness.map(|it| it.url.clone()).unwrap_or_default();
+        state.witness_cluster = witness.map(|it| it.cluster).unwrap_or_default();
     }
 
     /// Returns the report of the member as it has started. A running member has a newer one.
     pub fn report(&self) -> Report {
-        let State { report, record, progress, witness, .. } = &*self.state();
+        let State { report, record, progress, witness, witness_cluster, last_write_time, .. } =
+            &*self.state();
         let is_blank = report.holds.is_blank();
         Report {
             process: self.process,
             origin: if is_blank { None } else { HistoryName::new(record.origin) },
             has_served: record.has_served && !is_blank,
             order: record.order,
+            cancelled: record.cancelled.map(HistoryName),
+            last_write_time: *last_write_time,
+            is_damaged: report.is_damaged || record.finding.is_some_and(Finding::is_damage),
             obstacle: progress.as_ref().and_then(|it| it.obstacle.clone()).unwrap_or_default(),
             witness: witness.clone(),
+            witness_cluster: *witness_cluster,
             ..report.clone()
         }
     }
@@ -205,37 +225,52 @@ impl Repairs {
         HistoryName::new(self.state().record.origin)
     }
 
-    /// Stores an order of `mainstayctl recover`.
-    pub async fn set_order(&self, order: Order) -> io::Result<()> {
-        let mut previous = None;
-        let stored = self.update(|record| previous = record.order.replace(order)).await;
-        if stored.is_err() {
-            // A restart would forget the order, so this process must not act on it either.
-            self.state().record.order = previous;
-        }
+    /// Carries out an instruction of `mainstayctl recover`, and returns when that is durable.
+    /// `is_running` says whether the member's Raft node runs.
+    pub async fn obey(
+        self: &Arc<Self>,
+        scope: Scope,
+        instruction: Instruction,
+        is_running: bool,
+    ) -> Result<(), Disobedience> {
+        // A caller that times out must not release the lock while the write is still under way.
+        let (done, result) = oneshot::channel();
+        let repairs = self.clone();
+        drop(self.runtime.spawn(Executor::Serve, "order", async move {
+            // An error means that the caller has gone.
+            let _ = done.send(repairs.check_and_store(scope, instruction, is_running).await);
+        }));
+        let interrupted = || Disobedience::NotStored(io::ErrorKind::Interrupted.into());
+        result.await.unwrap_or_else(|_| Err(interrupted()))
+    }
+
+    async fn check_and_store(
+        &self,
+        scope: Scope,
+        instruction: Instruction,
+        is_running: bool,
+    ) -> Result<(), Disobedience> {
+        // NB: Check under the lock, or a recovery could be both cancelled and carried out.
+        let _writing = self.writing.lock().await;
+        let own = Report { is_running, ..self.report() };
+        let orders = obey(&own, scope, instruction).map_err(Disobedience::Refused)?;
+        let Orders { order, cancelled } = orders;
+        let cancelled = cancelled.map(|name| name.0);
+        let record = Record { order, cancelled, ..self.record() };
+        // A restart would forget what is not durable, so no report may show it before.
+        self.write(record.clone()).await.map_err(Disobedience::NotStored)?;
+        self.state().record = record;
         self.order_arrived.notify_one();
-        stored
+        Ok(())
+    }
+
+    pub(crate) fn note_client_write(&self) {
+        self.state().last_write_time = Some(self.runtime.wall().as_secs());
     }
 
     /// Completes when an order has arrived.
     pub(crate) async fn ordered(&self) {
         self.order_arrived.notified().await;
-    }
-
-    /// Returns this member's order. If it has none, it orders itself to lead, which is for the case
-    /// that all voters are present and `own` has the longest log.
-    pub async fn take_the_lead(&self, peers: &[Report], own: &Report) -> io::Result<Order> {
-        if let Some(order) = self.record().order {
-            return Ok(order);
-        }
-        error!(
-            revision = own.revision.0,
-            "all voters are present, and too many have old copies or no data. The cluster goes \
-             on with this member's log, which is the longest. Any later writes are lost"
-        );
-        let origin = HistoryName(self.runtime.random_u64().max(1));
-        let order = Order::lead(origin, peers.iter().chain([own]));
-        self.set_order(order).await.map(|()| order)
     }
 
     /// Returns the command that recovers this member together with the peers at `urls`.
@@ -254,7 +289,10 @@ impl Repairs {
         let Some(conflict) = conflict else { return };
         let command = self.recover_command(urls);
         self.log.log("conflict", "", |since, left_out| {
-            let remedy = format!("Unless that member is about to be corrected, run `{command}`");
+            let remedy = format!(
+                "If that is a copy or a leftover, stop it. If it is about to be corrected, wait. \
+                 Otherwise, run `{command}`"
+            );
             error!(conflict, remedy, since, left_out, "there are two histories");
         });
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use mainstay_command::Op;
-use mainstay_identity::{Clock, History, Holds, Report, Settings, Step, decide};
+use mainstay_identity::{Clock, History, Report, Settings, Step, decide};
 use mainstay_runtime::Runtime;
 use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::report::of_state;
-use mainstay_types::{Index, NodeId};
+use mainstay_types::NodeId;
 
 use super::Periodic;
 use crate::common::Repairs;
@@ -19,9 +19,6 @@ use crate::frontend::{Levels, LocalMember};
 use crate::transport::grpc::survey;
 
 const INTERVAL: Duration = Duration::from_millis(250);
-
-/// The limit on remembered URLs of unlisted peers. Whoever reaches the peer port can add some.
-const HEARD_MAX: usize = 32;
 
 /// Returns the report of a running member.
 pub fn report(local: &LocalMember) -> Report {
@@ -45,8 +42,6 @@ pub fn report(local: &LocalMember) -> Report {
     let has_seat =
         members.member(local.id()).is_some() && !members.rejoining().contains(&local.id());
     Report {
-        holds: Holds::Everything,
-        is_running: true,
         is_settled: leader.is_some() && has_seat && repairs.record().unfinished.is_none(),
         leader,
         seats: state.seats,
@@ -55,9 +50,13 @@ pub fn report(local: &LocalMember) -> Report {
         history: Some(history),
         watermarks: repairs.lineage.watermarks(),
         revision: state.revision,
+        keys: state.keys,
+        is_damaged: state.is_damaged
+            || local.status().is_corrupt
+            || repairs.finding().is_some_and(Finding::is_damage),
         cluster_level: state.cluster_level,
         store_level: Levels::of(local).store,
-        ..at_start
+        ..at_start.running()
     }
 }
 
@@ -66,9 +65,6 @@ pub fn report(local: &LocalMember) -> Report {
 fn merge_histories(mut history: History, stored: &History) -> History {
     history.writes = stored.writes;
     history.last_write = history.last;
-    if history.last_change <= stored.last {
-        history.last_change = Index(0);
-    }
     for span in &mut history.spans {
         let applied = stored.spans.iter().find(|it| it.first == span.first && it.name == span.name);
         span.writes_before = applied.and_then(|it| it.writes_before);
@@ -95,14 +91,12 @@ pub(super) async fn shares_history(local: &LocalMember, peer: NodeId) -> bool {
 /// received an order.
 pub async fn check(mut member: Periodic, settings: Settings) {
     let mut clock = Clock::default();
-    // An old copy does not list the members that were added later, although they may have the
-    // longest log. That is why we keep asking every peer that has responded, and the members that
-    // it lists.
-    let mut heard = BTreeSet::new();
+    let mut writes = None;
     while let Some(local) = member.after(INTERVAL).await {
         let runtime = local.runtime().clone();
         let repairs = local.repairs().clone();
-        let urls = urls_to_ask(&local, &heard);
+        let urls = urls_to_ask(&local);
+        note_client_writes(&local, &mut writes);
         drop(local);
         record_newest_name(&mut member, &repairs).await;
 
@@ -117,7 +111,6 @@ pub async fn check(mut member: Periodic, settings: Settings) {
         }
 
         let own = report(&local);
-        remember_unlisted(&mut heard, &own, &peers);
         clock.now = runtime.now().0;
         let decision = decide(&own, &settings, &peers, &mut clock);
         let responding: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();
@@ -125,24 +118,17 @@ pub async fn check(mut member: Periodic, settings: Settings) {
         match decision.case.step {
             Step::Retire => return local.driver().stop_for(Finding::LostPromises, decision.detail),
             Step::Halt => return local.driver().stop_for(Finding::Forked, decision.detail),
-            Step::Lead => {
-                // After a write error, the next check tries again.
-                let order = repairs.take_the_lead(&peers, &own).await;
-                if order.is_ok() {
-                    return local.driver().restart("this member goes on with the longest log");
-                }
-            }
             _ => {}
         }
-        for peer in peers.iter().filter(|it| it.confirms_removal_of(&own)) {
-            local.driver().told_removed(peer.member);
+        for peer in decision.removed_by {
+            local.driver().told_removed(peer);
         }
     }
 }
 
 /// Returns no URL unless a peer has called. Otherwise, returns those of the callers and of all
-/// other members, and also the `heard` ones if there is no leader.
-fn urls_to_ask(local: &LocalMember, heard: &BTreeSet<String>) -> BTreeSet<String> {
+/// other members.
+fn urls_to_ask(local: &LocalMember) -> BTreeSet<String> {
     let mut urls = local.repairs().take_callers();
     if urls.is_empty() {
         return urls;
@@ -151,10 +137,21 @@ fn urls_to_ask(local: &LocalMember, heard: &BTreeSet<String>) -> BTreeSet<String
     let members = local.reader().members();
     let others = members.members().filter(|member| member.id != local.id());
     urls.extend(others.flat_map(|member| member.peer_urls.clone()));
-    if local.status().leader.is_none() {
-        urls.extend(heard.iter().cloned());
-    }
     urls
+}
+
+/// Notes the time if the counter of writes has grown since `before`. While a member catches up or
+/// replays its log, the writes are old ones, so `before` is `None` until it has a leader.
+fn note_client_writes(local: &LocalMember, before: &mut Option<u64>) {
+    let writes = local.reader().writes();
+    if before.is_some_and(|it| writes > it) {
+        local.repairs().note_client_write();
+    }
+    let status = local.status();
+    let is_current = status.applied.index >= local.repairs().lineage.history().committed;
+    if before.is_some() || (status.leader.is_some() && is_current) {
+        *before = Some(writes);
+    }
 }
 
 /// Writes the log's newest history name and its term to the repair record, if they have changed.
@@ -183,21 +180,12 @@ async fn reports_unless_ordered(
     }
 }
 
-/// Adds to `heard` the URLs of `peers`, and of the members that they list, which `own` lacks.
-fn remember_unlisted(heard: &mut BTreeSet<String>, own: &Report, peers: &[Report]) {
-    let listed = peers.iter().flat_map(|peer| &peer.seats).flat_map(|seat| &seat.peer_urls);
-    let found = peers.iter().map(|peer| &peer.url).chain(listed);
-    let unknown = found.filter(|url| own.seat_at(std::slice::from_ref(url)).is_none());
-    let room = HEARD_MAX - heard.len();
-    heard.extend(unknown.take(room).cloned());
-}
-
 /// Tells the cluster where this member's data lies, once it has a format level. Returns `true` if
 /// the cluster knows it now.
 pub async fn publish_place(local: &LocalMember) -> bool {
     let members = local.reader().members();
     let member = local.id();
-    let place = local.repairs().report().place;
+    let place = local.repairs().report().place.to_string();
     members.place_of(member) == place
         || (members.level().is_set()
             && local.propose(Op::MemberPlaceSet { member, place }).await.is_ok())

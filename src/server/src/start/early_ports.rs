@@ -1,8 +1,8 @@
 //! Temporary servers for a member's ports while it is starting.
 //!
 //! - The peer ports report what the member holds, and take the orders of `mainstayctl recover`.
-//!   An old copy also sends its state ([`Donor`]). They reject other calls, and note who has
-//!   called, so a member without data learns where its cluster is even if its flags name no peer.
+//!   They reject other calls, and note who has called, so a member without data learns where its
+//!   cluster is even if its flags name no peer.
 //! - During a wait, a repair or an import, the other ports answer probes, or a supervisor would
 //!   kill the member. They speak only HTTP/1, so gRPC clients fail to connect and use another
 //!   member.
@@ -26,7 +26,6 @@ use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Stream};
 use tonic::codec::Codec as _;
 use tonic::{Status, Streaming};
 
-use super::donor::Donor;
 use super::services::{PEER_SERVICES, http_service};
 
 /// The size limit for the first message of a peer's stream, which carries its `Hello`.
@@ -46,18 +45,11 @@ impl Port {
     }
 
     /// Starts a temporary server for peers.
-    pub(super) fn answer_peers(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>, donor: Donor) {
-        let copy_state = move |call: Request| async move {
-            tonic::server::Grpc::new(mainstay_proto::Codec::default())
-                .max_decoding_message_size(HELLO_BYTES_MAX)
-                .server_streaming(donor, call)
-                .await
-        };
+    pub(super) fn answer_peers(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>) {
         let identity = IdentityServer::new(IdentityApi { repairs: repairs.clone(), local: None });
         let repairs = repairs.clone();
         let calls = tonic::service::Routes::new(identity)
             .into_axum_router()
-            .route("/mainstay.internal.Peer/CopyState", axum::routing::post(copy_state))
             .fallback(move |call: Request| reject(call, repairs.clone()));
         let pages = Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE);
         let service = Split::new(Grpc::new(runtime, &PEER_SERVICES, calls), pages);

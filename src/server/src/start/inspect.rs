@@ -1,14 +1,14 @@
-//! Finds out what the data directory holds.
+//! Reads the data directory. The crate `identity` says what its files are good for.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use mainstay_config::texts;
-use mainstay_identity::{EMPTY_ORIGIN, Holds, Report};
+use mainstay_identity::{Ban, EMPTY_ORIGIN, Files, Report};
 use mainstay_runtime::{Lock, timeout};
-use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
+use mainstay_store::datadir::findings::{self, Finding, Repair};
 use mainstay_store::datadir::salvage::{Loss, has_store};
-use mainstay_store::datadir::{self, BootError, Booted, rebuild, replay, report};
+use mainstay_store::datadir::{self, BootError, Booted, replay, report};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
 use mainstay_types::{FormatLevel, HistoryName};
@@ -16,7 +16,6 @@ use tracing::{info, warn};
 
 use super::StartError;
 use super::addresses::look_up;
-use super::donor::Offer;
 use super::recovery::Recovery;
 
 /// The time limit for verifying a store that may still be usable. A supervisor would repeatedly
@@ -28,6 +27,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The content of the data directory.
 pub(super) struct Found {
+    pub(super) files: Files,
     /// The part of the member's report that comes from the directory.
     pub(super) report: Report,
     /// The member, if it could run.
@@ -36,79 +36,104 @@ pub(super) struct Found {
     pub(super) loss: Option<StartError>,
 }
 
+impl Found {
+    fn blank() -> Self {
+        Self { files: Files::Blank, report: Report::default(), booted: None, loss: None }
+    }
+
+    fn member(booted: Booted) -> Self {
+        let report = report::of_member(&booted);
+        Self { files: Files::Whole, report, booted: Some(booted), loss: None }
+    }
+}
+
 impl Recovery<'_> {
-    /// Opens the member, or else reads what is left of it. `distrusts_store` treats a store with a
-    /// recorded damage as lost.
+    /// Opens the member, or else reads what is left of it.
     ///
     /// # Errors
     /// If the directory cannot be used although its data may be intact, for example for lack of
     /// permission.
-    pub(super) async fn inspect(&mut self, distrusts_store: bool) -> Result<Found, StartError> {
+    pub(super) async fn inspect(&mut self) -> Result<Found, StartError> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
-        let mut offer = self.donor.withdraw().await;
-        let mut opened = self.open(distrusts_store).await;
+        let mut found = match self.open_patiently().await {
+            Ok(None) => Found::blank(),
+            Ok(Some(booted)) => Found::member(booted),
+            Err(error) => self.read_remains(error)?,
+        };
+        let Found { report, .. } = &found;
+        let urls = texts(&self.config.initial_advertise_peer_urls);
+        datadir::check_owner(paths, &report.seats, report.member, &self.config.name, &urls)?;
+        if found.loss.is_some() {
+            self.drop_unusable_seats(&mut found);
+        }
+        found.report.store_level = found.report.cluster_level.max(FormatLevel::OLDEST);
+
+        let keeps_promises = self.notes().holds(found.files).keeps_promises();
+        // Ignore errors, because a member must be able to start on a full disk.
+        let _ = datadir::claim_log(disk, paths, keeps_promises);
+        Ok(found)
+    }
+
+    /// Like [`Recovery::open`], with the second attempts that can only help.
+    async fn open_patiently(&mut self) -> Result<Option<Booted>, StartError> {
+        let mut opened = self.open().await;
         if let Err(StartError::Boot(error)) = &opened
             && error.loss().is_some()
-            && !std::mem::replace(&mut self.has_read_twice, true)
+            && !self.has_read_twice
         {
             // The read error may be transient.
             warn!(%error, "reading the data directory once more");
+            self.has_read_twice = true;
             self.runtime.sleep(RETRY_PAUSE).await;
-            opened = self.open(distrusts_store).await;
+            opened = self.open().await;
         }
-        if let Err(error) = &opened
-            && self.replay(error).await
+        let Err(error) = &opened else { return opened };
+        let is_replayed = self.replay(error).await;
+        if is_replayed { self.open().await } else { opened }
+    }
+
+    /// Describes a directory that has not opened because of `error`. Returns that error unless it
+    /// means that data is lost.
+    fn read_remains(&self, error: StartError) -> Result<Found, StartError> {
+        let Some(loss) = error.loss() else { return Err(error) };
+        let disk = &*self.runtime.disk();
+        let record = self.repairs.record();
+        let opens_store = record.finding != Some(Finding::Unusable);
+        let report::Remains { mut report, is_whole } =
+            report::of_remains(disk, &self.repairs.paths, self.log_options, opens_store);
+
+        // Only the first span can lack its name because the log was trimmed.
+        let [term, name] = record.named;
+        if let Some(first) = report.history.as_mut().and_then(|it| it.spans.first_mut())
+            && first.first.term.0 == term
         {
-            opened = self.open(/* distrusts_store */ false).await;
+            first.name = first.name.or(HistoryName::new(name));
         }
-        let finding = self.repairs.finding();
-        let or_fork = |holds| if finding == Some(Finding::Forked) { Holds::Fork } else { holds };
-        let (mut report, holds, booted, loss) = match opened {
-            Ok(None) => (Report::default(), Holds::Nothing, None, None),
-            Ok(Some(it)) => (report::of_member(&it), or_fork(Holds::Everything), Some(it), None),
-            Err(error) => {
-                let Some(loss) = error.loss() else { return Err(error) };
-                let opens_store = finding != Some(Finding::Unusable);
-                let report::Remains { mut report, is_whole } =
-                    report::of_remains(disk, paths, self.log_options, opens_store);
-                let [term, name] = self.repairs.record().named;
-                // Only the first span can lack its name because the log was trimmed.
-                if let Some(first) = report.history.as_mut().and_then(|it| it.spans.first_mut())
-                    && first.first.term.0 == term
-                {
-                    first.name = first.name.or(HistoryName::new(name));
-                }
-                let holds = match (loss, &error) {
-                    (Loss::Promises, StartError::Recorded(..)) if is_whole => Holds::OldCopy,
-                    (Loss::Promises, _) => Holds::Fragments,
-                    (Loss::Store | Loss::CurrentStore, _) => or_fork(Holds::Log),
-                };
-                (report, holds, None, Some(error))
-            }
+
+        let is_banned = matches!(error, StartError::Recorded(..));
+        let files = match loss {
+            Loss::Store | Loss::CurrentStore => Files::LogOnly,
+            Loss::Promises if !is_banned || !is_whole => Files::Pieces,
+            Loss::Promises if self.notes().ban() == Some(Ban::Vote) => Files::Whole,
+            Loss::Promises => Files::Replaced,
         };
-        let urls = texts(&self.config.initial_advertise_peer_urls);
-        datadir::check_owner(paths, &report.seats, report.member, &self.config.name, &urls)?;
-        // `recover` can only choose a member with a seat, which needs a store that fits the log.
-        if loss.is_some() && holds == Holds::Fork {
-            self.heard.extend(report.seats.drain(..).flat_map(|it| it.peer_urls));
-        } else if loss.is_some() && datadir::is_mixed(disk, paths) {
+        Ok(Found { files, report, booted: None, loss: Some(error) })
+    }
+
+    /// `recover` can only choose a member with a seat, which needs a store that fits the log.
+    fn drop_unusable_seats(&mut self, found: &mut Found) {
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
+        let Report { seats, member, .. } = &mut found.report;
+        let is_forked = self.repairs.finding() == Some(Finding::Forked);
+        if is_forked && found.files == Files::LogOnly {
+            seats.retain(|seat| seat.id != *member);
+        } else if datadir::is_mixed(disk, paths) {
             // Another member's store does fit, if it lists the directory that the log comes from.
             let owner = datadir::log_owner(disk, paths);
-            report
-                .seats
-                .retain(|it| it.id != report.member || (owner.is_some() && it.store == owner));
+            seats.retain(|seat| seat.id != *member || (owner.is_some() && seat.store == owner));
         }
-        // Ignore errors, because a member must be able to start on a full disk.
-        let _ = datadir::claim_log(disk, paths, holds.keeps_promises());
-        let store_level = report.cluster_level.max(FormatLevel::OLDEST);
-        if holds == Holds::OldCopy && !rebuild::is_requested(disk, paths) {
-            *offer = report
-                .history
-                .as_ref()
-                .map(|it| Offer { own: report.member, committed: it.committed });
-        }
-        Ok(Found { report: Report { holds, store_level, ..report }, booted, loss })
     }
 
     /// Computes the store from the log, if `error` says that it is missing or too old. Returns
@@ -152,7 +177,7 @@ impl Recovery<'_> {
 
     /// Returns the member, or `None` if the directory is blank. Fails if a part of the data is
     /// lost, or if a recorded fault forbids using it.
-    async fn open(&mut self, distrusts_store: bool) -> Result<Option<Booted>, StartError> {
+    async fn open(&mut self) -> Result<Option<Booted>, StartError> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
         let new_store = self.repairs.record().new_store;
@@ -172,38 +197,49 @@ impl Recovery<'_> {
             let ended = self.end_creation().await;
             ended.map_err(|error| BootError::Io { path: findings::path(paths), error })?;
         }
-        let Record { finding, reason, .. } = self.repairs.record();
-        // `--force-new-cluster` leaves the cluster, so it ends every conflict with it.
-        let finding =
-            finding.filter(|it| *it <= Finding::Unusable || !self.config.force_new_cluster);
-        let condemned = match finding {
-            Some(Finding::LostPromises) => {
-                return Err(StartError::Recorded(Loss::Promises, reason));
-            }
-            Some(Finding::Diverged) => Some(reason),
-            _ if rebuild::is_requested(disk, paths) => {
-                Some("the file `rebuild` asks for a rebuild; delete it to cancel that".into())
-            }
-            _ => distrusts_store.then_some(reason),
-        };
-        if let Some(reason) = condemned {
-            // A rebuild needs an intact WAL and store id, so an error of these counts first.
-            datadir::read_store_id(disk, paths)?;
-            self.identity()?;
-            return Err(StartError::Recorded(Loss::Store, reason));
-        }
+        self.check_ban()?;
+
         let booted = self.boot().await?;
         if booted.machine.reader().members().is_replaced(booted.id) {
             let text =
                 "this member has rejoined with another data directory, so this one is outdated";
             return Err(StartError::Recorded(Loss::Promises, text.to_owned()));
         }
+        self.record_origin(booted.machine.reader()).await;
+        if self.repairs.finding().is_some_and(|it| it <= Finding::Unusable) {
+            self.verify(booted.machine.reader()).await?;
+        }
+        Ok(Some(booted))
+    }
+
+    /// Fails if the repair record or an operator forbids running with these files.
+    fn check_ban(&mut self) -> Result<(), StartError> {
+        let notes = self.notes();
+        let mut reason = self.repairs.record().reason;
+        match notes.ban() {
+            None => Ok(()),
+            Some(Ban::Vote) => Err(StartError::Recorded(Loss::Promises, reason)),
+            Some(Ban::Store) => {
+                // A rebuild needs an intact WAL and store id, so an error of these counts first.
+                datadir::read_store_id(&*self.runtime.disk(), &self.repairs.paths)?;
+                self.identity()?;
+                if notes.is_rebuild_requested && notes.finding != Some(Finding::Diverged) {
+                    reason =
+                        "the file `rebuild` asks for a rebuild; delete it to cancel that".into();
+                }
+                Err(StartError::Recorded(Loss::Store, reason))
+            }
+        }
+    }
+
+    /// Records the origin of data that no leader has changed yet.
+    async fn record_origin(&mut self, reader: Reader) {
         // A cluster that `recover` has created is empty, but has an origin of its own.
         let recorded = self.repairs.record().origin;
         let is_news = |it: &u64| *it != recorded && (recorded == 0 || *it != EMPTY_ORIGIN.0);
         // Hashing a large restored store can take longer than a supervisor waits. A quick start
         // answers no probes, because their server closes the connections of early gRPC clients.
-        let mut hashing = pin!(report::origin(booted.machine.reader()));
+        let mut hashing = pin!(report::origin(reader));
         let origin = match timeout(self.runtime, Duration::from_secs(1), &mut hashing).await {
             Ok(origin) => origin,
             Err(_) => {
@@ -216,10 +252,6 @@ impl Recovery<'_> {
             // Ignore write errors, because a member must be able to start on a full disk.
             let _ = self.repairs.update(|record| record.origin = origin).await;
         }
-        if finding.is_some_and(|it| it <= Finding::Unusable) {
-            self.verify(booted.machine.reader()).await?;
-        }
-        Ok(Some(booted))
     }
 
     /// Reads the member from its files, whatever is recorded about them.

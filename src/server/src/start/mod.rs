@@ -64,9 +64,9 @@ mod certificates;
 mod client_ports;
 mod corrupt_check;
 mod discovery;
-mod donor;
 mod early_ports;
 mod expiry;
+mod finish;
 mod import;
 mod inspect;
 mod new_member;
@@ -77,12 +77,14 @@ mod remedy;
 mod services;
 mod srv;
 mod startup_log;
+mod steps;
 mod survey;
 mod switch;
 #[cfg(test)]
 mod tests;
 mod tokens;
 mod traces;
+mod waiting;
 
 /// How long running requests get to finish when the member stops.
 const DRAIN: Duration = Duration::from_secs(2);
@@ -427,14 +429,13 @@ async fn assemble_server(
     let mut peer_sockets = Vec::new();
     let mut metrics_sockets = Vec::new();
     let mut client_sockets = Vec::new();
-    let donor = donor::Donor::new(&runtime, &repairs.paths, repairs.audit.clone());
     for (url, listener) in config.listen_peer_urls.iter().zip(peer_listeners) {
         let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
         silence(&config).limit(&mut options.http2);
         options.connections = for_peers.clone();
         options.names_member = config.peer_cert_names_member;
         let mut socket = Port::new(listener, options);
-        socket.answer_peers(&runtime.for_peers(), &repairs, donor.clone());
+        socket.answer_peers(&runtime.for_peers(), &repairs);
         peer_sockets.push(socket);
     }
     for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
@@ -448,7 +449,7 @@ async fn assemble_server(
         client_sockets.push(Port::new(listener, options));
     }
     let probed = metrics_sockets.iter_mut().chain(&mut client_sockets).collect();
-    let recovery = Recovery::new(&config, &runtime, &repairs, probed, donor).map_err(add_remedy)?;
+    let recovery = Recovery::new(&config, &runtime, &repairs, probed).map_err(add_remedy)?;
     let (booted, settings) = boot(recovery).await.map_err(add_remedy)?;
     // Every peer that has called so far was rejected because this member was starting. From now
     // on, a call is only noted if the peer is starting itself, or disagrees with this member.
@@ -520,7 +521,7 @@ async fn assemble_server(
                 corrupt_check(&local).await?;
             }
             publish(&config, &local, store_id).await;
-            recovery::finish(&local).await;
+            finish::finish(&local).await;
             Ok::<(), StartError>(())
         } => checked?,
     }

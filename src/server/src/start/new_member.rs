@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_config::{Config, texts};
-use mainstay_identity::{Founding, Intent, Report};
+use mainstay_identity::{Founding, Report};
 use mainstay_member::transport::grpc::client_at;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_runtime::timeout;
@@ -114,8 +114,7 @@ impl Recovery<'_> {
         check_level(leader, self.config)?;
         let seat = leader.seat_at(&own.peer_urls);
         let store = self.reserve_store(Some(leader)).await?;
-        let is_promoted =
-            own.order.is_some() || matches!(self.settings.intent, Intent::Join | Intent::Unanimous);
+        let is_promoted = own.order.is_some() || self.settings.intent.wants_promotion();
         let request = RejoinRequest {
             cluster_id: leader.cluster.0,
             name: self.config.name.clone(),
@@ -240,7 +239,9 @@ impl Recovery<'_> {
         let wal_lock = has_log.then(|| disk.lock(&paths.log.join("lock"))).transpose()?;
         let give_up = |record: &mut Record| {
             let reason = record.reason.clone();
-            has_files.then(|| record.note(Finding::LostPromises, &reason));
+            if has_files {
+                record.note(Finding::LostPromises, &reason);
+            }
             record.origin = origin.unwrap_or_default().0;
         };
         self.repairs.update(give_up).await?;

@@ -116,46 +116,12 @@ impl Recovery<'_> {
         Ok(rebuild::end_request(disk, paths)?)
     }
 
-    /// Makes one attempt to replace the store with the later state of one of the `sources`. The log
-    /// and the repair record stay, so an old copy still must not vote.
-    pub(super) async fn catch_up(
-        &mut self,
-        own: &Report,
-        sources: &[&Report],
-    ) -> Result<(), Obstacle> {
-        let history = own.history.as_ref().expect("a whole directory has a history");
-        let mut identity = self.identity().map_err(|it| Obstacle::Temporary(it.to_string()))?;
-        self.answer_probes();
-        identity.base.index = history.committed.max(history.last_write).next();
-        let storage = self.copy_from(sources, &identity).await?;
-        let disk = &*self.runtime.disk();
-        let stores = &self.repairs.paths.stores;
-        let dir = storage.dir();
-        let copied = terms::stored(&storage);
-        storage.close().wait();
-        self.runtime.crash_point("copy_complete");
-        // Another process may have taken the source's place since its report.
-        if !copied.contains(history) {
-            disk.remove_dir_all(&dir)?;
-            return Err(Obstacle::Temporary("the copy has another history".to_owned()));
-        }
-        generations::switch(disk, stores, &dir)?;
-        self.runtime.crash_point("store_rebuilt");
-        // This deletes the old store, because a rejoin needs its room.
-        generations::current(disk, stores)?;
-        self.identity = None;
-        warn!("fetched the later writes of a peer, because members were rolled back");
-        Ok(())
-    }
-
     /// Builds a new store from this member's own rows, which repairs a damaged index. Does nothing
     /// if the keys may have diverged, or if this start has already tried it.
     async fn copy_own_rows(&mut self, identity: &LogOutline) -> Option<Storage> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
-        if std::mem::replace(&mut self.has_tried_own_rows, true)
-            || self.repairs.finding() == Some(Finding::Diverged)
-        {
+        if self.notes.has_failed_rebuild || self.repairs.finding() == Some(Finding::Diverged) {
             return None;
         }
         let mut sender = rebuild::own_source(disk, paths, identity.cluster_id)
@@ -273,7 +239,8 @@ impl Recovery<'_> {
         let (headers, mut parts, _) = response.map_err(text)?.into_parts();
         let id = number_in(&headers, TRANSFER_HEADER);
         // A different id means that the peer has started a new copy, so abandon the partial one.
-        if std::mem::replace(&mut partial.id, id) != id {
+        if partial.id != id {
+            partial.id = id;
             partial.close().await;
         }
         info!(

@@ -6,15 +6,14 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use mainstay_config::{PROGRAM, texts};
-use mainstay_identity::{Holds, Intent, Report, Seat};
+use mainstay_identity::{Intent, Report, Seat};
 use mainstay_member::transport::grpc::{REDIAL_MAX, REDIAL_MIN, survey, target};
 use mainstay_net::fetch;
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::Member;
-use mainstay_types::{ClusterId, UPGRADE_PATH};
+use mainstay_types::ClusterId;
 use tonic::Code;
 
-use super::StartError;
 use super::recovery::Recovery;
 
 /// The default of `--initial-advertise-peer-urls`.
@@ -34,26 +33,20 @@ const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Peers {
     pub(super) reports: Vec<Report>,
-    /// The URLs that have not responded, each with the reason.
-    pub(super) silent: Vec<(String, String)>,
+    pub(super) silent: Vec<Silent>,
+}
+
+/// A URL that has not responded.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Silent {
+    pub(super) url: String,
+    pub(super) error: String,
 }
 
 impl Peers {
-    /// Fails if `own` is blank and a peer is too old to report. That peer may know that this member
-    /// has had data, so it must neither bootstrap nor join.
-    pub(super) fn check_releases(&self, own: &Report) -> Result<(), StartError> {
-        match self.reports.iter().find(|it| it.is_too_old) {
-            Some(peer) if own.holds.is_blank() => Err(StartError::Bootstrap(format!(
-                "the member at {} runs a release that is too old. {UPGRADE_PATH}",
-                peer.url
-            ))),
-            _ => Ok(()),
-        }
-    }
-
     /// Adds a later round. What a peer has revealed stays, even if it has restarted since.
     fn update(&mut self, mut later: Self) {
-        self.reports.retain(|it| it.holds != Holds::Unknown);
+        self.reports.retain(|it| it.holds.is_known());
         later.reports.retain(|new| self.reports.iter().all(|old| old.url != new.url));
         self.reports.append(&mut later.reports);
         self.reports.sort_by(|a, b| a.url.cmp(&b.url));
@@ -62,7 +55,7 @@ impl Peers {
     /// Returns `true` if no peer leads, and one is still reading its directory.
     fn may_learn_more(&self) -> bool {
         !self.reports.iter().any(Report::leads)
-            && self.reports.iter().any(|it| it.holds == Holds::Unknown)
+            && self.reports.iter().any(|it| !it.holds.is_known())
     }
 }
 
@@ -75,48 +68,46 @@ impl Recovery<'_> {
         let others = own.seats.iter().filter(|it| it.id != own.member && !is_alone);
         self.heard.extend(others.flat_map(|it| it.peer_urls.clone()));
         // The first node of kubeadm keeps flags that name no other member when its cluster grows.
-        if own.holds != Holds::Everything && self.peer_urls().is_empty() {
+        if !own.holds.is_intact() && self.peer_urls().is_empty() {
             self.listen().await;
         }
         let mut peers = self.ask(own).await;
-        if peers.reports.is_empty()
-            && own.holds.is_blank()
-            && self.settings.intent == Intent::Existing
-        {
-            // The members in the flags may have left long ago, so wait for a current one to call.
+        let would_give_up = own.holds.is_blank() && self.settings.intent == Intent::Existing;
+        if peers.reports.is_empty() && would_give_up {
+            // The members in the flags may have left long ago. If a current one calls, this member
+            // waits for `recover` instead of exiting.
             self.listen().await;
             peers = self.ask(own).await;
         }
+
         // Members often start together, and one that is still reading may know better in a moment.
         let until = self.runtime.now() + RESTART_TIMEOUT;
-        while own.holds == Holds::Everything && peers.may_learn_more() && self.runtime.now() < until
-        {
+        while own.holds.is_intact() && peers.may_learn_more() && self.runtime.now() < until {
             self.runtime.sleep(RESTART_TIMEOUT / 20).await;
             peers.update(self.ask(own).await);
         }
+
+        // A member that needs a repair must not rely on the first peer that it has heard of.
+        let known = self.peer_urls();
         let seats = peers.reports.iter().flat_map(|it| &it.seats);
         self.heard.extend(seats.flat_map(|it| it.peer_urls.clone()));
+        if !own.holds.is_intact() && self.peer_urls() != known {
+            peers = self.ask(own).await;
+        }
         self.settings.knows_peers = !self.peer_urls().is_empty();
         peers
     }
 
     async fn ask(&mut self, own: &Report) -> Peers {
-        // The lock of a directory does not keep a copy of it from running, because each copy has
-        // its own lock. But the original responds at one of the member's URLs.
-        let mut own_urls = BTreeSet::new();
-        if own.holds.is_whole() {
-            own_urls.extend(own.seat(own.member).into_iter().flat_map(|it| it.peer_urls.clone()));
-            own_urls.extend(texts(&self.config.initial_advertise_peer_urls));
-        }
+        let mut own_urls = self.urls_of_original(own);
         let urls = &BTreeSet::from_iter(self.peer_urls()) | &own_urls;
         // A forced member may be a copy for inspection, which the real cluster must not hear of.
-        let caller_urls = match self.config.force_new_cluster {
-            true => Vec::new(),
-            false => self.own_urls(),
-        };
+        let is_forced = self.config.force_new_cluster;
+        let caller_urls = if is_forced { Vec::new() } else { self.own_urls() };
         let mut responses = survey(self.runtime, self.repairs, urls, &caller_urls);
+
         // A forced member waits for slow peers too, because no handshake can undo its next step.
-        let is_intact = own.holds == Holds::Everything && !self.config.force_new_cluster;
+        let hurries = own.holds.is_intact() && !is_forced;
         let mut peers = Peers::default();
         let collect = async {
             while let Some((url, response)) = responses.next().await {
@@ -124,25 +115,26 @@ impl Recovery<'_> {
                 match response {
                     Ok(report) => peers.reports.push(report),
                     Err(status) if is_own || status.code() == Code::AlreadyExists => {}
-                    Err(status) => peers.silent.push((url, status.message().to_owned())),
+                    Err(status) => {
+                        peers.silent.push(Silent { url, error: status.message().into() })
+                    }
                 }
-                let is_own_leader = |it: &Report| it.leads() && !it.has_forked_from(own);
-                if is_intact && own_urls.is_empty() && peers.reports.iter().any(is_own_leader) {
+                let is_own_leader = |it: &Report| it.leads() && it.has_history_of(own);
+                if hurries && own_urls.is_empty() && peers.reports.iter().any(is_own_leader) {
                     break;
                 }
             }
         };
-        // An old copy hurries at first, because its last source may be rolled back next.
-        let is_urgent =
-            own.holds == Holds::OldCopy && self.runtime.now() < self.began + 2 * RESTART_TIMEOUT;
-        match is_intact || is_urgent {
-            true => timeout(self.runtime, RESTART_TIMEOUT, collect).await.unwrap_or_default(),
-            false => collect.await,
+        if hurries {
+            // After a timeout, the reports that have arrived must do.
+            let _ = timeout(self.runtime, RESTART_TIMEOUT, collect).await;
+        } else {
+            collect.await;
         }
+
         if own.holds.is_blank() {
-            let ask = |(url, _): &(String, _)| {
-                timeout(self.runtime, ETCD_TIMEOUT, self.ask_etcd(url.clone()))
-            };
+            let ask =
+                |it: &Silent| timeout(self.runtime, ETCD_TIMEOUT, self.ask_etcd(it.url.clone()));
             let found = join_all(peers.silent.iter().map(ask)).await;
             peers.reports.extend(found.into_iter().flatten().flatten());
         }
@@ -150,6 +142,17 @@ impl Recovery<'_> {
         peers.reports.sort_by(|a, b| a.url.cmp(&b.url));
         peers.silent.sort();
         peers
+    }
+
+    /// Returns the URLs at which the original responds, should this directory be a copy. The lock
+    /// does not keep a copy from running, because each copy has its own.
+    fn urls_of_original(&self, own: &Report) -> BTreeSet<String> {
+        let mut urls = BTreeSet::new();
+        if own.holds.is_whole() {
+            urls.extend(own.seat(own.member).into_iter().flat_map(|it| it.peer_urls.clone()));
+            urls.extend(texts(&self.config.initial_advertise_peer_urls));
+        }
+        urls
     }
 
     /// Asks a member of etcd for the members of its cluster.
@@ -216,12 +219,10 @@ pub(super) fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<Report> {
     };
     Some(Report {
         url: url.to_owned(),
-        holds: Holds::Everything,
-        is_running: true,
         is_etcd: true,
         cluster: ClusterId(u64::from_str_radix(field("x-etcd-cluster-id")?, 16).ok()?),
         seats: serde_json::from_slice::<Vec<Member>>(body).ok()?.into_iter().map(seat).collect(),
-        ..Report::default()
+        ..Report::default().running()
     })
 }
 

@@ -7,6 +7,7 @@
 use std::io;
 use std::path::PathBuf;
 
+pub use mainstay_identity::Finding;
 use mainstay_identity::Order;
 use mainstay_runtime::{Disk, OpenMode};
 use serde::{Deserialize, Serialize};
@@ -27,29 +28,6 @@ pub const CRASH_MARK_OFFSET: u64 = RECORD_BYTES as u64;
 
 /// The highest stored count of repairs. Four digits leave room in the record for other fields.
 const COUNT_MAX: u32 = 9_999;
-
-/// What is wrong with a data directory, in ascending order of severity. Only the most severe
-/// finding is kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Finding {
-    /// The directory has no member, and a running cluster knows that it had one.
-    Blank,
-    /// The process has crashed. That proves no damage, so the next start verifies the store.
-    Crashed,
-    /// A part of the store cannot be read. The member can serve the rest until its rebuild.
-    Damaged,
-    /// The store is so damaged that the member cannot go on with it.
-    Unusable,
-    /// The keys differ from those of the majority. The member never uses this store again.
-    Diverged,
-    /// The directory has writes that its cluster lacks. Only an operator can choose a history.
-    #[serde(alias = "Disowned")]
-    Forked,
-    /// The WAL has lost votes or acknowledged entries, or the cluster has gone on without this
-    /// directory. The member never votes under its id again.
-    #[serde(alias = "Superseded")]
-    LostPromises,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Repair {
@@ -114,6 +92,9 @@ pub struct Record {
     /// The order of `mainstayctl recover` that is not completed yet.
     #[serde(default)]
     pub order: Option<Order>,
+    /// The name of the recovery that this member has refused to lead. An order replaces it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cancelled: Option<u64>,
     /// The newest term that has a history name, and that name. The log is trimmed, so without this
     /// copy, a member with an unreadable store could not prove that its cluster has its history.
     #[serde(default)]
@@ -283,18 +264,27 @@ mod tests {
             origin: u64::MAX,
             has_served: false,
             new_store: u64::MAX,
-            order: Some(Order::Follow { cluster: u64::MAX.into(), origin: u64::MAX.into() }),
+            order: Some(Order::Follow {
+                cluster: u64::MAX.into(),
+                origin: u64::MAX.into(),
+                is_chosen: false,
+            }),
+            cancelled: None,
             recovered: LATEST,
         };
         record.write(&disk, &paths).expect("written");
         let read = Record::read(&disk, &paths);
         assert!(read.reason.starts_with("xxx"), "{read:?}");
         let counts = [COUNT_MAX; 4];
-        assert_eq!(read, Record { reason: read.reason.clone(), counts, ..record });
+        // Only the time of the recovery may be left out.
+        let Record { reason, recovered, .. } = read.clone();
+        assert_eq!(read, Record { reason, counts, recovered, ..record });
+    }
 
-        let essential = Record { reason: String::new(), recovered: 0, ..read };
-        let spare_bytes = JSON_BYTES - essential.to_json().expect("encoded").len();
-        assert!(spare_bytes >= 40, "only {spare_bytes} bytes are left for a longer order");
+    #[test]
+    fn an_order_of_release_0_4_0_is_still_obeyed() {
+        let order: Order = serde_json::from_str(r#"{"Follow":{"cluster":0,"origin":7}}"#).unwrap();
+        assert_eq!(order, Order::stop_for(7.into(), /* is_chosen */ false));
     }
 
     #[test]

@@ -3,11 +3,11 @@
 use std::hash::Hasher as _;
 
 use mainstay_command::{Command, Op};
-use mainstay_identity::{EMPTY_ORIGIN, History, Report, Seat, Span};
+use mainstay_identity::{EMPTY_ORIGIN, History, Place, Report, Seat, Span};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageError, StorageOptions, Table, generations};
-use mainstay_types::{ClusterId, HistoryName, Index, LogPosition, NodeId, StoreId, Term};
+use mainstay_types::{ClusterId, HistoryName, LogPosition, NodeId, StoreId, Term};
 use mainstay_wal::{self as wal, Recovered, Wal, WalOptions};
 use twox_hash::XxHash3_64;
 
@@ -25,7 +25,7 @@ pub fn seats(members: &Membership) -> Vec<Seat> {
         is_learner: it.learner,
         has_served: !it.client_urls.is_empty(),
         store: members.store_of(it.id).map(StoreId),
-        place: members.place_of(it.id).to_owned(),
+        place: Place::parse(members.place_of(it.id)),
     };
     members.members().map(seat).collect()
 }
@@ -41,6 +41,8 @@ pub fn of_state(reader: &Reader) -> Report {
         removed: members.removed().collect(),
         history: Some(History { writes, ..terms::stored(reader.store().storage()) }),
         revision: reader.revision(),
+        keys: Some(reader.store().live_keys()),
+        is_damaged: reader.store().storage().damage().is_some(),
         cluster_level: members.level(),
         ..Report::default()
     }
@@ -208,19 +210,6 @@ pub(super) fn open_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Machin
     let dir = generations::peek(disk, &paths.stores).map_err(io(&paths.stores))?;
     let dir = dir.ok_or_else(|| StorageError::Missing(paths.stores.clone()))?;
     Ok(Machine::open(Storage::open(&dir, StorageOptions::default())?, MachineOptions::default())?)
-}
-
-/// Opens the store of a member that does not run, and applies its log up to `committed` in memory.
-pub fn committed_state(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    committed: Index,
-) -> Result<Machine, BootError> {
-    let mut machine = open_store(disk, paths)?;
-    for entry in salvaged_entries(disk, paths, &machine).iter().filter(|it| it.index <= committed) {
-        machine.try_apply(entry)?;
-    }
-    Ok(machine)
 }
 
 /// Returns the entries that follow the state of `machine`, up to the first damage in the log.

@@ -143,9 +143,6 @@ pub fn with_log(stored: History, base: LogPosition, entries: &[Entry], commit: I
         if entry.index <= applied.index {
             continue;
         }
-        if matches!(entry.payload, Payload::ConfChange(_)) {
-            history.last_change = entry.index;
-        }
         if is_write(entry) {
             history.last_write = entry.index;
             history.writes = history.writes.saturating_add(1);

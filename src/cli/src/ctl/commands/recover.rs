@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
-use mainstay_client::recover::{Members, Pending, Silent, Survey};
+use mainstay_client::recover::{Members, Ordered, Pending, Silent, Survey};
 use mainstay_config::texts;
-use mainstay_identity::{Holds, Plan, Report, plan};
+use mainstay_identity::{Choice, Holds, Plan, Report, plan};
+use mainstay_metrics::stats::units;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_runtime::Runtime;
 
@@ -16,6 +17,11 @@ use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::text::table;
 use crate::ctl::{print, prompt, restore};
 
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How long the command waits for members that make no progress, once the chosen one serves.
+const STUCK_TIME: Duration = Duration::from_secs(20);
+
 pub(super) fn definition() -> Command {
     command("recover", "Ends a loss of quorum or a conflict of histories, and shows what is lost")
         .arg(text("config-file", "a member's configuration, for the peer URLs and certificates"))
@@ -23,8 +29,13 @@ pub(super) fn definition() -> Command {
         .arg(text("peer-trusted-ca-file", "the authority of the members' peer certificates"))
         .arg(text("peer-cert-file", "a certificate that the members accept from their peers"))
         .arg(text("peer-key-file", "the key of that certificate"))
-        .arg(text("keep", "go on with the history of this member, given by its name or peer URL"))
+        .arg(text("keep", "go on with the data of this member, given by its name or peer URL"))
+        .arg(list("without", "leave out these members, given by their names or peer URLs"))
         .arg(switch("empty", "begin without any data, if no member has a readable store"))
+        .arg(
+            switch("cancel", "let the members of an interrupted recovery continue as before")
+                .conflicts_with_all(["keep", "without", "empty", "dry-run"]),
+        )
         .arg(switch("dry-run", "only show the members and the proposal"))
         .arg(switch("yes", "do not ask"))
 }
@@ -32,9 +43,17 @@ pub(super) fn definition() -> Command {
 pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let (urls, members) = connect(runtime, matches)?;
     let survey = members.survey(&urls).await;
-    print(overview(&survey).as_bytes())?;
-    let keep = matches.get_one::<String>("keep").map(String::as_str);
-    let plan = plan(&survey.reports, keep, matches.flag("empty")).map_err(failed)?;
+    print(overview(&survey, runtime.wall()).as_bytes())?;
+    if matches.flag("cancel") {
+        return cancel(&members, &survey).await;
+    }
+    let choice = Choice {
+        keep: matches.get_one::<String>("keep").cloned(),
+        without: matches.get_many("without").unwrap_or_default().cloned().collect(),
+        allows_empty: matches.flag("empty"),
+    };
+    check_without(&choice, &survey)?;
+    let plan = plan(&survey.reports, &choice).map_err(failed)?;
     print(proposal(&plan, &survey).as_bytes())?;
     if matches.flag("dry-run") {
         return Ok(0);
@@ -42,41 +61,81 @@ pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> 
     if !matches.flag("yes") {
         prompt::confirm("Go on?")?;
         // Members may have returned while the operator was reading, and acknowledged writes.
-        let state = |survey: &Survey| {
-            Vec::from_iter(
-                survey.reports.iter().map(|it| (it.store, it.holds, it.leader.is_some())),
-            )
-        };
-        if state(&members.survey(&urls).await) != state(&survey) {
+        if !is_unchanged(&survey, &members.survey(&urls).await) {
             return Err(failed("the members have changed meanwhile, so run this command again"));
         }
     }
 
-    let chosen = members.order(&plan).await.map_err(failed)?;
+    if plan.restarts {
+        eprintln!("Stopping the members. If you interrupt this, repeat it, or use --cancel.");
+    }
+    let ordered = members.order(&plan, &choice).await.map_err(failed)?;
     eprintln!("The members have their orders. They go on even if you interrupt this command.");
-    wait_until_serving(runtime, &members, &plan, &chosen).await;
-    print(format!("The cluster serves with the history of {}.\n", chosen.name).as_bytes())?;
+    for Silent { url, reason } in &ordered.unable {
+        eprintln!("The member at {url} has not taken its order: {reason}");
+    }
+    let left = wait_for(&members, &ordered).await;
+    print(format!("The cluster serves with the history of {}.\n", ordered.chosen.name).as_bytes())?;
+    if !left.is_empty() || !ordered.unable.is_empty() {
+        print(b"Some members do not serve yet. Remove the cause, and run this command again.\n")?;
+    }
     Ok(0)
 }
 
-/// Waits until all members of `plan` serve with `chosen`, and reports each new state meanwhile.
-async fn wait_until_serving(
-    runtime: &Runtime,
-    members: &Members,
-    plan: &Plan<'_>,
-    chosen: &Report,
-) {
-    let mut shown = Vec::new();
-    loop {
-        runtime.sleep(Duration::from_millis(500)).await;
-        let pending = members.pending(plan, chosen).await;
-        if pending.is_empty() {
-            return;
+async fn cancel(members: &Members, survey: &Survey) -> Outcome<u8> {
+    let ordered = members.cancel(survey).await.map_err(failed)?;
+    let left = wait_for(members, &ordered).await;
+    if !left.is_empty() {
+        let names = Vec::from_iter(left.iter().map(|it| it.name.as_str())).join(", ");
+        return Err(failed(format!(
+            "the recovery is cancelled, but these members have not continued: {names}. If that \
+             lasts, run this command without --cancel"
+        )));
+    }
+    print(b"The recovery is cancelled, and the members continue as before.\n")?;
+    Ok(0)
+}
+
+/// A misspelt name must not let the recovery take the member that the operator wants to spare.
+fn check_without(choice: &Choice, survey: &Survey) -> Outcome<()> {
+    for label in &choice.without {
+        let responds = survey.reports.iter().any(|it| it.is_called(label));
+        let is_listed = survey.reports.iter().flat_map(|it| &it.seats).any(|it| it.name == *label);
+        if !responds && !is_listed && survey.silent.iter().all(|it| it.url != *label) {
+            return Err(failed(format!("--without: no member is called {label}")));
         }
-        for Pending { name, state } in pending.iter().filter(|it| !shown.contains(*it)) {
+    }
+    Ok(())
+}
+
+fn is_unchanged(before: &Survey, now: &Survey) -> bool {
+    let is_same = |(before, now): (&Report, &Report)| {
+        let has_same_role = before.leader.is_some() == now.leader.is_some();
+        before.store == now.store && before.holds == now.holds && has_same_role
+    };
+    before.reports.len() == now.reports.len()
+        && before.reports.iter().zip(&now.reports).all(is_same)
+}
+
+/// Waits for the members, and reports each new state. Returns those that are left if the chosen
+/// one is done, and none of the others has made progress for [`STUCK_TIME`].
+async fn wait_for(members: &Members, ordered: &Ordered) -> Vec<Pending> {
+    let runtime = &members.runtime;
+    let mut shown = Vec::new();
+    let mut last_progress = runtime.now();
+    loop {
+        runtime.sleep(PAUSE).await;
+        let left = members.pending(ordered).await;
+        for Pending { name, state, .. } in left.iter().filter(|it| !shown.contains(*it)) {
             eprintln!("{name} {state}");
         }
-        shown = pending;
+        if left.iter().any(|it| !it.is_stuck || it.name == ordered.chosen.name) {
+            last_progress = runtime.now();
+        }
+        if left.is_empty() || runtime.now() > last_progress + STUCK_TIME {
+            return left;
+        }
+        shown = left;
     }
 }
 
@@ -117,24 +176,28 @@ fn connect(runtime: &Runtime, matches: &ArgMatches) -> Outcome<(Vec<String>, Mem
 }
 
 /// Shows the members side by side. Members with the same letter have the same history.
-fn overview(survey: &Survey) -> String {
-    let header = ["MEMBER", "PEER URL", "HISTORY", "REVISION", "TERM", "LAST ENTRY", "STATE"];
+fn overview(survey: &Survey, now: Duration) -> String {
+    let header =
+        ["MEMBER", "PEER URL", "CLUSTER", "HISTORY", "REVISION", "KEYS", "LAST WRITE", "STATE"];
+    let unknown = || "-".to_owned();
+    let age = |time| now.saturating_sub(Duration::from_secs(time)).as_secs_f64().max(1.0);
+    let ago = |time| format!("{} ago", units::time(age(time).round()));
     let mut histories = Vec::new();
     let mut rows = Vec::new();
     for report in &survey.reports {
         let mut row = vec![report.name.clone(), report.url.clone()];
-        match &report.history {
-            // An empty log agrees with all histories, so it would give them the same letter.
-            Some(history) if history.last.0 > 0 => {
-                let last = history.position(history.last);
-                row.push(letter_of(report, &mut histories).into());
-                row.push(report.revision.0.to_string());
-                row.push(last.term.0.to_string());
-                row.push(last.index.0.to_string());
-            }
-            _ => row.extend(["-"; 4].map(String::from)),
+        row.push(if report.cluster.0 == 0 { unknown() } else { format!("{:x}", report.cluster.0) });
+        // An empty log agrees with all histories, so it would give them the same letter.
+        if report.history.as_ref().is_some_and(|it| it.last.0 > 0) {
+            row.push(letter_of(report, &mut histories).into());
+            row.push(report.revision.0.to_string());
+        } else {
+            row.extend([unknown(), unknown()]);
         }
-        row.push(state(report).to_owned());
+        row.push(report.keys.map_or_else(unknown, |keys| keys.to_string()));
+        row.push(report.last_write_time.map_or_else(unknown, ago));
+        let damage = if report.is_damaged { "; its store is damaged" } else { "" };
+        row.push(format!("{}{damage}", state(report)));
         rows.push(row);
     }
 
@@ -147,7 +210,7 @@ fn overview(survey: &Survey) -> String {
 
 /// Returns the letter of a member's history. `histories` has one member for each letter so far.
 fn letter_of<'a>(report: &'a Report, histories: &mut Vec<&'a Report>) -> char {
-    let known = histories.iter().position(|other| !other.has_forked_from(report));
+    let known = histories.iter().position(|other| other.has_history_of(report));
     let number = known.unwrap_or(histories.len());
     if known.is_none() {
         histories.push(report);
@@ -158,13 +221,14 @@ fn letter_of<'a>(report: &'a Report, histories: &mut Vec<&'a Report>) -> char {
 fn state(report: &Report) -> &'static str {
     match report.holds {
         _ if report.leads() => "leads",
+        _ if report.order.is_some() => "has an order of a recovery",
         _ if report.leader.is_some() => "has a leader",
         Holds::Unknown => "is starting",
         Holds::Nothing | Holds::Lost => "has no data",
         Holds::Absent => "has no data; its volume seems to be missing",
         Holds::Everything => "has no leader",
-        Holds::Log => "has a damaged store",
-        Holds::OldCopy => "has an old copy of its data",
+        Holds::Log => "has only its log",
+        Holds::OldCopy => "has intact files, but must not vote with them",
         Holds::Fragments => "has a damaged log",
         Holds::Fork => "has stopped because of two histories",
     }
@@ -195,21 +259,27 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
         lines.push(format!("These members rejoin it under new IDs: {}.", names(&others)));
     }
 
-    for loser in &plan.losers {
-        lines.push(format!(
-            "LOST: the writes that only {} has. Its files stay in its folder `quarantine`.",
-            loser.name
-        ));
-    }
+    lines.extend(plan.losers.iter().map(|it| loss(it, plan)));
     let unread = names(&Vec::from_iter(followers().filter(|it| !it.holds.is_whole())));
     if plan.restarts && !unread.is_empty() {
         lines.push(format!("LOST: any writes that were only in the missing data of {unread}."));
     }
 
+    for outsider in &plan.outsiders {
+        let Report { name, url, .. } = outsider;
+        lines.push(format!("{name} at {url} belongs to another cluster, and is not touched."));
+    }
+    for Report { url, .. } in &plan.absent {
+        lines.push(format!("The member at {url} is left out, and is not touched."));
+    }
+
+    if plan.chosen.is_damaged && plan.restarts {
+        lines.push(format!("WARNING: The store of {name} is damaged, so some keys are lost."));
+    }
     for absent in others.iter().filter(|it| it.holds == Holds::Absent) {
         lines.push(format!("WARNING: {} then keeps its data in {}.", absent.name, absent.place));
     }
-    if plan.restarts && !survey.silent.is_empty() {
+    if plan.restarts && !(survey.silent.is_empty() && plan.absent.is_empty()) {
         lines.push(
             "WARNING: Make sure that the members without a response are down. Writes that only \
              they have are lost, and if they have a quorum, there will be two clusters."
@@ -217,4 +287,21 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
         );
     }
     lines.join("\n") + "\n"
+}
+
+/// Says which writes of `loser` the plan gives up.
+fn loss(loser: &Report, plan: &Plan<'_>) -> String {
+    let name = &loser.name;
+    let writes = match loser.count_writes_beyond(plan.chosen) {
+        Some(1) => format!("the write that only {name} has"),
+        Some(count) => format!("the {count} writes that only {name} has"),
+        None if loser.has_writes_beyond(plan.chosen) => format!("the writes that only {name} has"),
+        None => format!("any writes at the end of the log of {name}"),
+    };
+    let mut text = format!("LOST: {writes}. Its files stay in its folder `quarantine`.");
+    // Without a restart, the revision does not jump.
+    if !plan.restarts {
+        text += &format!(" Restart the clients that have cached data from {name}.");
+    }
+    text
 }

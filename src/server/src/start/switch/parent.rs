@@ -347,7 +347,7 @@ impl Parent<'_> {
         status
             .places
             .entry(inspection.member.0)
-            .or_insert_with(|| place(self.config, self.runtime));
+            .or_insert_with(|| place(self.config, self.runtime).to_string());
         if status.attempt != outline.attempts.first().copied() {
             let lifted = status.attempt.filter(|it| !outline.attempts.contains(it));
             status.lifted = lifted.or(status.lifted);
