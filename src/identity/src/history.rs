@@ -95,7 +95,8 @@ impl History {
                 // Without an earlier point of agreement, the fork may be older than this index.
                 let beginning = [a, b].into_iter().filter(|it| it.first.index == index);
                 let shared = beginning.filter_map(|it| it.writes_before).min();
-                split.get_or_insert((index, shared.filter(|_| has_agreed).unwrap_or(0)));
+                let shared = if has_agreed { shared.unwrap_or(0) } else { 0 };
+                split.get_or_insert((index, shared));
             }
             has_agreed = true;
             if let Some((at, shared_writes)) = split

@@ -165,7 +165,10 @@ impl Report {
     /// Returns each member id with its directory, as far as this member knows them.
     fn bindings(&self) -> impl Iterator<Item = (NodeId, StoreId)> {
         let seated = self.seats.iter().filter_map(|it| Some((it.id, it.store?)));
-        let own = self.store.filter(|_| self.member.0 != 0).map(|it| (self.member, it));
+        let own = match self.store {
+            Some(store) if self.member.0 != 0 => Some((self.member, store)),
+            _ => None,
+        };
         seated.chain(self.replaced.iter().copied()).chain(own)
     }
 

@@ -105,41 +105,13 @@ pub(super) fn assemble(
         inbox.clone(),
     );
     transport.set_peers(mainstay_member::driver::peer_addresses(&reader.members(), id));
-    let unsynced = Arc::new(Notify::new());
-    let mut hub = Hub::with_budget(reader.store().revision(), &budget, unsynced.clone());
-    let history = reader.clone();
-    hub.guard_history_with(Box::new(move |from| {
-        Some(Box::new(history.store().guard_history(from)?))
-    }));
-    let hub = Arc::new(Mutex::new(hub));
-    start_catching_up(runtime, &hub, &reader, unsynced);
-    start_expiring_guards(runtime, &hub);
+    let hub = start_hub(runtime, &reader, &budget);
     let (status, published) = latest::channel(NodeStatus::new(machine.applied()));
     // Find out whether this member's NOSPACE alarm is on, counting entries not yet applied.
     let ahead = restored.entries.iter().filter(|entry| entry.index > restored.applied);
     let alarm =
         disk_space::is_alarm_raised(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
     let disk_space = Arc::new(DiskSpace::new(alarm, Shares::of(&*runtime.disk(), paths)));
-    let limits = Limits {
-        request_bytes_max: config.max_request_bytes,
-        txn_ops_max: config.max_txn_ops,
-        supported_level: config.supported_level(),
-        learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
-        read_replica: config.read_replica,
-        strict_reconfig: config.strict_reconfig_check,
-        quota_bytes: config.quota_backend_bytes,
-        quota_configured: config
-            .quota_backend_bytes
-            .map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX)),
-        features: config.feature_gates.all().collect(),
-        flags: reported_flags(config),
-        initial_members: config.initial_cluster.len(),
-        election_timeout: config.effective_election_timeout(),
-        request_timeout: config.request_timeout(),
-        lease_ttl_min: config.min_lease_ttl_seconds(),
-        slow_read: config.warning_apply_duration,
-        watch_progress_interval: config.watch_progress_notify_interval,
-    };
     let authentication = Arc::new(Authentication::new(runtime, tokens, config.bcrypt_cost));
     let driver = Driver::new(
         runtime,
@@ -177,7 +149,7 @@ pub(super) fn assemble(
         cluster_id,
         reader,
         status,
-        limits,
+        limits: limits(config),
         disk_space,
         repairs: repairs.clone(),
         budget,
@@ -189,6 +161,45 @@ pub(super) fn assemble(
     let local = LocalMember::for_threads(runtime, &context, &link, &peers, &resources);
     let member = Assembled { local, events, status: published, transport, inbox, lock, stores };
     Ok((member, driver))
+}
+
+fn limits(config: &Config) -> Limits {
+    let quota_configured = match config.quota_backend_bytes {
+        Some(quota) => i64::try_from(quota).unwrap_or(i64::MAX),
+        None => -1,
+    };
+    Limits {
+        request_bytes_max: config.max_request_bytes,
+        txn_ops_max: config.max_txn_ops,
+        supported_level: config.supported_level(),
+        learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
+        read_replica: config.read_replica,
+        strict_reconfig: config.strict_reconfig_check,
+        quota_bytes: config.quota_backend_bytes,
+        quota_configured,
+        features: config.feature_gates.all().collect(),
+        flags: reported_flags(config),
+        initial_members: config.initial_cluster.len(),
+        election_timeout: config.effective_election_timeout(),
+        request_timeout: config.request_timeout(),
+        lease_ttl_min: config.min_lease_ttl_seconds(),
+        slow_read: config.warning_apply_duration,
+        watch_progress_interval: config.watch_progress_notify_interval,
+    }
+}
+
+/// Creates the watch hub, and starts its tasks.
+fn start_hub(runtime: &Runtime, reader: &Reader, budget: &Budget) -> Arc<Mutex<Hub>> {
+    let unsynced = Arc::new(Notify::new());
+    let mut hub = Hub::with_budget(reader.store().revision(), budget, unsynced.clone());
+    let history = reader.clone();
+    hub.guard_history_with(Box::new(move |from| {
+        Some(Box::new(history.store().guard_history(from)?))
+    }));
+    let hub = Arc::new(Mutex::new(hub));
+    start_catching_up(runtime, &hub, reader, unsynced);
+    start_expiring_guards(runtime, &hub);
+    hub
 }
 
 /// Returns the size of the memory budget: the configured value, or a default based on the machine's
@@ -212,7 +223,8 @@ pub(super) async fn follow_memory_limit(mut member: Periodic, chosen: Option<usi
         let runtime = member.runtime().clone();
         let Some(memory) = worker.ask(move || runtime.memory()).await else { return };
         // A file that cannot be read looks like no limit, so a rise must be seen twice.
-        let is_certain = last.replace(memory.usable()) >= Some(memory.usable());
+        let is_certain = last >= Some(memory.usable());
+        last = Some(memory.usable());
         if is_certain && memory.usable() != budget.usable() {
             budget.resize(chosen.unwrap_or_else(|| Budget::default_bytes(memory)), memory.usable());
             log_budget(&budget);
@@ -331,15 +343,23 @@ fn reported_flags(config: &Config) -> Vec<(&'static str, String)> {
         ("peer-client-cert-file", dial.map(|files| &files.0)),
         ("peer-client-key-file", dial.map(|files| &files.1)),
     ];
-    let paths = paths.into_iter().filter_map(|(flag, path)| {
-        Some((
-            flag,
-            path.filter(|it| it.is_absolute())?.components().as_path().to_str()?.to_owned(),
-        ))
-    });
-    let urls = mainstay_config::texts(&config.initial_advertise_peer_urls).join(",");
-    let replica = config.read_replica.then(|| ("read-replica", "true".to_owned()));
-    let domain =
-        Some(("failure-domain", config.failure_domain.clone())).filter(|it| !it.1.is_empty());
-    paths.chain([("initial-advertise-peer-urls", urls)]).chain(replica).chain(domain).collect()
+    let mut flags = Vec::new();
+    for (flag, path) in paths {
+        if let Some(path) = path
+            && path.is_absolute()
+            && let Some(text) = path.components().as_path().to_str()
+        {
+            flags.push((flag, text.to_owned()));
+        }
+    }
+
+    let urls = texts(&config.initial_advertise_peer_urls).join(",");
+    flags.push(("initial-advertise-peer-urls", urls));
+    if config.read_replica {
+        flags.push(("read-replica", "true".to_owned()));
+    }
+    if !config.failure_domain.is_empty() {
+        flags.push(("failure-domain", config.failure_domain.clone()));
+    }
+    flags
 }

@@ -50,9 +50,12 @@ pub(super) async fn corrupt_check(local: &LocalMember) -> Result<(), StartError>
                 );
             }
         }
-        // The member is now stopping for a rebuild. The caller sees that, and drops this future.
-        _ if repair_triggers::leave_if_refuted(local, &responses) => std::future::pending().await,
         _ => {
+            let is_leaving = repair_triggers::leave_if_refuted(local, &responses);
+            if is_leaving {
+                // The caller sees that the member stops for a rebuild, and drops this future.
+                return std::future::pending().await;
+            }
             return Err(StartError::Bootstrap(format!(
                 "{:x} found data inconsistency with peers. Run `mainstayutl rebuild DATA_DIR` for \
                  the member with the wrong data",

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_config::{Config, texts};
 use mainstay_identity::switch::Stage;
 use mainstay_member::common::StopReason;
-use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_runtime::{LogLimit, Runtime, Worker};
 use mainstay_store::datadir::import::{Import, ImportError, Options};
 use mainstay_store::datadir::{self, exchange};
 use mainstay_store::machine::backup::{EtcdMember, Pass};
@@ -35,16 +35,18 @@ impl Recovery<'_> {
         let paths = self.repairs.paths.clone();
         if !exchange::belongs_to_etcd(&*disk, &paths)? {
             return Ok(());
-        } else if matches!(exchange::ballot(&*disk, &paths)?.stage, Stage::Promised(_)) {
+        }
+        if matches!(exchange::ballot(&*disk, &paths)?.stage, Stage::Promised(_)) {
             return Err(StartError::needs_etcd(None));
         }
+
         exchange::unlock_etcd(&*disk, &paths)?;
         self.answer_probes();
         let worker = runtime.worker("import");
         let options = options(config, runtime);
-        let stopped = || StartError::Stopped(StopReason::Stopped);
         let opened = worker.ask(move || Import::open(&*disk, &paths, options, None));
-        let mut import = opened.await.ok_or_else(stopped)??;
+        let import = opened.await.ok_or_else(stopped)??;
+
         let EtcdMember { id, membership, .. } = import.member();
         if !import.needs_no_peers() && !config.force_new_cluster {
             return Err(StartError::needs_etcd(membership.version()));
@@ -52,17 +54,8 @@ impl Recovery<'_> {
         let urls = texts(&config.initial_advertise_peer_urls);
         let seats = datadir::report::seats(membership);
         datadir::check_owner(&self.repairs.paths, &seats, *id, &config.name, &urls)?;
-        let log = LogLimit::new(runtime, PROGRESS_INTERVAL);
-        let file_bytes = import.source_bytes();
-        while !import.is_converted() {
-            let &Pass { converted_bytes, reused_bytes, .. } = import.pass();
-            log.log("", "", |_, _| {
-                info!(converted_bytes, reused_bytes, file_bytes, "converting the data of etcd");
-            });
-            import = worker.ask(move || import.step()).await.ok_or_else(stopped)??;
-        }
-        let &Pass { converted_bytes, reused_bytes, .. } = import.pass();
-        info!(converted_bytes, reused_bytes, "converted the data of etcd");
+
+        let import = convert(runtime, &worker, import).await?;
         let disk = runtime.disk();
         let paths = self.repairs.paths.clone();
         let runtime = runtime.clone();
@@ -79,4 +72,29 @@ impl Recovery<'_> {
         );
         Ok(())
     }
+}
+
+/// Converts all of etcd's rows on `worker`, and logs the progress.
+async fn convert(
+    runtime: &Runtime,
+    worker: &Worker,
+    mut import: Import,
+) -> Result<Import, StartError> {
+    let log = LogLimit::new(runtime, PROGRESS_INTERVAL);
+    let file_bytes = import.source_bytes();
+    while !import.is_converted() {
+        let &Pass { converted_bytes, reused_bytes, .. } = import.pass();
+        log.log("", "", |_, _| {
+            info!(converted_bytes, reused_bytes, file_bytes, "converting the data of etcd");
+        });
+        import = worker.ask(move || import.step()).await.ok_or_else(stopped)??;
+    }
+    let &Pass { converted_bytes, reused_bytes, .. } = import.pass();
+    info!(converted_bytes, reused_bytes, "converted the data of etcd");
+    Ok(import)
+}
+
+/// Returns the error for a worker that has ended, because the process is stopping.
+fn stopped() -> StartError {
+    StartError::Stopped(StopReason::Stopped)
 }

@@ -18,7 +18,8 @@ use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::cluster::level::{self, UnsupportedLevel};
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
 use mainstay_store::datadir::quarantine::{self, Tag};
-use mainstay_store::datadir::{self, BootError, NewMember, rebuild, replay, report};
+use mainstay_store::datadir::rebuild::{self, LogOutline};
+use mainstay_store::datadir::{self, BootError, NewMember, replay, report};
 use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
 use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
@@ -60,7 +61,9 @@ impl Recovery<'_> {
         let config = self.config;
         let token = &self.config.initial_cluster_token;
         let id = bootstrap_member_id(&texts(config.initial_self().unwrap_or_default()), token);
-        if let Some(settings) = config.discovery.as_ref().filter(|_| self.initial.is_empty()) {
+        if let Some(settings) = &config.discovery
+            && self.initial.is_empty()
+        {
             // The other members are known only now, so decide again after they were asked.
             let found = discovery::join(self.runtime, settings, id, &config.cluster_text()).await?;
             self.initial = found.into_iter().map(|urls| (String::new(), texts(&urls))).collect();
@@ -123,22 +126,22 @@ impl Recovery<'_> {
             wants_vote: is_promoted && !self.config.read_replica,
             is_ordered: own.order.is_some(),
         };
-        let id = self.ask_leader(&leader.url, request).await.map_err(|it| match it.code() {
-            Code::FailedPrecondition => Obstacle::Permanent(it.message().to_owned()),
-            _ => Obstacle::Temporary(it.message().to_owned()),
+        let response = self.ask_leader(&leader.url, request).await;
+        let id = response.map_err(|status| match status.code() {
+            Code::FailedPrecondition => Obstacle::Permanent(status.message().to_owned()),
+            _ => Obstacle::Temporary(status.message().to_owned()),
         })?;
         self.runtime.crash_point("member_replaced");
         if cause.is_some() {
             let data_dir = self.config.data_dir.display();
             warn!(local_member_id = hex(id.0), %data_dir, "rejoining under a new id");
         }
-        let reason = cause.unwrap_or_default().to_owned();
-        self.repairs
-            .update(|it| {
-                it.unfinished = Some(Repair::Rejoin);
-                it.reason = reason;
-            })
-            .await?;
+
+        let begin = |record: &mut Record| {
+            record.unfinished = Some(Repair::Rejoin);
+            record.reason = cause.unwrap_or_default().to_owned();
+        };
+        self.repairs.update(begin).await?;
         let member = NewMember { id, cluster_id: leader.cluster, entries: Vec::new() };
         self.create(&member, own, Some(leader), leader.origin).await
     }
@@ -155,63 +158,19 @@ impl Recovery<'_> {
     /// an earlier attempt. The write also proves that the disk works, before an id is spent.
     async fn reserve_store(&self, leader: Option<&Report>) -> std::io::Result<StoreId> {
         let earlier = StoreId::new(self.repairs.record().new_store);
-        let seat =
-            earlier.and_then(|store| leader?.seats.iter().find(|it| it.store == Some(store)));
+        let seats = leader.map_or(&[][..], |it| &it.seats);
+        let earlier_seat = seats.iter().find(|seat| earlier.is_some() && seat.store == earlier);
         // Only a cluster that remembers the earlier attempt still has what it had back then.
-        if seat.is_none() {
+        if earlier_seat.is_none() {
             quarantine::revoke_pending_proofs(&*self.runtime.disk(), &self.repairs.paths)?;
         }
-        // A store id is spent once its learner is promoted or replaced.
-        let is_unspent = |store: &StoreId| {
-            seat.is_none_or(|it| it.is_learner)
-                && leader.is_some_and(|it| it.replaced.iter().all(|(_, old)| old != store))
-        };
-        let fresh = || StoreId(self.runtime.random_u64().max(1));
-        let store = earlier.filter(is_unspent).unwrap_or_else(fresh);
-        self.repairs.update(|record| record.new_store = store.0).await.map(|()| store)
-    }
 
-    /// Copies the state of `peer` for `member` into a new generation of the store, beside the files
-    /// that `own` describes. Returns its directory and what it holds.
-    async fn fetch_state(
-        &mut self,
-        member: &NewMember,
-        own: &Report,
-        peer: &Report,
-    ) -> Result<(PathBuf, Report), Obstacle> {
-        self.answer_probes();
-        let disk = self.runtime.disk();
-        let stores = &self.repairs.paths.stores;
-        let store = StoreId(self.repairs.record().new_store);
-        if let Ok(Some(dir)) = generations::peek(&*disk, stores)
-            && own.seat(member.id).is_some_and(|it| it.store == Some(store))
-        {
-            // `own` describes the copy, so it proves nothing about the old files that are left.
-            return Ok((dir, Report { history: None, ..own.clone() }));
-        }
-        // The disk may have no room for a third store, so delete the copy of an earlier attempt.
-        let _ = generations::current(&*disk, stores);
-        let id = member.id;
-        let cluster_id = member.cluster_id;
-        let identity = rebuild::LogOutline { id, cluster_id, base: LogPosition::default() };
-        let storage = self.copy_from(&[peer], &identity).await?;
-        let dir = storage.dir();
-        let machine =
-            Machine::open(storage, MachineOptions { cluster_id }).map_err(BootError::from)?;
-        let state = report::of_state(&machine.reader());
-        let copy = Report { holds: peer.holds, origin: peer.origin, ..state };
-        replay::close(machine);
-        self.runtime.crash_point("copy_complete");
-        // The transfer may have taken minutes, and another process may have sent it.
-        let obstacle = if self.repairs.record().order != own.order {
-            "`recover` has given another order"
-        } else if own.order.is_none() && own.has_writes_beyond(&copy) {
-            "the copy of a peer lacks writes that this member has"
-        } else {
-            return Ok((dir, copy));
+        let store = match (earlier, leader) {
+            (Some(store), Some(leader)) if !is_spent(store, leader) => store,
+            _ => StoreId(self.runtime.random_u64().max(1)),
         };
-        self.runtime.disk().remove_dir_all(&dir)?;
-        Err(Obstacle::Temporary(obstacle.to_owned()))
+        self.repairs.update(|record| record.new_store = store.0).await?;
+        Ok(store)
     }
 
     /// Quarantines the files that `own` describes, and writes those of `member`. The old files may
@@ -226,57 +185,15 @@ impl Recovery<'_> {
         peer: Option<&Report>,
         origin: Option<HistoryName>,
     ) -> Result<(), Obstacle> {
-        let fetched = match peer.filter(|_| own.history.as_ref().is_some_and(|it| it.writes > 0)) {
-            Some(peer) => Some(self.fetch_state(member, own, peer).await?),
-            None => None,
+        let has_writes = own.history.as_ref().is_some_and(|it| it.writes > 0);
+        let fetched = match peer {
+            Some(peer) if has_writes => Some(self.fetch_state(member, own, peer).await?),
+            _ => None,
         };
-        let runtime = self.runtime;
-        let disk = &*self.runtime.disk();
-        let paths = &self.repairs.paths;
-        let has_files = !own.holds.is_blank();
-        // A wrong `--wal-dir` may be that of a running member, which holds this lock.
-        let has_log = has_files && disk.exists(&paths.log);
-        let wal_lock = has_log.then(|| disk.lock(&paths.log.join("lock"))).transpose()?;
-        let give_up = |record: &mut Record| {
-            let reason = record.reason.clone();
-            if has_files {
-                record.note(Finding::LostPromises, &reason);
-            }
-            record.origin = origin.unwrap_or_default().0;
-        };
-        self.repairs.update(give_up).await?;
-        let successor = fetched.as_ref().map(|(_, copy)| copy).or(peer);
-        let is_contained = successor.is_some_and(|it| it.contains(own));
-        // A resumed attempt has a copy without a history. Its first try has revoked the proofs.
-        let is_resumed = fetched.as_ref().is_some_and(|(_, copy)| copy.history.is_none());
-        // Any cluster contains a blank directory, which says nothing about its quarantine.
-        if !is_resumed && (!is_contained || own.history.is_none()) {
-            quarantine::revoke_proofs(disk, paths)?;
-        }
-        let tag = Tag::new(runtime, own.revision, is_contained);
-        if let Some((dir, copy)) = &fetched {
-            let continues = !own.has_forked_from(copy) && !own.has_writes_beyond(copy);
-            rebuild::switch_without_log(disk, paths, dir, tag, continues)?;
-        } else if has_files {
-            quarantine::move_member(disk, paths, tag)?;
-        }
-        drop(wal_lock);
-        info!(data_dir = %self.config.data_dir.display(), "Initialize and start etcd server");
-        // The first "random" number becomes the store id, which was chosen in advance.
-        let mut store_id = Some(self.repairs.record().new_store);
-        let random = || store_id.take().unwrap_or_else(|| runtime.random_u64());
-        let crash_point = |name| runtime.crash_point(name);
-        let create = if fetched.is_some() { datadir::create_around_store } else { datadir::create };
-        let created = create(disk, paths, member, self.log_options, random, crash_point);
-        // A member that has a place in a cluster waits for room. A new one reports the error.
-        created.map_err(|error| match self.repairs.record().unfinished {
-            Some(_) => Obstacle::Temporary(error.to_string()),
-            None => error.into(),
-        })?;
-        let cluster_id = hex(member.cluster_id.0);
-        let local_member_id = hex(member.id.0);
-        info!(cluster_id, local_member_id, "starting local member");
-        if has_files {
+        self.give_up_files(own, peer, fetched.as_ref(), origin).await?;
+        self.write_files(member, /* has_store */ fetched.is_some())?;
+
+        if !own.holds.is_blank() {
             // NB: Withdraw the report before the order ends. The history that is given up may have
             // replaced the chosen member, which would believe that and retire.
             self.repairs.set_report(Report::default());
@@ -286,22 +203,176 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Copies the state of `peer` for `member` into a new generation of the store, beside the files
+    /// that `own` describes.
+    async fn fetch_state(
+        &mut self,
+        member: &NewMember,
+        own: &Report,
+        peer: &Report,
+    ) -> Result<Fetched, Obstacle> {
+        self.answer_probes();
+        if let Some(fetched) = self.fetched_earlier(member, own) {
+            return Ok(fetched);
+        }
+        // The disk may have no room for a third store, so delete the copy of an earlier attempt.
+        let _ = generations::current(&*self.runtime.disk(), &self.repairs.paths.stores);
+
+        let cluster_id = member.cluster_id;
+        let outline = LogOutline { id: member.id, cluster_id, base: LogPosition::default() };
+        let storage = self.copy_from(&[peer], &outline).await?;
+        let dir = storage.dir();
+        let machine =
+            Machine::open(storage, MachineOptions { cluster_id }).map_err(BootError::from)?;
+        let state = report::of_state(&machine.reader());
+        let copy = Report { holds: peer.holds, origin: peer.origin, ..state };
+        replay::close(machine);
+        self.runtime.crash_point("copy_complete");
+
+        if let Some(objection) = self.objection_to(&copy, own) {
+            self.runtime.disk().remove_dir_all(&dir)?;
+            return Err(Obstacle::Temporary(objection.to_owned()));
+        }
+        Ok(Fetched { dir, report: copy, is_resumed: false })
+    }
+
+    /// Returns the copy for `member` if an interrupted attempt has already made it the current
+    /// store.
+    fn fetched_earlier(&self, member: &NewMember, own: &Report) -> Option<Fetched> {
+        let dir = generations::peek(&*self.runtime.disk(), &self.repairs.paths.stores).ok()??;
+        let store = StoreId(self.repairs.record().new_store);
+        if own.seat(member.id)?.store != Some(store) {
+            return None;
+        }
+        // `own` describes the copy, so it proves nothing about the old files that are left.
+        let report = Report { history: None, ..own.clone() };
+        Some(Fetched { dir, report, is_resumed: true })
+    }
+
+    /// Says why `copy` must not replace the files that `own` describes. The transfer may have taken
+    /// minutes, and another process may have sent it than the one whose report we have.
+    fn objection_to(&self, copy: &Report, own: &Report) -> Option<&'static str> {
+        if self.repairs.record().order != own.order {
+            Some("`recover` has given another order")
+        } else if own.order.is_none() && own.has_writes_beyond(copy) {
+            Some("the copy of a peer lacks writes that this member has")
+        } else {
+            None
+        }
+    }
+
+    /// Records that the files that `own` describes must never vote again, and moves them into the
+    /// quarantine. A `fetched` store takes their place.
+    async fn give_up_files(
+        &self,
+        own: &Report,
+        peer: Option<&Report>,
+        fetched: Option<&Fetched>,
+        origin: Option<HistoryName>,
+    ) -> Result<(), Obstacle> {
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
+        let has_files = !own.holds.is_blank();
+        // A wrong `--wal-dir` may be that of a running member, which holds this lock.
+        let has_log = has_files && disk.exists(&paths.log);
+        let _log_lock = if has_log { Some(disk.lock(&paths.log.join("lock"))?) } else { None };
+
+        let give_up = |record: &mut Record| {
+            let reason = record.reason.clone();
+            if has_files {
+                record.note(Finding::LostPromises, &reason);
+            }
+            record.origin = origin.unwrap_or_default().0;
+        };
+        self.repairs.update(give_up).await?;
+
+        let successor = fetched.map(|it| &it.report).or(peer);
+        let is_contained = successor.is_some_and(|it| it.contains(own));
+        // Any cluster contains a blank directory, which says nothing about its quarantine.
+        let older_proofs_hold = is_contained && own.history.is_some();
+        // The first attempt has already revoked them, and may have added one of its own.
+        let is_resumed = fetched.is_some_and(|it| it.is_resumed);
+        if !older_proofs_hold && !is_resumed {
+            quarantine::revoke_proofs(disk, paths)?;
+        }
+
+        let tag = Tag::new(self.runtime, own.revision, is_contained);
+        if let Some(Fetched { dir, report, .. }) = fetched {
+            let continues = !own.has_forked_from(report) && !own.has_writes_beyond(report);
+            rebuild::switch_without_log(disk, paths, dir, tag, continues)?;
+        } else if has_files {
+            quarantine::move_member(disk, paths, tag)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the log and the id of `member`, and an empty store unless it `has_store`.
+    fn write_files(&self, member: &NewMember, has_store: bool) -> Result<(), Obstacle> {
+        info!(data_dir = %self.config.data_dir.display(), "Initialize and start etcd server");
+        let runtime = self.runtime;
+        let disk = &*runtime.disk();
+        let paths = &self.repairs.paths;
+        // The first "random" number becomes the store id, which was chosen in advance.
+        let mut store_id = Some(self.repairs.record().new_store);
+        let random = || store_id.take().unwrap_or_else(|| runtime.random_u64());
+        let crash_point = |name| runtime.crash_point(name);
+        let create = if has_store { datadir::create_around_store } else { datadir::create };
+        let created = create(disk, paths, member, self.log_options, random, crash_point);
+        // A member that has a place in a cluster waits for room. A new one reports the error.
+        created.map_err(|error| match self.repairs.record().unfinished {
+            Some(_) => Obstacle::Temporary(error.to_string()),
+            None => error.into(),
+        })?;
+
+        let cluster_id = hex(member.cluster_id.0);
+        let local_member_id = hex(member.id.0);
+        info!(cluster_id, local_member_id, "starting local member");
+        Ok(())
+    }
+
     /// Ends the creation of a member whose files are complete, even if that was in an earlier
     /// start.
     pub(super) async fn end_creation(&self) -> std::io::Result<()> {
         let now = self.runtime.wall().as_secs();
-        let end = |record: &mut Record| {
-            // A new member has lost nothing, so do not count a repair, which could trigger alerts.
-            if let Some(repair) = record.unfinished.filter(|_| !record.reason.is_empty()) {
-                record.count(repair, &record.reason.clone(), now);
-            }
-            let recovered = if record.order.is_some() { now } else { record.recovered };
-            let Record { reason, unfinished, counts, times, origin, .. } = std::mem::take(record);
-            let blank = Record::default();
-            *record = Record { reason, unfinished, counts, times, origin, recovered, ..blank };
-        };
-        self.repairs.update(end).await?;
-        datadir::rebuild::end_request(&*self.runtime.disk(), &self.repairs.paths)
+        self.repairs.update(|record| *record = record_of_new_member(record.clone(), now)).await?;
+        rebuild::end_request(&*self.runtime.disk(), &self.repairs.paths)
+    }
+}
+
+/// A peer's state in a new generation of the store.
+struct Fetched {
+    dir: PathBuf,
+    /// What the copy holds.
+    report: Report,
+    /// Whether an earlier attempt has already put it in the place of the old store.
+    is_resumed: bool,
+}
+
+/// Returns `true` if the learner with `store` has been promoted or replaced, so that it must not
+/// begin again with an empty log.
+fn is_spent(store: StoreId, leader: &Report) -> bool {
+    let is_promoted = leader.voters().any(|seat| seat.store == Some(store));
+    let is_replaced = leader.replaced.iter().any(|(_, replaced)| *replaced == store);
+    is_promoted || is_replaced
+}
+
+/// Returns what a member that was created at `now` keeps of the `old` record: the facts about its
+/// machine and its new cluster, and nothing about the old files.
+fn record_of_new_member(mut old: Record, now: u64) -> Record {
+    // A member without a reason has lost nothing, and counting a repair could trigger alerts.
+    if let Some(repair) = old.unfinished
+        && !old.reason.is_empty()
+    {
+        old.count(repair, &old.reason.clone(), now);
+    }
+    Record {
+        reason: old.reason,
+        unfinished: old.unfinished,
+        counts: old.counts,
+        times: old.times,
+        origin: old.origin,
+        recovered: if old.order.is_some() { now } else { old.recovered },
+        ..Record::default()
     }
 }
 

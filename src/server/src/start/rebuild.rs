@@ -16,7 +16,7 @@ use mainstay_member::driver::{Destination, Incoming, Label};
 use mainstay_member::transport::grpc::{client_at, show_life};
 use mainstay_member::transport::{PARTS_HEADER, STALL_MAX, TRANSFER_HEADER, number_in};
 use mainstay_proto::etcdserverpb::AlarmType;
-use mainstay_proto::internal::CopyStateRequest;
+use mainstay_proto::internal::{CopyStateRequest, SnapshotChunk};
 use mainstay_runtime::timeout;
 use mainstay_storage::{Storage, generations};
 use mainstay_store::codec::chunks::decode_chunk;
@@ -27,7 +27,7 @@ use mainstay_store::datadir::rebuild::{self, LogOutline};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::terms;
 use mainstay_types::Index;
-use tonic::{Request, Status};
+use tonic::{Request, Status, Streaming};
 use tracing::{info, warn};
 
 use super::assemble::budget_bytes;
@@ -47,11 +47,17 @@ struct Partial {
     incoming: Option<Incoming>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Position {
+    transfer: u64,
+    /// The number of parts that have been received.
+    parts: u64,
+}
+
 impl Partial {
-    /// Returns where to resume: the transfer id and the number of parts received. Returns `None` if
-    /// the copy cannot be resumed.
-    fn position(&self) -> Option<(u64, u64)> {
-        self.id.zip(self.incoming.as_ref().map(Incoming::taken))
+    /// Returns where to resume, or `None` if the copy cannot be resumed.
+    fn position(&self) -> Option<Position> {
+        Some(Position { transfer: self.id?, parts: self.incoming.as_ref()?.taken() })
     }
 
     async fn close(&mut self) {
@@ -73,13 +79,16 @@ impl Recovery<'_> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
         let identity = self.identity()?;
-        let (storage, is_from_peer) = match self.copy_from(sources, &identity).await {
-            Ok(storage) => (storage, true),
-            Err(obstacle) => (self.copy_own_rows(&identity).await.ok_or(obstacle)?, false),
+        let from_peer = self.copy_from(sources, &identity).await;
+        let is_from_peer = from_peer.is_ok();
+        let storage = match from_peer {
+            Ok(storage) => storage,
+            Err(obstacle) => self.copy_own_rows(&identity).await.ok_or(obstacle)?,
         };
         let dir = storage.dir();
         let copied = terms::stored(&storage);
         storage.close().wait();
+
         // The source may have been rolled back since its report, so compare the copy too.
         if own.history.as_ref().is_some_and(|it| matches!(it.compare(&copied), Forked { .. })) {
             disk.remove_dir_all(&dir)?;
@@ -87,14 +96,10 @@ impl Recovery<'_> {
             return self.condemn(Finding::Forked, text).await;
         }
         self.runtime.crash_point("copy_complete");
-        // The log stays, so only applied entries are at stake. Diverged keys have the same history
-        // as the majority's, so that history proves nothing about them.
-        let is_contained = self.repairs.finding() != Some(Finding::Diverged)
-            && is_from_peer
-            && own
-                .history
-                .clone()
-                .is_some_and(|own| copied.contains(&History { last_write: Index(0), ..own }));
+
+        // Diverged keys have the same history as the majority's, so that proves nothing about them.
+        let has_diverged = self.repairs.finding() == Some(Finding::Diverged);
+        let is_contained = is_from_peer && !has_diverged && contains_store_of(&copied, own);
         if is_contained {
             quarantine::revoke_pending_proofs(disk, paths)?;
         } else {
@@ -103,6 +108,7 @@ impl Recovery<'_> {
         rebuild::switch(disk, paths, &dir, Tag::new(self.runtime, own.revision, is_contained))?;
         self.runtime.crash_point("store_rebuilt");
         info!("rebuilt the store");
+
         // The repair counts as unfinished until the member has caught up (`finish`).
         let now = self.runtime.wall().as_secs();
         let repaired = |record: &mut Record| {
@@ -124,20 +130,25 @@ impl Recovery<'_> {
         if self.notes.has_failed_rebuild || self.repairs.finding() == Some(Finding::Diverged) {
             return None;
         }
-        let mut sender = rebuild::own_source(disk, paths, identity.cluster_id)
-            .filter(|it| !it.reader().has_alarm(AlarmType::Corrupt as i32))
-            .map(|it| Sender::new(&it))?;
-        info!("rebuilding the index from the rows of this member");
-        let copied: Copied = async {
-            let mut incoming = Incoming::begin(self.destination(identity), None).await?;
-            while let Some(part) = sender.next_chunk() {
-                self.repairs.show_received(&part);
-                incoming.take(part).await?;
-            }
-            Ok(incoming.finish().await?)
+        let source = rebuild::own_source(disk, paths, identity.cluster_id)?;
+        if source.reader().has_alarm(AlarmType::Corrupt as i32) {
+            return None;
         }
-        .await;
+        let sender = Sender::new(&source);
+        drop(source);
+
+        info!("rebuilding the index from the rows of this member");
+        let copied = self.receive_own_rows(identity, sender).await;
         copied.inspect_err(|error| warn!(%error, "the index was not rebuilt")).ok()
+    }
+
+    async fn receive_own_rows(&self, identity: &LogOutline, mut sender: Sender) -> Copied {
+        let mut incoming = Incoming::begin(self.destination(identity), None).await?;
+        while let Some(part) = sender.next_chunk() {
+            self.repairs.show_received(&part);
+            incoming.take(part).await?;
+        }
+        Ok(incoming.finish().await?)
     }
 
     /// Asks each of the `sources` in turn for a copy of its state, and returns the first usable
@@ -157,8 +168,8 @@ impl Recovery<'_> {
         sources.sort_by_key(|it| Some(it.member) != sender);
         let mut obstacle = "no other member responds with this history".to_owned();
         for Report { url, member, .. } in sources {
-            let interrupted = interrupted.take_if(|_| Some(*member) == sender);
-            match self.copy(identity, url, interrupted).await {
+            let resumable = if Some(*member) == sender { interrupted.take() } else { None };
+            match self.copy(identity, url, resumable).await {
                 Ok(storage) => return Ok(storage),
                 Err(error) => {
                     obstacle = format!("the member at {url} sent no usable state: {error}")
@@ -178,7 +189,9 @@ impl Recovery<'_> {
         // Called for its side effect: if the current store is known, it deletes the incomplete
         // copies of earlier starts.
         let _ = generations::current(disk, &paths.stores);
-        Ok(*self.identity.insert(rebuild::identity(disk, paths, self.log_options)?))
+        let identity = rebuild::identity(disk, paths, self.log_options)?;
+        self.identity = Some(identity);
+        Ok(identity)
     }
 
     fn destination(&self, identity: &LogOutline) -> Destination {
@@ -208,7 +221,8 @@ impl Recovery<'_> {
         loop {
             let before = partial.position();
             let copied = self.attempt_copy(identity, url, &mut partial).await;
-            if partial.position().is_none_or(|now| Some(now) == before) {
+            let can_go_on = partial.position().is_some() && partial.position() != before;
+            if !can_go_on {
                 partial.close().await;
                 return copied;
             }
@@ -223,22 +237,13 @@ impl Recovery<'_> {
         partial: &mut Partial,
     ) -> Copied {
         let runtime = self.runtime;
-        let text = |status: Status| status.message().to_owned();
         let mut client = client_at(runtime, url, self.repairs.tls.as_ref()).map_err(text)?;
-        let mut request = Request::new(CopyStateRequest {
-            cluster_id: identity.cluster_id.0,
-            member_id: identity.id.0,
-            least_index: identity.base.index.0,
-            from_leader: false,
-        });
-        if let Some((id, parts)) = partial.position() {
-            request.metadata_mut().insert(TRANSFER_HEADER, id.into());
-            request.metadata_mut().insert(PARTS_HEADER, parts.into());
-        }
+        let request = copy_request(identity, partial.position());
         let response = timeout(runtime, BEGIN_TIMEOUT, client.copy_state(request)).await?;
-        let (headers, mut parts, _) = response.map_err(text)?.into_parts();
-        let id = number_in(&headers, TRANSFER_HEADER);
+        let (headers, parts, _) = response.map_err(text)?.into_parts();
+
         // A different id means that the peer has started a new copy, so abandon the partial one.
+        let id = number_in(&headers, TRANSFER_HEADER);
         if partial.id != id {
             partial.id = id;
             partial.close().await;
@@ -247,28 +252,62 @@ impl Recovery<'_> {
             "local-member-id" = hex(identity.id.0),
             url, "rebuilding the store from another member"
         );
-        let received = async {
-            while let Some(part) =
-                timeout(runtime, STALL_MAX, parts.message()).await?.map_err(text)?
-            {
-                let (part, envelope) = decode_chunk(part)?;
-                self.repairs.show_received(&part);
-                let mut incoming = match partial.incoming.take() {
-                    Some(incoming) => incoming,
-                    None => {
-                        let label = id.and_then(|id| Label::new(id, &part, envelope));
-                        Incoming::begin(self.destination(identity), label).await?
-                    }
-                };
-                incoming.take(part).await?;
-                partial.incoming = Some(incoming);
-            }
-            Ok(partial.incoming.take().ok_or("the copy is empty")?.finish().await?)
-        };
         tokio::select! {
             biased;
-            received = received => received,
+            received = self.receive(identity, parts, partial) => received,
             never = show_life(runtime, client) => never,
         }
     }
+
+    /// Adds `parts` to `partial`. If a part cannot be stored, `partial` is left empty, so that the
+    /// copy is not resumed.
+    async fn receive(
+        &self,
+        identity: &LogOutline,
+        mut parts: Streaming<SnapshotChunk>,
+        partial: &mut Partial,
+    ) -> Copied {
+        loop {
+            let next = timeout(self.runtime, STALL_MAX, parts.message()).await?;
+            let Some(chunk) = next.map_err(text)? else { break };
+            let (part, envelope) = decode_chunk(chunk)?;
+            self.repairs.show_received(&part);
+            let mut incoming = match partial.incoming.take() {
+                Some(incoming) => incoming,
+                None => {
+                    let label = partial.id.and_then(|id| Label::new(id, &part, envelope));
+                    Incoming::begin(self.destination(identity), label).await?
+                }
+            };
+            incoming.take(part).await?;
+            partial.incoming = Some(incoming);
+        }
+        let incoming = partial.incoming.take().ok_or("the copy is empty")?;
+        Ok(incoming.finish().await?)
+    }
+}
+
+/// Returns `true` if `copied` provably has all entries that the store of `own` has applied. The end
+/// of the log does not matter, because a rebuild keeps the log.
+fn contains_store_of(copied: &History, own: &Report) -> bool {
+    let Some(history) = &own.history else { return false };
+    copied.contains(&History { last_write: Index(0), ..history.clone() })
+}
+
+fn copy_request(identity: &LogOutline, resume_at: Option<Position>) -> Request<CopyStateRequest> {
+    let mut request = Request::new(CopyStateRequest {
+        cluster_id: identity.cluster_id.0,
+        member_id: identity.id.0,
+        least_index: identity.base.index.0,
+        from_leader: false,
+    });
+    if let Some(position) = resume_at {
+        request.metadata_mut().insert(TRANSFER_HEADER, position.transfer.into());
+        request.metadata_mut().insert(PARTS_HEADER, position.parts.into());
+    }
+    request
+}
+
+fn text(status: Status) -> String {
+    status.message().to_owned()
 }

@@ -68,6 +68,13 @@ pub(super) struct Recovery<'a> {
     probe_ports: Vec<&'a mut Port>,
 }
 
+/// A member that may run.
+pub(super) struct Opened {
+    pub(super) booted: Booted,
+    /// The settings with which the running member checks its identity.
+    pub(super) settings: Settings,
+}
+
 /// What one decision was based on, and what it says.
 pub(super) struct Round<'a> {
     pub(super) own: &'a Report,
@@ -139,9 +146,8 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Opens the data directory, after any import or repair that it needs. Also returns the
-    /// settings with which the running member checks its identity.
-    pub(super) async fn run(mut self) -> Result<(Booted, Settings), StartError> {
+    /// Opens the data directory, after any import or repair that it needs.
+    pub(super) async fn run(mut self) -> Result<Opened, StartError> {
         self.import().await?;
         self.prepare().await;
         let mut found = self.inspect().await?;
@@ -280,7 +286,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Prepares the state that the running member takes over from its start.
-    async fn leave(self, booted: Booted, round: &Round<'_>) -> (Booted, Settings) {
+    async fn leave(self, booted: Booted, round: &Round<'_>) -> Opened {
         // Only `--force-new-cluster` runs in spite of such a finding.
         if self.repairs.finding() > Some(Finding::Unusable) {
             // Ignore a write error: the next start then just decides again.
@@ -293,7 +299,7 @@ impl<'a> Recovery<'a> {
         self.repairs.show_witness(None);
         self.repairs.show(self.repairs.record().unfinished);
         debug_assert_eq!(round.own.member, booted.id);
-        (booted, Settings { is_forced: false, ..self.settings })
+        Opened { booted, settings: Settings { is_forced: false, ..self.settings } }
     }
 
     /// Starts answering health probes, and publishes `repair` as the one in progress.
@@ -303,7 +309,9 @@ impl<'a> Recovery<'a> {
     }
 
     pub(super) fn answer_probes(&mut self) {
-        self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
+        for port in &mut self.probe_ports {
+            port.answer_probes(self.runtime, self.repairs);
+        }
     }
 }
 

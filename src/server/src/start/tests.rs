@@ -9,7 +9,7 @@ use mainstay_net::tls::ServerTlsOptions;
 use mainstay_runtime::tokio::{Settings, Tokio};
 
 use self::authority::Authority;
-use super::client_ports::ClientPort;
+use super::client_ports::{ClientPort, client_ports};
 use super::*;
 
 #[allow(dead_code, reason = "other tests use the rest")]

@@ -34,10 +34,11 @@ use super::{Board, Checker, Launcher, PATIENCE, PEER_TIMEOUT, POLL, locked, repl
 use crate::start::certificates::Certificates;
 use crate::start::client_ports::{Traffic, client_ports};
 use crate::start::import::options;
+use crate::start::ports::listen;
 use crate::start::recovery::place;
 use crate::start::services::http_service;
 use crate::start::survey::read_etcd;
-use crate::start::{StartError, check_config, listen};
+use crate::start::{StartError, check_config};
 
 /// How often the parent looks at etcd's database. etcd commits at the same rate.
 const GLANCE: Duration = Duration::from_millis(100);
