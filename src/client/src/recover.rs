@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mainstay_identity::{Choice, Instruction, NoPlan, Order, Plan, Report, Scope, plan};
+use mainstay_identity::{
+    Choice, Instruction, NoPlan, Order, Plan, Report, Scope, has_doubtful_leader, plan,
+};
 use mainstay_net::tls::ClientTls;
 use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::internal::ReportRequest;
@@ -25,6 +27,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// How long a survey waits for members that are still reading their directories.
 const START_TIME: Duration = Duration::from_secs(20);
+
+/// How long a survey waits for a leader to notice that it has lost its quorum.
+const STEP_DOWN_TIME: Duration = Duration::from_secs(5);
 
 /// How long the members get to stop after their orders.
 const STOP_TIME: Duration = Duration::from_secs(60);
@@ -134,13 +139,17 @@ pub struct Members {
 
 impl Members {
     /// Asks the members at `urls`, and all members that those list or wait for. It waits a while
-    /// for members that are starting.
+    /// for members that are starting, and for a leader that may be about to step down.
     pub async fn survey(&self, urls: &[String]) -> Survey {
-        let until = self.runtime.now() + START_TIME;
+        let began = self.runtime.now();
         loop {
             let survey = self.survey_once(urls).await;
+            let now = self.runtime.now();
             let is_starting = |it: &Report| !it.holds.is_known() && it.process != 0;
-            if !survey.reports.iter().any(is_starting) || self.runtime.now() > until {
+            let awaits_start = survey.reports.iter().any(is_starting) && now <= began + START_TIME;
+            let awaits_step_down =
+                has_doubtful_leader(&survey.reports) && now <= began + STEP_DOWN_TIME;
+            if !awaits_start && !awaits_step_down {
                 return survey;
             }
             self.runtime.sleep(PAUSE).await;
@@ -347,6 +356,12 @@ impl Members {
             pending.push(Pending { name: member.name.clone(), state, is_stuck });
         }
         pending
+    }
+
+    /// Returns `true` if the chosen member of `ordered` responds, and has a leader.
+    pub async fn has_leader(&self, ordered: &Ordered) -> bool {
+        let report = self.report(&ordered.chosen.url, Vec::new()).await;
+        report.is_ok_and(|it| it.leader.is_some())
     }
 
     async fn report_to(&self, url: String, caller_url: String) -> Result<Report, Status> {

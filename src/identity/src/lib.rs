@@ -41,13 +41,13 @@ mod table;
 mod wire;
 
 pub use classify::Peer;
-pub use decide::{Clock, Commit, Decision, decide, decide_with};
+pub use decide::{Clock, Commit, Conflict, Decision, decide, decide_with};
 pub use directory::{Ban, Files, Finding, Holds, Notes};
 pub use grant::{Address, Application, Grant, grant};
 pub use history::{Comparison, History, SPANS_MAX, Span};
 pub use order::{Instruction, Order, Orders, Scope, obey};
 pub use place::Place;
-pub use recover::{Choice, NoPlan, Plan, plan};
+pub use recover::{Choice, NoPlan, Plan, has_doubtful_leader, plan};
 pub use report::{EMPTY_ORIGIN, Report, Seat};
 pub use settings::{Founding, Intent, Permit, Settings};
 pub use table::{CASES, Case, Command, Facts, Refusal, Step, Wait};

@@ -103,10 +103,10 @@ pub struct Report {
     pub cancelled: Option<HistoryName>,
     /// Why the member waits, for operators.
     pub obstacle: String,
-    /// The URL of the peer whose cluster the member waits for, or empty. A blank member has no
-    /// member list, so `recover` might not find that peer otherwise.
+    /// The URL of the peer whose cluster the member waits for, or else of one with another history,
+    /// or empty. No member list may have that peer, so `recover` might not find it otherwise.
     pub witness: String,
-    /// The id of that peer's cluster, or 0.
+    /// The id of the cluster that the member waits for, or 0.
     pub witness_cluster: ClusterId,
 }
 

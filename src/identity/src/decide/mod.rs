@@ -43,11 +43,18 @@ pub struct Decision<'a> {
     pub commits: Vec<Commit<'a>>,
     /// The peers that prove this member's removal, although its handshakes could not show it.
     pub removed_by: Vec<NodeId>,
-    /// Describes a peer with another history, if there is one. Operators must hear of it even if
-    /// this member keeps running.
-    pub conflict: Option<String>,
+    /// Operators must hear of this even if the member keeps running.
+    pub conflict: Option<Conflict>,
     /// The peer whose cluster the member waits for. See [`Report::witness`].
     pub witness: Option<&'a Report>,
+}
+
+/// A peer with another history.
+#[derive(Clone, Debug)]
+pub struct Conflict {
+    pub url: String,
+    /// What the peer has revealed, for an operator.
+    pub detail: String,
 }
 
 /// The last entry that a peer knows to be committed.
@@ -325,9 +332,10 @@ impl<'own, 'a> Survey<'own, 'a> {
         stranger.or_else(|| self.reports_of(has_claim).next())
     }
 
-    fn conflict(&self) -> Option<String> {
+    fn conflict(&self) -> Option<Conflict> {
         let is_conflict = |class| matches!(class, Peer::OtherHistory | Peer::LacksOurWrites);
-        self.classified.iter().find(|it| is_conflict(it.class)).map(|it| it.detail.clone())
+        let first = self.classified.iter().find(|it| is_conflict(it.class))?;
+        Some(Conflict { url: first.report?.url.clone(), detail: first.detail.clone() })
     }
 }
 

@@ -60,6 +60,11 @@ pub enum NoPlan {
     TooOld(String),
     #[error("the cluster has a quorum, and no member waits, so there is nothing to recover")]
     Healthy,
+    #[error(
+        "the cluster of {member} has a quorum, and no member waits, so there is nothing to \
+         recover. If it is a copy or a leftover, stop the process at {url}, which is no member"
+    )]
+    HealthyBesideOutsider { member: String, url: String },
     #[error("{0} has a leader, and most of that leader's voters must respond to this command")]
     QuorumElsewhere(String),
     #[error(
@@ -72,11 +77,13 @@ pub enum NoPlan {
          with --keep={intact} or --keep={damaged}"
     )]
     ChooseHealth { intact: String, damaged: String },
-    #[error(
-        "{one} and {other} do not belong to one cluster. Say which is yours with --keep={one} or \
-         --keep={other}, or leave one out with --without"
-    )]
-    TwoClusters { one: String, other: String },
+    #[error("{one} and {other} do not belong to one cluster. {}", how_to_tell_apart(.keepable))]
+    TwoClusters {
+        one: String,
+        other: String,
+        /// Those of the two that have a store for `--keep`.
+        keepable: Vec<String>,
+    },
     #[error("several members are called {0}, so give the peer URL instead")]
     Ambiguous(String),
     #[error(
@@ -93,6 +100,24 @@ pub enum NoPlan {
          backup. To begin again without any data, add --empty"
     )]
     NoData,
+}
+
+fn how_to_tell_apart(keepable: &[String]) -> String {
+    if keepable.is_empty() {
+        return "Leave out the one that is not yours with --without".to_owned();
+    }
+    let flags = Vec::from_iter(keepable.iter().map(|label| format!("--keep={label}")));
+    format!("Say which is yours with {}, or leave one out with --without", flags.join(" or "))
+}
+
+/// Returns `true` if a member has a leader, but most of its voters have not responded with that
+/// leader. Either we cannot reach them, or they are gone and the member has not noticed yet, which
+/// takes it up to two election timeouts.
+pub fn has_doubtful_leader(reports: &[Report]) -> bool {
+    reports.iter().filter(|it| it.leader.is_some()).any(|member| {
+        let follows = |id| reports.iter().any(|it| it.member == id && it.leader == member.leader);
+        !member.is_majority(member.voters().filter(|seat| follows(seat.id)).count())
+    })
 }
 
 /// Plans a recovery from the reports of all processes that have responded.
@@ -172,6 +197,13 @@ fn is_linked(member: &Report, peer: &Report) -> bool {
 fn is_meant_for_other_cluster(peer: &Report, member: &Report) -> bool {
     let names_others = !peer.flags_peers.is_empty() && member.seat_at(&peer.flags_peers).is_none();
     peer.holds.is_blank() && names_others && peer.witness_cluster != member.cluster
+}
+
+/// Returns `true` if the flags of `peer` name other members, but none that `member` knows of.
+fn has_unrelated_flags(peer: &Report, member: &Report) -> bool {
+    let is_in_flags = |url| member.peer_urls.contains(url) || member.flags_peers.contains(url);
+    let is_listed = member.seat_at(&peer.flags_peers).is_some();
+    !peer.flags_peers.is_empty() && !is_listed && !peer.flags_peers.iter().any(is_in_flags)
 }
 
 /// Returns `true` if `member` lists `peer` as a recovered copy would, and `peer` has never heard of
@@ -261,7 +293,12 @@ impl<'a> Survey<'a> {
 
     fn check_one_cluster(&self, member: &Report) -> Result<(), NoPlan> {
         let Some(outsider) = best(self.outsiders.iter().copied()) else { return Ok(()) };
-        Err(NoPlan::TwoClusters { one: self.label(member), other: self.label(outsider) })
+        let with_store = [member, outsider].into_iter().filter(|it| can_lead(it));
+        Err(NoPlan::TwoClusters {
+            one: self.label(member),
+            other: self.label(outsider),
+            keepable: with_store.map(|it| self.label(it)).collect(),
+        })
     }
 
     /// Returns the member to go on with if the operator has named none.
@@ -301,7 +338,11 @@ impl<'a> Survey<'a> {
         let first = *self.members.first().ok_or(NoPlan::Silence)?;
         let anchor = self.members.iter().copied().find(|it| it.cluster.0 != 0).unwrap_or(first);
         let scope = Scope::of(anchor);
-        self.outsiders = self.members.iter().copied().filter(|it| !scope.covers(it)).collect();
+        // A blank member has no cluster id, so only its flags say whose it is.
+        let is_foreign = |member: &&Report| {
+            !scope.covers(member) || (member.cluster.0 == 0 && has_unrelated_flags(member, anchor))
+        };
+        self.outsiders = self.members.iter().copied().filter(is_foreign).collect();
         self.check_one_cluster(anchor)?;
 
         let chosen = self.members.iter().copied().find(|it| it.holds.is_blank()).unwrap_or(first);
@@ -317,7 +358,9 @@ impl<'a> Survey<'a> {
         let leader = leader.ok_or_else(|| NoPlan::QuorumElsewhere(member.name.clone()))?;
         let followers = Vec::from_iter(members().filter(|it| !serves_with(it, leader)));
         if followers.is_empty() {
-            return Err(NoPlan::Healthy);
+            let Some(outsider) = self.outsiders.first() else { return Err(NoPlan::Healthy) };
+            let member = self.label(member);
+            return Err(NoPlan::HealthyBesideOutsider { member, url: outsider.url.clone() });
         }
 
         // The leader would take a follower for a duplicate, so it could never rejoin.

@@ -124,3 +124,82 @@ fn a_member_of_another_cluster_takes_part_if_it_waits_for_this_one() {
     let reports = [member(1, 10), Report { witness_cluster: ClusterId(1), ..other }];
     assert_eq!(names(&plan(&reports, &keep("m1")).expect("a plan").followers), ["m1", "m3"]);
 }
+
+/// Returns a blank member at `url{id}`, whose flags name the members at the URLs `peers`.
+fn blank(id: u64, peers: &[u64]) -> Report {
+    let url = format!("url{id}");
+    Report {
+        peer_urls: vec![url.clone()],
+        url,
+        process: id,
+        holds: Holds::Nothing,
+        name: format!("m{id}"),
+        flags_peers: peers.iter().map(|id| format!("url{id}")).collect(),
+        ..Report::default()
+    }
+}
+
+fn leader(id: u64, writes: u64) -> Report {
+    Report { leader: Some(NodeId(id)), ..member(id, writes).running() }
+}
+
+/// Returns a copy of m1 that was recovered at another URL. It lists the others as learners.
+fn drill() -> Report {
+    let url = "lab".to_owned();
+    let origin = Some(HistoryName(8));
+    let mut copy = Report { peer_urls: vec![url.clone()], url, origin, ..leader(1, 12) };
+    copy.seats[0].peer_urls = copy.peer_urls.clone();
+    for seat in &mut copy.seats[1..] {
+        seat.is_learner = true;
+    }
+    copy
+}
+
+#[test]
+fn an_empty_cluster_takes_no_blank_member_of_another_one() {
+    let choice = Choice { allows_empty: true, ..Choice::default() };
+    // As with kubeadm, each member's flags name the ones before it.
+    let ours = [blank(1, &[]), blank(2, &[1]), blank(3, &[1, 2])];
+    assert_eq!(names(&plan(&ours, &choice).expect("a plan").followers), ["m1", "m2", "m3"]);
+
+    let mixed = [blank(1, &[2, 3]), blank(2, &[1, 3]), blank(3, &[8, 9])];
+    let refusal = plan(&mixed, &choice).expect_err("m3 is not ours").to_string();
+    assert!(refusal.contains("--without") && !refusal.contains("--keep"), "{refusal}");
+}
+
+#[test]
+fn a_refusal_offers_to_keep_only_a_member_with_data() {
+    let foreign = Report { flags_cluster: ClusterId(2), ..blank(3, &[8, 9]) };
+    let refusal = chosen(&[member(1, 10), foreign], &Choice::default()).expect_err("a refusal");
+    let text = refusal.to_string();
+    assert!(text.contains("--keep=m1") && !text.contains("--keep=m3"), "{text}");
+}
+
+#[test]
+fn a_name_does_not_choose_a_drill_while_its_original_is_down() {
+    let reports = [drill(), member(2, 10), member(3, 10)];
+    assert_eq!(chosen(&reports, &keep("m1")), Err(NoPlan::Ambiguous("m1".into())));
+}
+
+#[test]
+fn the_learner_seats_of_a_drill_give_it_no_claim_on_production() {
+    let reports = [drill(), member(2, 10), member(3, 10)];
+    let refusal = NoPlan::HealthyBesideOutsider { member: "lab".into(), url: "url2".into() };
+    assert_eq!(chosen(&reports, &keep("lab")), Err(refusal));
+}
+
+#[test]
+fn all_members_restart_if_the_leader_needs_those_that_must_rejoin() {
+    let order = Some(crate::Order::stop_for(HistoryName(9), /* is_chosen */ false));
+    let stopping = |id| Report { leader: Some(NodeId(1)), order, ..member(id, 10).running() };
+    let reports = [leader(1, 10), stopping(2), stopping(3)];
+    assert!(plan(&reports, &keep("m1")).expect("a plan").restarts);
+}
+
+#[test]
+fn a_leader_is_doubtful_unless_most_of_its_voters_follow_it() {
+    let follower = Report { leader: Some(NodeId(1)), ..member(2, 10).running() };
+    assert!(has_doubtful_leader(&[leader(1, 10), blank(2, &[1, 3]), blank(3, &[1, 2])]));
+    assert!(!has_doubtful_leader(&[leader(1, 10), follower, blank(3, &[1, 2])]));
+    assert!(!has_doubtful_leader(&[member(1, 10)]));
+}

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
-use mainstay_identity::{Instruction, Orders, Permit, Report, Scope, Wait, obey};
+use mainstay_identity::{Conflict, Instruction, Orders, Permit, Report, Scope, Wait, obey};
 use mainstay_net::tls::ClientTls;
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime};
 use mainstay_store::datadir::DataDirPaths;
@@ -67,9 +67,14 @@ struct State {
     witness_cluster: ClusterId,
     /// See [`Report::last_write_time`].
     last_write_time: Option<u64>,
-    /// When a peer with another history was last seen.
-    conflict: Option<Instant>,
+    /// The peer with another history that was seen last.
+    conflict: Option<Sighting>,
     quarantine: Vec<Folder>,
+}
+
+struct Sighting {
+    url: String,
+    at: Instant,
 }
 
 /// The parts of `mainstayctl recover` that depend on how the member is installed.
@@ -202,6 +207,7 @@ impl Repairs {
 
     /// Returns the report of the member as it has started. A running member has a newer one.
     pub fn report(&self) -> Report {
+        let conflict_url = self.conflict_url().unwrap_or_default();
         let State { report, record, progress, witness, witness_cluster, last_write_time, .. } =
             &*self.state();
         let is_blank = report.holds.is_blank();
@@ -214,7 +220,7 @@ impl Repairs {
             last_write_time: *last_write_time,
             is_damaged: report.is_damaged || record.finding.is_some_and(Finding::is_damage),
             obstacle: progress.as_ref().and_then(|it| it.obstacle.clone()).unwrap_or_default(),
-            witness: witness.clone(),
+            witness: if witness.is_empty() { conflict_url } else { witness.clone() },
             witness_cluster: *witness_cluster,
             ..report.clone()
         }
@@ -284,9 +290,14 @@ impl Repairs {
 
     /// Publishes and logs that a peer has another history, or notes that none has. `urls` are the
     /// peers that were asked.
-    pub fn show_conflict(&self, conflict: Option<&str>, urls: impl IntoIterator<Item = String>) {
-        self.state().conflict = conflict.map(|_| self.runtime.now());
-        let Some(conflict) = conflict else { return };
+    pub fn show_conflict(
+        &self,
+        conflict: Option<&Conflict>,
+        urls: impl IntoIterator<Item = String>,
+    ) {
+        let at = self.runtime.now();
+        self.state().conflict = conflict.map(|it| Sighting { url: it.url.clone(), at });
+        let Some(Conflict { detail: conflict, .. }) = conflict else { return };
         let command = self.recover_command(urls);
         self.log.log("conflict", "", |since, left_out| {
             let remedy = format!(
@@ -299,7 +310,14 @@ impl Repairs {
 
     /// Returns `true` if a peer with another history was seen recently.
     pub fn has_conflict(&self) -> bool {
-        self.state().conflict.is_some_and(|seen| self.runtime.now() - seen < CONFLICT_TIME)
+        self.conflict_url().is_some()
+    }
+
+    fn conflict_url(&self) -> Option<String> {
+        let state = self.state();
+        let seen = state.conflict.as_ref()?;
+        let is_recent = self.runtime.now() - seen.at < CONFLICT_TIME;
+        is_recent.then(|| seen.url.clone())
     }
 
     /// Publishes the folders in quarantine, and logs the new ones.

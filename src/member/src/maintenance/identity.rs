@@ -114,7 +114,7 @@ pub async fn check(mut member: Periodic, settings: Settings) {
         clock.now = runtime.now().0;
         let decision = decide(&own, &settings, &peers, &mut clock);
         let responding: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();
-        repairs.show_conflict(decision.conflict.as_deref(), responding);
+        repairs.show_conflict(decision.conflict.as_ref(), responding);
         match decision.case.step {
             Step::Retire => return local.driver().stop_for(Finding::LostPromises, decision.detail),
             Step::Halt => return local.driver().stop_for(Finding::Forked, decision.detail),

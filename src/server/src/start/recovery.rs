@@ -60,6 +60,7 @@ pub(super) struct Recovery<'a> {
     /// Caches the result of `Recovery::identity`, which has to read the WAL.
     pub(super) identity: Option<rebuild::LogOutline>,
     pub(super) has_read_twice: bool,
+    pub(super) has_failed_to_lead: bool,
     pub(super) began: Instant,
     pub(super) lock: Arc<Lock>,
     /// Where the directory lay when it was locked.
@@ -139,6 +140,7 @@ impl<'a> Recovery<'a> {
             heard: BTreeSet::new(),
             identity: None,
             has_read_twice: false,
+            has_failed_to_lead: false,
             began: runtime.now(),
             lock,
             place: place(config, runtime),
@@ -295,7 +297,7 @@ impl<'a> Recovery<'a> {
         for Commit { peer, position } in &round.decision.commits {
             self.repairs.lineage.note_commit(peer.member, *position);
         }
-        self.repairs.show_conflict(round.decision.conflict.as_deref(), self.heard.clone());
+        self.repairs.show_conflict(round.decision.conflict.as_ref(), self.heard.clone());
         self.repairs.show_witness(None);
         self.repairs.show(self.repairs.record().unfinished);
         debug_assert_eq!(round.own.member, booted.id);

@@ -2,6 +2,7 @@
 //! [`rebuild`](super::rebuild) have the long ones.
 
 use mainstay_identity::{Files, Order, Peer, Refusal, Report, Seat, Step, Wait};
+use mainstay_member::common::Shares;
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
 use mainstay_store::datadir::force_new_cluster::{Address, Binding, Led, lead, restart_log};
 use mainstay_store::datadir::rebuild;
@@ -152,13 +153,21 @@ impl Recovery<'_> {
             return Ok(self.repairs.update(|record| record.order = Some(follow)).await?);
         };
 
+        if self.has_failed_to_lead {
+            self.check_room()?;
+        }
         // From here on, the member must not run as before, whatever fails.
         let reason = "this member has begun to go on alone";
         self.repairs.update(|record| record.note(Finding::LostPromises, reason)).await?;
         let led = self.go_on_alone(own, seat, files, revision).await;
+        if led.is_err() {
+            // On a full disk, keep the order, so that making room is all that the operator must do.
+            self.has_failed_to_lead = true;
+            self.check_room()?;
+        }
 
         let now = self.runtime.wall().as_secs();
-        // After an error, drop the order too, so that the operator can choose another member.
+        // After another error, drop the order too, so that the operator can choose another member.
         let end = |record: &mut Record| {
             clear_unless_replaced(record, own);
             if led.is_ok() {
@@ -171,6 +180,23 @@ impl Recovery<'_> {
         self.repairs.update(end).await?;
         self.identity = None;
         Ok(led?)
+    }
+
+    /// Fails while less than the member's reserve is free. Each attempt to lead adds entries to the
+    /// log, so we don't just repeat it.
+    fn check_room(&self) -> Result<(), Obstacle> {
+        let disk = &*self.runtime.disk();
+        let paths = &self.repairs.paths;
+        let needed = Shares::of(disk, paths).reserve_bytes;
+        for dir in [&paths.log, &paths.stores] {
+            if disk.free_bytes(dir).is_ok_and(|free| free < needed) {
+                let megabytes = needed.div_ceil(1 << 20);
+                let dir = dir.display();
+                let text = format!("the disk is full; the member needs {megabytes} MiB at {dir}");
+                return Err(Obstacle::Temporary(text));
+            }
+        }
+        Ok(())
     }
 
     async fn go_on_alone(

@@ -97,6 +97,11 @@ impl Recovery<'_> {
             return advice.to_owned();
         }
         let command = self.repairs.recover_command(self.peer_urls());
+        if round.decision.case.step == Step::Wait(Wait::Recovery) {
+            return format!(
+                "If the command was interrupted, run `{command}` again, or add --cancel to that"
+            );
+        }
         format!("{advice}. If it is permanent, run `{command}`")
     }
 

@@ -75,7 +75,11 @@ pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> 
         eprintln!("The member at {url} has not taken its order: {reason}");
     }
     let left = wait_for(&members, &ordered).await;
-    print(format!("The cluster serves with the history of {}.\n", ordered.chosen.name).as_bytes())?;
+    let name = &ordered.chosen.name;
+    if !left.is_empty() && !members.has_leader(&ordered).await {
+        return Err(failed(format!("{name} has lost its quorum, so run this command again")));
+    }
+    print(format!("The cluster serves with the history of {name}.\n").as_bytes())?;
     if !left.is_empty() || !ordered.unable.is_empty() {
         print(b"Some members do not serve yet. Remove the cause, and run this command again.\n")?;
     }
@@ -259,6 +263,15 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
         lines.push(format!("These members rejoin it under new IDs: {}.", names(&others)));
     }
 
+    let is_unlisted =
+        |it: &&&Report| !plan.is_empty && plan.chosen.seat_at(&it.peer_urls).is_none();
+    for Report { name: other, url, .. } in others.iter().filter(is_unlisted) {
+        lines.push(format!(
+            "{other} is not a member of that cluster, and is added. To prevent that, use \
+             --without={url}."
+        ));
+    }
+
     lines.extend(plan.losers.iter().map(|it| loss(it, plan)));
     let unread = names(&Vec::from_iter(followers().filter(|it| !it.holds.is_whole())));
     if plan.restarts && !unread.is_empty() {
@@ -273,10 +286,23 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
         lines.push(format!("The member at {url} is left out, and is not touched."));
     }
 
+    lines.extend(warnings(plan, survey));
+    lines.join("\n") + "\n"
+}
+
+/// Names what the operator may not expect of the plan.
+fn warnings(plan: &Plan<'_>, survey: &Survey) -> Vec<String> {
+    let name = &plan.chosen.name;
+    let mut lines = Vec::new();
+    let serving = Vec::from_iter(plan.followers.iter().copied().filter(|it| it.leader.is_some()));
+    if !serving.is_empty() {
+        let serving = names(&serving);
+        lines.push(format!("WARNING: These members serve clients now, and stop: {serving}."));
+    }
     if plan.chosen.is_damaged && plan.restarts {
         lines.push(format!("WARNING: The store of {name} is damaged, so some keys are lost."));
     }
-    for absent in others.iter().filter(|it| it.holds == Holds::Absent) {
+    for absent in plan.followers.iter().filter(|it| it.holds == Holds::Absent) {
         lines.push(format!("WARNING: {} then keeps its data in {}.", absent.name, absent.place));
     }
     if plan.restarts && !(survey.silent.is_empty() && plan.absent.is_empty()) {
@@ -286,7 +312,7 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
                 .to_owned(),
         );
     }
-    lines.join("\n") + "\n"
+    lines
 }
 
 /// Says which writes of `loser` the plan gives up.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_identity::{CASES, Step};
+use mainstay_identity::{CASES, Step, Wait};
 use mainstay_metrics::stats::{Scrape, Stats, units};
 
 use super::Severity::{Error, Note, Warning};
@@ -205,7 +205,12 @@ fn member_repair(facts: &Facts, check: &mut Check, seen: &Seen) {
     if let Some(obstacle) = seen.repair().and_then(|it| it.obstacle)
         && ends_with_recover(&obstacle)
     {
-        preview_recovery(facts, finding, seen, "If the obstacle is permanent", &peer_urls(facts));
+        let condition = if obstacle.starts_with(Wait::Recovery.reason()) {
+            "If the command was interrupted, replace --dry-run with --cancel to undo it. Otherwise"
+        } else {
+            "If the obstacle is permanent"
+        };
+        preview_recovery(facts, finding, seen, condition, &peer_urls(facts));
     }
 }
 
@@ -606,7 +611,10 @@ fn two_histories(facts: &Facts, check: &mut Check) {
         if let Some(notice) = facts.stats(seen).conflict(&seen.name()) {
             let finding = check
                 .add(Error, runbook::TWO_HISTORIES, format!("{}.", notice.text))
-                .why("Each side may have acknowledged writes that the other one lacks.")
+                .why(
+                    "Each side may have acknowledged writes that the other one lacks. If the other \
+                     side is a copy from a drill, or a leftover, just stop it.",
+                )
                 .act(facts, seen, "Its log names the other side", Action::SearchLog("histories"));
             let condition = "If no wrong flag or missing volume is the cause";
             preview_recovery(facts, finding, seen, condition, &peer_urls(facts));
