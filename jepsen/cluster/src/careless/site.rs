@@ -644,15 +644,16 @@ impl<'a> Site<'a> {
         let decision = match attempt(None).await? {
             Err(text) if text.contains("--empty") => "--empty".to_owned(),
             Err(text) if text.contains("--keep=") => {
-                let is_offered = |member: &usize| {
-                    let choices = [name(*member), peer_url(*member)];
-                    choices.iter().any(|it| text.contains(&format!("--keep={it}")))
+                // The command offers a URL instead of a name that two processes have.
+                let offered_flag = |member: usize| {
+                    let flags = [name(member), peer_url(member)].map(|it| format!("--keep={it}"));
+                    flags.into_iter().find(|flag| text.contains(flag))
                 };
                 // We only know what the members that serve lack, and prefer those.
                 let lacks =
                     |member: &usize| state.missing.get(member).map_or(usize::MAX, |it| it.len());
-                let best = (0..size).filter(is_offered).min_by_key(lacks);
-                format!("--keep={}", name(best.unwrap_or(0)))
+                let best = (0..size).filter(|it| offered_flag(*it).is_some()).min_by_key(lacks);
+                best.and_then(offered_flag).unwrap_or_else(|| format!("--keep={}", peer_url(0)))
             }
             _ => return Ok(true),
         };
