@@ -231,6 +231,8 @@ pub struct MemberReport {
     pub flags_peers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(fixed64, tag = "32")]
     pub witness_cluster_id: u64,
+    #[prost(string, tag = "33")]
+    pub conflict: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `MemberReport`.
 pub mod member_report {

@@ -160,7 +160,7 @@ def a_copy_from_a_drill():
     shows("the doctor advises stopping a copy", "a copy from a drill", report)
     shows("its command shows the copy", drill.peer, run(*advised))
     output = run(*recover([*members, drill], "--keep=m2", "--yes"))
-    shows("`recover` names what is left to do", f"stop the process at {drill.peer}", output)
+    shows("`recover` names what is left to do", f"{drill.peer} is no member", output)
     check("production serves its own data", all(it.serves("production") for it in members))
     stop(*members, drill)
 
@@ -186,7 +186,10 @@ def a_new_member_with_the_only_data():
     m4.start()
 
     _, advised = advised_by_doctor(m1)
-    shows("the doctor's command offers m4", "--keep=m4", run(*advised))
+    shows("the doctor's command names m4", f"another history at {m4.peer}", run(*advised))
+    shows("it does not take m4 unasked", "nothing to recover", run(*advised, "--keep=m1"))
+    advised.append(f"--peer-urls={m4.peer}")
+    shows("with that URL, it offers m4", "--keep=m4", run(*advised))
     proposal = run(*advised, "--keep=m4")
     shows("the proposal names who stops serving", "serve clients now", proposal)
     advised.remove("--dry-run")

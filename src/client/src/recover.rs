@@ -143,8 +143,9 @@ impl Members {
     pub async fn survey(&self, urls: &[String]) -> Survey {
         let began = self.runtime.now();
         loop {
-            let survey = self.survey_once(urls).await;
+            // A silent machine delays the survey, and the other reports are as old as its beginning.
             let now = self.runtime.now();
+            let survey = self.survey_once(urls).await;
             let is_starting = |it: &Report| !it.holds.is_known() && it.process != 0;
             let awaits_start = survey.reports.iter().any(is_starting) && now <= began + START_TIME;
             let awaits_step_down =

@@ -103,11 +103,14 @@ pub struct Report {
     pub cancelled: Option<HistoryName>,
     /// Why the member waits, for operators.
     pub obstacle: String,
-    /// The URL of the peer whose cluster the member waits for, or else of one with another history,
-    /// or empty. No member list may have that peer, so `recover` might not find it otherwise.
+    /// The URL of the peer whose cluster the member waits for, or empty. A blank member has no
+    /// member list, so `recover` might not find that peer otherwise.
     pub witness: String,
-    /// The id of the cluster that the member waits for, or 0.
+    /// The id of that peer's cluster, or 0.
     pub witness_cluster: ClusterId,
+    /// The URL of a process with another history that the member has seen recently, or empty. It
+    /// may be a stranger, so `recover` shows this URL but does not call it.
+    pub conflict: String,
 }
 
 impl Report {

@@ -6,7 +6,7 @@
 
 use mainstay_types::{LogPosition, StoreId};
 
-use crate::{Holds, Report, Scope};
+use crate::{Holds, Order, Report, Scope};
 
 /// What the operator has decided.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +62,8 @@ pub enum NoPlan {
     Healthy,
     #[error(
         "the cluster of {member} has a quorum, and no member waits, so there is nothing to \
-         recover. If it is a copy or a leftover, stop the process at {url}, which is no member"
+         recover. The process at {url} is no member of it. If one of the two is a copy or a \
+         leftover, stop that one"
     )]
     HealthyBesideOutsider { member: String, url: String },
     #[error("{0} has a leader, and most of that leader's voters must respond to this command")]
@@ -84,6 +85,11 @@ pub enum NoPlan {
         /// Those of the two that have a store for `--keep`.
         keepable: Vec<String>,
     },
+    #[error(
+        "an earlier recovery has chosen {0}, which would go on alone. Do not leave it out, so that \
+         it gets a new order"
+    )]
+    StillChosen(String),
     #[error("several members are called {0}, so give the peer URL instead")]
     Ambiguous(String),
     #[error(
@@ -130,7 +136,7 @@ pub fn plan<'a>(reports: &'a [Report], choice: &Choice) -> Result<Plan<'a>, NoPl
             None => return survey.plan_without_data(choice),
         },
     };
-    survey.keep_cluster_of(favourite);
+    survey.keep_cluster_of(favourite, is_linked);
     let favourite = match choice.keep {
         Some(_) => favourite,
         None => survey.without_doubt(favourite, choice)?,
@@ -232,6 +238,9 @@ impl<'a> Survey<'a> {
             Self { all, members: Vec::new(), outsiders: Vec::new(), absent: Vec::new() };
         for report in all {
             let is_left_out = choice.without.iter().any(|it| report.is_called(it));
+            if is_left_out && matches!(report.order, Some(Order::Lead { .. })) {
+                return Err(NoPlan::StillChosen(report.name.clone()));
+            }
             if !is_left_out && report.holds.is_known() {
                 survey.members.push(report);
                 continue;
@@ -274,8 +283,9 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Moves all processes that do not belong with `anchor` to `outsiders`.
-    fn keep_cluster_of(&mut self, anchor: &'a Report) {
+    /// Moves all processes to `outsiders` that have other ids than `anchor`, or to which no chain
+    /// of links leads from it.
+    fn keep_cluster_of(&mut self, anchor: &'a Report, is_linked: fn(&Report, &Report) -> bool) {
         let scope = Scope::of(anchor);
         let mut inside = vec![anchor];
         let mut outside = self.members.clone();
@@ -339,10 +349,10 @@ impl<'a> Survey<'a> {
         let anchor = self.members.iter().copied().find(|it| it.cluster.0 != 0).unwrap_or(first);
         let scope = Scope::of(anchor);
         // A blank member has no cluster id, so only its flags say whose it is.
-        let is_foreign = |member: &&Report| {
-            !scope.covers(member) || (member.cluster.0 == 0 && has_unrelated_flags(member, anchor))
+        let may_be_linked = |member: &Report, peer: &Report| {
+            peer.cluster.0 != 0 || !has_unrelated_flags(peer, member)
         };
-        self.outsiders = self.members.iter().copied().filter(is_foreign).collect();
+        self.keep_cluster_of(anchor, may_be_linked);
         self.check_one_cluster(anchor)?;
 
         let chosen = self.members.iter().copied().find(|it| it.holds.is_blank()).unwrap_or(first);

@@ -158,9 +158,9 @@ fn drill() -> Report {
 #[test]
 fn an_empty_cluster_takes_no_blank_member_of_another_one() {
     let choice = Choice { allows_empty: true, ..Choice::default() };
-    // As with kubeadm, each member's flags name the ones before it.
-    let ours = [blank(1, &[]), blank(2, &[1]), blank(3, &[1, 2])];
-    assert_eq!(names(&plan(&ours, &choice).expect("a plan").followers), ["m1", "m2", "m3"]);
+    // As with kubeadm, each member's flags name the ones before it. m4 has replaced m1.
+    let ours = [blank(4, &[2, 3]), blank(2, &[1]), blank(3, &[1, 2])];
+    assert_eq!(names(&plan(&ours, &choice).expect("a plan").followers), ["m4", "m2", "m3"]);
 
     let mixed = [blank(1, &[2, 3]), blank(2, &[1, 3]), blank(3, &[8, 9])];
     let refusal = plan(&mixed, &choice).expect_err("m3 is not ours").to_string();
@@ -190,7 +190,7 @@ fn the_learner_seats_of_a_drill_give_it_no_claim_on_production() {
 
 #[test]
 fn all_members_restart_if_the_leader_needs_those_that_must_rejoin() {
-    let order = Some(crate::Order::stop_for(HistoryName(9), /* is_chosen */ false));
+    let order = Some(Order::stop_for(HistoryName(9), /* is_chosen */ false));
     let stopping = |id| Report { leader: Some(NodeId(1)), order, ..member(id, 10).running() };
     let reports = [leader(1, 10), stopping(2), stopping(3)];
     assert!(plan(&reports, &keep("m1")).expect("a plan").restarts);
@@ -202,4 +202,13 @@ fn a_leader_is_doubtful_unless_most_of_its_voters_follow_it() {
     assert!(has_doubtful_leader(&[leader(1, 10), blank(2, &[1, 3]), blank(3, &[1, 2])]));
     assert!(!has_doubtful_leader(&[leader(1, 10), follower, blank(3, &[1, 2])]));
     assert!(!has_doubtful_leader(&[member(1, 10)]));
+}
+
+#[test]
+fn a_member_that_is_about_to_go_on_alone_cannot_be_left_out() {
+    let order = Some(Order::lead(HistoryName(9), []));
+    let reports = [Report { order, ..member(1, 10) }, member(2, 10)];
+    assert_eq!(chosen(&reports, &keep("m2")).as_deref(), Ok("m2"));
+    let without = Choice { without: vec!["m1".into()], ..keep("m2") };
+    assert_eq!(chosen(&reports, &without), Err(NoPlan::StillChosen("m1".into())));
 }

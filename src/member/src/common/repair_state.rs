@@ -207,7 +207,7 @@ impl Repairs {
 
     /// Returns the report of the member as it has started. A running member has a newer one.
     pub fn report(&self) -> Report {
-        let conflict_url = self.conflict_url().unwrap_or_default();
+        let conflict = self.conflict_url().unwrap_or_default();
         let State { report, record, progress, witness, witness_cluster, last_write_time, .. } =
             &*self.state();
         let is_blank = report.holds.is_blank();
@@ -220,7 +220,8 @@ impl Repairs {
             last_write_time: *last_write_time,
             is_damaged: report.is_damaged || record.finding.is_some_and(Finding::is_damage),
             obstacle: progress.as_ref().and_then(|it| it.obstacle.clone()).unwrap_or_default(),
-            witness: if witness.is_empty() { conflict_url } else { witness.clone() },
+            witness: witness.clone(),
+            conflict,
             witness_cluster: *witness_cluster,
             ..report.clone()
         }

@@ -160,7 +160,8 @@ impl Recovery<'_> {
         let reason = "this member has begun to go on alone";
         self.repairs.update(|record| record.note(Finding::LostPromises, reason)).await?;
         let led = self.go_on_alone(own, seat, files, revision).await;
-        if led.is_err() {
+        if let Err(error) = &led {
+            warn!(%error, "this member has failed to go on alone");
             // On a full disk, keep the order, so that making room is all that the operator must do.
             self.has_failed_to_lead = true;
             self.check_room()?;

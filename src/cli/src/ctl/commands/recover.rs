@@ -1,5 +1,6 @@
 //! `recover`: ends a loss of quorum, a conflict of histories, or any other wait of a member.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -209,7 +210,20 @@ fn overview(survey: &Survey, now: Duration) -> String {
     for Silent { url, reason } in &survey.silent {
         text += &format!("No response from {url}: {reason}\n");
     }
+    for url in unasked_conflicts(survey) {
+        text += &format!(
+            "A member sees another history at {url}. If that is a copy or a leftover, stop it. To \
+             choose between the two, add it to --peer-urls.\n"
+        );
+    }
     text + "\n"
+}
+
+fn unasked_conflicts(survey: &Survey) -> BTreeSet<&String> {
+    let has_responded =
+        |url: &String| survey.reports.iter().any(|it| it.url == *url || it.peer_urls.contains(url));
+    let urls = survey.reports.iter().map(|it| &it.conflict);
+    urls.filter(|&url| !url.is_empty() && !has_responded(url)).collect()
 }
 
 /// Returns the letter of a member's history. `histories` has one member for each letter so far.
