@@ -199,11 +199,18 @@ impl Viewpoint<'_> {
     fn as_member(&self, peer: &Report) -> Class {
         let own = self.own;
         let proof = self.proof_of_old_copy(peer);
-        // A recovery takes one command on one machine, so it must not stop a working cluster. Nor
-        // must the members that it has left behind stop the recovered one, whose directory may have
-        // gone further in their history.
-        let has_other_proof = proof.is_some() && !peer.has_origin_of(own);
-        if self.has_quorum && (peer.may_have_recovered_from(own) || has_other_proof) {
+        // A recovery takes one command on one machine, so it must not stop a working cluster.
+        if self.has_quorum && peer.may_have_recovered_from(own) {
+            return other_history(peer);
+        }
+        // Nor must the history that a recovery has left behind stop the recovered cluster, although
+        // this directory may have gone further there, or been replaced. The exception is a working
+        // cluster that has taken this member back, because then an old volume has returned.
+        let has_taken_us_back = peer.has_replaced(own)
+            && peer.leader.is_some()
+            && peer.seat_at(&own.peer_urls).is_some();
+        let has_claim = proof.is_some() || (peer.has_replaced(own) && !has_taken_us_back);
+        if self.has_quorum && has_claim && !peer.has_origin_of(own) {
             return other_history(peer);
         }
         if let Some(proof) = proof {

@@ -247,6 +247,18 @@ fn a_watermark_from_the_old_history_does_not_stop_a_recovered_member() {
 }
 
 #[test]
+fn the_old_history_stops_a_recovered_member_only_if_it_works_and_has_taken_that_member_back() {
+    let mut peer = Report { member: NodeId(9), store: Some(StoreId(9)), ..one_of_three(2) };
+    peer.origin = Some(crate::EMPTY_ORIGIN);
+    peer.replaced.push((NodeId(1), StoreId(1)));
+    let working = Report { leader: Some(NodeId(9)), ..peer.clone() };
+    let drill = Report { peer_urls: vec!["lab".into()], ..recovered("lab") };
+    assert_eq!(case_of(&drill, std::slice::from_ref(&working)), "intact");
+    assert_eq!(case_of(&recovered("1"), &[Report { leader: None, ..peer }]), "intact");
+    assert_eq!(case_of(&recovered("1"), &[working]), "outdated");
+}
+
+#[test]
 fn a_member_that_has_missed_a_recovery_follows_only_a_majority_of_its_voters() {
     let own = Report { holds: Holds::OldCopy, is_running: false, ..one_of_three(2) };
     assert_eq!(case_of(&own, &[recovered("1")]), "no-quorum");
