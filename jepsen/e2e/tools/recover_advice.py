@@ -161,6 +161,13 @@ def a_copy_from_a_drill():
     shows("its command shows the copy", drill.peer, run(*advised))
     output = run(*recover([*members, drill], "--keep=m2", "--yes"))
     shows("`recover` names what is left to do", f"{drill.peer} is no member", output)
+
+    drill.stop()
+    drill.listed = members
+    drill.start()
+    drill.put("drill with the flags of production")
+    output = run(*recover([drill], f"--keep={drill.peer}", "--yes"))
+    shows("those flags do not reach production either", "you have named no member", output)
     check("production serves its own data", all(it.serves("production") for it in members))
     stop(*members, drill)
 

@@ -302,7 +302,10 @@ impl<'a> Survey<'a> {
     }
 
     fn check_one_cluster(&self, member: &Report) -> Result<(), NoPlan> {
-        let Some(outsider) = best(self.outsiders.iter().copied()) else { return Ok(()) };
+        // The outsiders may be the operator's cluster, so offer one that can be kept.
+        let outsiders = || self.outsiders.iter().copied();
+        let outsider = best(outsiders().filter(|it| can_lead(it))).or_else(|| best(outsiders()));
+        let Some(outsider) = outsider else { return Ok(()) };
         let with_store = [member, outsider].into_iter().filter(|it| can_lead(it));
         Err(NoPlan::TwoClusters {
             one: self.label(member),

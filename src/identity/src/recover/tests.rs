@@ -143,11 +143,13 @@ fn leader(id: u64, writes: u64) -> Report {
     Report { leader: Some(NodeId(id)), ..member(id, writes).running() }
 }
 
-/// Returns a copy of m1 that was recovered at another URL. It lists the others as learners.
+/// Returns a copy of m1 that was recovered at another URL, with flags that name only itself. It
+/// lists the others as learners.
 fn drill() -> Report {
     let url = "lab".to_owned();
     let origin = Some(HistoryName(8));
     let mut copy = Report { peer_urls: vec![url.clone()], url, origin, ..leader(1, 12) };
+    copy.flags_cluster = ClusterId(9);
     copy.seats[0].peer_urls = copy.peer_urls.clone();
     for seat in &mut copy.seats[1..] {
         seat.is_learner = true;
@@ -211,4 +213,12 @@ fn a_member_that_is_about_to_go_on_alone_cannot_be_left_out() {
     assert_eq!(chosen(&reports, &keep("m2")).as_deref(), Ok("m2"));
     let without = Choice { without: vec!["m1".into()], ..keep("m2") };
     assert_eq!(chosen(&reports, &without), Err(NoPlan::StillChosen("m1".into())));
+}
+
+#[test]
+fn a_refusal_offers_production_even_if_its_longest_log_has_no_store() {
+    let storeless = Report { holds: Holds::Log, ..member(3, 11) };
+    let refusal = chosen(&[drill(), member(2, 10), storeless], &Choice::default());
+    let text = refusal.expect_err("there are two clusters").to_string();
+    assert!(text.contains("--keep=lab or --keep=m2"), "{text}");
 }

@@ -55,6 +55,7 @@ pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> 
     };
     check_without(&choice, &survey)?;
     let plan = plan(&survey.reports, &choice).map_err(failed)?;
+    check_named(&plan, &urls)?;
     print(proposal(&plan, &survey).as_bytes())?;
     if matches.flag("dry-run") {
         return Ok(0);
@@ -111,6 +112,21 @@ fn check_without(choice: &Choice, survey: &Survey) -> Outcome<()> {
         }
     }
     Ok(())
+}
+
+/// Refuses to replace a working cluster that only a member list has led us to. A copy from a drill
+/// lists the members of production, and may even have their flags.
+fn check_named(plan: &Plan<'_>, urls: &[String]) -> Outcome<()> {
+    let is_rival = |it: &&&Report| it.leader.is_some() && !it.has_history_of(plan.chosen);
+    let rivals = Vec::from_iter(plan.followers.iter().filter(is_rival));
+    let Some(Report { name, url, .. }) = rivals.first() else { return Ok(()) };
+    if rivals.iter().any(|it| urls.contains(&it.url)) {
+        return Ok(());
+    }
+    Err(failed(format!(
+        "{name} serves clients with another history, and you have named no member of its cluster. \
+         To replace that history, add --peer-urls={url}"
+    )))
 }
 
 fn is_unchanged(before: &Survey, now: &Survey) -> bool {
