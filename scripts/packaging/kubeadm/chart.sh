@@ -1,5 +1,5 @@
-# The steps `chart` and `rendered` of scripts/long/kubeadm-check. The release is called mainstay,
-# and is in $namespace.
+# The steps `chart`, `rendered` and `recovery` of scripts/long/kubeadm-check. The release is called
+# mainstay, and is in $namespace.
 
 . "$repository/jepsen/harness/s3.sh"
 chart=$repository/scripts/chart namespace=store
@@ -240,6 +240,40 @@ step_rendered() {
     restore_a_file --set tls.plainClients=true,auth.enabled=true,auth.users.root.passwordSecret=root
     must "a client without TLS" on 1 "$etcdctl" --endpoints mainstay.store.svc:2379 \
         --user root:secret user get root
+    must "the deletion" k delete namespace store
+}
+# logged_command POD: prints the `recover` that a waiting member has logged last.
+logged_command() { kn logs "$1" | grep -oP '`\Kkubectl [^`]* recover [^`]*' | tail -n 1 | grep .; }
+# follow_log POD FLAG…: waits until a member names `recover`, and runs that with further flags.
+follow_log() {
+    until_true 120 logged_command "$1" && on 1 bash -c "$(logged_command "$1") --yes ${*:2}"
+}
+# follow_doctor: runs the `recover` that the doctor names, without --dry-run.
+follow_doctor() {
+    local command
+    command=$(in_pod doctor 2>&1 | grep -m1 -oP '\$ \K.* recover .*') &&
+        on 1 env NAMESPACE=$namespace POD=mainstay-0 bash -c "${command/--dry-run/--yes}"
+}
+has_key() { [ "$(in_pod get key --print-value-only)" = "$1" ]; }
+# recovers WHAT VALUE COMMAND…: after the command, three voters serve this value.
+recovers() {
+    must "$1" "${@:3}"
+    must "$1: three voters" until_true 300 has_voters 3
+    must "$1: the data" has_key "$2"
+    say "$1"
+}
+step_recovery() {
+    local tool=helm
+    prepare_chart && new_namespace store || return
+    must "the installation" eval 'submit && settle'
+    must "a write" in_pod put key kept
+    must "two pods lose their volumes" eval 'sleep 2 && lose 1 2 && sleep 20'
+    recovers "the command in a blank member's log" kept follow_log mainstay-2
+    must "they lose them again" eval 'lose 1 2 && sleep 20'
+    recovers "the doctor's command" kept follow_doctor
+    must "all pods lose their volumes" eval 'lose 0 1 2 && sleep 20'
+    like "the command asks before it begins empty" 'add --empty' "$(follow_log mainstay-1 2>&1)"
+    recovers "the command with --empty" "" follow_log mainstay-1 --empty
     must "the deletion" k delete namespace store
 }
 step_chart() {
