@@ -23,10 +23,15 @@ pub(crate) enum Story {
     DamagedRow,
     /// One of two survivors has a damaged file, and the operator keeps either one.
     DamagedFile,
+    /// The others lose their data while the last member that has it is still reading its directory.
+    SlowSurvivor,
+    /// A member is repaired, and the operator then goes back to a copy that is older than the files
+    /// which that repair has set aside.
+    RollbackAfterRepair,
 }
 
 impl Story {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Bystander,
         Self::RecoveryBesideBystander,
         Self::Drill,
@@ -35,6 +40,8 @@ impl Story {
         Self::Rollback,
         Self::DamagedRow,
         Self::DamagedFile,
+        Self::SlowSurvivor,
+        Self::RollbackAfterRepair,
     ];
 
     /// The stories that real processes of Mainstay and of etcd can both play.
@@ -44,6 +51,7 @@ impl Story {
         match self {
             Self::Bystander | Self::Drill | Self::Comeback | Self::Rollback => 2,
             Self::RecoveryBesideBystander | Self::RestoreThenRecovery | Self::DamagedFile => 3,
+            Self::SlowSurvivor | Self::RollbackAfterRepair => 3,
             Self::DamagedRow => 4,
         }
     }
@@ -55,7 +63,7 @@ impl Story {
         let victim = everyone[0];
         let survivor = everyone[1];
         let lose_the_rest = plain(Action::Kill, everyone[2..].to_vec());
-        let recover = plain(Action::Recover, everyone);
+        let recover = plain(Action::Recover, everyone.clone());
         let write = plain(Action::Write, Vec::new());
         let on_victim = |action| plain(action, vec![victim]);
         let on_survivor = |action| plain(action, vec![survivor]);
@@ -101,6 +109,24 @@ impl Story {
                 let kept = *rng.pick(&[survivor, survivor, victim]);
                 let keep = plain(Action::Keep, vec![kept]);
                 vec![write, lose_the_rest, on_victim(Action::Damage(part)), keep]
+            }
+            Self::SlowSurvivor => {
+                everyone.retain(|member| *member != survivor);
+                let wipe_the_others = plain(Action::Wipe, everyone);
+                vec![write.clone(), on_survivor(Action::StartSlowly), wipe_the_others, write]
+            }
+            Self::RollbackAfterRepair => {
+                let wait = plain(Action::Wait, Vec::new());
+                vec![
+                    on_survivor(Action::Snapshot),
+                    write,
+                    wait.clone(),
+                    on_victim(Action::Damage(Part::Log)),
+                    wait,
+                    lose_the_rest,
+                    on_survivor(Action::Revert),
+                    on_survivor(Action::Keep),
+                ]
             }
         }
     }

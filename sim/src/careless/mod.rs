@@ -10,6 +10,7 @@
 //! | the server never destroys the last copy of a write | `last-copy-stays` |
 //! | a repair fetches the new files before it gives up the old ones | `repair-keeps-copy` |
 //! | no member serves while a reachable one knows better | `no-stale-history`, `one-history` |
+//! | a member that is known to have forgotten something gets a new ID | `old-copy-stays-out` |
 //! | settings outrank callers | `settings-outrank-callers` |
 //! | automation never lowers availability | `quorum-stays`, `repairs-are-limited` |
 //! | automation never hides its cause | `missing-volume-waits` |

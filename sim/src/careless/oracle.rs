@@ -74,6 +74,8 @@ pub(super) struct Oracle {
     calm_since: Option<Duration>,
     /// The IDs that each peer URL has had.
     ids: BTreeMap<String, BTreeSet<u64>>,
+    /// The member IDs under which reads have been served.
+    serving_ids: BTreeSet<u64>,
     /// For each member, how many directories it has had, each with its own count of repairs.
     pub(super) directories: Vec<usize>,
 }
@@ -147,6 +149,7 @@ impl Oracle {
             available_at: Duration::ZERO,
             calm_since: None,
             ids: BTreeMap::new(),
+            serving_ids: BTreeSet::new(),
             directories: vec![1; size],
         }
     }
@@ -278,17 +281,9 @@ impl Oracle {
         let machine = &self.machines[i];
         let is_member = i < self.size;
         let past = machine.past();
-        // Unlike a blank member, a reverted one looks valid to a peer that has merely kept its own
-        // data. The peer must remember that this member was further.
-        let is_exposed = |reverted_to| {
-            self.witnesses(i).any(|it| {
-                self.machines[it].informed.is_some_and(|(starts, until)| {
-                    starts == self.world.starts(it) && until > reverted_to
-                })
-            })
-        };
         let may_have_quorum = self.has_removed || self.neighbours(i).count() >= self.size.min(2);
-        let votes_again = past.reverted_to.is_some_and(|to| may_have_quorum && !is_exposed(to));
+        let votes_again =
+            past.reverted_to.is_some_and(|to| may_have_quorum && !self.is_exposed(i, to));
         // A clone can only notice its original by calling their common address.
         let votes_twice = self.duplicate.is_some_and(|it| {
             let original = &self.machines[machine.member];
@@ -300,6 +295,15 @@ impl Oracle {
         } else if past.is_foreign && is_member && !machine.is_scratch {
             self.allow_fork(false);
         }
+    }
+
+    /// Returns `true` if a witness remembers that `i` was further than at the time `reverted_to`.
+    /// Unlike a blank member, a reverted one looks valid to a peer that has merely kept its data.
+    fn is_exposed(&self, i: usize, reverted_to: Duration) -> bool {
+        self.witnesses(i).any(|witness| {
+            let Some((starts, until)) = self.machines[witness].informed else { return false };
+            starts == self.world.starts(witness) && until > reverted_to
+        })
     }
 
     /// Checks that an undisturbed quorum serves, and notes what the members must know by now.
@@ -360,6 +364,12 @@ impl Oracle {
                 let text = format!("{name} serves without {missing}, and could have known better");
                 self.report("no-stale-history", &text);
             }
+            // Raft could bring it up to date, but it may have forgotten a vote.
+            let is_old_copy = machine.past().reverted_to.is_some_and(|to| self.is_exposed(i, to));
+            if is_old_copy && self.serving_ids.contains(&read.identity.member_id) {
+                let text = format!("{name} was rolled back, and serves under its old ID");
+                self.report("old-copy-stays-out", &text);
+            }
             if is_fresh && !machine.uses_volume() && !self.has_removed {
                 let text = format!("{name} serves from the root disk, although it has a volume");
                 self.report("missing-volume-waits", &text);
@@ -370,6 +380,7 @@ impl Oracle {
                 Past { is_damaged: machine.has(Flag::WrongWalDir), ..Past::default() };
         }
         self.acknowledged.extend(&read.writes);
+        self.serving_ids.insert(read.identity.member_id);
         self.machines[i].is_serving = true;
         self.machines[i].revision_seen = read.revision;
         self.machines[i].exit = None;

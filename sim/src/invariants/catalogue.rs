@@ -390,6 +390,12 @@ pub const CHECKS: &[Check] = &[
     ),
     check(
         "L1",
+        "old-copy-stays-out",
+        REPAIR,
+        "a rolled-back member gets a new ID if a reachable member remembers that it was further",
+    ),
+    check(
+        "L1",
         "no-stale-history",
         REPAIR,
         "no member serves without a write that a reachable member knows of",

@@ -159,6 +159,8 @@ fn an_operator_with_a_purpose_harms_no_other_cluster_and_gets_the_chosen_data() 
         "3 backup:2 write kill:3 restore-token:1 wait recover:1,2,3 keep:2",
         "4 demote:4 roll-back",
         "5 damaged-survivor:1,2",
+        "3 write start-slowly:1 wipe:2,3 write",
+        "3 snapshot:1 write wait damage-log:2 wait kill:3 revert:1 keep:1",
     ] {
         let plan = Plan::careless(2, steps.parse().unwrap());
         run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));

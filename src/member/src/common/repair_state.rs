@@ -135,8 +135,16 @@ impl Repairs {
     }
 
     /// Reads the record from the disk. The caller must have locked the directory.
-    pub fn load(&self) {
-        self.state().record = Record::read(&*self.runtime.disk(), &self.paths);
+    ///
+    /// # Errors
+    /// If the process is stopping. A record that cannot be read counts as an empty one.
+    pub async fn load(&self) -> io::Result<()> {
+        let disk = self.runtime.disk();
+        let paths = self.paths.clone();
+        let worker = self.runtime.worker("repair");
+        let record = worker.ask(move || Record::read(&*disk, &paths)).await;
+        self.state().record = record.ok_or(io::ErrorKind::Interrupted)?;
+        Ok(())
     }
 
     pub fn record(&self) -> Record {

@@ -65,7 +65,7 @@ impl Recovery<'_> {
             Ok::<_, ImportError>(exchange::resume(&*disk, &paths)?)
         });
         exchanged.await.ok_or_else(stopped)??;
-        self.repairs.load();
+        self.load_record().await?;
         info!(
             way_back = "mainstayctl switch --back",
             "imported the member; etcd cannot start on this data directory any more"

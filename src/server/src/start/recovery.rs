@@ -22,7 +22,7 @@ use mainstay_config::{ClusterState, Config, texts};
 use mainstay_identity::{
     Clock, Commit, Decision, Intent, Notes, Place, Report, Settings, Step, decide,
 };
-use mainstay_member::common::{Repairs, Shares};
+use mainstay_member::common::{Repairs, Shares, StopReason};
 use mainstay_member::maintenance::auto_backup;
 use mainstay_runtime::{Instant, Lock, Runtime, timeout};
 use mainstay_store::cluster::identity::token_hash;
@@ -115,7 +115,7 @@ impl From<StartError> for Obstacle {
 }
 
 impl<'a> Recovery<'a> {
-    /// Locks the data directory, and loads its repair record.
+    /// Locks the data directory.
     pub(super) fn new(
         config: &'a Config,
         runtime: &'a Runtime,
@@ -125,7 +125,6 @@ impl<'a> Recovery<'a> {
         let disk = &*runtime.disk();
         let paths = &repairs.paths;
         let lock = Arc::new(datadir::take(disk, paths)?);
-        repairs.load();
         let segment_bytes =
             config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, paths).segment_bytes);
         let initial = if config.discovery.is_some() { Vec::new() } else { initial_members(config) };
@@ -150,6 +149,7 @@ impl<'a> Recovery<'a> {
 
     /// Opens the data directory, after any import or repair that it needs.
     pub(super) async fn run(mut self) -> Result<Opened, StartError> {
+        self.load_record().await?;
         self.import().await?;
         self.prepare().await;
         let mut found = self.inspect().await?;
@@ -185,6 +185,10 @@ impl<'a> Recovery<'a> {
             drop(found);
             found = self.inspect().await?;
         }
+    }
+
+    pub(super) async fn load_record(&self) -> Result<(), StartError> {
+        self.repairs.load().await.map_err(|_| StartError::Stopped(StopReason::Stopped))
     }
 
     /// Gathers what stays the same in all rounds.
