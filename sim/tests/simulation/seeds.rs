@@ -183,6 +183,14 @@ fn an_order_to_rejoin_does_not_lead_back_to_the_losing_leader() {
 }
 
 #[test]
+fn a_member_goes_on_alone_although_its_log_binds_its_id_to_an_earlier_directory() {
+    let steps = "3 wipe:2,1:staggered write start-slowly:3 wipe:1,2 write partition:3 wipe:2,3,1 \
+                 kill:3 wipe:2,1,3:rolling";
+    let plan = Plan::careless(2_701_054_000_335, steps.parse().unwrap());
+    run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_second_bootstrap_under_removed_ids_keeps_its_writes() {
     // Only m1 can become a learner, so m3 stays removed and still has `new`.
     let steps = "3 write wait wait demote:1,3 wait kill:1,3,2 wipe:1,3 other-state:1 start:1,3 \

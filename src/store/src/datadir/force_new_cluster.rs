@@ -69,8 +69,8 @@ pub struct Binding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Led {
     UnderOwnId,
-    /// The end of the log has removed the member itself. The caller must [`restart_log`] with the
-    /// id under which it continues.
+    /// The end of the log has removed the member itself, or has bound its id to another directory.
+    /// The caller must [`restart_log`] with the ids under which it continues.
     UnderNewId(Binding),
 }
 
@@ -101,9 +101,9 @@ pub fn lead(
     take_over(&mut booted, &own, random(), replace)?;
 
     let mut led = Led::UnderOwnId;
-    if own.id != booted.id {
+    let store_id = members.store_of(own.id).unwrap_or(booted.store_id);
+    if own.id != booted.id || store_id != booted.store_id {
         // With this binding, the store alone tells whose it is while the log is being replaced.
-        let store_id = members.store_of(own.id).unwrap_or(booted.store_id);
         commit_and_apply(&mut booted, Op::MemberStoreSet { member: own.id, store_id })?;
         led = Led::UnderNewId(Binding { member: own.id, store: StoreId(store_id) });
     }
