@@ -364,13 +364,21 @@ impl Operator {
         }
         tracing::info!(target: "mainstay_operator", "Run recover.");
         let peer_urls = self.peer_urls(0..self.size);
-        let mut command = Command { peer_urls, keep: None, allows_empty: true };
+        let mut command = Command { peer_urls, allows_empty: true, ..Command::default() };
         let mut result = self.recover(&command, RECOVER_LIMIT).await;
         // A refusal that asks for a choice has changed nothing, so this is still one command.
         if let Err(refusal) = &result
             && let Some(choice) = self.choose(&offered_choices(refusal))
         {
             command.keep = Some(choice);
+            result = self.recover(&command, RECOVER_LIMIT).await;
+        }
+        // If no member has data any more, the only offer is a stranger, such as a drill's copy.
+        if let Err(refusal) = &result
+            && command.keep.is_none()
+            && refusal.contains("leave one out with --without")
+        {
+            command.without = offered_choices(refusal).into_iter().map(str::to_owned).collect();
             result = self.recover(&command, RECOVER_LIMIT).await;
         }
         if let Err(error) = &result

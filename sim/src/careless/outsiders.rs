@@ -135,7 +135,7 @@ impl Operator {
         world.start(slot).await;
         self.pause(Duration::from_secs(4)).await;
 
-        let command = Command { peer_urls: vec![url], keep: None, allows_empty: false };
+        let command = Command { peer_urls: vec![url], ..Command::default() };
         let recovery = within(Action::KEEP_LIMIT, run_command(runtime, &command, drop));
         let result = self.during(recovery).await;
         let read = if result == Some(Ok(())) { self.read_patiently(slot).await } else { None };

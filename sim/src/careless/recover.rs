@@ -23,10 +23,13 @@ use crate::world::World;
 const SERVE_LIMIT: Duration = Duration::from_secs(15);
 
 /// The flags of `mainstayctl recover --yes`.
+#[derive(Default)]
 pub(super) struct Command {
     pub(super) peer_urls: Vec<String>,
     /// A member's name or peer URL.
     pub(super) keep: Option<String>,
+    /// The peer URLs of the processes to leave out.
+    pub(super) without: Vec<String>,
     pub(super) allows_empty: bool,
 }
 
@@ -46,7 +49,8 @@ pub(super) async fn run_command(
     let members = Members { runtime, tls: None };
     let reports = members.survey(&command.peer_urls).await.reports;
     let keep = command.keep.clone();
-    let choice = Choice { keep, allows_empty: command.allows_empty, ..Choice::default() };
+    let without = command.without.clone();
+    let choice = Choice { keep, without, allows_empty: command.allows_empty, ..Choice::default() };
     let plan = plan(&reports, &choice).map_err(|it| it.to_string())?;
     let is_outside = |url: &String| plan.outsiders.iter().any(|it| it.url == *url);
     let urls = reports.iter().map(|it| it.url.clone()).filter(|url| !is_outside(url)).collect();
@@ -65,7 +69,8 @@ pub(crate) async fn recover(
     peer_urls: Vec<String>,
     keep: Option<String>,
 ) -> Result<(), String> {
-    run_command(runtime, &Command { peer_urls, keep, allows_empty: true }, drop).await
+    let command = Command { peer_urls, keep, allows_empty: true, ..Command::default() };
+    run_command(runtime, &command, drop).await
 }
 
 /// What a recovery could lose.
@@ -134,7 +139,7 @@ impl Operator {
             return;
         }
         let peer_urls = self.peer_urls(members.iter().copied());
-        let command = Command { peer_urls, keep: None, allows_empty: false };
+        let command = Command { peer_urls, ..Command::default() };
         // A refusal is one of the expected results.
         let _ = self.recover(&command, Action::DELAY).await;
     }
@@ -142,6 +147,7 @@ impl Operator {
     /// Executes [`Action::Keep`].
     pub(super) async fn recover_keeping(&mut self, kept: usize) -> Result<(), String> {
         let command = Command {
+            without: Vec::new(),
             peer_urls: self.peer_urls(0..self.size),
             // The bystander cluster may have a member with the same name.
             keep: Some(self.world.peer_url(&name(kept))),

@@ -191,6 +191,14 @@ fn a_member_goes_on_alone_although_its_log_binds_its_id_to_an_earlier_directory(
 }
 
 #[test]
+fn a_cluster_without_any_data_is_recovered_beside_the_copy_of_a_drill() {
+    let steps = "3 drill:1 write open-drill fill:1,2 kill:3 write damage-log:2,1:staggered write \
+                 wipe:3 write damage-store:2,1 damage-store:2,1:staggered fill:1,2 wait";
+    let plan = Plan::careless(2_701_055_000_827, steps.parse().unwrap());
+    run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_second_bootstrap_under_removed_ids_keeps_its_writes() {
     // Only m1 can become a learner, so m3 stays removed and still has `new`.
     let steps = "3 write wait wait demote:1,3 wait kill:1,3,2 wipe:1,3 other-state:1 start:1,3 \
