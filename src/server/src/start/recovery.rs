@@ -26,7 +26,7 @@ use mainstay_member::common::{Repairs, Shares, StopReason};
 use mainstay_member::maintenance::auto_backup;
 use mainstay_runtime::{Instant, Lock, Runtime, timeout};
 use mainstay_store::cluster::identity::token_hash;
-use mainstay_store::datadir::findings::{self, Finding, Repair};
+use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
 use mainstay_store::datadir::{self, BootError, Booted, rebuild};
 use mainstay_types::NodeId;
 use mainstay_wal::WalOptions;
@@ -218,9 +218,14 @@ impl<'a> Recovery<'a> {
                 "discovery token is ignored since cluster already initialized; valid logs are found"
             );
         }
-        if self.repairs.finding() == Some(Finding::Blank) || !disk.exists(&findings::path(paths)) {
+        // A crash leaves only a mark. It must become a finding on the disk before the store is
+        // opened, or each further crash would count as the first.
+        if self.repairs.finding().is_some() || !disk.exists(&findings::path(paths)) {
+            let review = |record: &mut Record| {
+                record.finding = record.finding.filter(|it| *it != Finding::Blank);
+            };
             // Ignore write errors, because a member must be able to start on a full disk.
-            let _ = self.repairs.update(|record| record.finding = None).await;
+            let _ = self.repairs.update(review).await;
         }
     }
 
