@@ -17,7 +17,6 @@ const FLUSH: Duration = Duration::from_secs(4);
 
 /// The directories that [`Action::RollBack`] has put back.
 pub(super) struct PutBack {
-    voters: Vec<usize>,
     /// The write that the operator wanted back. No other store has it.
     keepsake: usize,
 }
@@ -59,7 +58,7 @@ impl Operator {
         let has_same_voters = self.voters().await.as_ref() == Some(&voters);
         self.restart(Action::Revert, &voters, 0).await;
         if has_same_voters {
-            self.put_back = Some(PutBack { voters, keepsake });
+            self.put_back = Some(PutBack { keepsake });
             self.forget_put_back_if_gone();
         }
         self.pause(Action::WAIT).await;
@@ -82,7 +81,8 @@ impl Operator {
 
     fn has_keepsake(&self, put_back: &PutBack) -> bool {
         let has_it = |dir: &Path| self.read_dir(dir).anywhere.applied.contains(&put_back.keepsake);
-        let mut disks = put_back.voters.iter().map(|i| &self.world.slots[*i].disk);
+        // The operator may have swapped a voter's volume with that of a learner.
+        let mut disks = (0..self.size).map(|i| &self.world.slots[i].disk);
         disks.any(|disk| has_it(&disk.data_dir()) || has_it(&disk.hidden_dir()))
     }
 

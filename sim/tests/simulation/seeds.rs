@@ -199,6 +199,23 @@ fn a_cluster_without_any_data_is_recovered_beside_the_copy_of_a_drill() {
 }
 
 #[test]
+fn a_blank_member_joins_no_restored_one_while_the_third_is_still_reading() {
+    let steps = "3 backup:2 write start-slowly:2,1:rolling wait fill:2,1 write kill:1,2 restore:3 \
+                 wait reuse:2 write restore:3 write start-slowly:1,2:rolling wait \
+                 second-cluster:3 write wait";
+    let plan = Plan::careless(2_701_057_002_642, steps.parse().unwrap());
+    run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn a_member_that_has_forgotten_its_origin_does_not_stop_a_recovered_copy() {
+    let steps = "5 idle-drill:3 write open-drill demote:5 start-slowly:2,5:rolling write kill:2,5 \
+                 swap:5,1 write delete-store:4,3,1 kill:5,2 write start-slowly:2 wait";
+    let plan = Plan::careless(2_701_057_002_667, steps.parse().unwrap());
+    run::run_plan(plan, &Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_second_bootstrap_under_removed_ids_keeps_its_writes() {
     // Only m1 can become a learner, so m3 stays removed and still has `new`.
     let steps = "3 write wait wait demote:1,3 wait kill:1,3,2 wipe:1,3 other-state:1 start:1,3 \

@@ -236,6 +236,14 @@ impl Report {
         }
     }
 
+    /// Returns `true` if a recovery or a restore may lie between the two members. `other` forgets
+    /// its origin when it loses `member/snap`, and a fork is then the only sign.
+    pub(crate) fn may_have_left(&self, other: &Self) -> bool {
+        let has_new_origin = self.origin.is_some_and(|it| it != EMPTY_ORIGIN);
+        let is_unclear = has_new_origin && other.origin.is_none() && self.has_forked_from(other);
+        is_unclear || !self.has_origin_of(other)
+    }
+
     /// Returns `true` if a recovery, rather than a rejoin, may have replaced the directory of
     /// `other`. A recovery always gives a random origin, even if `other` does not know its own.
     pub(crate) fn may_have_recovered_from(&self, other: &Self) -> bool {

@@ -210,7 +210,7 @@ impl Viewpoint<'_> {
             && peer.leader.is_some()
             && peer.seat_at(&own.peer_urls).is_some();
         let has_claim = proof.is_some() || (peer.has_replaced(own) && !has_taken_us_back);
-        if self.has_quorum && has_claim && !peer.has_origin_of(own) {
+        if self.has_quorum && has_claim && own.may_have_left(peer) {
             return other_history(peer);
         }
         if let Some(proof) = proof {

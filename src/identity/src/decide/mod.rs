@@ -239,6 +239,13 @@ impl<'own, 'a> Survey<'own, 'a> {
         }
         let wait_for = |peer, detail| Classified { class: Peer::MayHaveData, detail, report: peer };
 
+        // This member could give the host its first quorum, although that peer has newer data.
+        let mut undecided = self.reports_of(|class| class == Peer::MayHaveData);
+        if let Some(reader) = undecided.find(|peer| !peer.holds.is_known()) {
+            let detail = format!("the member at {} is still starting", reader.url);
+            return Some(wait_for(Some(reader), detail));
+        }
+
         let mut unlisting = self.reports_of(|class| class == Peer::DoesNotListUs);
         let has_more = |peer: &Report| peer.has_forked_from(host) && peer.has_writes_beyond(host);
         if let Some(other) = unlisting.find(|peer| self.settings.names(&peer.url) && has_more(peer))
