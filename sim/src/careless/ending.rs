@@ -90,6 +90,9 @@ fn advised_update(error: &str) -> Option<(&str, u64, &str)> {
 impl Operator {
     pub(super) async fn end(&mut self, sequence: &Sequence) -> Option<Ending> {
         tracing::info!(target: "mainstay_operator", "Undo what can be undone.");
+        if self.oracle().may_have_joined_drill {
+            return None;
+        }
         self.undo().await;
         self.oracle().is_ending = true;
         self.kept_cluster_id = None;
@@ -419,7 +422,9 @@ impl Operator {
     async fn is_leftover(&mut self, i: usize) -> bool {
         let past = self.machine(i).past();
         let Some(kept) = self.kept_cluster_id else { return false };
-        if !past.is_foreign && !past.is_founder {
+        // After a fork, the operator may also have added it to the wrong side.
+        let was_added = self.machine(i).added_with.is_some() && self.oracle().fork.is_some();
+        if !past.is_foreign && !past.is_founder && !was_added {
             return false;
         }
         let mut client = self.client.clone();

@@ -42,6 +42,9 @@ pub(super) struct Oracle {
     pub(super) bystander_cluster_id: Option<u64>,
     /// Whether the copy of a drill can reach our members.
     pub(super) is_drill_open: bool,
+    /// Whether a member without data has run beside it with flags that name no peer. Such a member
+    /// cannot tell its cluster from the copy, which is a declared limit.
+    pub(super) may_have_joined_drill: bool,
     /// Whether the operator has tried to remove a member.
     pub(super) has_removed: bool,
     /// Whether `recover` has run, which may put any directory into quarantine.
@@ -134,6 +137,7 @@ impl Oracle {
             second_cluster_id: None,
             bystander_cluster_id: None,
             is_drill_open: false,
+            may_have_joined_drill: false,
             has_removed: false,
             has_recovered: false,
             is_ending: false,
@@ -266,6 +270,10 @@ impl Oracle {
     fn assess_blank(&mut self, i: usize) {
         let has_witness = self.witnesses(i).next().is_some();
         let machine = &mut self.machines[i];
+        let has_lone_flags = machine.has(Flag::StaleCluster) && machine.member == 0;
+        if self.is_drill_open && has_lone_flags && machine.past().is_blank {
+            self.may_have_joined_drill = true;
+        }
         if !machine.past().is_blank || !machine.says_new() {
             return;
         }
@@ -340,8 +348,11 @@ impl Oracle {
         let name = &self.world.slots[i].name;
         let is_original = read.identity.cluster_id == self.cluster_id;
         let is_fresh = machine.started_empty && !machine.has(Flag::WrongWalDir);
-        // An order of `recover` outranks the flags.
-        let wants_other = machine.says_new() && machine.has_other_token() && !self.has_recovered;
+        // An order of `recover` outranks the flags. And if a peer has the same token, the flags
+        // look like those of a restored cluster.
+        let with_other_token = self.machines[..self.size].iter().filter(|it| it.has_other_token());
+        let is_alone_with_token = machine.has_other_token() && with_other_token.count() == 1;
+        let wants_other = machine.says_new() && is_alone_with_token && !self.has_recovered;
         if is_original && is_fresh && wants_other {
             let text = format!("{name} was to create a cluster with another token, but has joined");
             self.report("settings-outrank-callers", &text);
@@ -352,7 +363,7 @@ impl Oracle {
             let text = format!("{name} has joined the second cluster, which its flags do not name");
             self.report("settings-outrank-callers", &text);
         }
-        if machine.is_scratch {
+        if machine.is_scratch || self.may_have_joined_drill {
             return;
         }
         self.check_origin(name, read);

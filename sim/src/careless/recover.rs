@@ -50,7 +50,7 @@ pub(super) async fn run_command(
     let reports = members.survey(&command.peer_urls).await.reports;
     let keep = command.keep.clone();
     let without = command.without.clone();
-    let choice = Choice { keep, without, allows_empty: command.allows_empty, ..Choice::default() };
+    let choice = Choice { keep, without, allows_empty: command.allows_empty };
     let plan = plan(&reports, &choice).map_err(|it| it.to_string())?;
     let is_outside = |url: &String| plan.outsiders.iter().any(|it| it.url == *url);
     let urls = reports.iter().map(|it| it.url.clone()).filter(|url| !is_outside(url)).collect();
