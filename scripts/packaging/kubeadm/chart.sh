@@ -251,6 +251,7 @@ follow_log() {
 # follow_doctor: runs the `recover` that the doctor names, without --dry-run.
 follow_doctor() {
     local command
+    until_true 120 eval 'grep -q " recover --dry-run" <<<"$(in_pod doctor 2>&1)"'
     command=$(in_pod doctor 2>&1 | grep -m1 -oP '\$ \K.* recover .*') &&
         on 1 env NAMESPACE=$namespace POD=mainstay-0 bash -c "${command/--dry-run/--yes}"
 }
