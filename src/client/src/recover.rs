@@ -143,7 +143,7 @@ impl Members {
     pub async fn survey(&self, urls: &[String]) -> Survey {
         let began = self.runtime.now();
         loop {
-            // A silent machine delays the survey, and the other reports are as old as its beginning.
+            // A silent machine delays the survey, and the other reports are from its beginning.
             let now = self.runtime.now();
             let survey = self.survey_once(urls).await;
             let is_starting = |it: &Report| !it.holds.is_known() && it.process != 0;

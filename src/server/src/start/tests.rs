@@ -10,6 +10,10 @@ use mainstay_runtime::tokio::{Settings, Tokio};
 
 use self::authority::Authority;
 use super::client_ports::{ClientPort, client_ports};
+use std::time::Duration;
+
+use mainstay_config::Url;
+
 use super::*;
 
 #[allow(dead_code, reason = "other tests use the rest")]
