@@ -95,15 +95,18 @@ struct Run {
 struct Scenario {
     /// The scenario to run. If omitted, all scenarios are listed.
     name: Option<String>,
-    /// The first seed (only for the scenarios `archive` and `from-etcd`).
+    /// The first seed (only for the scenarios `archive`, `from-etcd` and `to-etcd`).
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// The number of seeds (only for the scenarios `archive` and `from-etcd`).
+    /// The number of seeds (only for the scenarios `archive`, `from-etcd` and `to-etcd`).
     #[arg(long, default_value_t = 1)]
     seeds: u64,
     /// Print the members' logs during the run.
     #[arg(long)]
     log: bool,
+    /// Enable a mutant (requires the binary that `scripts/long/mutation` builds).
+    #[arg(long)]
+    mutant: Vec<String>,
 }
 
 #[derive(Args)]
@@ -288,18 +291,18 @@ fn run_scenario(args: &Scenario) -> bool {
         println!("archive");
         return true;
     };
-    let options = run::Options { echo: args.log, ..run::Options::default() };
+    let mutants = args.mutant.clone();
+    let options = run::Options { echo: args.log, mutants, ..run::Options::default() };
     if name == "archive" {
         let run = |seed| {
             scenarios::archive::run(seed, &options).inspect_err(|failure| println!("{failure}"))
         };
         return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
     }
-    if name == "from-etcd" && (args.seed, args.seeds) != (0, 1) {
-        let run = |seed| {
-            scenarios::from_etcd::replace(seed, &options)
-                .inspect_err(|failure| println!("{failure}"))
-        };
+    if let Some(generate) = scenarios::generator(name)
+        && (args.seed, args.seeds) != (0, 1)
+    {
+        let run = |seed| generate(seed, &options).inspect_err(|failure| println!("{failure}"));
         return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
     }
     match scenarios::run(name, &options) {

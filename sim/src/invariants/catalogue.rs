@@ -177,6 +177,7 @@ pub const CHECKS: &[Check] = &[
     check("L1", "does-not-end", "the simulator", "a run terminates"),
     check("L1", "undecided", "the simulator", "the checker reaches a verdict within its budget"),
     check("L1", "switch-ends", RAFT, "a switch ends with all members serving with one program"),
+    check("L1", "same-members", RAFT, "a switch keeps the voters and the learners"),
     check(
         "L1",
         "green-means-restorable",

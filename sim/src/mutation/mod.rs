@@ -21,6 +21,7 @@ pub use mutants::{Level, Mutant};
 
 use crate::plan::{Plan, calm};
 use crate::raft_sim::{self, Interrupt};
+use crate::scenarios::{self, Generator};
 use crate::switch;
 
 /// Returns all mutants in `sim/mutants/edits/`, sorted by id.
@@ -116,6 +117,9 @@ impl MutantResult {
         let id = &self.mutant.id;
         let what = match self.level {
             Level::RaftSim => "raft-sim",
+            _ if generator_of(self.mutant).is_some() => {
+                &format!("scenario {}", self.mutant.draws[0])
+            }
             _ if needs_limits(self.mutant) => "run --limits",
             _ => "run",
         };
@@ -143,12 +147,20 @@ fn needs_limits(mutant: &Mutant) -> bool {
     mutant.draws.iter().any(|name| calm(1, 0).has(name).is_none())
 }
 
+/// Returns the scenario whose seeds the mutant `draws` instead of the usual plans, if any.
+fn generator_of(mutant: &Mutant) -> Option<Generator> {
+    scenarios::generator(mutant.draws.first()?)
+}
+
 fn plan(mutant: &Mutant, seed: u64) -> Plan {
     if needs_limits(mutant) { Plan::draw_with_limits(seed) } else { Plan::draw(seed) }
 }
 
 /// Returns `true` if the seed's plan has every situation in the mutant's `draws`.
 fn has_needed_situations(mutant: &Mutant, seed: u64) -> bool {
+    if generator_of(mutant).is_some() {
+        return true;
+    }
     let plan = plan(mutant, seed);
     let drawn = |name: &String| {
         plan.has(name)
@@ -254,7 +266,10 @@ fn try_seed(
         return is_violation.then_some((violation.name, violation.at / 1_000));
     }
     let options = crate::run::Options { mutants: vec![mutant.id.clone()], ..Default::default() };
-    let failure = crate::run::run_plan(plan(mutant, seed), &options).err()?;
+    let failure = match generator_of(mutant) {
+        Some(generate) => generate(seed, &options).err()?,
+        None => crate::run::run_plan(plan(mutant, seed), &options).err()?,
+    };
 
     let millis = u64::try_from(failure.report.simulated.as_millis()).unwrap_or(u64::MAX);
     Some((failure.proven()?.checker.clone(), millis))

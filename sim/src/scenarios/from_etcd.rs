@@ -1,7 +1,9 @@
 //! A careless operator switches a three-member etcd cluster to Mainstay while clients write. During
-//! the first attempts, members are killed at random disk calls, lose power, are cut off, or get
-//! the old image back, and the operator adds users and clears the alarm by hand. At the end, one
-//! member gets its old etcd directory back.
+//! the first attempts, members are killed at random disk calls, lose power, are cut off, fail their
+//! trial, or get the old image back. The operator adds users and clears the alarm by hand, and a
+//! stranger raises one. At the end, one member gets its old etcd directory back.
+//!
+//! With some seeds, Mainstay instead imports the only survivor of that cluster.
 //!
 //! [`crate::etcd`] plays etcd. The client history starts with the operations that etcd served, so
 //! the usual checker covers the switch: no acknowledged write may be lost.
@@ -10,12 +12,12 @@ use std::time::Duration;
 
 use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
-use mainstay_identity::switch::Attempt;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
 use mainstay_store::datadir::{self, DataDirPaths, exchange};
 use pb::alarm_request::AlarmAction;
 
+use super::switch_order::{self, restart};
 use super::{Act, Held, Scene, calm, must, play};
 use crate::etcd::{Cluster, MEMBERS, Request};
 use crate::invariants::Violation;
@@ -25,8 +27,8 @@ use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::workload::number;
-use crate::world::Phase;
 use crate::world::endpoint::{Endpoint, Response};
+use crate::world::{End, Phase};
 
 /// Process numbers in the history, for etcd's clients and for our reads after the replacement.
 const ETCD_PROCESS: u64 = 2;
@@ -37,6 +39,9 @@ const CALLS_MAX: u64 = 400;
 
 /// How often the simulated etcd takes its steps and writes its files.
 const TICK: Duration = Duration::from_millis(50);
+
+/// An alarm with the tag of a switch, whose index no log could ever reach.
+const STRANGER: u64 = 0x4d53_ffff_ffff_ff00;
 
 /// Runs [`replace`] for five seeds.
 pub(super) fn run(options: &Options) -> Held {
@@ -53,9 +58,18 @@ pub fn replace(seed: u64, options: &Options) -> Held {
     play(plan, options, async move |scene| {
         let cluster = Cluster::new(seed);
         let rng = Rng::new(seed, "switch");
+        if seed.is_multiple_of(5) {
+            return import_survivor(scene, cluster, rng).await;
+        }
         let mut run = Run { cluster, rng, recorded: 0, is_rolled_back: [true; MEMBERS] };
         run.tick(scene, true)?;
         let old = run.cluster.capture(0, true, &mut run.rng);
+        if run.rng.chance(300_000) {
+            run.settle(scene).await?;
+            run.cluster.propose(Request::SwitchAlarm { attempt: STRANGER, is_raised: true });
+            let has_switched = run.settle(scene).await?;
+            must(!has_switched, "the alarm of a stranger has switched the cluster")?;
+        }
         let mut attempts = 0;
         while !run.settle(scene).await? {
             attempts += 1;
@@ -69,7 +83,8 @@ pub fn replace(seed: u64, options: &Options) -> Held {
         let mut endpoint = scene.world.endpoint("reader");
         for name in scene.names.clone() {
             scene.put_until_done(&name, "new", Duration::from_secs(20)).await?;
-            compare(scene, &cluster, &name, &mut endpoint).await?;
+            compare_keys(scene, &cluster, &name, &mut endpoint).await?;
+            compare_members_and_users(scene, &cluster, &name, &mut endpoint).await?;
         }
         scene.settle().await;
         scene.world.wipe(0).await;
@@ -82,11 +97,30 @@ pub fn replace(seed: u64, options: &Options) -> Held {
     })
 }
 
-async fn restart(scene: &Scene, i: usize) {
-    if !matches!(scene.world.phase(i), Phase::Starting | Phase::Serving) {
-        scene.world.kill(i).await;
-        scene.world.start(i).await;
+/// Starts m1 with `--force-new-cluster` and without an installed etcd. Its log has all writes, but
+/// its database may lack the last ones.
+async fn import_survivor(scene: &mut Scene, mut cluster: Cluster, mut rng: Rng) -> Act {
+    for is_busy in [true, true, true, false] {
+        cluster.run([true; MEMBERS], is_busy, &mut rng);
     }
+    record_history(scene, &cluster, &mut 0);
+    let files = cluster.capture(0, /* is_settled */ false, &mut rng);
+    cluster.write(&files, &scene.world.slots[0].disk.data_dir()).expect("the disk is empty");
+    scene.names.truncate(1);
+    scene.world.override_flags(0, vec![("force-new-cluster", "true".to_owned())]);
+    scene.world.start(0).await;
+    sleep(Duration::from_secs(10)).await;
+
+    // Only etcd knows how it has answered a request that Mainstay would reject.
+    if let Phase::Ended(End::Rejected(error)) = scene.world.phase(0) {
+        scene.is_over = true;
+        scene.unrecorded = true;
+        return must(error.contains("Mainstay would reject") && is_open_to_etcd(scene, 0), error);
+    }
+    clear_alarms(scene, &cluster).await?;
+    scene.put_until_done("m1", "new", Duration::from_secs(20)).await?;
+    let mut endpoint = scene.world.endpoint("reader");
+    compare_keys(scene, &cluster, "m1", &mut endpoint).await
 }
 
 /// Returns `true` if etcd would accept the directory of slot `i`.
@@ -134,25 +168,36 @@ impl Run {
         Ok(up)
     }
 
-    /// Raises the alarm, as the command does, but without its checks.
+    /// Gives the order and raises the alarm, as the command does, but without its checks.
     async fn attempt(&mut self, scene: &Scene, is_careless: bool) -> Act {
-        let attempt = Attempt::new(self.cluster.committed().into(), self.rng.below(256)).0;
         let world = &scene.world;
         let begin = self.rng.below(20);
         let faults_ppm = if is_careless { *self.rng.pick(&[30_000, 100_000, 250_000]) } else { 0 };
+        for i in 0..MEMBERS {
+            let fails = is_careless && self.rng.chance(150_000);
+            lock(world.slots[i].etcd.get_or_init(Default::default)).loses_client_port = fails;
+        }
+        let mut attempt = STRANGER;
         for tick in 0..begin + 10 + self.rng.below(100) {
             if tick == begin {
+                let Some(ordered) = switch_order::give(scene, /* is_back */ false).await else {
+                    // The members have not ended the last attempt yet.
+                    sleep(Duration::from_secs(5)).await;
+                    return Ok(());
+                };
+                attempt = ordered.0;
                 self.cluster.propose(Request::SwitchAlarm { attempt, is_raised: true });
             }
             let is_busy = is_careless && self.rng.chance(800_000);
             self.tick(scene, is_busy)?;
             sleep(TICK).await;
+            switch_order::execute_again(scene).await;
             if tick < begin || !self.rng.chance(faults_ppm) {
                 continue;
             }
             let i = self.rng.index(MEMBERS);
             let other = self.rng.index(MEMBERS);
-            match self.rng.below(12) {
+            match self.rng.below(13) {
                 0..3 => world.slots[i].disk.crash_in(self.rng.between(1, CALLS_MAX)),
                 3 if !self.is_rolled_back[i] => {
                     world.power_loss(i, *self.rng.pick(&Persistence::ALL)).await
@@ -163,6 +208,9 @@ impl Run {
                 8 if !std::mem::replace(&mut self.is_rolled_back[i], true) => {
                     world.power_loss(i, *self.rng.pick(&Persistence::ALL)).await;
                 }
+                9 => self
+                    .cluster
+                    .propose(Request::SwitchAlarm { attempt: STRANGER, is_raised: true }),
                 _ if !self.is_rolled_back[i] => restart(scene, i).await,
                 _ => {}
             }
@@ -180,9 +228,8 @@ impl Run {
                 restart(scene, i).await;
             }
             sleep(2 * TICK).await;
-            if self.tick(scene, false)? == [true; MEMBERS]
-                && self.cluster.state().attempts.is_empty()
-            {
+            let up = self.tick(scene, false)?;
+            if up == [true; MEMBERS] && self.cluster.state().attempts.is_empty() {
                 return Ok(false);
             } else if (0..MEMBERS).all(|i| scene.world.phase(i) == Phase::Serving) {
                 return Ok(true);
@@ -227,9 +274,13 @@ async fn clear_alarms(scene: &mut Scene, cluster: &Cluster) -> Act {
     Ok(())
 }
 
-/// Checks that member `name` has everything that etcd had committed: all keys at all revisions, the
-/// leases, the members and the users.
-async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mut Endpoint) -> Act {
+/// Checks that member `name` has etcd's keys at all revisions, and its leases.
+async fn compare_keys(
+    scene: &mut Scene,
+    cluster: &Cluster,
+    name: &str,
+    endpoint: &mut Endpoint,
+) -> Act {
     let state = cluster.state();
     let timeline = state.store.timeline();
     let compacted = scene.admin.hash_kv(name, 0).await.map(|hash| hash.compact_revision);
@@ -259,6 +310,16 @@ async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mu
             matches!(&reply, Reply::LeaseTimeToLive(it) if it.granted_ttl == ttl && it.ttl > 0);
         must(lives, format!("{name}: lease {id} of {ttl} s is {reply:?}"))?;
     }
+    Ok(())
+}
+
+async fn compare_members_and_users(
+    scene: &mut Scene,
+    cluster: &Cluster,
+    name: &str,
+    endpoint: &mut Endpoint,
+) -> Act {
+    let state = cluster.state();
     let members = scene.admin.member_list(name).await;
     let members = members.map_err(|text| Violation::new("scenario", text))?;
     let mut members: Vec<_> = members.iter().map(|member| (member.id, member.is_learner)).collect();

@@ -29,6 +29,8 @@ mod sick_member;
 mod slow_links;
 mod slow_snapshot;
 mod snapshot;
+mod switch_order;
+pub mod to_etcd;
 mod upgrade;
 mod watch_during_transfer;
 
@@ -55,6 +57,18 @@ use crate::world::{End, Phase, World};
 pub type Held = Result<Report, Box<Failure>>;
 
 pub type Scenario = fn(&Options) -> Held;
+
+/// Runs the story that a seed generates.
+pub type Generator = fn(u64, &Options) -> Held;
+
+/// Returns the generator of the scenario `name`, if it has one.
+pub fn generator(name: &str) -> Option<Generator> {
+    match name {
+        "from-etcd" => Some(from_etcd::replace),
+        "to-etcd" => Some(to_etcd::go_back),
+        _ => None,
+    }
+}
 
 /// The scenarios that `scripts/check` runs, by name.
 pub const ALL: &[(&str, Scenario)] = &[
@@ -127,6 +141,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("locks", locks::run),
     ("replaced-while-one-lags", membership::replaced::run),
     ("from-etcd", from_etcd::run),
+    ("to-etcd", to_etcd::run),
     ("fence", fence::run),
     ("one-round-trip", forwarded_reads::one_round_trip),
     ("read-replica", forwarded_reads::read_replica),
@@ -157,6 +172,8 @@ struct Scene {
     /// Set this if the script writes without recording it in `history`. The history is then
     /// discarded instead of checked.
     unrecorded: bool,
+    /// Set this if Mainstay rightly does not serve at the end.
+    is_over: bool,
 }
 
 /// The result of one step of a scenario.
@@ -198,9 +215,12 @@ fn play_boxed(plan: Plan, options: &Options, act: Script) -> Held {
             let unrecorded = false;
             let found = base.found.clone();
             let world = world.clone();
-            let mut scene = Scene { world, admin, history, names, puts, found, unrecorded };
+            let is_over = false;
+            let mut scene =
+                Scene { world, admin, history, names, puts, found, unrecorded, is_over };
             let result = act(&mut scene).await;
             let result = match result {
+                Ok(()) if scene.is_over => Ok(Vec::new()),
                 Ok(()) => scene.check_final_state().await,
                 Err(violation) => Err(violation),
             };

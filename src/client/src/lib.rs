@@ -266,6 +266,21 @@ impl Client {
         self.until(deadline, page).await.map_err(io::Error::other)?
     }
 
+    /// Like [`Client::page`], for [`Channel::own_page`].
+    ///
+    /// # Errors
+    /// If the server does not send the page within `limit`.
+    pub async fn own_page(
+        &self,
+        path: &'static str,
+        body: Option<Vec<u8>>,
+        limit: Duration,
+    ) -> io::Result<Page> {
+        let deadline = self.shared.runtime.now() + limit;
+        let page = self.shared.channels[0].own_page(path, body.map(Into::into));
+        self.until(Some(deadline), page).await.map_err(io::Error::other)?
+    }
+
     /// Waits until one of the channels is connected, and returns it.
     async fn connected(&self) -> Channel {
         let shared = &self.shared;

@@ -25,6 +25,10 @@ use super::raw::{DROP_V2_KEYS, Raw};
 /// been edited, and only an operator's restart may put that into effect.
 pub const LOADED_FILE: &str = "MAINSTAY_LOADED_CONFIG_FILE";
 
+/// A member that restarts itself sets this variable to the name of its process. Settings that act
+/// once, such as `--force-new-cluster`, then have no effect.
+pub const RESTARTED: &str = "MAINSTAY_RESTARTED";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rejection {
     /// etcd reports this error like a bad combination of flags.
@@ -50,20 +54,46 @@ pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
 }
 
 /// Returns the configuration file `text` with other values for some top-level keys, or `None` if it
-/// has an unusual form. It edits the text, because etcd reads `yes` and `"yes"` differently.
-pub fn with_overrides(text: &str, overrides: &[(&str, &str)]) -> Option<String> {
-    let count = |text: &str| Some(Yaml::load_from_str(text).ok()?.first()?.as_mapping()?.len());
-    // etcd ignores unknown keys.
+/// has an unusual form. A value is in YAML's flow style, and `None` removes its key.
+///
+/// It edits the text, because etcd reads `yes` and `"yes"` differently.
+pub fn with_overrides(text: &str, overrides: &[(&str, Option<String>)]) -> Option<String> {
     let mut text = text.to_owned();
-    for (key, _) in overrides {
-        text = text.replace(key, &format!("old-{key}"));
+    let mut pairs = Vec::new();
+    for (key, value) in overrides {
+        text = without_key(&text, key);
+        pairs.extend(value.as_ref().map(|value| format!("{key}: {value}")));
     }
 
-    let pairs = Vec::from_iter(overrides.iter().map(|(key, value)| format!("{key}: {value}")));
+    let before = top_level_keys(&text)?;
+    if overrides.iter().any(|(key, _)| before.iter().any(|it| it == key)) {
+        return None;
+    }
     let as_block = format!("{text}\n{}", pairs.join("\n"));
     let as_json = text.replacen('{', &format!("{{{}, ", pairs.join(", ")), 1);
-    let wanted = count(&text)? + pairs.len();
-    [as_block, as_json].into_iter().find(|it| count(it) == Some(wanted))
+    let wanted = before.len() + pairs.len();
+    [as_block, as_json]
+        .into_iter()
+        .find(|it| top_level_keys(it).is_some_and(|it| it.len() == wanted))
+}
+
+/// Renames `key`, so that etcd ignores it. The same word within a value stays.
+fn without_key(text: &str, key: &str) -> String {
+    let mut edited = text.to_owned();
+    for (at, _) in text.rmatch_indices(key) {
+        let before = text[..at].trim_end_matches(['"', '\'', ' ', '\t']);
+        let after = text[at + key.len()..].trim_start_matches(['"', '\'', ' ', '\t']);
+        if (before.is_empty() || before.ends_with(['\n', '{', ','])) && after.starts_with(':') {
+            edited.insert_str(at, "old-");
+        }
+    }
+    edited
+}
+
+fn top_level_keys(text: &str) -> Option<Vec<String>> {
+    let documents = Yaml::load_from_str(text).ok()?;
+    let keys = documents.first()?.as_mapping()?.keys();
+    Some(keys.map(|it| it.as_str().unwrap_or_default().to_owned()).collect())
 }
 
 /// Parses the content of a configuration file. Settings that it does not contain keep their

@@ -59,7 +59,7 @@ use std::collections::BTreeMap;
 
 pub use bootstrap::parse_initial_cluster;
 pub use features::{Feature, GateState};
-pub use file::{LOADED_FILE, with_overrides};
+pub use file::{LOADED_FILE, RESTARTED, with_overrides};
 pub use flags::{VALUES_NOT_FOR_ETCD, described, for_etcd};
 use goflag::{Flags, Stop, quote};
 use logline::Logging;
@@ -192,6 +192,9 @@ pub fn parse_for(
     }
 
     environment::apply_default_retention(&mut raw, env);
+    if env.contains_key(RESTARTED) {
+        raw.force_new_cluster = false;
+    }
     resolve::raise_peer_timeouts(&mut raw, &mut log);
     if is_terminal && !raw.given.contains("log-format") && !raw.given.contains("log-outputs") {
         raw.log_format = "text".to_owned();

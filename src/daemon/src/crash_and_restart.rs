@@ -1,14 +1,17 @@
-//! Marks a crash in the data directory, and restarts the process for a repair.
+//! Marks a crash in the data directory, and restarts the process for a repair or a switch.
 
 use std::ffi::{CString, c_int};
 use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::{self, CRASH_MARK_OFFSET};
+
+const PROCESS_NAME: &str = "/proc/self/comm";
 
 /// The path of the repair record.
 static RECORD: OnceLock<Option<CString>> = OnceLock::new();
@@ -57,12 +60,24 @@ pub(crate) fn start_again(config_text: Option<String>) -> io::Error {
             unsafe { libc::fcntl(file, libc::F_SETFD, libc::FD_CLOEXEC) };
         }
     }
-    let text = config_text.map(|it| (mainstay_config::LOADED_FILE, it));
+
+    // The file at the program's path may have been replaced or deleted since the start.
+    let running = Path::new("/proc/self/exe");
+    let program = if running.exists() { Ok(running.to_owned()) } else { std::env::current_exe() };
+    let mut command = match program {
+        Ok(program) => Command::new(program),
+        Err(error) => return error,
+    };
     let mut args = std::env::args_os();
-    match std::env::current_exe() {
-        Ok(program) => {
-            Command::new(program).arg0(args.next().unwrap_or_default()).args(args).envs(text).exec()
-        }
-        Err(error) => error,
-    }
+    command.arg0(args.next().unwrap_or_default()).args(args);
+    command.envs(config_text.map(|it| (mainstay_config::LOADED_FILE, it)));
+    let name = std::fs::read_to_string(PROCESS_NAME).unwrap_or_default();
+    command.env(mainstay_config::RESTARTED, name.trim_end());
+    command.exec()
+}
+
+/// Gives a restarted process its `name` back. `ps` and `pkill` would know it as `exe`.
+pub(crate) fn restore_name(name: &str) {
+    // Only Linux has this file, and only there the name has changed.
+    let _ = std::fs::write(PROCESS_NAME, name);
 }

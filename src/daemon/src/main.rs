@@ -15,6 +15,7 @@ mod from_archive;
 mod logging;
 mod memory;
 mod notify;
+mod signals;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -42,7 +43,10 @@ const LOG: ProcessLog =
 /// How the process ends.
 enum End {
     Exit(u8),
+    /// It has stopped as the signal with this name asked it to.
     Signal(&'static str),
+    /// etcd has died of the signal with this number.
+    Killed(i32),
     /// The program starts again, to repair its data directory or to run etcd.
     Restart,
 }
@@ -150,6 +154,10 @@ fn start_log(parsed: &config::Parsed) -> Result<logging::Installed, String> {
 /// Sets up the log and the runtime, and runs a member on them.
 fn serve(parsed: config::Parsed, args: &[String], env: &BTreeMap<String, String>) -> ExitCode {
     let loaded = config_text(&parsed.config, env);
+    let restarted_as = env.get(config::RESTARTED);
+    restarted_as.into_iter().for_each(|name| crash_and_restart::restore_name(name));
+    let is_restart = restarted_as.is_some();
+    signals::ignore_like_etcd();
     // Configure the allocator now: this must happen before the logger starts its threads.
     let gives_back = memory::leave_to_worker();
     let log = match start_log(&parsed) {
@@ -189,7 +197,7 @@ fn serve(parsed: config::Parsed, args: &[String], env: &BTreeMap<String, String>
                     return End::Exit(1);
                 }
             };
-            let end = run(runtime, config, etcd, audit.clone()).await;
+            let end = run(runtime, config, etcd, audit.clone(), is_restart).await;
             audit.close().await;
             end
         }
@@ -203,10 +211,11 @@ fn serve(parsed: config::Parsed, args: &[String], env: &BTreeMap<String, String>
 
     match end {
         End::Exit(code) => ExitCode::from(code),
-        End::Signal(name) => die_of(name),
+        End::Signal(name) => signals::stop_by(name),
+        End::Killed(number) => signals::die_of(number),
         End::Restart => {
             let error = crash_and_restart::start_again(loaded);
-            eprintln!("start the server again for its repair: {error}");
+            eprintln!("the server cannot restart itself, so start it again: {error}");
             ExitCode::FAILURE
         }
     }
@@ -263,6 +272,16 @@ fn start_audit(runtime: &Runtime, config: &config::Config) -> Result<Audit, Stri
     Ok(Audit::start(runtime, &config.name, settings, output))
 }
 
+fn banner(config: &config::Config) -> String {
+    format!(
+        "\nMainstay {} is ready.\n  member   {}\n  clients  {}\n  data     {}\n\n",
+        env!("CARGO_PKG_VERSION"),
+        config.name,
+        config::texts(&config.advertise_client_urls).join(", "),
+        std::path::absolute(&config.data_dir).unwrap_or_default().display()
+    )
+}
+
 /// Starts the member, and runs it until it stops or a signal arrives. Returns how the process
 /// should end.
 async fn run(
@@ -270,6 +289,7 @@ async fn run(
     config: config::Config,
     etcd: Arc<etcd_child::Etcd>,
     audit: Audit,
+    is_restart: bool,
 ) -> End {
     let signal = match stop_signal() {
         Ok(signal) => signal,
@@ -279,25 +299,22 @@ async fn run(
         }
     };
     let mut signal = std::pin::pin!(signal);
-    match from_archive::prepare(&runtime, &config, &mut signal).await {
-        Ok(None) => {}
-        Ok(Some(name)) => return End::Signal(name),
-        Err(error) => {
-            logging::fatal("failed to start from the backup", &error);
-            return End::Exit(1);
+    // Only an operator's start may fill the directory from a backup.
+    if !is_restart {
+        match from_archive::prepare(&runtime, &config, &mut signal).await {
+            Ok(None) => {}
+            Ok(Some(name)) => return End::Signal(name),
+            Err(error) => {
+                logging::fatal("failed to start from the backup", &error);
+                return End::Exit(1);
+            }
         }
     }
     crash_and_restart::mark_crashes(&DataDirPaths::new(
         &config.data_dir,
         config.wal_dir.as_deref(),
     ));
-    let banner = format!(
-        "\nMainstay {} is ready.\n  member   {}\n  clients  {}\n  data     {}\n\n",
-        env!("CARGO_PKG_VERSION"),
-        config.name,
-        config::texts(&config.advertise_client_urls).join(", "),
-        std::path::absolute(&config.data_dir).unwrap_or_default().display()
-    );
+    let banner = banner(&config);
     let starting = start_with(config, runtime.clone(), Some(etcd.clone()), audit);
     let mut server = tokio::select! {
         biased;
@@ -349,20 +366,4 @@ async fn run(
             StopReason::Stopped => End::Exit(0),
         },
     }
-}
-
-/// Re-raises the signal `name` with its default action, so that the parent sees what ended the
-/// process. The kernel ignores that for PID 1, as in a container, so PID 1 exits with 0 instead.
-fn die_of(name: &str) -> ExitCode {
-    if std::process::id() == 1 {
-        return ExitCode::SUCCESS;
-    }
-    let number = if name == "interrupt" {
-        signal_hook::consts::SIGINT
-    } else {
-        signal_hook::consts::SIGTERM
-    };
-    // This returns only if raising the signal fails. Exit normally in that case.
-    let _ = signal_hook::low_level::emulate_default_handler(number);
-    ExitCode::SUCCESS
 }

@@ -9,6 +9,8 @@
 //! NB: The variable stays in the environment, so the process still has it after it executes itself
 //! again for a repair.
 
+#[cfg(target_os = "linux")]
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 #[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt;
@@ -38,12 +40,19 @@ impl Relay {
     pub(crate) fn attach(command: &mut std::process::Command) -> io::Result<Option<Self>> {
         #[cfg(target_os = "linux")]
         if std::env::var_os("NOTIFY_SOCKET").is_some() {
-            let name = format!("mainstay-{}", std::process::id());
-            let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
-            command.env("NOTIFY_SOCKET", format!("@{name}"));
-            return socket.set_nonblocking(true).map(|()| Some(Self(socket)));
+            return Self::bind(command).map(Some);
         }
         Ok(None)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn bind(command: &mut std::process::Command) -> io::Result<Self> {
+        // Containers on the host's network share these names, and each has a process 1.
+        let name = format!("mainstay-{:x}", RandomState::new().hash_one(()));
+        let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
+        socket.set_nonblocking(true)?;
+        command.env("NOTIFY_SOCKET", format!("@{name}"));
+        Ok(Self(socket))
     }
 
     /// Any local user can send to an abstract socket, so only etcd's one message gets through.
@@ -104,6 +113,13 @@ mod tests {
         let socket = UnixDatagram::bind_addr(&address).expect("bound");
         send(format!("@{name}").as_bytes(), "STOPPING=1").expect("sent");
         assert_eq!(heard(&socket), "STOPPING=1");
+    }
+
+    #[test]
+    fn two_relays_with_one_process_id_get_different_sockets() {
+        let relay = || Relay::bind(&mut std::process::Command::new("etcd"));
+        let _first = relay().expect("the name is free");
+        relay().expect("it has another name");
     }
 
     #[test]

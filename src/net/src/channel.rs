@@ -31,7 +31,7 @@ use bytes::Bytes;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{Request, Response, Uri};
 use http_body::Frame;
-use http_body_util::{BodyExt, Limited};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use mainstay_runtime::{Address, Executor, Instant, Runtime, latest, timeout};
@@ -214,6 +214,22 @@ impl Channel {
         let (head, body) = fetch(&self.shared.runtime, &options.address, tls, path).await?;
         let date = field(&head, "date").and_then(parse_date);
         Ok(Page { body: body.into(), date })
+    }
+
+    /// Sends a request for a page that only Mainstay has, and therefore always with HTTP/2. With a
+    /// `body`, the method is POST.
+    ///
+    /// # Errors
+    /// As [`Channel::page`].
+    pub async fn own_page(&self, path: &'static str, body: Option<Bytes>) -> io::Result<Page> {
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = Uri::from_static(path);
+        if let Some(body) = body {
+            *request.method_mut() = http::Method::POST;
+            *request.body_mut() = Body::new(Full::new(body));
+        }
+        let response = self.clone().call(request).await;
+        Page::read(response.map_err(|it| io::Error::other(it.message().to_owned()))?).await
     }
 
     /// Tells whether there is a connection, as far as the channel knows. A connection whose server

@@ -45,6 +45,7 @@ pub struct PeerApi {
     transport: Transport,
     arrivals: Arrivals,
     copies: state_copy::Copies,
+    is_on_trial: bool,
 }
 
 impl PeerApi {
@@ -57,7 +58,15 @@ impl PeerApi {
         stores: PathBuf,
     ) -> Self {
         let arrivals = Arrivals::new(Target { local: local.clone(), inbox, events, stores });
-        Self { local, transport, arrivals, copies: state_copy::Copies::default() }
+        let copies = state_copy::Copies::default();
+        Self { local, transport, arrivals, copies, is_on_trial: false }
+    }
+
+    /// Says whether the member is on trial in a switch from etcd. It then lets no member rejoin,
+    /// because that one would serve clients from a state that may be discarded.
+    #[must_use]
+    pub fn on_trial(self, is_on_trial: bool) -> Self {
+        Self { is_on_trial, ..self }
     }
 
     /// Rejects a request whose certificate does not name the member `id`, or any member for `None`.
@@ -177,6 +186,9 @@ impl Peer for PeerApi {
         &self,
         request: Request<wire::RejoinRequest>,
     ) -> Result<Response<wire::RejoinResponse>, Status> {
+        if self.is_on_trial {
+            return Err(Status::unavailable("the switch from etcd is not decided yet"));
+        }
         let mut wanted = seats(&self.local.reader().members());
         wanted.retain(|it| it.is_at(&request.get_ref().peer_urls));
         // NB: After `recover`, a member has no seat. Only a revocation keeps such a caller out.

@@ -210,11 +210,21 @@ fn bad_configuration_files_end_with_etcds_messages() {
 
 #[test]
 fn overrides_keep_the_rest_of_a_file_as_it_is() {
-    let edit = |text| file::with_overrides(text, &[("data-dir", "/new")]);
+    let edit = |text| file::with_overrides(text, &[("data-dir", Some("/new".to_owned()))]);
     for text in ["---\ndata-dir: /old\nname: 'yes'", r#"{"data-dir": "/old", "name": 'yes'}"#] {
         let edited = edit(text).expect("the form is usual");
         assert!(edited.contains("'yes'"), "{edited}");
         assert_eq!(file::parse(&edited).expect("it is valid").data_dir, "/new");
     }
     assert_eq!(edit("data-dir: /old\n---\nname: a"), None);
+}
+
+#[test]
+fn an_override_removes_a_key_but_not_the_same_word_in_a_value() {
+    for text in ["wal-dir: /w\ndata-dir: /wal-dir", r#"{"wal-dir":"/w","data-dir":"/wal-dir"}"#] {
+        let edited = file::with_overrides(text, &[("wal-dir", None)]).expect("the form is usual");
+        let raw = file::parse(&edited).expect("it is valid");
+        assert_eq!(raw.wal_dir, "");
+        assert_eq!(raw.data_dir, "/wal-dir");
+    }
 }

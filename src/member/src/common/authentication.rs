@@ -164,6 +164,37 @@ impl Authentication {
         Ok(who)
     }
 
+    /// Checks that `credentials` have the role root in `auth`.
+    ///
+    /// # Errors
+    /// If they are invalid, or their user lacks that role.
+    pub fn check_root(
+        &self,
+        credentials: &Credentials,
+        auth: &Auth,
+        runtime: &Runtime,
+    ) -> Result<(), ServeError> {
+        let who = self.identify(credentials, auth, runtime)?;
+        auth.permits_admin(&who).map_err(|it| ServeError::Rejected(it, Revision(0)))
+    }
+
+    /// Checks a password against `auth`, and returns credentials for its user without a token.
+    ///
+    /// # Errors
+    /// If the user does not exist, or has another password or none.
+    pub async fn check_password(
+        &self,
+        of: Origin,
+        user: String,
+        password: Secret,
+        auth: &Auth,
+    ) -> Result<Credentials, ServeError> {
+        let failed = || ServeError::Rejected(Rejection::AuthFailed, Revision(0));
+        let known = auth.user(&user).filter(|it| !it.no_password).ok_or_else(failed)?;
+        let is_right = self.matches(of, password, known.password.clone()).await?;
+        if is_right { Ok(Credentials::Certificate(user)) } else { Err(failed()) }
+    }
+
     /// Signs a token for a user. Returns `None` if tokens are created through the log instead.
     pub(crate) fn signed(
         &self,

@@ -11,6 +11,7 @@
 //! when it rejoins, so in a request, a replaced id stands for its successor.
 
 use mainstay_command::{Fence, FenceChange, Op, Rejection};
+use mainstay_identity::switch::Attempt;
 use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::{
     self, Change, DowngradeError, Member, Membership, UnsafeChange, Version,
@@ -243,9 +244,14 @@ impl<'a> Admin<'a> {
     /// return to etcd. Returns the fence that is in effect afterwards.
     ///
     /// # Errors
-    /// When no leader responds in time.
+    /// When no leader responds in time, and for any change from or to the released fence of a
+    /// switch. The members release it, and then only their verdict may lift it.
     pub async fn change_fence(&self, change: FenceChange) -> Result<Option<Fence>, ServeError> {
         self.handle.auth(self.caller, Auth::permits_admin).await?;
+        let is_final = |fence: &Fence| fence.is_released && Attempt::of(fence.id).is_some();
+        if change.expected.iter().chain(&change.new).any(is_final) {
+            return Err(ServeError::Rejected(Rejection::Fenced, self.local.reader().revision()));
+        }
         if change.new != change.expected {
             self.handle.propose(self.caller, Op::FenceChange(change)).await?;
         }

@@ -426,7 +426,8 @@ impl http_body::Body for Limited {
 }
 
 /// Passes each request on a port to gRPC or to the HTTP handlers. Without TLS, all HTTP/2 requests
-/// go to gRPC. With TLS, only those with gRPC's content type do. HTTP/1 requests never do.
+/// go to gRPC, as in etcd, except those for our own pages below `/mainstay/`. With TLS, only those
+/// with gRPC's content type do. HTTP/1 requests never do.
 #[derive(Clone)]
 pub struct Split<G, H> {
     grpc: G,
@@ -457,7 +458,9 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let secure =
             request.extensions().get::<Arc<ConnectionInfo>>().is_some_and(|caller| caller.secure);
-        if request.version() == Version::HTTP_2 && (!secure || mentions_grpc(request.headers())) {
+        let may_be_page = secure || request.uri().path().starts_with("/mainstay/");
+        let is_grpc = !may_be_page || mentions_grpc(request.headers());
+        if request.version() == Version::HTTP_2 && is_grpc {
             Either::Grpc(Box::pin(self.grpc.call(request)))
         } else {
             Either::Http(Box::pin(self.http.call(request)))

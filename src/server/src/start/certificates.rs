@@ -18,6 +18,7 @@ use mainstay_runtime::Runtime;
 use super::StartError;
 
 /// The TLS settings for the client ports, the peer ports and outgoing calls. `None` means no TLS.
+#[derive(Clone)]
 pub(super) struct Certificates {
     pub(super) client: Option<Arc<ServerTls>>,
     pub(super) peer: Option<Arc<ServerTls>>,

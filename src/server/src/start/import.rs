@@ -1,5 +1,6 @@
-//! Imports etcd's data directory at the start, if that needs no agreement with peers: the member is
-//! the only one, or it has just been restored. A cluster [switches](super::switch) instead.
+//! Imports etcd's data directory at the start, if no installed etcd can run it, and if that needs
+//! no agreement with peers: the member is the only one, or it has just been restored. In all other
+//! cases, only a [switch](super::switch) takes the directory over.
 
 use std::time::Duration;
 

@@ -81,8 +81,9 @@ pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Serv
     start_with(config, runtime, None, Audit::default())
 }
 
-/// Like [`start`]. With a `launcher`, the member can take part in `mainstayctl switch`. On the
-/// directory of an etcd cluster, this then runs etcd, and returns only after the switch.
+/// Like [`start`]. With a `launcher`, the member can take part in `mainstayctl switch`. On etcd's
+/// directory, this then runs etcd. After a switch, it fails with [`StopReason::Repair`], and the
+/// caller must start it again in a new process.
 pub fn start_with(
     config: Config,
     runtime: Runtime,
@@ -189,7 +190,7 @@ async fn start_member(
     tasks::start_repair_tasks(&local, settings);
     let board = switch::Board::new(&config, &runtime, tls.dial.clone());
     if let Some(launcher) = launcher {
-        switch::back::start(&config, &local, &board, launcher);
+        switch::back::start(&local, &board, &tls, launcher);
     }
 
     let services = Services { config: &config, runtime: &runtime, member: &member, board: &board };
@@ -265,10 +266,10 @@ async fn catch_up(
 }
 
 /// Runs `step`, but drops it and fails as soon as the driver of `member` has stopped.
-async fn unless_stopped(
+async fn unless_stopped<T>(
     member: &Assembled,
-    step: impl Future<Output = Result<(), StartError>>,
-) -> Result<(), StartError> {
+    step: impl Future<Output = Result<T, StartError>>,
+) -> Result<T, StartError> {
     let mut status = member.status.clone();
     let reason = tokio::select! {
         biased;

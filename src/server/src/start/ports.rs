@@ -59,6 +59,16 @@ impl Listeners {
         Ok(Self { peers, metrics, clients, client_ports })
     }
 
+    /// Closes the sockets for clients and metrics again.
+    pub(super) fn only_for_peers(self) -> Self {
+        Self {
+            peers: self.peers,
+            metrics: Vec::new(),
+            clients: Vec::new(),
+            client_ports: Vec::new(),
+        }
+    }
+
     /// Gives each socket its options, and starts the temporary servers for peers.
     pub(super) fn into_ports(
         self,
@@ -128,7 +138,9 @@ impl Services<'_> {
         for (url, port) in self.config.listen_peer_urls.iter().zip(ports) {
             let (listener, mut options) = port.hand_over().await;
             self.account(&mut options);
-            let service = peer_service(&runtime, self.local(), self.member, self.board.routes());
+            let pages = self.board.routes();
+            let service =
+                peer_service(&runtime, self.local(), self.member, pages, self.board.is_on_trial());
             info!(address = url.address(), "serving peer traffic");
             servers.push(serve(&runtime, listener, options, service));
         }
@@ -200,8 +212,8 @@ impl Services<'_> {
     fn pages_for(&self, traffic: Traffic, http: &axum::Router) -> axum::Router {
         match traffic {
             Traffic::Http => http.clone(),
-            Traffic::Grpc => self.board.routes(),
-            Traffic::Both => http.clone().merge(self.board.routes()),
+            Traffic::Grpc => self.board.client_routes(),
+            Traffic::Both => http.clone().merge(self.board.client_routes()),
         }
     }
 

@@ -140,6 +140,7 @@ pub(super) fn peer_service(
     local: &LocalMember,
     member: &Assembled,
     pages: axum::Router,
+    is_on_trial: bool,
 ) -> Split<Grpc<axum::Router>, axum::Router> {
     let service = PeerApi::new(
         local.clone(),
@@ -148,7 +149,7 @@ pub(super) fn peer_service(
         member.events.clone(),
         member.stores.clone(),
     );
-    let peer = PeerServer::new(service)
+    let peer = PeerServer::new(service.on_trial(is_on_trial))
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let identity = IdentityApi { repairs: local.repairs().clone(), local: Some(local.clone()) };

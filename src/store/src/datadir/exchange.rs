@@ -11,7 +11,7 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_etcdfile::EtcdWal;
-use mainstay_identity::switch::{Ballot, Stage};
+use mainstay_identity::switch::{Ballot, Objection, Stage};
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_wal as wal;
 
@@ -23,6 +23,7 @@ use super::{BootError, DataDirPaths, check_format, has_member_files, identity, i
 /// The folder in `member/` for everything about a switch.
 pub(super) const FOLDER: &str = "switch";
 const BALLOT: &str = "ballot";
+const OBJECTION: &str = "objection";
 const RETIRED: &str = "before-switch";
 
 /// The ballot fills one sector, so that it can be overwritten atomically, even on a full disk.
@@ -32,8 +33,14 @@ fn folder(paths: &DataDirPaths) -> PathBuf {
     paths.member.join(FOLDER)
 }
 
-fn staging(paths: &DataDirPaths) -> PathBuf {
+/// Returns the data directory that is built for the next program, and on which its trial runs.
+pub fn staging(paths: &DataDirPaths) -> PathBuf {
     folder(paths).join("new")
+}
+
+/// Returns the paths within [`staging`].
+pub fn staged_paths(paths: &DataDirPaths) -> DataDirPaths {
+    DataDirPaths::new(&staging(paths), None)
 }
 
 /// Returns `true` if the directory has etcd's files, and has never had a member of Mainstay.
@@ -83,14 +90,45 @@ fn write_ballot(disk: &dyn Disk, dir: &Path, ballot: &Ballot) -> Result<(), Boot
     write_whole(disk, dir, &(BALLOT.to_owned(), text.into()))
 }
 
-/// Reads the member's ballot. A directory that has none gets the default. A damaged ballot counts
-/// as a promise if etcd is locked out, because peers may have relied on one.
+/// Reads the member's ballot. A directory that has none gets the default.
+///
+/// Peers may have relied on a ballot that is damaged now. So it counts as a promise if etcd is
+/// locked out, and the member abstains from the poll.
 pub fn ballot(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Ballot, BootError> {
-    read_ballot(disk, &folder(paths)).or_else(|error| match staged(disk, paths) {
-        _ if barrier(disk, paths)?.is_none() => Ok(Ballot::at(Stage::Etcd)),
-        Stage::Switched(promise) => Ok(Ballot::at(Stage::Promised(promise))),
-        _ => Err(error),
-    })
+    let error = match read_ballot(disk, &folder(paths)) {
+        Ok(mut ballot) => {
+            ballot.forget_old_refusals();
+            return Ok(ballot);
+        }
+        Err(error) => error,
+    };
+    let stage = match (barrier(disk, paths)?, staged(disk, paths)) {
+        (None, _) => Stage::Etcd,
+        (Some(_), Stage::Switched(promise)) => Stage::Promised(promise),
+        (Some(_), _) => return Err(error),
+    };
+    Ok(Ballot { stage, abstains: true, ..Ballot::default() })
+}
+
+/// Reads the objection that the member had when it last fell back.
+pub fn objection(disk: &dyn Disk, paths: &DataDirPaths) -> Option<Objection> {
+    let path = folder(paths).join(OBJECTION);
+    if !disk.exists(&path) {
+        return None;
+    }
+    let mut bytes = vec![0; 1 << 14];
+    let len = disk.open(&path, OpenMode::Read).ok()?.read_at(&mut bytes, 0).ok()?;
+    serde_json::from_slice(&bytes[..len]).ok()?
+}
+
+/// Keeps `objection` for the next process, which shows it to the command.
+pub fn save_objection(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    objection: Option<&Objection>,
+) -> Result<(), BootError> {
+    let json = serde_json::to_vec(&objection).expect("plain records always serialise");
+    write_whole(disk, &folder(paths), &(OBJECTION.to_owned(), json))
 }
 
 /// Makes `ballot` durable.
@@ -107,7 +145,7 @@ pub(super) fn stage<E: From<BootError>>(
 ) -> Result<(), E> {
     discard(disk, paths)?;
     let root = staging(paths);
-    let new = DataDirPaths::new(&staging(paths), None);
+    let new = staged_paths(paths);
     let dirs = [&folder(paths), &root, &new.member, &new.snap(), &new.log];
     dirs.iter().try_for_each(|dir| create_durably(disk, dir))?;
     let stage = fill(&new).inspect_err(|_| drop(discard(disk, paths)))?;
@@ -222,6 +260,10 @@ pub fn resume(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
         }
         _ => swap_snap("").and_then(|()| swap_wal()).and_then(|()| save(disk, paths, &next))?,
     }
+    // A trial may have gone on for a moment after the commit.
+    discard(disk, paths)?;
+    remove(disk, &folder(paths).join(OBJECTION))?;
+    remove(disk, &folder(paths).join(format!("{OBJECTION}.tmp")))?;
     remove(disk, &ready)?;
     layout::settle(disk, paths)
 }

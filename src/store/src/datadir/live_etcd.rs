@@ -49,6 +49,21 @@ pub fn ends_by(disk: &dyn Disk, paths: &DataDirPaths, revision: Revision) -> boo
     matches!(read(disk, paths, next), Ok(None))
 }
 
+/// Reads the users and roles of etcd's last commit, as Mainstay understands them.
+pub fn users(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Auth, FileError> {
+    let buckets = [rows::AUTH, rows::AUTH_USERS, rows::AUTH_ROLES];
+    read(disk, paths, |image| {
+        let mut walk = image.walk()?;
+        let mut found = Vec::new();
+        for (bucket, table) in buckets.into_iter().zip(Table::AUTH) {
+            for row in walk.bucket(bucket)? {
+                found.push(row.map(|row| (table, row.key, row.value))?);
+            }
+        }
+        Auth::load(found.into_iter()).map_err(|_| image.damaged(0, "an unreadable user or role"))
+    })
+}
+
 /// Checks that the leases fit into Mainstay's memory. If etcd is too busy for them to be counted,
 /// only the import finds that out.
 pub fn check_memory(
@@ -142,25 +157,6 @@ impl Preparation {
             import::check_quota(&self.options, conversion.storage(), &image)?;
         }
         Ok((conversion.pass().clone(), is_current))
-    }
-
-    /// Reads a key from the converted store, and returns the users as Mainstay understands them.
-    pub fn rehearse(&self) -> Result<Auth, ImportError> {
-        self.conversion.iter().try_for_each(Conversion::read_newest)?;
-        let buckets = [rows::AUTH, rows::AUTH_USERS, rows::AUTH_ROLES];
-        let users = read(&*self.workspace.disk, &self.paths, |image| {
-            let mut walk = image.walk()?;
-            let mut found = Vec::new();
-            for (bucket, table) in buckets.into_iter().zip(Table::AUTH) {
-                for row in walk.bucket(bucket)? {
-                    found.push(row.map(|row| (table, row.key, row.value))?);
-                }
-            }
-            Auth::load(found.into_iter())
-                .map_err(|_| image.damaged(0, "an unreadable user or role"))
-        });
-        // If etcd is too busy for that, only the import reads them.
-        Ok(if matches!(users, Err(FileError::Changed)) { Auth::default() } else { users? })
     }
 
     /// Closes the conversion, so that an [`import::Import`] of the same `run` can continue it.

@@ -39,7 +39,8 @@ impl Inventory {
                 | ["store", "CURRENT" | "OWNER"] => {}
                 ["repair" | "scrub"] | [_, "quarantine", ..] => {}
                 // After an import, etcd's files remain.
-                ["switch", "ballot"] | ["before-switch", _] | ["wal", "before-switch", _] => {}
+                ["switch", "ballot" | "objection"] => {}
+                ["before-switch", _] | ["wal", "before-switch", _] => {}
                 ["store", _, "transfer"] => found.transfer_markers += 1,
                 ["store", "CURRENT.new"] => found.unfinished_current_files += 1,
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {

@@ -1,27 +1,31 @@
-//! The part of a running member in a switch: the way back to etcd, and the end of etcd's old files.
+//! The part of a running Mainstay in the way back to etcd, up to its promise.
 
+use std::cmp::Reverse;
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use mainstay_command::{Fence, FenceChange, Op};
-use mainstay_config::Config;
-use mainstay_identity::switch::{Attempt, Ballot, Stage, Status, Step, may_follow_etcd, way_back};
+use mainstay_config::{ClusterState, Config};
+use mainstay_identity::Seat;
+use mainstay_identity::switch::{Attempt, Promise, Stage, Status, Step, way_back};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_member::maintenance::identity::report;
-use mainstay_runtime::{Executor, LogLimit, Worker, timeout};
+use mainstay_net::{Serving, tls};
+use mainstay_runtime::{BoxFuture, Executor, Instant, Worker, timeout};
+use mainstay_store::auth::Auth;
 use mainstay_store::datadir::report::seats;
 use mainstay_store::datadir::{exchange, export};
-use mainstay_types::NodeId;
-use tracing::{info, warn};
+use mainstay_types::{Index, NodeId};
+use tracing::info;
 
-use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, POLL, replace_advice};
-use crate::start::survey::read_etcd;
+use super::board::{Findings, Host};
+use super::{Board, Launcher, PEER_TIMEOUT, POLL, follow_etcd, old_files, side_ports};
+use crate::start::certificates::Certificates;
 
 /// How often a member looks for a fence.
 const GLANCE: Duration = Duration::from_millis(250);
@@ -29,324 +33,341 @@ const GLANCE: Duration = Duration::from_millis(250);
 /// An export that makes no progress for so long ends the attempt.
 const STALL: Duration = Duration::from_secs(15);
 
-/// How long a member keeps etcd's old files.
-const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-
-/// A clock that shows fewer seconds since 1970 has not been set yet. This is in 2025.
-const CLOCK_MIN: u64 = 1_750_000_000;
-
-/// About how many bytes of etcd's database are exported, and then loaded by etcd, in a millisecond.
-const BYTES_PER_MILLI: u64 = 100_000;
+/// About how many bytes of etcd's database are exported, and then loaded twice, in a millisecond.
+const BYTES_PER_MILLI: u64 = 70_000;
 
 /// Publishes the member's status, and starts its tasks.
 pub(in crate::start) fn start(
-    config: &Config,
     local: &LocalMember,
     board: &Arc<Board>,
+    tls: &Certificates,
     launcher: Arc<dyn Launcher>,
 ) {
-    let runtime = local.runtime();
-    let paths = &local.repairs().paths;
-    let mut ballot = exchange::ballot(&*runtime.disk(), paths).unwrap_or_default();
+    let Board { runtime, paths, .. } = &**board;
+    let disk = runtime.disk();
+    let mut ballot = exchange::ballot(&*disk, paths).unwrap_or_default();
     if !matches!(ballot.stage, Stage::Switched(_)) {
         ballot.stage = Stage::Untouched;
     }
-    let member = local.id().0;
-    let cluster = local.cluster_id().0;
-    let process = local.repairs().report().process;
-    *board.status() = Status { member, cluster, process, ballot, ..Status::default() };
-    let task = look_for_etcd(Periodic::new(local), board.clone(), launcher.clone());
+    let exported = match exchange::staged(&*disk, paths) {
+        Stage::Returned(promise) => Some(promise),
+        _ => None,
+    };
+    *board.status() = Status {
+        member: local.id().0,
+        cluster: local.cluster_id().0,
+        process: local.repairs().report().process,
+        ballot,
+        attempt: attempt_of(local),
+        exported,
+        objection: exchange::objection(&*disk, paths),
+        ..Status::default()
+    };
+
+    let host = Arc::new(Running {
+        member: Periodic::new(local),
+        launcher: launcher.clone(),
+        tls: tls.clone(),
+        side_ports: tokio::sync::Mutex::default(),
+    });
+    let _ = board.host.set(host.clone());
+    let task = follow_etcd::run(Periodic::new(local), board.clone(), launcher);
     drop(runtime.spawn(Executor::Serve, "etcd peers", task));
-    let weak_board = Arc::downgrade(board);
-    let weak = Periodic::new(local);
-    let config = Arc::new(config.clone());
-    let _ = board.checker.set(Box::new(move || {
-        let found = weak_board.upgrade().zip(weak.now());
-        let config = config.clone();
-        let launcher = launcher.clone();
-        Box::pin(async move {
-            let Some((board, local)) = found else { return Status::default() };
-            let links = board.broken_links(&seats(&local.reader().members())).await;
-            let worker = local.runtime().worker("switch");
-            let checked = worker.ask(move || check(&config, &local, &*launcher, links));
-            checked.await.unwrap_or_default()
-        })
-    }));
-    drop(runtime.spawn(Executor::Serve, "switch back", run(Periodic::new(local), board.clone())));
-    drop(runtime.spawn(
-        Executor::Serve,
-        "old files",
-        end_old_files(Periodic::new(local), board.status().ballot.clone()),
-    ));
+    let way_back = WayBack { board: board.clone(), host, exporter: None, since: runtime.now() };
+    drop(runtime.spawn(Executor::Serve, "switch back", way_back.run(Periodic::new(local))));
+    let task = old_files::run(Periodic::new(local), board.clone());
+    drop(runtime.spawn(Executor::Serve, "old files", task));
 }
 
-/// Until the member has a leader and some data, looks whether a peer runs etcd. That happens if it
-/// was emptied or restored and has started first, or if its disk is from before the way back.
-async fn look_for_etcd(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
-    let has_etcd = std::sync::LazyLock::new(|| !launcher.minors().is_empty());
-    let began = member.runtime().now();
-    let mut tried = None::<(u64, Result<(), String>)>;
-    // The first look must come before two outdated members can elect a leader.
-    let log = LogLimit::new(member.runtime(), 15 * PATIENCE);
-    let mut pause = Duration::ZERO;
-    while let Some(local) = member.after(std::mem::replace(&mut pause, PEER_TIMEOUT)).await
-        && (local.status().leader.is_none() || (local.reader().writes() == 0 && *has_etcd))
-    {
-        let seats = seats(&local.reader().members());
-        let own = local.id();
-        let cluster = local.cluster_id();
-        drop(local);
-        let peers = seats.iter().filter(|it| !it.is_learner && it.id != own);
-        let probes = peers.filter_map(|it| it.peer_urls.first()).map(async |url| {
-            let (head, body) = board.page(url, "/members").await.ok()?;
-            read_etcd(url, &head, &body).filter(|it| it.cluster == cluster)?;
-            board.etcd_minor(url).await
-        });
-        let minors = Vec::from_iter(join_all(Vec::from_iter(probes)).await.into_iter().flatten());
-        let Some(&minor) = minors.first() else { continue };
-        // A failure is not final, because the operator may install etcd meanwhile.
-        if tried != Some((minor, Ok(()))) {
-            let worker = member.runtime().worker("switch");
-            let launcher = launcher.clone();
-            let result = worker.ask(move || launcher.try_settings(minor)).await;
-            tried = result.map(|it| (minor, it.map_err(|it| format!("etcd 3.{minor}: {it}"))));
-        }
-        let round = board.survey(&seats).await;
-        let Some(local) = member.now() else { return };
-        let Some((_, usable)) = tried.clone() else { return };
-        let disk = local.runtime().disk();
-        let paths = local.repairs().paths.clone();
-        let is_current = local.status().leader.is_some() && local.read_barrier().await.is_ok();
-        let applied = local.reader().applied().index;
-        let history = report(&local).history.expect("a running member has one");
-        let facts = round.facts(applied, /* is_late */ true);
-        let digest = export::digest(local.reader());
-        let follow = move || {
-            let staged = export::stage_empty(&*disk, &paths, own, cluster, minor);
-            match staged.and_then(|()| exchange::commit(&*disk, &paths)) {
-                Err(error) if !exchange::is_pending(&*disk, &paths) => Err(error.to_string()),
-                // Even if only the rename has succeeded, the next start sets the files aside.
-                _ => Ok(()),
+fn attempt_of(local: &LocalMember) -> Option<Attempt> {
+    Attempt::of(local.reader().members().fence()?.id)
+}
+
+/// Mainstay as the program that serves.
+struct Running {
+    member: Periodic,
+    launcher: Arc<dyn Launcher>,
+    tls: Certificates,
+    /// They are open while the command waits, so that the peers can check their links to them.
+    side_ports: tokio::sync::Mutex<Vec<Serving>>,
+}
+
+impl Host for Running {
+    fn seats(&self) -> Vec<Seat> {
+        self.member.now().map(|it| seats(&it.reader().members())).unwrap_or_default()
+    }
+
+    fn applied(&self) -> Index {
+        self.member.now().map_or(Index(0), |it| it.reader().applied().index)
+    }
+
+    fn users(&self) -> BoxFuture<'_, Result<Arc<Auth>, String>> {
+        let users = self.member.now().map(|it| it.reader().auth());
+        Box::pin(async { users.ok_or("it is stopping".to_owned()) })
+    }
+
+    fn open_ports<'a>(&'a self, board: &'a Arc<Board>) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            let mut ports = self.side_ports.lock().await;
+            if ports.is_empty() {
+                *ports = side_ports::open_for_peers(board, &self.tls).await;
             }
-        };
-        let why = "the other members run etcd; the old files stay in `before-switch`";
-        let may_follow = may_follow_etcd(&facts, &history, digest, is_current, minors.len());
-        let outcome = match (may_follow, usable) {
-            (true, Ok(())) => local.driver().restart_without_data(history.last, why, follow).await,
-            (true, unusable) => unusable,
-            (false, _) => Err("it may have writes that they lack".to_owned()),
-        };
-        let Err(reason) = outcome else { return };
-        let remedy = replace_advice(own.0);
-        // For a moment, every switch looks like this.
-        if local.runtime().now() > began + 2 * PATIENCE
-            && round.present.iter().all(|it| it.attempt.is_none())
-        {
-            log.log("", "", |_, _| {
-                warn!(reason, remedy, "other members run etcd, and this one cannot join them")
-            });
-        }
+        })
+    }
+
+    fn check<'a>(&'a self, board: &'a Board) -> BoxFuture<'a, Findings> {
+        Box::pin(async {
+            let links = board.broken_links(&self.seats()).await;
+            let Some(local) = self.member.now() else { return Findings::default() };
+            let config = board.config.clone();
+            let launcher = self.launcher.clone();
+            let worker = board.runtime.worker("switch");
+            let checked = worker.ask(move || check(&config, &local, &*launcher)).await;
+            let mut findings = checked.unwrap_or_default();
+            findings.obstacles.extend(links);
+            findings
+        })
     }
 }
 
-/// Checks that etcd could take this member's place.
-fn check(
+/// Makes the cheap checks that spare the clients a pause for a trial that must fail, and those for
+/// what no trial would notice.
+fn check(config: &Config, local: &LocalMember, launcher: &dyn Launcher) -> Findings {
+    let mut findings = Findings::default();
+    let checked = usable_minors(config, local, launcher).and_then(|minors| {
+        findings.etcd_minors = minors;
+        check_revocation_lists(config)?;
+        check_data(config, local)
+    });
+    match checked {
+        Ok(etcd_bytes) => {
+            let elections = 3 * config.election_timeout.as_millis() as u64;
+            findings.etcd_bytes = etcd_bytes;
+            findings.pause_millis = elections + etcd_bytes / BYTES_PER_MILLI;
+        }
+        Err(obstacle) => findings.obstacles.push(obstacle),
+    }
+    findings
+}
+
+/// Returns the installed versions of etcd that accept the settings, best first.
+fn usable_minors(
     config: &Config,
     local: &LocalMember,
     launcher: &dyn Launcher,
-    obstacles: Vec<String>,
-) -> Status {
-    let mut status = Status { obstacles, ..Status::default() };
-    let mut minors = launcher.minors();
+) -> Result<Vec<u64>, String> {
+    let mut installed = launcher.minors();
+    if installed.is_empty() {
+        let advice = "Use the image for migrations, or set --etcd-programs";
+        return Err(format!("no etcd is installed. {advice}"));
+    }
+    if let Some(file) = &config.file
+        && config.initial_cluster_state == ClusterState::Unanimous
+    {
+        return Err(format!(
+            "etcd rejects `initial-cluster-state: unanimous`. Change it to `existing` in {file}, \
+             and restart this member"
+        ));
+    }
+
     // The cluster keeps the version of the etcd that it came from.
     let origin = local.reader().members().version().map(|it| it.minor);
-    minors.sort_by_key(|it| std::cmp::Reverse((Some(*it) == origin, *it)));
-    let mut objection = None;
-    for minor in minors {
+    installed.sort_by_key(|it| Reverse((Some(*it) == origin, *it)));
+    let mut usable = Vec::new();
+    let mut objections = Vec::new();
+    for minor in installed {
         match launcher.try_settings(minor) {
-            Ok(()) => status.etcd_minors.push(minor),
-            Err(error) => objection = objection.or(Some(format!("etcd 3.{minor}: {error}"))),
+            Ok(()) => usable.push(minor),
+            Err(error) => objections.push(format!("etcd 3.{minor}: {error}")),
         }
     }
-    let lists = config.client_tls.crl_file.iter().chain(&config.peer_tls.crl_file);
-    let has_revocations =
-        lists.clone().any(|it| !matches!(mainstay_net::tls::check_revocation_list(it), Ok(0)));
-    let are_der = lists.clone().all(|it| mainstay_net::tls::is_der_list(it));
-    let obstacle = match status.etcd_minors[..] {
-        [] => objection.unwrap_or(
-            "no etcd is installed. Use the image for migrations, or set --etcd-programs".into(),
-        ),
-        _ if config.file.is_some() && has_revocations => {
-            "etcd ignores `crl-file` in a configuration file. Use flags instead of the file".into()
-        }
-        _ if config.file.is_none() && !are_der => {
-            "etcd needs its revocation lists in DER format. Convert them, or set --client-crl-file \
-             and --peer-crl-file to nothing"
-                .into()
-        }
-        _ if config.force_new_cluster => "--force-new-cluster is still set".into(),
-        _ if local.repairs().kept() > 0 => {
-            "it keeps old files in quarantine. `mainstayctl doctor` says what to do".into()
-        }
-        _ => {
-            let disk = local.runtime().disk();
-            let paths = &local.repairs().paths;
-            match export::check(&*disk, paths, local.reader(), config.quota_backend_bytes) {
-                Ok(etcd_bytes) => {
-                    let elections = 2 * config.election_timeout.as_millis() as u64;
-                    let pause_millis = elections + etcd_bytes / BYTES_PER_MILLI;
-                    return Status { etcd_bytes, pause_millis, ..status };
-                }
-                Err(error) => error.to_string(),
-            }
-        }
-    };
-    status.obstacles.push(obstacle);
-    status
+    if usable.is_empty() { Err(objections.remove(0)) } else { Ok(usable) }
 }
 
-/// Carries out the decisions of [`way_back`], until the member restarts as etcd's parent.
-async fn run(mut member: Periodic, board: Arc<Board>) {
-    let runtime = member.runtime().clone();
-    let disk = member.runtime().disk();
-    let mut pause = Duration::ZERO;
-    let mut last_complete = runtime.now();
-    let mut worker = None;
-    while let Some(local) = member.after(pause).await {
+fn check_revocation_lists(config: &Config) -> Result<(), String> {
+    let mut lists = config.client_tls.crl_file.iter().chain(&config.peer_tls.crl_file);
+    let advice = if config.file.is_some() {
+        if lists.all(|it| matches!(tls::check_revocation_list(it), Ok(0))) {
+            return Ok(());
+        }
+        "etcd ignores `crl-file` in a configuration file. Use flags instead of the file"
+    } else {
+        if lists.all(|it| tls::is_der_list(it)) {
+            return Ok(());
+        }
+        "etcd needs its revocation lists in DER format. Convert them, or set --client-crl-file and \
+         --peer-crl-file to nothing"
+    };
+    Err(advice.to_owned())
+}
+
+/// Returns the size of etcd's database in bytes.
+fn check_data(config: &Config, local: &LocalMember) -> Result<u64, String> {
+    if local.repairs().kept() > 0 {
+        return Err("it keeps old files in quarantine. `mainstayctl doctor` says what to do".into());
+    }
+    let disk = local.runtime().disk();
+    let paths = &local.repairs().paths;
+    let checked = export::check(&*disk, paths, local.reader(), config.quota_backend_bytes);
+    checked.map_err(|it| it.to_string())
+}
+
+/// Carries out the decisions of [`way_back`].
+struct WayBack {
+    board: Arc<Board>,
+    host: Arc<Running>,
+    exporter: Option<Worker>,
+    /// When the member last had no reason to wait. An export may take minutes, so only a peer that
+    /// is silent or has no fence is such a reason.
+    since: Instant,
+}
+
+impl WayBack {
+    /// Runs until the member stops, or restarts as etcd's parent.
+    async fn run(mut self, mut member: Periodic) {
+        let mut pause = Duration::ZERO;
+        let mut next_survey = self.board.runtime.now() + PEER_TIMEOUT;
+        while let Some(local) = member.after(pause).await {
+            self.board.show_attempt(attempt_of(&local));
+            clear_stray_alarms(&local).await;
+            let Status { attempt, order, exported, .. } = *self.board.status();
+            let is_open = attempt.is_some() || order.is_some();
+            pause = if is_open { 2 * POLL } else { GLANCE };
+            if !is_open && !self.board.is_awaited() {
+                self.host.side_ports.lock().await.clear();
+            }
+
+            let now = self.board.runtime.now();
+            let has_poll = self.board.status().ballot.poll.is_some();
+            if attempt.is_none() && exported.is_none() && !has_poll {
+                self.since = now;
+                // Without a leader, a peer may still wait for the verdict on the last attempt.
+                if local.status().leader.is_some() || now < next_survey {
+                    continue;
+                }
+                next_survey = now + PEER_TIMEOUT;
+            }
+            let flow = self.decide(&local).await;
+            if let ControlFlow::Break(why) = flow {
+                return local.driver().restart(&why);
+            }
+        }
+    }
+
+    /// Takes one step. Breaks with the reason if the member must restart.
+    async fn decide(&mut self, local: &LocalMember) -> ControlFlow<String> {
+        let board = self.board.clone();
+        let disk = board.runtime.disk();
         let members = local.reader().members();
-        let paths = &local.repairs().paths;
         let fence = members.fence();
-        let is_first = pause.is_zero();
-        let attempt = fence.and_then(|it| Attempt::of(it.id));
-        board.status().attempt = attempt;
-        if is_first && let Stage::Returned(promise) = exchange::staged(&*disk, paths) {
-            board.status().exported = Some(promise);
+        // The step must be about this fence, even if a later one has been applied by now.
+        board.show_attempt(fence.and_then(|it| Attempt::of(it.id)));
+        let survey = board.survey(&seats(&members)).await;
+        if local.reader().members().fence() != fence {
+            return ControlFlow::Continue(());
         }
-        // The alarm of a second command may arrive after the first one has switched.
-        let alarms = local.reader().alarms().into_iter().map(|it| NodeId(it.member));
-        for id in alarms.filter(|id| Attempt::of(id.0).is_some() && members.member(*id).is_none()) {
-            drop(timeout(&runtime, PEER_TIMEOUT, clear_alarm(&local, id)).await);
-        }
-        pause = if attempt.is_some() { 2 * POLL } else { GLANCE };
-        if attempt.is_none() && board.status().exported.is_none() {
-            last_complete = runtime.now();
-            continue;
-        }
-        let seats = seats(&members);
-        let round = board.survey(&seats).await;
+        let attempt = survey.own.attempt;
         let has_fence = |it: &Status| attempt.is_some() && it.attempt == attempt;
-        if round.absent(&seats).is_empty() && round.present.iter().all(has_fence) {
-            last_complete = runtime.now();
+        if survey.absent.is_empty() && survey.present.iter().all(has_fence) {
+            self.since = board.runtime.now();
         }
-        let is_late = runtime.now() > last_complete + PATIENCE;
-        let facts = round.facts(local.reader().applied().index, is_late);
-        let new = match way_back(&facts, fence.is_some_and(|it| it.is_released)) {
-            Step::Serve if is_late && local.status().leader.is_some() => {
+
+        let facts = survey.facts(local.reader().applied().index, survey.is_late(self.since));
+        match way_back(&facts, fence.is_some_and(|it| it.is_released)) {
+            Step::Serve if facts.is_late && local.status().leader.is_some() => {
                 board.status().exported = None;
                 // The next export deletes whatever an error leaves behind.
-                drop(exchange::discard(&*disk, paths));
-                continue;
+                drop(exchange::discard(&*disk, &board.paths));
             }
-            Step::Vote(attempt) => {
-                let worker = worker.get_or_insert_with(|| runtime.worker("export"));
-                vote(&local, &board, worker, attempt).await;
-                last_complete = runtime.now();
-                continue;
+            Step::Serve | Step::Wait => {}
+            Step::Stage(attempt) => {
+                board.status().exported = None;
+                match self.export(local, attempt).await {
+                    Ok(promise) => board.status().exported = Some(promise),
+                    Err(reason) => board.object(attempt, reason),
+                }
+                self.since = board.runtime.now();
             }
-            Step::Commit => match exchange::commit(&*disk, paths) {
-                Ok(()) => return local.driver().restart("the cluster switches back to etcd"),
-                Err(error) => return local.driver().restart(&error.to_string()),
+            Step::Object(attempt) => board.object(attempt, survey.reason_to_object(attempt)),
+            Step::Release => {
+                let released = fence.map(|it| Fence { is_released: true, ..it });
+                propose(local, FenceChange { expected: fence, new: released }).await;
+            }
+            Step::Lift(_) => propose(local, FenceChange { expected: fence, new: None }).await,
+            Step::Promise(promise) => match board.record(|it| it.returning = Some(promise)) {
+                Ok(()) => {
+                    return ControlFlow::Break("the cluster switches back to etcd".to_owned());
+                }
+                Err(error) => board.object(promise.attempt, error.to_string()),
             },
-            Step::Release => fence.map(|it| Fence { is_released: true, ..it }),
-            Step::Lift(attempt) => {
-                let absent = round.absent(&seats).join(", ");
-                let why = match absent.is_empty() {
-                    true => "the members did not agree on a state".to_owned(),
-                    false => format!("{absent} did not respond"),
-                };
-                refuse(&board, attempt, why);
-                None
+            Step::Commit => {
+                return ControlFlow::Break(match exchange::commit(&*disk, &board.paths) {
+                    Ok(()) => "the cluster has switched back to etcd".to_owned(),
+                    Err(error) => error.to_string(),
+                });
             }
-            Step::Serve | Step::Wait | Step::Refuse(_) | Step::Follow(_) => continue,
+            Step::Record(poll) => board.record_poll(poll),
+            Step::FallBack(attempt) => board.note_fallback(attempt),
+            step @ (Step::Try | Step::Follow(_)) => {
+                unreachable!("{step:?} is no step on the way back before a promise")
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Stages etcd's directory, and returns its state.
+    async fn export(&mut self, local: &LocalMember, attempt: Attempt) -> Result<Promise, String> {
+        let Board { runtime, paths, .. } = &*self.board;
+        info!(attempt = attempt.0, "exporting the state for etcd");
+        // After the release, it would be too late to find that the ballot cannot be written.
+        self.board.record(|_| {}).map_err(|it| it.to_string())?;
+
+        let worker = self.exporter.get_or_insert_with(|| runtime.worker("export"));
+        let has_progressed = Arc::new(AtomicBool::new(true));
+        let export = {
+            let disk = runtime.disk();
+            let paths = paths.clone();
+            let reader = local.reader().clone();
+            let own = local.id();
+            let has_progressed = has_progressed.clone();
+            let on_progress = move || has_progressed.store(true, Relaxed);
+            move || export::stage(&*disk, &paths, &reader, own, attempt, on_progress)
         };
-        // The next decision sees the outcome.
-        let proposed = local.propose(Op::FenceChange(FenceChange { expected: fence, new }));
-        drop(timeout(&runtime, PEER_TIMEOUT / 4, proposed).await);
-    }
-}
-
-async fn vote(local: &LocalMember, board: &Board, worker: &Worker, attempt: Attempt) {
-    info!(attempt = attempt.0, "exporting the state for etcd");
-    board.status().exported = None;
-    let disk = local.runtime().disk();
-    let paths = local.repairs().paths.clone();
-    let reader = local.reader().clone();
-    let own = local.id();
-    let is_stalled = Arc::new(AtomicBool::new(false));
-    let flag = is_stalled.clone();
-    let mut staged = pin!(worker.ask(move || {
-        export::stage(&*disk, &paths, &reader, own, attempt, || flag.store(false, Relaxed))
-            .map(|()| exchange::staged(&*disk, &paths))
-    }));
-    let staged = loop {
-        match timeout(local.runtime(), STALL, &mut staged).await {
-            Ok(staged) => break staged,
-            Err(_) if is_stalled.swap(true, Relaxed) => {
-                let disk = local.runtime().disk();
-                let paths = local.repairs().paths.clone();
+        let mut export = pin!(worker.ask(export));
+        let result = loop {
+            if let Ok(result) = timeout(runtime, STALL, &mut export).await {
+                break result;
+            }
+            let is_stalled = !has_progressed.swap(false, Relaxed);
+            if is_stalled {
+                let disk = runtime.disk();
+                let paths = paths.clone();
                 worker.run(move || drop(exchange::discard(&*disk, &paths)));
-                return refuse(board, attempt, "its disk does not respond".to_owned());
+                return Err("its disk does not respond".to_owned());
             }
-            Err(_) => {}
+        };
+
+        result.ok_or("it is stopping")?.map_err(|it| it.to_string())?;
+        match exchange::staged(&*runtime.disk(), paths) {
+            Stage::Returned(promise) => Ok(promise),
+            _ => Err("the export cannot be read".to_owned()),
         }
-    };
-    match staged {
-        Some(Ok(Stage::Returned(promise))) => board.status().exported = Some(promise),
-        Some(Err(error)) => refuse(board, attempt, error.to_string()),
-        _ => refuse(board, attempt, "the export cannot be read".to_owned()),
     }
 }
 
-/// The refusal need not be durable, because the log decides.
-fn refuse(board: &Board, attempt: Attempt, why: String) {
-    let mut status = board.status();
-    if !status.has_refused(attempt) {
-        warn!(reason = why, "giving up the switch back; Mainstay goes on");
-        status.ballot.refuse(attempt);
-        status.refusal = why;
-    }
+/// The next decision sees the outcome.
+async fn propose(local: &LocalMember, change: FenceChange) {
+    let proposed = local.propose(Op::FenceChange(change));
+    drop(timeout(local.runtime(), PEER_TIMEOUT / 4, proposed).await);
 }
 
-/// Shows etcd's old files in the metrics, and deletes them after [`RETENTION`], because they keep
-/// values that an operator has erased since.
-async fn end_old_files(mut member: Periodic, mut ballot: Ballot) {
-    let runtime = member.runtime().clone();
-    let mut pause = Duration::ZERO;
-    while let Some(local) = member.after(std::mem::replace(&mut pause, PATIENCE)).await {
-        let disk = runtime.disk();
-        let paths = local.repairs().paths.clone();
-        let retired = exchange::retired(&*disk, &paths);
-        local.repairs().show_retired(retired.iter().map(|it| it.display().to_string()).collect());
-        if retired.is_empty() {
-            return;
-        }
-        let now = runtime.wall().as_secs();
-        if ballot.retired_at.is_none() && now > CLOCK_MIN {
-            ballot.retired_at = Some(now);
-            // Otherwise, or after an error, the time counts from each start.
-            if matches!(ballot.stage, Stage::Switched(_)) {
-                drop(exchange::save(&*disk, &paths, &ballot));
-            }
-        }
-        let is_due = ballot.retired_at.is_some_and(|it| now > it + RETENTION.as_secs());
-        if is_due && local.status().leader.is_some() {
-            let worker = runtime.worker("old files");
-            if let Some(Err(error)) =
-                worker.ask(move || exchange::delete_retired(&*disk, &paths)).await
-            {
-                return warn!(%error, "the old files of etcd were not deleted");
-            }
-            info!(?retired, "deleted the old files of etcd");
+/// Clears the alarms of commands that were too late, because another one had switched already.
+async fn clear_stray_alarms(local: &LocalMember) {
+    let members = local.reader().members();
+    for alarm in local.reader().alarms() {
+        let id = NodeId(alarm.member);
+        if Attempt::of(id.0).is_some() && members.member(id).is_none() {
+            drop(timeout(local.runtime(), PEER_TIMEOUT, clear_alarm(local, id)).await);
         }
     }
 }

@@ -186,18 +186,6 @@ impl Conversion {
         }
     }
 
-    /// Reads the key of the newest converted row as a client would: through the index.
-    pub fn read_newest(&self) -> Result<(), RestoreError> {
-        let Some(id) = id_of(&self.at.end) else { return Ok(()) };
-        // A compaction may have removed it.
-        if self.loader.has_row(&row_key(id))? {
-            let row = self.read(id)?;
-            let entry = self.loader.get(Table::Keys, row.key())?.unwrap_or_default();
-            row.lease_if_newest(&entry)?.ok_or(Corruption::Row(id))?;
-        }
-        Ok(())
-    }
-
     /// Returns the store, which may be incomplete.
     pub fn storage(&self) -> &Storage {
         self.loader.storage()

@@ -25,6 +25,7 @@ use super::backups::Backups;
 use super::{Gap, peer_ports, quoted, variable};
 use crate::ctl::cli::Args;
 use crate::ctl::commands::cluster::alarms;
+use crate::ctl::commands::switch::status_beside;
 use crate::ctl::consistency::{Comparison, compare};
 use crate::ctl::failure::Outcome;
 use crate::ctl::globals::Globals;
@@ -52,6 +53,8 @@ pub(super) struct Facts {
     pub failed_write: Option<Silence>,
     /// What the peer ports have reported. They are asked only if one voter is left.
     pub peer_ports: Option<Survey>,
+    /// The names of the members whose Mainstay has left a restored backup to etcd.
+    pub restored_for_etcd: Vec<String>,
     pub comparison: Option<Comparison>,
     /// The validity of each certificate that a member presented in a TLS handshake, or the error.
     pub shown: BTreeMap<Port, Result<Validity, String>>,
@@ -93,12 +96,13 @@ impl Facts {
 
         let names: Vec<String> = before.members.iter().map(Seen::name).collect();
         let client = readable_member(&before).and_then(|seen| prober.client(&seen.endpoint));
-        let (failed_reads, failed_write, shown, peer_ports, supervisor) = tokio::join!(
+        let (failed_reads, failed_write, shown, peer_ports, restored, supervisor) = tokio::join!(
             biased;
             read_everywhere(shell, &prober, &before),
             write_for_a_while(shell, &prober, &before),
             certificates(shell, &before),
             peer_ports::survey(shell, &before),
+            restored_for_etcd(shell, &before),
             Supervisor::find(matches, environment.get("MAINSTAY_SUPERVISOR"), client, &names),
         );
         let own = own_certificates(globals);
@@ -123,6 +127,7 @@ impl Facts {
             failed_reads,
             failed_write,
             peer_ports,
+            restored_for_etcd: restored,
             comparison,
             shown,
             own,
@@ -328,6 +333,16 @@ fn own_certificates(globals: &Globals) -> Vec<(&'static str, Validity)> {
 fn own_files(globals: &Globals) -> BTreeMap<&'static str, PathBuf> {
     let by_flag = [("cert", &globals.cert), ("key", &globals.key), ("cacert", &globals.cacert)];
     by_flag.into_iter().filter_map(|(flag, path)| Some((flag, path.clone()?))).collect()
+}
+
+/// Asks the parents of the members that run etcd whether that has begun with a restore.
+async fn restored_for_etcd(shell: &Shell, probe: &Probe) -> Vec<String> {
+    let may_be_etcd = |seen: &&Seen| seen.scrape().is_none_or(|it| !it.is_mainstay());
+    let asked = probe.responding().map(|(seen, _)| seen).filter(may_be_etcd).map(async |seen| {
+        let status = status_beside(shell, &seen.endpoint, seen.member.id).await?;
+        status.ballot.was_restored.then(|| seen.name())
+    });
+    join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Sends a linearizable read to each voter that has a leader. Returns the failures by member id.

@@ -713,6 +713,14 @@ pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             );
     }
 
+    if !facts.restored_for_etcd.is_empty() {
+        let names = facts.restored_for_etcd.join(", ");
+        check
+            .add(Warning, runbook::RESTORED, format!("A restore has left etcd serving at {names}."))
+            .why("Mainstay is installed there, but takes etcd's directory over only on your order.")
+            .step("If you want Mainstay to serve", facts.command("switch"));
+    }
+
     for version in ["etcd 3.5.0", "etcd 3.5.1", "etcd 3.5.2"] {
         if let Some(members) = by_version.get(version) {
             let finding = check

@@ -29,6 +29,7 @@ runbooks! {
     FILES = "setup.md#the-file-limit-is-low",
     FULL_DISK = "full-disk.md",
     ETCD_FILES = "setup.md#old-files-of-etcd",
+    RESTORED = "setup.md#etcd-serves-after-a-restore",
     KEPT = "damaged-member.md#old-files-are-kept",
     LAGGING = "unstable.md#a-member-lags-or-hangs",
     LOST_MEMBER = "lost-member.md",

@@ -1,0 +1,194 @@
+//! Runs the next program on the staged directory, with its real peer ports but without clients.
+//!
+//! A trial has passed when a linearizable read has succeeded, which takes a leader and a quorum,
+//! and the program has the promised members and revision. It then keeps running, because the peers
+//! need it for their quorum, and it still fails if its revision changes. Both functions return only
+//! if the trial fails, and then say why.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use mainstay_identity::Seat;
+use mainstay_identity::switch::Trial;
+use mainstay_member::common::Repairs;
+use mainstay_member::common::audit::Audit;
+use mainstay_member::frontend::LocalMember;
+use mainstay_net::fetch;
+use mainstay_runtime::{Address, timeout};
+use mainstay_store::datadir::exchange;
+use mainstay_store::datadir::report::seats;
+use mainstay_types::NodeId;
+use tracing::info;
+
+use super::board::dialled;
+use super::pending::Pending;
+use super::{Board, PEER_TIMEOUT, POLL};
+use crate::start::assemble::assemble;
+use crate::start::boot::boot;
+use crate::start::ports::{Listeners, Services};
+use crate::start::recovery::{Opened, Recovery, place};
+use crate::start::survey::read_etcd;
+use crate::start::{Prepared, StartError, remedy, tasks, unless_stopped};
+
+/// What a program on trial says about its state.
+struct Found {
+    seats: Vec<Seat>,
+    revision: i64,
+}
+
+/// Compares the state with the promise, and tells the peers if it fits.
+fn judge(pending: &Pending<'_>, found: &Found) -> Result<(), String> {
+    let learners = |seats: &[Seat]| -> BTreeMap<NodeId, bool> {
+        seats.iter().map(|it| (it.id, it.is_learner)).collect()
+    };
+    let mut status = pending.board.status();
+    // Once the poll has begun, a peer may have committed, and its clients may write.
+    if status.ballot.poll.is_some() {
+        return Ok(());
+    }
+    if learners(&found.seats) != learners(&pending.view.inspection.seats) {
+        return Err("it has other members".to_owned());
+    }
+    let promised = pending.promise.revision;
+    if found.revision > promised {
+        return Err("a lease has expired, because the trial was slow".to_owned());
+    }
+    if found.revision < promised {
+        return Err(format!("it has revision {} instead of {promised}", found.revision));
+    }
+    if status.trial != Trial::Passed {
+        info!("the next program has passed its trial");
+        status.trial = Trial::Passed;
+    }
+    Ok(())
+}
+
+pub(super) async fn of_mainstay(pending: &Pending<'_>) -> Result<Infallible, String> {
+    info!("starting Mainstay on trial");
+    let Err(error) = run_mainstay(pending).await;
+    Err(format!("Mainstay has failed on trial: {error}"))
+}
+
+/// Stops a member when its trial ends.
+struct Candidate(LocalMember);
+
+impl Drop for Candidate {
+    fn drop(&mut self) {
+        self.0.driver().restart("the trial has ended");
+    }
+}
+
+/// Takes the steps of a real start, up to the peer ports. It starts no task that repairs, compacts
+/// or makes backups.
+async fn run_mainstay(pending: &Pending<'_>) -> Result<Infallible, StartError> {
+    let board = pending.board;
+    let Board { runtime, config: real, .. } = &**board;
+    let Prepared { tls, tokens, .. } = Prepared::load(real, runtime)?;
+    let listeners = Listeners::bind(real, runtime, &tls).await?.only_for_peers();
+
+    let paths = exchange::staged_paths(&board.paths);
+    let mut config = real.clone();
+    config.data_dir = exchange::staging(&board.paths);
+    config.wal_dir = None;
+    config.force_new_cluster = false;
+    config.auto_repair = false;
+    let recover = remedy::recover_command(real);
+    let dial = tls.dial.clone();
+    let repairs =
+        Repairs::new(runtime, &paths, config.auto_repair, dial, recover, Audit::default());
+    let repairs = Arc::new(repairs);
+    let ports = listeners.into_ports(&config, runtime, &tls, &repairs);
+    let mut recovery = Recovery::new(&config, runtime, &repairs, Vec::new())?;
+    // The state says where the directory will lie.
+    recovery.place = place(real, runtime);
+    let Opened { booted, .. } = boot(recovery).await?;
+
+    let (member, driver) = assemble(&config, runtime, booted, &repairs, tokens)?;
+    let candidate = Candidate(member.local[0].clone());
+    let local = &candidate.0;
+    tasks::start_driver(runtime, driver);
+    let services = Services { config: &config, runtime, member: &member, board };
+    let _peers = services.serve_peers(ports.peers).await;
+
+    let is_learner = local.reader().members().learners().any(|id| id == local.id());
+    let examination = async {
+        while !has_quorum(local, is_learner).await {
+            runtime.sleep(POLL).await;
+        }
+        loop {
+            let reader = local.reader();
+            let found = Found { seats: seats(&reader.members()), revision: reader.revision().0 };
+            judge(pending, &found).map_err(StartError::Bootstrap)?;
+            runtime.sleep(2 * POLL).await;
+        }
+    };
+    unless_stopped(&member, examination).await
+}
+
+async fn has_quorum(local: &LocalMember, is_learner: bool) -> bool {
+    local.status().leader.is_some() && (is_learner || local.read_barrier().await.is_ok())
+}
+
+pub(super) async fn of_etcd(pending: &Pending<'_>) -> Result<Infallible, String> {
+    let Pending { board, launcher, .. } = *pending;
+    let minor = pending.minor.ok_or("no etcd of the right version is installed")?;
+    let failed = |why| format!("etcd 3.{minor} has failed on trial: {why}");
+    info!(version = format!("3.{minor}"), "starting etcd on trial");
+    let started = launcher.start_trial(minor, &exchange::staging(&board.paths));
+    let address = started.map_err(|it| failed(it.to_string()))?;
+
+    let examination = async {
+        loop {
+            board.runtime.sleep(2 * POLL).await;
+            if let Some(found) = examine_etcd(pending, &address).await {
+                judge(pending, &found)?;
+            }
+        }
+    };
+    let exit = async {
+        while !launcher.has_exited() {
+            board.runtime.sleep(POLL).await;
+        }
+        Err(launcher.last_error())
+    };
+    let end = tokio::select! {
+        biased;
+        end = exit => end,
+        end = examination => end,
+    };
+    end.map_err(failed)
+}
+
+/// Returns the state of the etcd at `address`, or `None` if it does not serve yet.
+async fn examine_etcd(pending: &Pending<'_>, address: &Address) -> Option<Found> {
+    let board = pending.board;
+    let page = async |path| {
+        let page = fetch(&board.runtime, address, None, path);
+        let (_, body) = timeout(&board.runtime, PEER_TIMEOUT, page).await.ok()?.ok()?;
+        String::from_utf8(body).ok()
+    };
+    let promised = &pending.view.inspection.seats;
+    let own = promised.iter().find(|it| it.id == pending.view.inspection.member)?;
+    // A full store is the same with both programs, and a learner has no linearizable reads.
+    let health = if own.is_learner {
+        "/health?exclude=NOSPACE&serializable=true"
+    } else {
+        "/health?exclude=NOSPACE"
+    };
+    page(health).await?;
+
+    let metrics = page("/metrics").await?;
+    let gauge = "etcd_debugging_mvcc_current_revision ";
+    let revision: f64 = metrics.lines().find_map(|it| it.strip_prefix(gauge))?.parse().ok()?;
+    let revision = revision as i64;
+    if dialled(promised).count() == 0 {
+        return Some(Found { seats: promised.clone(), revision });
+    }
+    for url in &own.peer_urls {
+        if let Ok((head, body)) = board.page(url, "/members").await {
+            return Some(Found { seats: read_etcd(url, &head, &body)?.seats, revision });
+        }
+    }
+    None
+}
