@@ -26,7 +26,9 @@ etcd_serves() {
     serves "etcd after $1"
     crash
 }
-fill_disk() { fallocate -l $(($(df -B1 --output=avail disk | tail -1) - 4096)) disk/filler; }
+allocate_rest() { fallocate -l $(($(df -B1 --output=avail disk | tail -1) - 4096)) disk/filler; }
+# A starting member may take some of the space at the same moment.
+fill_disk() { until_true 10 allocate_rest; }
 # start_fails WHAT REGEX FLAG…
 start_fails() {
     launch 1 "${@:3}"
@@ -103,7 +105,7 @@ same "etcd has the data" "$expected" "$(state)"
 like "the switch with a file" 'serve with Mainstay' "$(c switch 2>&1)"
 crash
 start 1 --config-file member.yaml
-like "a file that etcd rejects" 'nothing has changed.*unanimous' "$(go_back)"
+like "a file that etcd rejects" 'nothing has changed.*unanimous.*existing' "$(go_back)"
 crash
 start 1 --etcd-programs "$etcd" --quota-backend-bytes 100000
 like "a quota that etcd would exceed" 'nothing has changed.*quota-backend-bytes=' "$(go_back)"

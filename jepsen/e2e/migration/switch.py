@@ -3,7 +3,8 @@
 
 Each sequence rolls Mainstay out, and switches several times. During each switch, one mistake
 happens at a random step. Once it is undone, all members must serve all acknowledged writes with one
-program. SEEDS=FIRST-LAST chooses the sequences, FROM the releases of etcd, and ONLY the mistake.
+program, and with the same voters and learners.
+SEEDS=FIRST-LAST chooses the sequences, FROM the releases of etcd, and ONLY the mistake.
 """
 
 import contextlib
@@ -26,9 +27,25 @@ from harness import FAILURES, b64, until
 MEMBERS = (1, 2, 3)
 # The log lines that mark the steps of a switch, by the program that it leaves.
 STEPS = {
-    "etcd": ("alarm raised", "stopping etcd for", "voted for the", "switched from etcd"),
-    "Mainstay": ("the fence for", "exporting the state", "switches back", "running etcd until"),
+    "etcd": (
+        "alarm raised",
+        "stopping etcd for",
+        "voted for the",
+        "Mainstay on trial",
+        "passed its trial",
+        "switched from etcd",
+    ),
+    "Mainstay": (
+        "the fence for",
+        "exporting the state",
+        "switches back",
+        "etcd on trial",
+        "passed its trial",
+        "running etcd until",
+    ),
 }
+# An alarm with the tag of a switch.
+TAGGED = str(0x4D53FFFFFFFFFF00)
 
 
 class Cluster:
@@ -42,6 +59,9 @@ class Cluster:
         self.writing = threading.Lock()
         # The count decides the direction of the last switch.
         self.careless_switches = 2 + seed // 2 % 2
+        self.has_learner = seed % 3 == 0
+        # Whether each member is a learner, by id. `None` while an addition may take effect.
+        self.roles = None
         self.dir.mkdir()
 
     def url(self, n, port=2379):
@@ -116,11 +136,27 @@ class Cluster:
             at = {"revision": revision}
             hashes = {self.post(n, "maintenance/hashkv", at)["hash"] for n in MEMBERS}
             programs = {self.program(n) for n in MEMBERS}
+            for n in MEMBERS:
+                assert self.roles in (None, self.roles_at(n)), f"m{n} has other members"
             return len(hashes) == len(programs) == 1 and programs.pop()
 
         program = until(read)
         assert program, "the members do not all serve equal data"
         return program
+
+    def roles_at(self, n):
+        members = self.post(n, "cluster/member/list", {"linearizable": True})["members"]
+        return {it["ID"]: it.get("isLearner", False) for it in members}
+
+    def check_raft_of_etcd(self):
+        """etcd lists its members from its database. Only its log shows those of its Raft."""
+        for n in MEMBERS:
+            lines = (self.dir / f"m{n}.log").read_text().split("switched to configuration")
+            voters, _, learners = lines[-1].splitlines()[0].split('"')[0].partition("learners=")
+            for member, is_learner in self.roles.items():
+                listed = learners if is_learner else voters
+                # etcd 3.7 writes the ids in hexadecimal.
+                assert member in listed or f"{int(member):x}" in listed, f"m{n}'s Raft lacks one"
 
     def count(self, text):
         return sum((self.dir / f"m{n}.log").read_text().count(text) for n in MEMBERS)
@@ -175,6 +211,7 @@ class Cluster:
 
     def add_learner(self, members, _flags):
         urls, added = [self.url(5, 2380)], None
+        self.roles = None
         with contextlib.suppress(*FAILURES):
             body = {"peerURLs": urls, "isLearner": True}
             added = self.post(members[0], "cluster/member/add", body)
@@ -182,6 +219,35 @@ class Cluster:
         for n in MEMBERS:
             listed = until(lambda n=n: self.post(n, "cluster/member/list", {}))["members"]
             assert not added or urls in [it["peerURLs"] for it in listed], f"m{n} lacks a member"
+        self.roles = until(lambda: self.roles_at(1))
+
+    def break_next_program(self, members, flags):
+        breaker = self.break_etcd if "--back" in flags else self.take_client_port
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(breaker, members, [self.rng.random() for _ in members]))
+
+    def break_etcd(self, n, chance):
+        def on_trial():
+            tasks = Path(f"/proc/{self.processes[n].pid}/task").iterdir()
+            for child in (pid for it in tasks for pid in (it / "children").read_text().split()):
+                if "switch/new" in Path(f"/proc/{child}/cmdline").read_text():
+                    return int(child)
+
+        if child := until(on_trial, 5, pause=0.01):
+            time.sleep(chance * 0.4)
+            number = (signal.SIGKILL, signal.SIGSTOP, signal.SIGABRT)[int(chance * 1000) % 3]
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(child, number)
+
+    def take_client_port(self, n, chance):
+        if port := until(lambda: socket.create_server((f"{self.net}.{n}", 2379)), 5, pause=0.01):
+            time.sleep(chance * 2)
+            port.close()
+
+    def raise_alarm(self, members, _flags):
+        with contextlib.suppress(*FAILURES):
+            alarm = {"action": "ACTIVATE", "alarm": "CORRUPT", "memberID": TAGGED}
+            self.post(members[0], "maintenance/alarm", alarm)
 
     def damage_ballot(self, members, _flags):
         self.kill(members[0])
@@ -252,11 +318,13 @@ class Cluster:
             yield
 
     def careless_switch(self, program):
-        mistakes = [self.kill_members, self.roll_back] * 2
+        mistakes = [self.kill_members, self.roll_back, self.break_next_program] * 2
         mistakes += [self.wrong_directory, self.freeze, self.add_roles, self.repeat_command]
-        mistakes += [self.try_a_copy, self.add_learner, self.damage_ballot]
+        mistakes += [self.try_a_copy, self.add_learner, self.damage_ballot, self.raise_alarm]
         mistakes = [it for it in mistakes if os.environ.get("ONLY", "") in it.__name__]
         mistake, step = self.rng.choice(mistakes), self.rng.choice(STEPS[program])
+        if mistake == self.break_next_program:
+            step = STEPS[program][0]
         members = self.rng.sample(MEMBERS, self.rng.choice((1, 1, 2, 3)))
         self.steps.append(f"{program}: {mistake.__name__} {members} at '{step}'")
         with contextlib.suppress(*FAILURES):
@@ -275,6 +343,11 @@ class Cluster:
         for n in MEMBERS:
             self.start(n, program=self.etcd)
         assert until(lambda: all(self.write(n) for n in MEMBERS)), "etcd does not start"
+        if self.has_learner:
+            learner = {"peerURLs": [self.url(6, 2380)], "isLearner": True}
+            add = "cluster/member/add"
+            until(lambda: len(self.roles_at(1)) > 3 or self.post(1, add, learner))
+        self.roles = until(lambda: self.roles_at(1))
         threading.Thread(target=self.keep_writing, daemon=True).start()
         assert self.command().wait() == 1, "a switch before the rollout"
         # The log of m1 moves to another disk.
@@ -282,6 +355,8 @@ class Cluster:
         wal, fast = self.dir / "m1/member/wal", self.dir / "fast"
         wal.symlink_to(wal.rename(fast))
         assert self.settle() == "etcd", "the rollout has changed the program"
+        self.raise_alarm([self.rng.choice(MEMBERS)], [])
+        assert self.settle() == "etcd", "the alarm of a stranger has changed the program"
         for _ in range(self.careless_switches):
             self.careless_switch(self.settle())
         before, old = self.settle(), self.dir / "old"
@@ -292,6 +367,10 @@ class Cluster:
         flags = ["--back"] * (before == "Mainstay")
         assert until(lambda: self.command(*flags).wait() == 0, pause=1), "the command fails"
         assert self.settle() != before, "the command has not switched"
+        if before == "Mainstay":
+            self.check_raft_of_etcd()
+        # A member of Mainstay that has lost its disk gets a new id.
+        self.roles = None
         self.lose_a_disk(self.rng.choice((old, None)))
         for process in self.processes.values():
             process.terminate()

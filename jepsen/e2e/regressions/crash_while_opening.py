@@ -1,0 +1,31 @@
+#!/usr/bin/env python3
+"""An unreadable sector kills a member with SIGBUS while it opens its store. The second such crash
+must condemn the store, or the member would crash forever instead of repairing itself."""
+
+import signal
+import subprocess
+import urllib.request
+from pathlib import Path
+
+from harness import check, dir, end, free_port, member_command, spawn, until
+
+port = free_port()
+command = member_command(port)
+log = Path(dir, "member.log")
+
+first = spawn(command, stderr=subprocess.DEVNULL)
+check("it starts", until(lambda: urllib.request.urlopen(f"http://127.0.0.1:{port}/readyz")))
+first.terminate()
+first.wait()
+
+store = next(Path(dir).glob("*.etcd/member/snap/store/*/data.mdb"))
+crashing = ["strace", "-Df", "-o/dev/null", "-P", store, "-e", "inject=mmap:signal=SIGBUS"]
+for number in 1, 2:
+    status = spawn([*crashing, *command], stderr=subprocess.DEVNULL).wait(60)
+    check(f"start {number} crashes", status == -signal.SIGBUS, status)
+
+with open(log, "w") as output:
+    spawn([*crashing, *command], stderr=output)
+has_noticed = until(lambda: "reading the store crashes the process" in log.read_text(), 30)
+check("the third start knows why", has_noticed)
+end()
