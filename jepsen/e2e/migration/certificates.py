@@ -90,7 +90,8 @@ harness.check(f"etcd serves {len(by_etcd)} of {len(clients)} clients", len(by_et
 harness.check("Mainstay serves them too", by_etcd <= by_mainstay, by_etcd - by_mainstay or "")
 harness.check("the check passes", switch(own, "--check").returncode == 0)
 checked = switch(issue("P-256", "rsa1024"), "--check")
-harness.check("the check fails with a weak CA", "fatal alert" in checked.stderr, checked.stderr)
+is_rejected = "rejected the certificate" in checked.stderr
+harness.check("the check fails with a weak CA", is_rejected, checked.stderr)
 member.require_passwords(client=("", "k"))
 checked = switch(own, "--check")
 harness.check("and without the role root", "role root" in checked.stderr, checked.stderr)
