@@ -140,7 +140,10 @@ impl Operator {
         let result = self.during(recovery).await;
         let read = if result == Some(Ok(())) { self.read_patiently(slot).await } else { None };
         let Some(read) = read else {
-            if must_succeed && self.oracle().fork.is_none() {
+            // After removals, the original may be the only voter, whose copy has a quorum.
+            let has_quorum = matches!(&result, Some(Err(it)) if it.contains("nothing to recover"));
+            let is_sole_voter = has_quorum && self.oracle().has_removed;
+            if must_succeed && !is_sole_voter && self.oracle().fork.is_none() {
                 let text = format!("a copy of the healthy {} does not recover", name(original));
                 self.oracle().report("promise-c", &format!("{text}: {result:?}"));
             }
