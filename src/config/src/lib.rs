@@ -192,9 +192,7 @@ pub fn parse_for(
     }
 
     environment::apply_default_retention(&mut raw, env);
-    if env.contains_key(RESTARTED) {
-        raw.force_new_cluster = false;
-    }
+    raw.is_restart = env.contains_key(RESTARTED);
     resolve::raise_peer_timeouts(&mut raw, &mut log);
     if is_terminal && !raw.given.contains("log-format") && !raw.given.contains("log-outputs") {
         raw.log_format = "text".to_owned();

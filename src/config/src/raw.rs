@@ -213,6 +213,7 @@ raw! {
     snapshot_catchup_entries: u64 = 5000_u64,
     unsafe_no_fsync: bool = false,
     force_new_cluster: bool = false,
+    is_restart: bool = false,
     config_file: String = "",
     version: bool = false,
 }

@@ -149,6 +149,8 @@ pub struct Config {
     pub unsafe_no_fsync: bool,
     /// Whether this member removes all others at its start.
     pub force_new_cluster: bool,
+    /// Whether `--force-new-cluster` is set, even if this start ignores it.
+    pub has_force_setting: bool,
 
     pub max_txn_ops: usize,
     /// The highest size of one proposal in bytes.

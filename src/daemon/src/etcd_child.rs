@@ -270,10 +270,7 @@ impl Etcd {
 
     /// Returns the override that keeps `--force-new-cluster` from acting again, if it is set.
     fn without_force(&self) -> Option<Override> {
-        let flag = "force-new-cluster";
-        let is_mentioned = self.args.iter().chain(&self.config_text).any(|it| it.contains(flag));
-        let is_set = is_mentioned || std::env::var_os(variable(flag)).is_some();
-        is_set.then_some((flag, Value::Null))
+        self.config.has_force_setting.then_some(("force-new-cluster", Value::Null))
     }
 
     /// Returns the settings with which etcd runs on `data_dir`, and has no clients but us.
