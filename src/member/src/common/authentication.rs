@@ -69,6 +69,18 @@ impl std::fmt::Debug for Authentication {
     }
 }
 
+/// Returns the hash that the password of `user` must match.
+pub(crate) fn password_hash(auth: &Auth, user: &str) -> Result<Secret, Rejection> {
+    if !auth.is_enabled() {
+        return Err(Rejection::AuthNotEnabled);
+    }
+    let known = auth.user(user).ok_or(Rejection::AuthFailed)?;
+    if known.no_password {
+        return Err(Rejection::NoPasswordUser);
+    }
+    Ok(known.password.clone())
+}
+
 impl Authentication {
     pub fn new(runtime: &Runtime, tokens: TokenKind, bcrypt_cost: u32) -> Self {
         // With more workers than CPUs, hashing would not be faster, but the other threads would get
@@ -190,8 +202,8 @@ impl Authentication {
         auth: &Auth,
     ) -> Result<Credentials, ServeError> {
         let failed = || ServeError::Rejected(Rejection::AuthFailed, Revision(0));
-        let known = auth.user(&user).filter(|it| !it.no_password).ok_or_else(failed)?;
-        let is_right = self.matches(of, password, known.password.clone()).await?;
+        let hash = password_hash(auth, &user).map_err(|_| failed())?;
+        let is_right = self.matches(of, password, hash).await?;
         if is_right { Ok(Credentials::Certificate(user)) } else { Err(failed()) }
     }
 

@@ -1,11 +1,11 @@
 //! Checks passwords and issues tokens.
 
 use mainstay_command::{AuthOp, Op, Outcome, Rejection, Secret};
-use mainstay_store::auth::{Auth, Requester};
+use mainstay_store::auth::Requester;
 
 use super::Handle;
 use super::access::Caller;
-use crate::common::authentication::Authentication;
+use crate::common::authentication::{Authentication, password_hash};
 use crate::common::error::ServeError;
 use crate::frontend::proposing::check_tables;
 
@@ -76,16 +76,4 @@ impl Handle {
         let runtime = self.local.runtime();
         self.local.resources().authentication().hash(caller.origin, password, runtime).await
     }
-}
-
-/// Returns the hash that the password of `user` must match.
-fn password_hash(auth: &Auth, user: &str) -> Result<Secret, Rejection> {
-    if !auth.is_enabled() {
-        return Err(Rejection::AuthNotEnabled);
-    }
-    let known = auth.user(user).ok_or(Rejection::AuthFailed)?;
-    if known.no_password {
-        return Err(Rejection::NoPasswordUser);
-    }
-    Ok(known.password.clone())
 }
