@@ -299,10 +299,10 @@ fn run_scenario(args: &Scenario) -> bool {
         };
         return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
     }
-    if let Some(generate) = scenarios::generator(name)
+    if let Some(generator) = scenarios::generator(name)
         && (args.seed, args.seeds) != (0, 1)
     {
-        let run = |seed| generate(seed, &options).inspect_err(|failure| println!("{failure}"));
+        let run = |seed| generator.run(seed, &options).inspect_err(|failure| println!("{failure}"));
         return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
     }
     match scenarios::run(name, &options) {

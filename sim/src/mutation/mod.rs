@@ -267,7 +267,7 @@ fn try_seed(
     }
     let options = crate::run::Options { mutants: vec![mutant.id.clone()], ..Default::default() };
     let failure = match generator_of(mutant) {
-        Some(generate) => generate(seed, &options).err()?,
+        Some(generator) => generator.run(seed, &options).err()?,
         None => crate::run::run_plan(plan(mutant, seed), &options).err()?,
     };
 

@@ -43,17 +43,8 @@ const TICK: Duration = Duration::from_millis(50);
 /// An alarm with the tag of a switch, whose index no log could ever reach.
 const STRANGER: u64 = 0x4d53_ffff_ffff_ff00;
 
-/// Runs [`replace`] for five seeds.
-pub(super) fn run(options: &Options) -> Held {
-    let mut held = replace(1, options);
-    for seed in 2..=5 {
-        held = held.and_then(|_| replace(seed, options));
-    }
-    held
-}
-
 /// Replaces the etcd cluster that `seed` generates.
-pub fn replace(seed: u64, options: &Options) -> Held {
+pub(super) fn replace(seed: u64, options: &Options) -> Held {
     let plan = calm(u32::try_from(MEMBERS).expect("a few"), seed);
     play(plan, options, async move |scene| {
         let cluster = Cluster::new(seed);

@@ -10,7 +10,7 @@ mod consistent_list;
 mod disks;
 mod fence;
 mod forwarded_reads;
-pub mod from_etcd;
+mod from_etcd;
 mod hanging_log;
 mod hedged_lock;
 mod idle_connections;
@@ -30,7 +30,7 @@ mod slow_links;
 mod slow_snapshot;
 mod snapshot;
 mod switch_order;
-pub mod to_etcd;
+mod to_etcd;
 mod upgrade;
 mod watch_during_transfer;
 
@@ -59,15 +59,33 @@ pub type Held = Result<Report, Box<Failure>>;
 pub type Scenario = fn(&Options) -> Held;
 
 /// Runs the story that a seed generates.
-pub type Generator = fn(u64, &Options) -> Held;
+#[derive(Clone, Copy)]
+pub struct Generator {
+    name: &'static str,
+    story: fn(u64, &Options) -> Held,
+}
+
+pub const FROM_ETCD: Generator = Generator { name: "from-etcd", story: from_etcd::replace };
+pub const TO_ETCD: Generator = Generator { name: "to-etcd", story: to_etcd::go_back };
+
+impl Generator {
+    /// Runs one seed. A failure has the command that replays it.
+    pub fn run(self, seed: u64, options: &Options) -> Held {
+        let scenario = Some(format!("{} --seed {seed}", self.name));
+        (self.story)(seed, &Options { scenario, ..options.clone() })
+    }
+
+    fn run_first_seeds(self, options: &Options) -> Held {
+        for seed in 1..5 {
+            self.run(seed, options)?;
+        }
+        self.run(5, options)
+    }
+}
 
 /// Returns the generator of the scenario `name`, if it has one.
 pub fn generator(name: &str) -> Option<Generator> {
-    match name {
-        "from-etcd" => Some(from_etcd::replace),
-        "to-etcd" => Some(to_etcd::go_back),
-        _ => None,
-    }
+    [FROM_ETCD, TO_ETCD].into_iter().find(|it| it.name == name)
 }
 
 /// The scenarios that `scripts/check` runs, by name.
@@ -140,8 +158,8 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("hedged-lock", hedged_lock::run),
     ("locks", locks::run),
     ("replaced-while-one-lags", membership::replaced::run),
-    ("from-etcd", from_etcd::run),
-    ("to-etcd", to_etcd::run),
+    ("from-etcd", |options| FROM_ETCD.run_first_seeds(options)),
+    ("to-etcd", |options| TO_ETCD.run_first_seeds(options)),
     ("fence", fence::run),
     ("one-round-trip", forwarded_reads::one_round_trip),
     ("read-replica", forwarded_reads::read_replica),

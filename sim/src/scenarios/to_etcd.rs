@@ -2,7 +2,7 @@
 //! attempts, etcd fails at any point of its trial on any of the members, and members are killed at
 //! random disk calls, lose power, or are cut off.
 //!
-//! The simulated etcd only shows the pages that a trial reads. So after the switch, we check its
+//! The simulated etcd only shows the pages that a trial reads. After the switch, we check its
 //! files: they must have every acknowledged write, and the same voters and learners.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,17 +34,8 @@ const CALLS_MAX: u64 = 150;
 
 const TICK: Duration = Duration::from_millis(50);
 
-/// Runs [`go_back`] for five seeds.
-pub(super) fn run(options: &Options) -> Held {
-    let mut held = go_back(1, options);
-    for seed in 2..=5 {
-        held = held.and_then(|_| go_back(seed, options));
-    }
-    held
-}
-
 /// Switches back with the faults that `seed` generates.
-pub fn go_back(seed: u64, options: &Options) -> Held {
+pub(super) fn go_back(seed: u64, options: &Options) -> Held {
     play(calm(VOTERS as u32, seed), options, async move |scene| {
         scene.unrecorded = true;
         for i in 0..VOTERS {

@@ -3,7 +3,7 @@
 use sim::crash_matrix::{self, Effort};
 use sim::run::Options;
 use sim::scenarios::archive::{self, Theme};
-use sim::scenarios::{self, from_etcd};
+use sim::scenarios::{self, FROM_ETCD};
 
 fn play(name: &str) {
     match scenarios::run(name, &Options::default()) {
@@ -154,7 +154,7 @@ fn an_archive_tells_the_truth_under_all_faults() {
 #[test]
 fn a_careless_switch_loses_no_write() {
     for seed in 10..20 {
-        if let Err(failure) = from_etcd::replace(seed, &Options::default()) {
+        if let Err(failure) = FROM_ETCD.run(seed, &Options::default()) {
             panic!("{failure}");
         }
     }
