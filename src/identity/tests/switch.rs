@@ -180,7 +180,15 @@ impl World {
         }
         let present = self.members.iter().filter(|it| heard & (1 << it.status.member) != 0);
         let present = &Vec::from_iter(present.map(|it| it.status.clone()));
-        let facts = Facts { own, present, voters: &IDS, members: &IDS, applied: Index(0), is_late };
+        let facts = Facts {
+            own,
+            present,
+            voters: &IDS,
+            members: &IDS,
+            applied: Index(0),
+            is_late,
+            skips_slow_trials: is_late,
+        };
         let step = match (own.ballot.promise(), self.direction) {
             (Some(promise), _) => once_promised(&facts, promise),
             (None, Direction::In) => way_in(&facts),

@@ -111,7 +111,7 @@ pub(super) fn advance(facts: &Facts<'_>, attempt: Attempt, wish: Option<Verdict>
 
     // Phase 1a: open the first round, or take over from an owner that makes no progress.
     let is_stalled = facts.is_late && !own.round.belongs_to(member);
-    let has_quorum = facts.is_majority(facts.count_voters(may_vote));
+    let has_quorum = facts.has_majority(may_vote);
     if wish.is_some() && has_quorum && (own.round == Round(0) || is_stalled) {
         return Some(Poll { round: own.round.next_for(member), ..own });
     }

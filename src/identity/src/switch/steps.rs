@@ -20,6 +20,8 @@ pub struct Facts<'a> {
     pub applied: Index,
     /// Whether the member has waited long enough since its own last step.
     pub is_late: bool,
+    /// Whether the trial has passed on a majority so long ago that the others do not matter.
+    pub skips_slow_trials: bool,
 }
 
 impl Facts<'_> {
@@ -35,7 +37,12 @@ impl Facts<'_> {
         count > self.voters.len() / 2
     }
 
-    pub(super) fn count_voters(&self, fits: impl Fn(&Status) -> bool) -> usize {
+    /// Returns `true` if a majority of the voters has responded with a status that `fits`.
+    pub fn has_majority(&self, fits: impl Fn(&Status) -> bool) -> bool {
+        self.is_majority(self.count_voters(fits))
+    }
+
+    fn count_voters(&self, fits: impl Fn(&Status) -> bool) -> usize {
         self.present.iter().filter(|it| self.voters.contains(&it.member) && fits(it)).count()
     }
 
@@ -204,16 +211,16 @@ pub fn once_promised(facts: &Facts<'_>, promise: Promise) -> Step {
     }
 
     let agrees = |member: &Status| member.ballot.promise() == Some(promise);
-    let passed = facts.count_voters(|it| agrees(it) && it.trial == Trial::Passed);
+    let has_passed = facts.has_majority(|it| agrees(it) && it.trial == Trial::Passed);
     // A program that fails on one member would leave the cluster without a spare voter.
     let may_still_fail = |member: &Status| {
         let will_try = member.ballot.promise().is_none_or(|it| it == promise);
         member.attempt == Some(attempt) && will_try && member.trial != Trial::Passed
     };
-    let is_complete = facts.is_late || !facts.present.iter().any(may_still_fail);
+    let is_complete = facts.skips_slow_trials || !facts.present.iter().any(may_still_fail);
     let wish = if facts.has_objection(attempt) {
         Some(Verdict::FallBack)
-    } else if facts.is_majority(passed) && is_complete {
+    } else if has_passed && is_complete {
         Some(Verdict::Commit(promise.digest))
     } else {
         None
@@ -222,7 +229,7 @@ pub fn once_promised(facts: &Facts<'_>, promise: Promise) -> Step {
         return Step::Record(poll);
     }
 
-    let may_try = facts.is_original() && facts.is_majority(facts.count_voters(agrees));
+    let may_try = facts.is_original() && facts.has_majority(agrees);
     if wish.is_none() && may_try && !own.ballot.has_tried {
         Step::Try
     } else if facts.is_late && !own.objects_to(attempt) {

@@ -92,7 +92,7 @@ fn write_ballot(disk: &dyn Disk, dir: &Path, ballot: &Ballot) -> Result<(), Boot
 
 /// Reads the member's ballot. A directory that has none gets the default.
 ///
-/// Peers may have relied on a ballot that is damaged now. So it counts as a promise if etcd is
+/// Peers may have relied on a ballot that is damaged now, so it counts as a promise if etcd is
 /// locked out, and the member abstains from the poll.
 pub fn ballot(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Ballot, BootError> {
     let error = match read_ballot(disk, &folder(paths)) {

@@ -313,16 +313,7 @@ impl Survey {
 
     pub(super) fn facts(&self, applied: Index, is_late: bool) -> Facts<'_> {
         let Self { own, present, voters, members, .. } = self;
-        Facts { own, present, voters, members, applied, is_late }
-    }
-
-    pub(super) fn has_majority(&self, fits: impl Fn(&Status) -> bool) -> bool {
-        let fitting = self.present.iter().filter(|it| self.voters.contains(&it.member) && fits(it));
-        fitting.count() > self.voters.len() / 2
-    }
-
-    pub(super) fn may_vote(&self) -> bool {
-        self.voters.contains(&self.own.member) && !self.own.ballot.abstains
+        Facts { own, present, voters, members, applied, is_late, skips_slow_trials: false }
     }
 
     /// Returns `true` if a member that has taken its last step at `since` has waited long enough.

@@ -1,7 +1,7 @@
 //! Takes the requests of `mainstayctl switch`, and verifies that they come from root.
 //!
-//! An alarm proves nothing, because etcd 3.5 and 3.6 let any client raise one. So a member acts
-//! only on the alarm or the fence of the attempt that it was ordered to take part in. It keeps that
+//! An alarm proves nothing, because etcd 3.5 and 3.6 let any client raise one. A member acts only
+//! on the alarm or the fence of the attempt that it was ordered to take part in. It keeps that
 //! order in memory: after a restart, it gives the attempt up.
 
 use std::sync::{Arc, Mutex, OnceLock};
@@ -102,6 +102,9 @@ impl Board {
         check_order(&survey.facts(host.applied(), /* is_late */ false), named)?;
         let attempt = named.unwrap_or(Attempt::new(host.applied(), self.runtime.random_u64()));
         let mut status = self.status();
+        if status.attempt.is_some() || status.ballot.is_undecided() {
+            return Err("another switch has just begun".to_owned());
+        }
         status.order = Some(attempt);
         // No member has an open poll, so it does not matter any more whether we have lost ours.
         status.ballot.abstains = false;
@@ -113,8 +116,8 @@ impl Board {
         Ok(Some(attempt))
     }
 
-    /// Checks the login by Mainstay's rules, even while etcd serves. So root can switch only if it
-    /// will still be root afterwards.
+    /// Checks the login by Mainstay's rules, even while etcd serves, so that root can switch only
+    /// if it will still be root afterwards.
     async fn verify_root(
         &self,
         host: &dyn Host,

@@ -11,7 +11,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mainstay_config::{ClusterState, Config, texts};
 use mainstay_identity::Seat;
-use mainstay_identity::switch::{Attempt, Ballot, INDEX_GAP, Promise, Stage, Status, Step, way_in};
+use mainstay_identity::switch::{
+    Attempt, Ballot, Facts, INDEX_GAP, Promise, Stage, Status, Step, way_in,
+};
 use mainstay_net::Serving;
 use mainstay_runtime::{Disk, LogLimit, Runtime};
 use mainstay_store::cluster::Version;
@@ -363,7 +365,7 @@ impl Parent<'_> {
 
             let mut survey = self.board.survey(&view.inspection.seats).await;
             survey.present.iter().for_each(|it| self.board.status().learn_places(it));
-            let is_outnumbered = is_outnumbered(&survey);
+            let is_outnumbered = is_outnumbered(&survey.facts(view.applied(), /* is_late */ false));
             pending::forget_earlier_switches(&self.board, &mut survey);
             let is_late = survey.is_late(last_step);
             let step = way_in(&survey.facts(view.applied(), is_late));
@@ -475,8 +477,8 @@ impl Nudge {
 }
 
 /// Returns `true` if most voters serve with Mainstay.
-fn is_outnumbered(survey: &Survey) -> bool {
-    survey.has_majority(|it| !it.runs_etcd && it.attempt.is_none())
+fn is_outnumbered(facts: &Facts<'_>) -> bool {
+    facts.has_majority(|it| !it.runs_etcd && it.attempt.is_none())
 }
 
 fn warn_of_other_program(member: u64) {

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_identity::Seat;
-use mainstay_identity::switch::{Promise, Stage, Status, Step, Trial, once_promised};
+use mainstay_identity::switch::{Facts, Promise, Stage, Status, Step, Trial, once_promised};
 use mainstay_member::common::StopReason;
-use mainstay_runtime::{BoxFuture, Instant, LogLimit};
+use mainstay_runtime::{BoxFuture, LogLimit};
 use mainstay_store::datadir::import::{self, ImportError};
 use mainstay_store::datadir::{exchange, live_etcd};
 use mainstay_types::Revision;
@@ -121,16 +121,15 @@ impl Pending<'_> {
         let mut passed_at = None;
         loop {
             let survey = self.survey(statuses);
-            let has_passed = survey.has_majority(|it| it.trial == Trial::Passed);
-            if !has_passed || survey.own.ballot.poll.is_some() {
+            let mut facts = survey.facts(self.view.applied(), /* is_late */ false);
+            if !facts.has_majority(|it| it.trial == Trial::Passed) {
                 passed_at = None;
             } else if passed_at.is_none() {
                 passed_at = Some(runtime.now());
             }
-            let has_waited = passed_at.is_some_and(|it| runtime.now() > it + STRAGGLERS);
-            // A member that cannot vote would object when it is late.
-            let is_late = (has_waited && survey.may_vote()) || self.is_late(&survey, last_step);
-            let step = once_promised(&survey.facts(self.view.applied(), is_late), self.promise);
+            facts.skips_slow_trials = passed_at.is_some_and(|it| runtime.now() > it + STRAGGLERS);
+            facts.is_late = survey.is_late(last_step + self.extra_time(&facts));
+            let step = once_promised(&facts, self.promise);
             match step {
                 Step::Commit | Step::FallBack(_) | Step::Follow(_) => return step,
                 Step::Try => trial = self.begin_trial(),
@@ -140,7 +139,7 @@ impl Pending<'_> {
                     trial = Box::pin(pending());
                     self.launcher.kill();
                 }
-                _ if is_late => log.log("", "", |_, _| self.warn_undecided(&survey)),
+                _ if facts.is_late => log.log("", "", |_, _| self.warn_undecided(&survey)),
                 _ => {}
             }
             if step != Step::Wait {
@@ -168,16 +167,16 @@ impl Pending<'_> {
         survey
     }
 
-    /// While a majority is at work and no poll has begun, the limit is that of a slow start.
-    fn is_late(&self, survey: &Survey, last_step: Instant) -> bool {
-        if !survey.has_majority(|_| true) || survey.own.ballot.poll.is_some() {
-            return survey.is_late(last_step);
+    /// Returns the time for a slow start, while a majority is at work and no poll has begun.
+    fn extra_time(&self, facts: &Facts<'_>) -> Duration {
+        if !facts.has_majority(|_| true) || facts.own.ballot.poll.is_some() {
+            return Duration::ZERO;
         }
         let speed =
             if self.is_way_back() { ETCD_BYTES_PER_SECOND } else { MAINSTAY_BYTES_PER_SECOND };
-        let loading = Duration::from_secs(survey.own.etcd_bytes / speed);
+        let loading = Duration::from_secs(facts.own.etcd_bytes / speed);
         let elections = 4 * self.board.config.election_timeout;
-        survey.is_late(last_step + loading + elections.max(PATIENCE))
+        loading + elections.max(PATIENCE)
     }
 
     fn begin_trial(&self) -> BoxFuture<'_, String> {

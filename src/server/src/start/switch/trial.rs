@@ -37,29 +37,35 @@ struct Found {
     revision: i64,
 }
 
-/// Compares the state with the promise, and tells the peers if it fits.
-fn judge(pending: &Pending<'_>, found: &Found) -> Result<(), String> {
+/// Returns how the state differs from the promise, if it does.
+fn difference(pending: &Pending<'_>, found: &Found) -> Option<String> {
     let learners = |seats: &[Seat]| -> BTreeMap<NodeId, bool> {
         seats.iter().map(|it| (it.id, it.is_learner)).collect()
     };
-    let mut status = pending.board.status();
-    // Once the poll has begun, a peer may have committed, and its clients may write.
-    if status.ballot.poll.is_some() {
-        return Ok(());
-    }
-    if learners(&found.seats) != learners(&pending.view.inspection.seats) {
-        return Err("it has other members".to_owned());
-    }
     let promised = pending.promise.revision;
-    if found.revision > promised {
-        return Err("a lease has expired, because the trial was slow".to_owned());
+    if learners(&found.seats) != learners(&pending.view.inspection.seats) {
+        Some("it has other members".to_owned())
+    } else if found.revision > promised {
+        Some("a lease has expired, because the trial was slow".to_owned())
+    } else if found.revision < promised {
+        Some(format!("it has revision {} instead of {promised}", found.revision))
+    } else {
+        None
     }
-    if found.revision < promised {
-        return Err(format!("it has revision {} instead of {promised}", found.revision));
-    }
-    if status.trial != Trial::Passed {
-        info!("the next program has passed its trial");
-        status.trial = Trial::Passed;
+}
+
+/// Compares the state with the promise, and tells the peers if it fits.
+fn judge(pending: &Pending<'_>, found: &Found) -> Result<(), String> {
+    let mut status = pending.board.status();
+    match difference(pending, found) {
+        // Once the poll has begun, a peer may have committed, and its clients may write.
+        Some(_) if status.ballot.poll.is_some() => {}
+        Some(difference) => return Err(difference),
+        None if status.trial == Trial::Passed => {}
+        None => {
+            info!("the next program has passed its trial");
+            status.trial = Trial::Passed;
+        }
     }
     Ok(())
 }
