@@ -13,3 +13,9 @@ make_stand_in() {
     buildah build --quiet --tag "localhost/etcd:$1" --file - "$2" \
         <<<$'FROM scratch\nCOPY etcd /usr/local/bin/'
 }
+
+# A script for sh that waits for an etcd on trial and kills it, as the kernel would for memory.
+kill_trial='until found=$(grep -sl "listen-client-urls=uni[x]:" /proc/[0-9]*/cmdline | grep .)
+    do sleep 0.01; done; kill -KILL $(echo "$found" | cut -d/ -f3)'
+# What the command then says.
+fallback='the members have given up.*killed, perhaps for lack of memory'

@@ -213,6 +213,40 @@ follow() {
     works "the manual: $1" inside sh -c "${commands:-false}"
 }
 
+# child_of UNIT: prints the id of the etcd that the unit's main process runs.
+child_of() {
+    inside sh -c "grep -slx 'PPid:.$(property MainPID "$1")' /proc/[0-9]*/status | cut -d/ -f3"
+}
+
+# check_switches UNIT: there and back, with a first attempt to go back in which etcd fails.
+check_switches() {
+    local pid
+    pid=$(property MainPID "$1")
+    works "$1: the switch" inside mainstayctl switch
+    same "$1: Mainstay has the data" yes "$(value moved)"
+    inside sh -c "$kill_trial" &
+    like "$1: a fallback" "$fallback" "$(inside mainstayctl switch --back)"
+    wait $!
+    works "$1: Mainstay serves again" inside etcdctl put fallback "$1"
+    works "$1: the switch back" inside mainstayctl switch --back
+    same "$1: etcd has the last write" "$1" "$(value fallback)"
+    same "$1: systemd has noticed nothing" "$pid running" \
+        "$(property MainPID "$1") $(property SubState "$1")"
+}
+
+# Debian's unit restarts the server only after a signal or a timeout.
+check_unit_of_etcd() {
+    local child
+    follow "keep the unit"
+    child=$(child_of etcd)
+    works "etcd is killed" inside sh -c "kill -KILL $child"
+    works "etcd's unit restarts the parent" until_true 60 eval \
+        '[ "$(property NRestarts etcd) $(property SubState etcd)" = "1 running" ]'
+    check_switches etcd
+    works "etcd's own program" inside sh -c 'systemctl revert etcd && systemctl restart etcd'
+    same "etcd alone has the data" etcd "$(value fallback)"
+}
+
 # The unit still has the strict filter of check_hardening, which its child etcd inherits.
 check_migration() {
     step "a migration"
@@ -231,15 +265,13 @@ check_migration() {
     inside systemd-run --quiet --unit parent --service-type notify mainstay "${other[@]}"
     follow "roll out"
     same "the installed etcd is the unit's child" /usr/bin/etcd \
-        "$(inside sh -c "readlink /proc/\$(grep -slx 'PPid:.$(property MainPID)' \
-            /proc/[0-9]*/status | cut -d/ -f3)/exe")"
-    works "the switch" inside mainstayctl switch
-    same "Mainstay has the data" yes "$(value moved)"
-    works "the switch back" inside mainstayctl switch --back
+        "$(inside readlink "/proc/$(child_of mainstay)/exe")"
+    check_switches mainstay
     same "no server made a forbidden call" 0 "$(property NRestarts)"
     follow "roll back"
     same "a stop with a child is no failure" success "$(property Result)"
     same "etcd has the data" yes "$(value moved)"
+    check_unit_of_etcd
     inside systemctl kill --signal KILL parent
     inside systemctl kill --signal KILL etcd
     inside systemctl stop etcd
