@@ -5,8 +5,8 @@
 //! features.
 //!
 //! Most keys have the name of their flag. The settings for TLS, sockets and discovery are in
-//! sections of their own ([`place`]). Durations are numbers of nanoseconds. A list of URLs is one
-//! string with commas, but a list of names is a YAML list.
+//! sections of their own ([`place`]). A duration is a number of nanoseconds, or unlike in etcd, a
+//! text such as `1h`. A list of URLs is one string with commas, but a list of names is a YAML list.
 //!
 //! The crate saphyr parses YAML 1.2. etcd's parser also accepts the booleans of YAML 1.1, such as
 //! `yes` and `on`, and it accepts a number or a boolean where a string is needed. This module does
@@ -16,8 +16,8 @@ use std::io;
 
 use saphyr::{LoadableYamlNode, Scalar, Yaml};
 
-use super::flags::{FLAGS, Flag, Slot};
-use super::goflag::quote;
+use super::flags::{FLAGS, Flag, OURS, Slot};
+use super::goflag::{parse_duration, quote};
 use super::legacy;
 use super::raw::{DROP_V2_KEYS, Raw};
 
@@ -204,12 +204,16 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
     if is_null(value) {
         return Ok(());
     }
-    let wrong = |kind| mismatch(value, key, kind);
+    let is_ours = OURS.split_whitespace().any(|it| it == flag.name);
+    let wrong = |kind| if is_ours { expected(key, flag.slot) } else { mismatch(value, key, kind) };
     let integer = value.as_integer();
     match flag.slot {
         Slot::Forgotten => return Ok(()),
         Slot::Bool(at) => *at(raw) = boolean(value).ok_or_else(|| wrong("bool"))?,
-        Slot::Duration(at) => *at(raw) = integer.ok_or_else(|| wrong("time.Duration"))?,
+        Slot::Duration(at) => {
+            let with_unit = || parse_duration(value.as_str()?).ok();
+            *at(raw) = integer.or_else(with_unit).ok_or_else(|| wrong("time.Duration"))?;
+        }
         Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) => {
             let kind = if matches!(flag.slot, Slot::Int(_)) { "int" } else { "uint" };
             let number = integer.ok_or_else(|| wrong(kind))?;
@@ -271,6 +275,18 @@ fn text(value: &Yaml<'_>) -> Option<String> {
 
 fn texts(value: &Yaml<'_>) -> Option<Vec<String>> {
     value.as_sequence()?.iter().map(text).collect()
+}
+
+/// Returns the message for a value of the wrong type in a setting that etcd does not have.
+fn expected(key: &str, slot: Slot) -> String {
+    let form = match slot {
+        Slot::Bool(_) => "true or false",
+        Slot::Duration(_) => "a duration such as 90s or 1h30m",
+        Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) => "a whole number without a unit or sign",
+        Slot::List(_) => "a list such as [a, b]",
+        _ => "one string",
+    };
+    format!("{key} in the configuration file must be {form}")
 }
 
 /// Returns etcd's message for a value of the wrong type. The message contains Go type names from

@@ -174,7 +174,7 @@ fn bad_configuration_files_end_with_etcds_messages() {
             "string into Go struct field configYAML.Config.heartbeat-interval of type uint",
         ),
         (
-            "corrupt-check-time: 5s",
+            "corrupt-check-time: soon",
             "string into Go struct field configYAML.Config.corrupt-check-time of type \
              time.Duration",
         ),
@@ -227,4 +227,14 @@ fn an_override_removes_a_key_but_not_the_same_word_in_a_value() {
         assert_eq!(raw.wal_dir, "");
         assert_eq!(raw.data_dir, "/wal-dir");
     }
+}
+
+#[test]
+fn a_duration_in_the_file_may_have_a_unit() {
+    for text in ["backup-interval: 1h30m", "backup-interval: 5400000000000"] {
+        let raw = crate::file::parse(text).expect("it is valid");
+        assert_eq!(raw.backup_interval, 5_400_000_000_000);
+    }
+    let text = "backup-interval in the configuration file must be a duration such as 90s or 1h30m";
+    assert_eq!(crate::file::parse("backup-interval: hourly").err(), Some(text.to_owned().into()));
 }
