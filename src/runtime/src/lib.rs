@@ -200,6 +200,12 @@ pub trait System: Resolver + 'static {
     /// Starts a worker. It is a separate thread in production and a task in a simulation.
     fn worker(&self, name: &'static str) -> Worker;
 
+    /// Starts a worker for which the end of the process does not wait, because its files may be on
+    /// a server that hangs.
+    fn abandonable_worker(&self, name: &'static str) -> Worker {
+        self.worker(name)
+    }
+
     /// Starts a worker for long computations, which does not use the disk. If it is `quiet`, its
     /// thread has a lower priority than all others.
     ///

@@ -74,7 +74,7 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     let interval = settings.interval;
     let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
     let mut saver = Saver {
-        worker: runtime.worker("backup"),
+        worker: runtime.abandonable_worker("backup"),
         folder: folder.clone(),
         first_due: runtime.wall(),
     };
@@ -95,7 +95,8 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
         if let Err(error) = outcome {
             warn!(dir = %saver.folder.settings.dir.display(), %error, "a backup has failed");
             // The next attempt overwrites the file anyway.
-            let _ = saver.ask(|it| it.disk.remove_file(&it.part)).await;
+            let folder = saver.folder.clone();
+            saver.worker.run(move || drop(folder.disk.remove_file(&folder.part)));
             pause = (FAILURE_PAUSES * PAUSE).min(interval);
         }
     }
@@ -194,22 +195,24 @@ impl Saver {
             return Err(Error::other("this member has the alarm CORRUPT"));
         }
 
-        let file: Arc<dyn DiskFile> = self.ask(Folder::begin).await?.into();
+        let file = Some(self.ask(Folder::begin).await?.into());
+        let part = OpenPart { file, worker: &self.worker };
         let spare = self.spare_bytes(local).await?;
         let backup = BackupStream::open(local.clone(), Origin::Internal).await;
         let mut backup = backup.map_err(Error::other)?;
         let revision = backup.revision().0;
-        self.write_file(&mut backup, &file, spare).await?;
+        self.write_file(&mut backup, &part, spare).await?;
         // Let compaction continue while we verify the file.
         drop(backup);
+        drop(part);
         self.ask(move |folder| folder.finish(revision, time)).await
     }
 
-    /// Writes all pieces of `backup` to `file`, and leaves `spare` bytes of the disk free.
+    /// Writes all pieces of `backup` to `part`, and leaves `spare` bytes of the disk free.
     async fn write_file(
         &self,
         backup: &mut BackupStream,
-        file: &Arc<dyn DiskFile>,
+        part: &OpenPart<'_>,
         spare: u64,
     ) -> io::Result<()> {
         let revision = backup.revision().0;
@@ -226,7 +229,7 @@ impl Saver {
             let total_bytes = backup.file_bytes().unwrap_or_default().max(end);
             let unwritten_bytes = total_bytes - at;
 
-            let file = file.clone();
+            let file = part.file.clone().expect("only the drop takes it");
             let write = self.ask(move |folder| {
                 folder.make_room(spare + unwritten_bytes, revision)?;
                 write_piece(&*file, &bytes, at, is_last)
@@ -241,6 +244,20 @@ impl Saver {
             }
             at = end;
         }
+    }
+}
+
+/// The file of the unfinished backup. The worker closes it, because on a file server, even that can
+/// hang.
+struct OpenPart<'a> {
+    file: Option<Arc<dyn DiskFile>>,
+    worker: &'a Worker,
+}
+
+impl Drop for OpenPart<'_> {
+    fn drop(&mut self) {
+        let file = self.file.take();
+        self.worker.run(move || drop(file));
     }
 }
 

@@ -405,11 +405,15 @@ impl System for Tokio {
     }
 
     fn worker(&self, name: &'static str) -> Worker {
-        self.start_worker(name, || {})
+        self.start_worker(name, self.keep_alive(), || {})
+    }
+
+    fn abandonable_worker(&self, name: &'static str) -> Worker {
+        self.start_worker(name, None, || {})
     }
 
     fn computer(&self, name: &'static str, quiet: bool) -> Worker {
-        self.start_worker(name, move || {
+        self.start_worker(name, self.keep_alive(), move || {
             if quiet {
                 // On Linux, this changes the priority of the calling thread. If it fails, the
                 // thread keeps its normal priority.
@@ -475,9 +479,13 @@ impl System for Tokio {
 impl Tokio {
     /// Spawns a thread that calls `begin` once, and then runs the queued jobs in order. Exits the
     /// process if the thread cannot be created.
-    fn start_worker(&self, name: &'static str, begin: impl FnOnce() + Send + 'static) -> Worker {
+    fn start_worker(
+        &self,
+        name: &'static str,
+        alive: Option<mpsc::Sender<()>>,
+        begin: impl FnOnce() + Send + 'static,
+    ) -> Worker {
         let (queue, jobs) = mpsc::channel::<Job>();
-        let alive = lock(&self.shared.worker_alive).clone();
         let log = self.shared.settings.log;
         std::thread::Builder::new()
             .name(name.into())
@@ -496,6 +504,11 @@ impl Tokio {
             });
         // The send cannot fail, because the thread ends only when the last sender is dropped.
         Worker::new(move |job| queue.send(job).expect("the worker's thread outlives its senders"))
+    }
+
+    /// Returns a value for whose drop [`Tokio::start`] waits at its end.
+    fn keep_alive(&self) -> Option<mpsc::Sender<()>> {
+        lock(&self.shared.worker_alive).clone()
     }
 }
 
