@@ -90,14 +90,20 @@ impl Authentication {
         Self { tokens, bcrypt_cost, workers: WorkerPool::new(workers) }
     }
 
-    /// Returns the memory used by simple tokens. If `now` is given, first deletes the expired ones.
-    pub(crate) fn token_bytes(&self, now: Option<Instant>) -> usize {
+    /// Returns the memory used by simple tokens.
+    pub(crate) fn token_bytes(&self) -> usize {
         let TokenKind::Simple(tokens) = &self.tokens else { return 0 };
+        lock(tokens).bytes()
+    }
+
+    /// Deletes the expired simple tokens, and further ones if they take more than `bytes_max`.
+    pub(crate) fn fit_tokens(&self, bytes_max: usize, now: Instant) {
+        let TokenKind::Simple(tokens) = &self.tokens else { return };
         let mut tokens = lock(tokens);
-        if let Some(now) = now {
-            tokens.sweep(now.0);
+        tokens.sweep(now.0);
+        if let Some(user) = tokens.fit(bytes_max) {
+            tracing::warn!(user, "ending the oldest tokens of a user who has too many");
         }
-        tokens.bytes()
     }
 
     /// Updates the simple tokens with the auth changes of applied entries.

@@ -404,8 +404,13 @@ impl Driver {
     fn tick_budget(&self) {
         let budget = &self.settings.budget;
         let reader = self.applier.reader();
-        let tokens = self.settings.authentication.token_bytes(None);
-        budget.report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
+        let authentication = &self.settings.authentication;
+        // Tokens get what the other tables leave, from an eighth to a half of the pool.
+        let limit = budget.limit(Pool::Tables);
+        let others = reader.lease_bytes() + reader.auth_bytes();
+        let share = limit.saturating_sub(others).clamp(limit / 8, limit / 2);
+        authentication.fit_tokens(share, self.runtime.now());
+        budget.report(Pool::Tables, others + authentication.token_bytes());
 
         // An estimate of how much of the store's file fits into the kernel's page cache.
         let cached_bytes = budget.usable().saturating_sub(budget.bytes() / 3 * 2) / 2;

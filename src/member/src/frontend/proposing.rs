@@ -145,19 +145,18 @@ impl Measured {
     }
 }
 
-/// Rejects a command that would grow an in-memory table (leases, users and roles, or tokens) while
-/// the tables' pool is full. Each table is guaranteed an eighth of the pool, so that a flood of
-/// leases cannot keep users from authenticating.
-pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Result<(), ServeError> {
+/// Rejects a command that would grow an in-memory table (leases, or users and roles) while the
+/// tables' pool is full. Each table is guaranteed an eighth of the pool, so that a flood of leases
+/// cannot keep root from adding a user.
+fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Result<(), ServeError> {
     let Some(table) = Table::grown_by(op) else { return Ok(()) };
     let lease_bytes = local.reader().lease_bytes();
     let auth_bytes = local.reader().auth_bytes();
-    let token_bytes = local.resources().authentication().token_bytes(Some(local.runtime().now()));
+    let token_bytes = local.resources().authentication().token_bytes();
     let all_bytes = lease_bytes + auth_bytes + token_bytes;
     let table_bytes = match table {
         Table::Leases => lease_bytes,
         Table::Auth => auth_bytes,
-        Table::Tokens => token_bytes,
     };
 
     let limit = local.context().budget.limit(Pool::Tables);
@@ -165,7 +164,7 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
         return Ok(());
     }
     if all_bytes >= limit {
-        claim.note_rejection("too many leases, users, roles or tokens");
+        claim.note_rejection("too many leases, users or roles");
         return Err(ServeError::TablesFull(table.name()));
     }
 
@@ -189,7 +188,6 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
 enum Table {
     Leases,
     Auth,
-    Tokens,
 }
 
 impl Table {
@@ -202,7 +200,6 @@ impl Table {
                 | AuthOp::RoleAdd { .. }
                 | AuthOp::RoleGrantPermission { .. },
             ) => Some(Self::Auth),
-            Op::Auth(AuthOp::Authenticate { .. }) => Some(Self::Tokens),
             _ => None,
         }
     }
@@ -211,7 +208,6 @@ impl Table {
         match self {
             Self::Leases => "leases",
             Self::Auth => "users, roles and permissions",
-            Self::Tokens => "tokens",
         }
     }
 }

@@ -7,11 +7,13 @@
 //! Invariants
 //! - Tokens exist only in memory. After a restart, clients authenticate again.
 //! - A token expires if it is not used for its time to live, measured by this member's clock.
+//! - If memory is short, the user with the most tokens loses those that were unused the longest.
 //! - A token identifies a user and contains no permissions. Each use of the token looks up the
 //!   current permissions.
 //! - The table of users alone decides whether a token is revoked ([`Epoch`]). So no thread can see
 //!   a new password together with an old token.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,6 +126,34 @@ impl Tokens {
         self.bytes
     }
 
+    /// Ends tokens if they take more than `bytes_max`, and leaves room so that this is rare. Returns
+    /// the user who had the most, if it has ended any.
+    pub fn fit(&mut self, bytes_max: usize) -> Option<String> {
+        if self.bytes <= bytes_max {
+            return None;
+        }
+        let mut newest_first = Vec::from_iter(&self.users);
+        newest_first.sort_by_key(|(_, owner)| Reverse(owner.until));
+        // Keep each user's newest token, then each user's second newest, and so on.
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut by_rank: BTreeMap<usize, Vec<Bytes>> = BTreeMap::new();
+        for (token, owner) in newest_first {
+            let count = counts.entry(&owner.user).or_default();
+            by_rank.entry(*count).or_default().push(token.clone());
+            *count += 1;
+        }
+        let (heaviest, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+        let heaviest = heaviest.to_owned();
+
+        for token in by_rank.into_values().flatten().rev() {
+            if self.bytes <= bytes_max - bytes_max / 8 {
+                break;
+            }
+            self.bytes -= self.users.remove(&token).map_or(0, |owner| owner.bytes());
+        }
+        Some(heaviest)
+    }
+
     /// Deletes expired tokens, so that memory does not grow with every authentication.
     pub fn sweep(&mut self, now: Duration) {
         if now.saturating_sub(self.swept) >= SWEEP_INTERVAL {
@@ -188,6 +218,25 @@ mod tests {
 
         fn user(&mut self, token: &str, seconds: u64) -> Option<String> {
             self.tokens.user(token.as_bytes(), &self.auth, Duration::from_secs(seconds))
+        }
+    }
+
+    #[test]
+    fn a_user_with_too_many_tokens_loses_only_its_own_unused_ones() {
+        let mut member = Member::new();
+        member.authenticate("b", "other", 0);
+        for letters in ["used", "leaked", "forgotten", "lost"] {
+            member.authenticate("a", letters, 1);
+        }
+        member.user("used.1", 2);
+        member.authenticate("a", "new", 3);
+        let each = member.tokens.bytes() / 6;
+        assert_eq!(member.tokens.fit(6 * each), None);
+
+        assert_eq!(member.tokens.fit(4 * each).as_deref(), Some("a"));
+        assert_eq!(member.tokens.bytes(), 3 * each);
+        for token in ["other.1", "used.1", "new.1"] {
+            assert!(member.user(token, 4).is_some(), "{token}");
         }
     }
 

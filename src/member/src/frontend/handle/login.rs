@@ -7,7 +7,6 @@ use super::Handle;
 use super::access::Caller;
 use crate::common::authentication::{Authentication, password_hash};
 use crate::common::error::ServeError;
-use crate::frontend::proposing::check_tables;
 
 impl Handle {
     /// Authenticates a user and returns a token.
@@ -33,12 +32,14 @@ impl Handle {
                 return Err(self.rejected(Rejection::AuthFailed));
             }
 
+            caller.trail.identify(&user);
+            caller.trail.announce().await?;
             let who = Requester { user: user.clone(), revision: auth.revision() };
             // A JWT is signed locally. A simple token goes through the log, so that all members
             // learn it.
             let (token, revision) = match authentication.signed(&who, &auth, runtime) {
                 Some(token) => (token?, reader.auth().revision()),
-                None => self.issue_simple_token(caller, &user).await?,
+                None => self.issue_simple_token(&user).await?,
             };
             // Start over if the auth revision has moved, because the password may have changed
             // during the comparison.
@@ -49,14 +50,9 @@ impl Handle {
     }
 
     /// Proposes a simple token for `user`. Returns it with the auth revision at which it was made.
-    async fn issue_simple_token(
-        &self,
-        caller: &Caller,
-        user: &str,
-    ) -> Result<(Secret, u64), ServeError> {
+    async fn issue_simple_token(&self, user: &str) -> Result<(Secret, u64), ServeError> {
         let letters = Authentication::letters(self.local.runtime());
         let op = Op::Auth(AuthOp::Authenticate { user: user.to_owned(), token: letters });
-        check_tables(&self.local, &caller.claim, &op)?;
         match self.local.propose(op).await? {
             Outcome::Authenticated { token, auth_revision, .. } => Ok((token, auth_revision)),
             other => unreachable!("an authentication came to {other:?}"),
