@@ -15,7 +15,8 @@ log = Path(harness.dir, "audit.log")
 
 
 def lines(**fields):
-    found = [json.loads(it) for it in log.read_text().splitlines()]
+    path = Path(f"{log}.denied") if fields.get("outcome") == "denied" else log
+    found = [json.loads(it) for it in path.read_text().splitlines()]
     return [it for it in found if fields.items() <= it.items()]
 
 
@@ -35,6 +36,15 @@ def put_long_keys():
 def lost():
     page = urllib.request.urlopen(f"{member.url}/metrics").read().decode()
     return float(page.split("\nmainstay_audit_lines_lost_total ")[1].split()[0])
+
+
+def is_ready():
+    return until(lambda: urllib.request.urlopen(f"{member.url}/readyz"), 1)
+
+
+def tool(*words):
+    command = [harness.ctl, f"--endpoints={member.url}", *words]
+    return subprocess.run(command, capture_output=True, text=True).stdout
 
 
 member = harness.Member(f"--audit-log={log}", "--audit-reads=a/s", "--audit-ignore=a/noise,b/")
@@ -74,7 +84,7 @@ member.stop()
 check("no gap", [it["line"] for it in lines()] == list(range(1, len(lines()) + 1)))
 check("the last line shows an orderly stop", lines()[-1]["method"] == "Stop")
 for word in ("SECRET", b64("SECRET"), ann, "$2", "a/noise", "a/public"):
-    check(f"no line has {word}", word not in log.read_text())
+    check(f"no line has {word}", word not in log.read_text() + Path(f"{log}.denied").read_text())
 check("only the owner may read the file", log.stat().st_mode & 0o777 == 0o600)
 
 member = harness.Member(f"--audit-log={log}", '--log-rotation-config-json={"maxsize":1}')
@@ -104,7 +114,11 @@ for is_strict in (False, True):
     exists = "kvs" in member.post("kv/range", {"key": b64("k")})
     check(f"full disk, strict={is_strict}", ("audit" in error) == is_strict != exists, error)
     check("the lost lines are counted", until(lost))
+    check("only a strict member stops being ready", bool(is_ready()) != is_strict)
+    for words in ["doctor"], ["top", "--once"]:
+        check(f"{words[0]} agrees", ("cannot write its audit log" in tool(*words)) == is_strict)
     resource.prlimit(member.process.pid, resource.RLIMIT_FSIZE, (-1, -1))
+    check("it gets ready without a request", until(is_ready, 20))
     member.put("k")
     member.stop()
     with log.open() as file:
@@ -122,4 +136,5 @@ check("writes go on while the output hangs", lost() > 0)
 member.stop()
 member = harness.Member(f"--audit-log={log}", "--audit-strict")
 check("unless the mode is strict", "audit" in member.timed("auth/role/add", {"name": "r"})[1])
+check("a member whose strict log hangs is not ready", not is_ready())
 harness.end()

@@ -128,6 +128,13 @@ groups:
         annotations:
           summary: "{{ $labels.job }} loses its quorum if {{ $labels.value }} fails."
           runbook: "runbooks/setup.md#a-majority-runs-in-one-place"
+      - alert: MainstayAuditBlocking
+        expr: mainstay_audit_blocking == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} rejects all writes, because it cannot write its audit log."
+          runbook: "runbooks/setup.md#the-audit-log-blocks-requests"
       - alert: MainstayAuditLinesLost
         expr: increase(mainstay_audit_lines_lost_total[10m]) > 0
         labels: {severity: warning}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use checker::history::{Record, What};
 use checker::op::Reply;
 use madsim::time::TimeHandle;
-use mainstay_member::common::audit::Output;
+use mainstay_member::common::audit::Outputs;
 use serde_json::Value;
 
 use crate::runtime::trace::lock;
@@ -47,18 +47,19 @@ pub struct Acknowledged {
 }
 
 impl AuditLogs {
-    pub(super) fn output(&self, member: &str) -> Output {
+    pub(super) fn outputs(&self, member: &str) -> Outputs {
         let logs = self.clone();
         let time = TimeHandle::current();
         let place = lock(&self.0).runs.len();
         let run = Run { member: member.to_owned(), began: time.elapsed(), ..Run::default() };
         lock(&self.0).runs.push(run);
-        Box::new(move |lines| {
+        let main = Box::new(move |lines: &[u8]| {
             let run = &mut lock(&logs.0).runs[place];
             run.text += std::str::from_utf8(lines).expect("JSON is UTF-8");
             run.complete_until = std::mem::replace(&mut run.written, time.elapsed());
             Ok(())
-        })
+        });
+        Outputs { main, denials: Box::new(|_| Ok(())) }
     }
 
     pub fn expect(&self, write: Acknowledged) {
@@ -97,6 +98,9 @@ impl AuditLogs {
         for (number, text) in runs.iter().flat_map(|run| (1..).zip(run.text.lines())) {
             let line = serde_json::from_str::<Value>(text).ok().filter(|it| it["line"] == number);
             let line = line.ok_or_else(|| format!("line {number} is {text}"))?;
+            if line["outcome"] == "denied" {
+                return Err(format!("a denial takes the room of writes: {text}"));
+            }
             let puts = line["keys"].as_array().into_iter().flatten().any(|it| it["op"] == "put");
             if line["outcome"] == "ok" && (puts || line["deleted"].is_u64()) {
                 by_revision.entry(line["revision"].as_i64()).or_default().push(line);

@@ -84,11 +84,11 @@ impl World {
         let in_process = self.in_process;
         let etcd = slot.etcd.get().cloned();
         etcd.iter().for_each(|child| lock(child).running = None);
-        let audit = config.audit.clone().map(|it| (it, self.audit.output(&slot.name)));
+        let audit = config.audit.clone().map(|it| (it, self.audit.outputs(&slot.name)));
         drop(node.spawn(async move {
             let thread = runtime.thread(Executor::Serve);
             let runtime = Runtime::new(runtime);
-            let audit = audit.map(|(it, output)| Audit::start(&runtime, &config.name, &it, output));
+            let audit = audit.map(|(it, to)| Audit::start(&runtime, &config.name, &it, to));
             let serving = serve(
                 config,
                 runtime,

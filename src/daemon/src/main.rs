@@ -267,9 +267,9 @@ fn gateway(args: &[String]) -> ExitCode {
 
 fn start_audit(runtime: &Runtime, config: &config::Config) -> Result<Audit, String> {
     let Some(settings) = &config.audit else { return Ok(Audit::default()) };
-    let output =
+    let outputs =
         logging::audit::open(settings).map_err(|it| format!("{}: {it}", settings.output))?;
-    Ok(Audit::start(runtime, &config.name, settings, output))
+    Ok(Audit::start(runtime, &config.name, settings, outputs))
 }
 
 fn banner(config: &config::Config) -> String {

@@ -10,7 +10,7 @@ use http::HeaderMap;
 use http::request::Parts;
 use mainstay_command::Rejection;
 use mainstay_member::common::ServeError;
-use mainstay_member::common::audit::{Fields, Verdict};
+use mainstay_member::common::audit::{Fields, Source, Verdict};
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::ConnectionInfo;
 use mainstay_net::grpc::metrics::{Observer, OnEnd};
@@ -44,8 +44,7 @@ pub fn observer(local: &LocalMember) -> Option<Observer> {
     }
     let local = local.clone();
     Some(Arc::new(move |head: &mut Parts| {
-        let method = head.uri.path().rsplit('/').next().unwrap_or_default();
-        let trail = local.audit().trail(|| origin(head, method), ROUTINE.contains(&method));
+        let trail = local.audit().trail(|| source(&local, head));
         head.extensions.insert(trail.clone());
         let local = local.clone();
         Box::new(move |code, headers: Option<&HeaderMap>| {
@@ -57,9 +56,19 @@ pub fn observer(local: &LocalMember) -> Option<Observer> {
     }))
 }
 
-fn origin(head: &Parts, method: &str) -> Fields {
+fn source(local: &LocalMember, head: &Parts) -> Source {
+    let method = head.uri.path().rsplit('/').next().unwrap_or_default();
     let via = if head.headers.contains_key("grpcgateway-accept") { "gateway" } else { "grpc" };
-    caller(Fields::with_capacity(160).text("via", via).text("method", method), &head.extensions)
+    let fields = Fields::with_capacity(160).text("via", via).text("method", method);
+    let connection = head.extensions.get::<Arc<ConnectionInfo>>();
+    let host = connection.and_then(|it| it.address.rsplit_once(':')).map_or("", |(host, _)| host);
+    Source {
+        fields: caller(fields, &head.extensions),
+        host: host.to_owned(),
+        method: method.to_owned(),
+        is_routine: ROUTINE.contains(&method),
+        needs_user: local.reader().is_auth_enabled(),
+    }
 }
 
 /// Adds the address and the certificate of a request's connection.
@@ -92,9 +101,7 @@ fn judge(code: Code, message: &str) -> (Verdict, &str) {
 pub(super) struct Arguments {
     pub(super) fields: Fields,
     /// The user who tries to log in.
-    pub(super) user: Option<String>,
-    /// Whether the method does nothing before it proposes a command, which announces itself.
-    pub(super) only_proposes: bool,
+    pub(super) login: String,
 }
 
 impl Arguments {
@@ -107,12 +114,6 @@ impl Arguments {
                 }
             )*};
         }
-        if message.is::<pb::PutRequest>()
-            || message.is::<pb::DeleteRangeRequest>()
-            || message.is::<pb::LeaseGrantRequest>()
-        {
-            return Self { only_proposes: true, ..Self::default() };
-        }
         fields! {
             MemberAddRequest => |to, it| to.text("urls", &it.peer_urls.join(",")),
             MemberUpdateRequest => |to, it| {
@@ -124,7 +125,7 @@ impl Arguments {
             AuthUserGetRequest => |to, it| to.text("target", &it.name),
             AuthRoleGetRequest => |to, it| to.text("role", &it.role),
         }
-        let user = message.downcast_ref().map(|it: &pb::AuthenticateRequest| it.name.clone());
-        Self { user, ..Self::default() }
+        let login = message.downcast_ref().map(|it: &pb::AuthenticateRequest| it.name.clone());
+        Self { login: login.unwrap_or_default(), ..Self::default() }
     }
 }

@@ -59,7 +59,7 @@ impl Cluster for Api {
         let mut urls = request.peer_urls;
         urls.sort();
         let (member, members) =
-            self.admin(&caller)?.member_add(urls, request.is_learner).await.map_err(fail)?;
+            self.admin(&caller).await?.member_add(urls, request.is_learner).await.map_err(fail)?;
         Ok(Response::new(pb::MemberAddResponse {
             header: self.cluster_header(),
             member: Some(convert(member)),
@@ -73,7 +73,7 @@ impl Cluster for Api {
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let id = NodeId(request.into_inner().id);
-        let members = self.admin(&caller)?.member_remove(id).await.map_err(fail)?;
+        let members = self.admin(&caller).await?.member_remove(id).await.map_err(fail)?;
         Ok(Response::new(pb::MemberRemoveResponse {
             header: self.cluster_header(),
             members: convert_all(members),
@@ -93,7 +93,7 @@ impl Cluster for Api {
         }
         let id = NodeId(request.id);
         let members =
-            self.admin(&caller)?.member_update(id, request.peer_urls).await.map_err(fail)?;
+            self.admin(&caller).await?.member_update(id, request.peer_urls).await.map_err(fail)?;
         Ok(Response::new(pb::MemberUpdateResponse {
             header: self.cluster_header(),
             members: convert_all(members),
@@ -120,7 +120,7 @@ impl Cluster for Api {
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let id = NodeId(request.into_inner().id);
-        let members = self.admin(&caller)?.member_promote(id).await.map_err(fail)?;
+        let members = self.admin(&caller).await?.member_promote(id).await.map_err(fail)?;
         Ok(Response::new(pb::MemberPromoteResponse {
             header: self.cluster_header(),
             members: convert_all(members),

@@ -106,7 +106,7 @@ impl Maintenance for Api {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        self.admin(&caller)?.defragment().await.map_err(fail)?;
+        self.admin(&caller).await?.defragment().await.map_err(fail)?;
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
@@ -115,7 +115,7 @@ impl Maintenance for Api {
         request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let hash = self.admin(&caller)?.hash().await.map_err(fail)?;
+        let hash = self.admin(&caller).await?.hash().await.map_err(fail)?;
         Ok(Response::new(pb::HashResponse { header: self.header_now(), hash }))
     }
 
@@ -125,7 +125,7 @@ impl Maintenance for Api {
     ) -> Result<Response<pb::HashKvResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let revision = request.into_inner().revision;
-        let hash = self.admin(&caller)?.hash_kv(revision).await.map_err(fail)?;
+        let hash = self.admin(&caller).await?.hash_kv(revision).await.map_err(fail)?;
         Ok(Response::new(pb::HashKvResponse {
             header: self.header_now(),
             hash: hash.hash,
@@ -155,7 +155,7 @@ impl Maintenance for Api {
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let to = NodeId(request.into_inner().target_id);
-        self.admin(&caller)?.transfer_leader(to).await.map_err(fail)?;
+        self.admin(&caller).await?.transfer_leader(to).await.map_err(fail)?;
         Ok(Response::new(pb::MoveLeaderResponse { header: None }))
     }
 
@@ -167,18 +167,20 @@ impl Maintenance for Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let version = match DowngradeAction::try_from(request.action) {
-            Ok(DowngradeAction::Cancel) => match self.admin(&caller)?.cancel_downgrade().await {
-                // As in etcd, having nothing to cancel is logged but is no error for the client.
-                Err(error @ ServeError::DowngradeError(_)) => {
-                    let error = fail(error);
-                    tracing::warn!(error = error.message(), "failed to cancel downgrade");
-                    self.handle.status(&caller).map_err(fail)?.members.version()
+            Ok(DowngradeAction::Cancel) => {
+                match self.admin(&caller).await?.cancel_downgrade().await {
+                    // As in etcd, having nothing to cancel is logged but is no error for the client.
+                    Err(error @ ServeError::DowngradeError(_)) => {
+                        let error = fail(error);
+                        tracing::warn!(error = error.message(), "failed to cancel downgrade");
+                        self.handle.status(&caller).map_err(fail)?.members.version()
+                    }
+                    cancelled => cancelled.map_err(fail)?,
                 }
-                cancelled => cancelled.map_err(fail)?,
-            },
+            }
             Ok(action) => {
                 let start = action == DowngradeAction::Enable;
-                let lowered = self.admin(&caller)?.downgrade(&request.version, start).await;
+                let lowered = self.admin(&caller).await?.downgrade(&request.version, start).await;
                 Some(lowered.map_err(fail)?)
             }
             Err(_) => return Err(Status::unknown("etcdserver: unknown method")),

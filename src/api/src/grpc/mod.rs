@@ -205,21 +205,19 @@ impl Api {
         if let Some(head) = unknown {
             self.recognise(&caller.claim, head.metadata.as_ref(), &head.extensions);
         }
-        if let Some(Arguments { fields, user, only_proposes }) = arguments {
-            let user = user.or_else(|| self.handle.user(caller.credentials()));
-            caller.trail.identify(&user.unwrap_or_default());
-            caller.trail.describe(fields);
-            if !only_proposes {
-                Box::pin(caller.trail.announce()).await.map_err(fail)?;
+        if let Some(Arguments { fields, login }) = arguments {
+            if let Some(user) = self.handle.user(caller.credentials()) {
+                caller.trail.identify(&user);
             }
+            caller.trail.describe(fields, login);
         }
         Ok(caller)
     }
 
     /// Returns the interface for administrative operations. Fails unless the caller is an
     /// administrator.
-    fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, Status> {
-        self.handle.admin(caller).map_err(fail)
+    async fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, Status> {
+        self.handle.admin(caller).await.map_err(fail)
     }
 }
 

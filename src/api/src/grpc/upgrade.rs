@@ -25,7 +25,8 @@ impl Upgrade for Api {
         request: Request<FenceChange>,
     ) -> Result<Response<pb::ChangeFenceResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let fence = self.admin(&caller)?.change_fence(request.into_inner()).await.map_err(fail)?;
+        let fence =
+            self.admin(&caller).await?.change_fence(request.into_inner()).await.map_err(fail)?;
         Ok(Response::new(pb::ChangeFenceResponse { fence }))
     }
 
@@ -34,7 +35,7 @@ impl Upgrade for Api {
         request: Request<pb::FinalizeUpgradeRequest>,
     ) -> Result<Response<pb::FinalizeUpgradeResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let levels = self.admin(&caller)?.finalize_upgrade().await.map_err(fail)?;
+        let levels = self.admin(&caller).await?.finalize_upgrade().await.map_err(fail)?;
         Ok(Response::new(pb::FinalizeUpgradeResponse {
             previous_level: levels.before.get(),
             cluster_level: levels.after.get(),

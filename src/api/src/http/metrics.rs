@@ -535,6 +535,8 @@ fn process(page: &mut Page, local: &LocalMember) {
     );
     let help = "Lines of the audit log that could not be written.";
     page.counter("mainstay_audit_lines_lost_total", help, local.audit().lost_lines());
+    let help = "1 while a strict audit log rejects requests, because it cannot be written.";
+    page.gauge("mainstay_audit_blocking", help, u8::from(local.audit().is_blocking()));
     let Some(process) = local.runtime().process() else { return };
     let help = "Log lines that could not be written.";
     page.counter("mainstay_log_lines_lost_total", help, process.lost_lines);

@@ -42,6 +42,11 @@ impl Stats {
         Some(Notice::warning("BACKUP", format!("A backup of {name} has been due for {delay}")))
     }
 
+    pub fn blocking_audit(&self, name: &str) -> Option<Notice> {
+        let text = format!("{name} rejects all writes, because it cannot write its audit log");
+        self.audit_is_blocking.then(|| Notice::error("AUDIT", text))
+    }
+
     /// Returns the problems that a member's metrics show. `name` is the member's name in messages.
     pub fn notices(&self, name: &str) -> Vec<Notice> {
         let mut all = Vec::from_iter(self.split(name));
@@ -55,6 +60,7 @@ impl Stats {
         if self.disk_is_short {
             all.push(Notice::error("DISK", format!("{name} has little disk space left")));
         }
+        all.extend(self.blocking_audit(name));
         for flag in &self.dead_certificates {
             let text = format!("--{flag} of {name} is expired or not usable");
             all.push(Notice::error("CERTIFICATE", text));

@@ -46,6 +46,8 @@ pub struct Stats {
     pub disk_hangs: Option<f64>,
     /// Whether the free disk space is below the reserve.
     pub disk_is_short: bool,
+    /// Whether a strict audit log rejects requests.
+    pub audit_is_blocking: bool,
     /// The flags whose certificate files have expired or cannot be used. Always empty for etcd.
     pub dead_certificates: Vec<String>,
     /// The recent changes of the leader.
@@ -116,6 +118,7 @@ impl Stats {
                 .value("mainstay_disk_wait_seconds")
                 .filter(|it| Some(*it) > election_timeout),
             disk_is_short: now.value("mainstay_disk_short") == Some(1.0),
+            audit_is_blocking: now.value("mainstay_audit_blocking") == Some(1.0),
             dead_certificates: now
                 .by_label("mainstay_certificate_not_after_seconds", "flag")
                 .into_iter()

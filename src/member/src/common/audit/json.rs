@@ -10,6 +10,9 @@ use mainstay_runtime::timestamp;
 /// Longer names and messages are cut, because a client without a login can choose them.
 const TEXT_BYTES_MAX: usize = 1024;
 
+/// The limit for the texts and the key in the short form of a line.
+const SHORT_BYTES_MAX: usize = 128;
+
 /// Longer keys are cut, because one watch could otherwise fill the queue.
 const KEY_BYTES_MAX: usize = 2048;
 
@@ -36,12 +39,24 @@ impl Fields {
     /// Adds a string, unless it is empty.
     #[must_use]
     pub fn text(self, name: &str, value: &str) -> Self {
+        self.text_within(name, value, TEXT_BYTES_MAX)
+    }
+
+    pub(super) fn short_text(self, name: &str, value: &str) -> Self {
+        self.text_within(name, value, SHORT_BYTES_MAX)
+    }
+
+    fn text_within(self, name: &str, value: &str, bytes_max: usize) -> Self {
         // Cut at the last character boundary within the limit.
-        let mut ends = (1..=value.len().min(TEXT_BYTES_MAX)).rev();
+        let mut ends = (1..=value.len().min(bytes_max)).rev();
         match ends.find_map(|end| value.get(..end)) {
             Some(value) => self.whole_text(name, value),
             None => self,
         }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0.len()
     }
 
     /// Adds a number or a boolean.
@@ -64,7 +79,16 @@ impl Fields {
     }
 
     /// Adds the array `keys`, unless it is empty.
-    pub(super) fn keys(mut self, keys: &[Access]) -> Self {
+    pub(super) fn keys(self, keys: &[Access]) -> Self {
+        self.keys_within(keys, KEY_BYTES_MAX)
+    }
+
+    /// Like [`Fields::keys`], with only the beginning of the first element.
+    pub(super) fn first_key(self, keys: &[Access]) -> Self {
+        self.keys_within(&keys[..keys.len().min(1)], SHORT_BYTES_MAX)
+    }
+
+    fn keys_within(mut self, keys: &[Access], bytes_max: usize) -> Self {
         if keys.is_empty() {
             return self;
         }
@@ -73,12 +97,12 @@ impl Fields {
         for Access { op, range } in keys {
             self = self.raw(&[before, "{\"op\":\"", op, "\""]);
             self = match range {
-                KeyRange::One(key) => self.key("key", key),
+                KeyRange::One(key) => self.key("key", key, bytes_max),
                 KeyRange::Span { start, end: RangeEnd::Open } => {
-                    self.key("key", start).key("end", b"")
+                    self.key("key", start, bytes_max).key("end", b"", bytes_max)
                 }
                 KeyRange::Span { start, end: RangeEnd::Before(end) } => {
-                    self.key("key", start).key("end", end)
+                    self.key("key", start, bytes_max).key("end", end, bytes_max)
                 }
             };
             self = self.raw(&["}"]);
@@ -88,9 +112,9 @@ impl Fields {
     }
 
     /// Unlike base64, Latin-1 keeps the order, so a query can still compare a key with a range.
-    fn key(self, name: &str, key: &[u8]) -> Self {
-        if key.len() > KEY_BYTES_MAX {
-            let cut = self.key(name, &key[..KEY_BYTES_MAX]);
+    fn key(self, name: &str, key: &[u8], bytes_max: usize) -> Self {
+        if key.len() > bytes_max {
+            let cut = self.key(name, &key[..bytes_max], bytes_max);
             return cut.number(&format!("{name}_bytes"), key.len());
         }
         if let Ok(text) = std::str::from_utf8(key) {

@@ -13,6 +13,7 @@ use mainstay_command::{
 use mainstay_store::machine::RELEASED_KEYS_MAX;
 use mainstay_types::Revision;
 
+use super::denials::Kind;
 use super::json::Access;
 use super::{Fields, Log, lock};
 use crate::common::error::ServeError;
@@ -23,6 +24,9 @@ const LISTED_BYTES_MAX: usize = 16 << 10;
 
 /// What a listed key counts against `LISTED_BYTES_MAX` beyond its own bytes.
 const KEY_OVERHEAD_BYTES: usize = 16;
+
+/// A longer denial gets the short form, which JSON's escapes can blow up to about 3 KB.
+const DENIAL_BYTES_MAX: usize = 1024;
 
 /// The initial capacity of a line. Most lines need no more.
 const LINE_BYTES: usize = 320;
@@ -78,25 +82,114 @@ impl Verdict {
 #[derive(Clone, Default)]
 pub struct Trail(Option<Arc<Request>>);
 
+/// What is known about a request when it arrives.
+#[derive(Default)]
+pub struct Source {
+    /// The fields that all its lines have.
+    pub fields: Fields,
+    /// The caller's address without the port.
+    pub host: String,
+    pub method: String,
+    /// Whether it gets no line unless it is denied or opens an [`Entry`].
+    pub is_routine: bool,
+    /// Whether the member serves only known callers.
+    pub needs_user: bool,
+}
+
 struct Request {
     log: Arc<Log>,
-    origin: Fields,
-    is_routine: bool,
+    source: Source,
+    /// Set once the caller is known. It is empty if authentication is off.
     user: OnceLock<String>,
     /// The arguments, once the request is admitted.
-    details: OnceLock<Fields>,
+    details: OnceLock<Details>,
     has_entry: AtomicBool,
+    is_announced: AtomicBool,
     is_strict: AtomicBool,
 }
 
+#[derive(Default)]
+struct Details {
+    fields: Fields,
+    /// The name with which the caller tries to log in.
+    login: String,
+}
+
+/// A line that is not formatted yet.
+struct Line<'a> {
+    op: Option<&'a Op>,
+    keys: Vec<Access>,
+    ending: &'a Ending,
+}
+
 impl Request {
-    fn fields(&self) -> Fields {
-        let user = self.user.get().map_or("", String::as_str);
-        let fields = Fields::with_capacity(LINE_BYTES).and(&self.origin).text("user", user);
-        match self.details.get() {
-            Some(details) => fields.and(details),
-            None => fields,
+    fn is_from_stranger(&self) -> bool {
+        self.source.needs_user && self.user.get().is_none()
+    }
+
+    fn user_name(&self) -> &str {
+        let login = self.details.get().map(|it| &it.login);
+        self.user.get().filter(|it| !it.is_empty()).or(login).map_or("", String::as_str)
+    }
+
+    /// Sends the last line of an access to the output where it belongs.
+    fn record(&self, mut line: Line<'_>) {
+        // A member that lags may take a new user for a stranger, whose deletions must not get lost.
+        let is_strangers = self.is_from_stranger() && line.ending.released.is_empty();
+        if line.ending.verdict != Verdict::Denied && !is_strangers {
+            return self.log.main.push(&self.format(&mut line));
         }
+
+        let is_listed = lock(&self.log.tally).note(Kind {
+            host: self.source.host.clone(),
+            user: self.user.get().cloned().unwrap_or_default(),
+            method: self.source.method.clone(),
+        });
+        if is_listed {
+            let whole = self.format(&mut line);
+            let fits = whole.bytes() <= DENIAL_BYTES_MAX;
+            self.log.denials.push(&if fits { whole } else { self.format_short(&line) });
+        }
+    }
+
+    /// In strict mode, writes a line with the outcome `started`, and waits for the output.
+    async fn announce(&self, op: Option<&Op>, keys: Vec<Access>) -> Result<(), ServeError> {
+        let ending = &Ending { verdict: Verdict::Started, ..Ending::default() };
+        self.log.main.write(&self.format(&mut Line { op, keys, ending })).await
+    }
+
+    fn must_announce(&self) -> bool {
+        self.is_strict.load(Relaxed) && !self.is_from_stranger()
+    }
+
+    fn format(&self, Line { op, keys, ending }: &mut Line<'_>) -> Fields {
+        let mut fields = Fields::with_capacity(LINE_BYTES).and(&self.source.fields);
+        fields = fields.text("user", self.user_name());
+        if let Some(details) = self.details.get() {
+            fields = fields.and(&details.fields);
+        }
+        if let Some(op) = op {
+            fields = describe(fields, op);
+        }
+        let is_summarised = summarise(keys);
+        fields = fields.keys(keys);
+        if is_summarised || ending.may_lack_released_keys() {
+            fields = fields.number("truncated", true);
+        }
+        if ending.deleted > 0 {
+            fields = fields.number("deleted", ending.deleted);
+        }
+        fields = fields.text("outcome", ending.verdict.name()).text("error", &ending.error);
+        if let Some(revision) = ending.revision {
+            fields = fields.number("revision", revision.0);
+        }
+        fields
+    }
+
+    fn format_short(&self, Line { keys, ending, .. }: &Line<'_>) -> Fields {
+        let fields = self.source.fields.clone().short_text("user", self.user_name());
+        let fields = fields.first_key(keys).number("truncated", true);
+        fields.text("outcome", ending.verdict.name()).short_text("error", &ending.error)
     }
 }
 
@@ -107,45 +200,52 @@ impl std::fmt::Debug for Trail {
 }
 
 impl Trail {
-    pub(super) fn new(log: &Arc<Log>, origin: Fields, is_routine: bool) -> Self {
+    pub(super) fn new(log: &Arc<Log>, source: Source) -> Self {
         Self(Some(Arc::new(Request {
             log: log.clone(),
-            origin,
-            is_routine,
+            source,
             user: OnceLock::new(),
             details: OnceLock::new(),
             has_entry: AtomicBool::new(false),
+            is_announced: AtomicBool::new(false),
             is_strict: AtomicBool::new(log.is_strict),
         })))
     }
 
-    /// Adds the user to all later lines. A member that lags may only recognise it on a retry.
+    pub(crate) fn is_on(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Adds a `user` who exists to all later lines. An empty one means that authentication is off.
+    /// A member that lags may only recognise the user on a retry.
     pub fn identify(&self, user: &str) {
         if let Some(request) = &self.0
-            && !user.is_empty()
+            && (request.source.needs_user || !user.is_empty())
         {
             request.user.get_or_init(|| user.to_owned());
         }
     }
 
-    /// Adds the arguments to all later lines.
-    pub fn describe(&self, details: Fields) {
+    /// Adds the arguments to all later lines. `login` is a name that the caller has yet to prove.
+    pub fn describe(&self, fields: Fields, login: String) {
         if let Some(request) = &self.0 {
-            request.details.get_or_init(|| details);
+            request.details.get_or_init(|| Details { fields, login });
         }
     }
 
-    /// In strict mode, records that a request is about to run.
+    /// In strict mode, records that a request is about to run. Call it once the caller has been
+    /// authorised, or anybody could fill the log. Commands announce themselves.
     ///
     /// # Errors
     /// If the output does not take the line. The request must not run then.
-    pub async fn announce(&self) -> Result<(), ServeError> {
+    pub(crate) async fn announce(&self) -> Result<(), ServeError> {
         let Some(request) = &self.0 else { return Ok(()) };
-        if !request.log.is_strict || request.is_routine {
-            return Ok(());
+        let is_due = !request.source.is_routine && !request.is_announced.load(Relaxed);
+        if is_due && request.must_announce() {
+            Box::pin(request.announce(None, Vec::new())).await?;
+            request.is_announced.store(true, Relaxed);
         }
-        let line = request.fields().text("outcome", Verdict::Started.name());
-        request.log.write(&line).await
+        Ok(())
     }
 
     /// Records that the request begins to follow the changes of `range`.
@@ -166,10 +266,12 @@ impl Trail {
     pub fn end(&self, verdict: Verdict, error: &str, revision: impl FnOnce() -> Revision) {
         if let Some(request) = &self.0
             && !request.has_entry.load(Relaxed)
-            && (!request.is_routine || verdict == Verdict::Denied)
+            && (!request.source.is_routine || verdict == Verdict::Denied)
         {
-            let fields = request.fields().text("outcome", verdict.name()).text("error", error);
-            request.log.push(&fields.number("revision", revision().0), None);
+            let error = error.to_owned();
+            let revision = Some(revision());
+            let ending = &Ending { verdict, error, revision, ..Ending::default() };
+            request.record(Line { op: None, keys: Vec::new(), ending });
         }
     }
 
@@ -204,6 +306,13 @@ impl Subject {
             Self::Command(_) => Vec::new(),
             Self::Read(range) => vec![Access::new("read", range.clone())],
             Self::Watch(range) => vec![Access::new("watch", range.clone())],
+        }
+    }
+
+    fn op(&self) -> Option<&Op> {
+        match self {
+            Self::Command(op) => Some(op),
+            Self::Read(_) | Self::Watch(_) => None,
         }
     }
 
@@ -269,10 +378,12 @@ impl Ending {
 
 /// Like [`Trail::announce`], for the line of an `entry`.
 pub(crate) async fn announce(entry: Option<&Arc<Entry>>) -> Result<(), ServeError> {
-    let Some(entry) = entry.filter(|it| it.request.is_strict.load(Relaxed)) else { return Ok(()) };
-    let line = entry.line(&Ending { verdict: Verdict::Started, ..Ending::default() });
-    let Some(line) = line else { return Ok(()) };
-    Box::pin(entry.request.log.write(&line)).await
+    let Some(entry) = entry.filter(|it| it.request.must_announce()) else { return Ok(()) };
+    let keys = entry.subject.keys(&[]);
+    if !entry.is_wanted(&keys) {
+        return Ok(());
+    }
+    Box::pin(entry.request.announce(entry.subject.op(), keys)).await
 }
 
 impl Entry {
@@ -307,33 +418,6 @@ impl Entry {
         *lock(&self.ending) = Ending { verdict, error, ..Ending::default() };
     }
 
-    /// Returns `None` if the settings leave this line out. A denied request always gets its line.
-    fn line(&self, ending: &Ending) -> Option<Fields> {
-        let mut keys = self.subject.keys(&ending.branches);
-        ending.add_released(&mut keys);
-        if !self.is_wanted(&keys) && ending.verdict != Verdict::Denied {
-            return None;
-        }
-
-        let mut fields = self.request.fields();
-        if let Subject::Command(op) = &self.subject {
-            fields = describe(fields, op);
-        }
-        let is_summarised = summarise(&mut keys);
-        fields = fields.keys(&keys);
-        if is_summarised || ending.may_lack_released_keys() {
-            fields = fields.number("truncated", true);
-        }
-        if ending.deleted > 0 {
-            fields = fields.number("deleted", ending.deleted);
-        }
-        fields = fields.text("outcome", ending.verdict.name()).text("error", &ending.error);
-        if let Some(revision) = ending.revision {
-            fields = fields.number("revision", revision.0);
-        }
-        Some(fields)
-    }
-
     /// Returns `true` if the settings ask for a line about this access to `keys`.
     fn is_wanted(&self, keys: &[Access]) -> bool {
         let is_read = self.subject.is_read();
@@ -350,8 +434,11 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        if let Some(line) = self.line(&lock(&self.ending)) {
-            self.request.log.push(&line, None);
+        let ending = &*lock(&self.ending);
+        let mut keys = self.subject.keys(&ending.branches);
+        ending.add_released(&mut keys);
+        if self.is_wanted(&keys) || ending.verdict == Verdict::Denied {
+            self.request.record(Line { op: self.subject.op(), keys, ending });
         }
     }
 }

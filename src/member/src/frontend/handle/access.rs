@@ -137,7 +137,9 @@ impl Handle {
     ) -> Result<Requester, ServeError> {
         let authentication = self.local.resources().authentication();
         let who = authentication.identify(&caller.credentials, auth, self.local.runtime())?;
-        caller.trail.identify(&who.user);
+        if caller.trail.is_on() && (!auth.is_enabled() || auth.user(&who.user).is_some()) {
+            caller.trail.identify(&who.user);
+        }
         Ok(who)
     }
 
@@ -185,7 +187,8 @@ impl Handle {
     }
 
     /// Authorises a write of keys before it is proposed. This member may lag, so it catches up
-    /// before it denies, and the machine checks again. Other commands name no keys.
+    /// before it denies, and the machine checks again. Other commands name no keys, so they need
+    /// this only to keep a denied request from being announced in the audit log.
     pub(super) async fn permit_write<'a>(
         &self,
         caller: &Caller,
@@ -193,7 +196,8 @@ impl Handle {
     ) -> Result<Permitted<'a, Arc<Command>>, ServeError> {
         let names_keys = matches!(command.op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_));
         let check = || Box::pin(self.check_write(caller, command));
-        if names_keys && self.is_auth_enabled() && check().await.is_err() {
+        let is_needed = names_keys || caller.trail.is_on();
+        if is_needed && self.is_auth_enabled() && check().await.is_err() {
             self.read_barrier(caller).await?;
             check().await?;
         }
@@ -237,9 +241,10 @@ impl Handle {
     /// which may be outdated. So each operation is authorised again in log order.
     ///
     /// # Errors
-    /// When the caller is not an administrator.
-    pub fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, ServeError> {
+    /// When the caller is not an administrator, or a strict audit log cannot be written.
+    pub async fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, ServeError> {
         let by = self.principal(caller, Auth::permits_admin)?;
+        caller.trail.announce().await?;
         Ok(Admin::new(self, caller, by))
     }
 

@@ -227,7 +227,9 @@ impl Handle {
         check: impl FnOnce(&Auth, &Requester) -> Result<(), Rejection>,
     ) -> Result<Arc<Auth>, ServeError> {
         self.local.read_barrier().await?;
-        self.permit(caller, check)
+        let auth = self.permit(caller, check)?;
+        caller.trail.announce().await?;
+        Ok(auth)
     }
 
     /// Waits until this member has applied everything that was committed at the time of the call.
@@ -254,6 +256,7 @@ impl Handle {
     pub async fn backup(&self, caller: &Caller) -> Result<BackupStream, ServeError> {
         self.check_not_corrupt()?;
         let auth = self.permit_local_admin(caller).await?;
+        caller.trail.announce().await?;
         let backup = BackupStream::open(self.local.clone(), caller.origin).await?;
         self.recheck_permission(caller, &auth, Auth::permits_admin)?;
         Ok(backup)

@@ -91,6 +91,13 @@ fn member_health(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<(), Ga
             .step("Name the members' --listen-metrics-urls", facts.command(&again));
     }
 
+    if let Some(notice) = facts.stats(seen).blocking_audit(&name) {
+        check
+            .add(Error, runbook::AUDIT, format!("{}.", notice.text))
+            .why("With --audit-strict, no request runs without its line.")
+            .act(facts, seen, "Its log has the error, unless the output hangs", Action::ReadLog);
+    }
+
     if !facts.now.has_leader() {
         return Ok(());
     }

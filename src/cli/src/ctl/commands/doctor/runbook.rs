@@ -19,6 +19,7 @@ runbooks! {
     ACCESS = "setup.md#the-doctor-cannot-examine-a-member",
     ALL_DAMAGED = "damaged-member.md#all-stores-are-damaged",
     ARCHIVE = "archive.md",
+    AUDIT = "setup.md#the-audit-log-blocks-requests",
     BACKUP = "bad-backup.md",
     CA = "expired-certificate.md#the-certificate-of-a-ca",
     CERTIFICATE = "expired-certificate.md#the-certificate-of-a-member-or-a-client",
