@@ -4,7 +4,7 @@
 {{- fail "The name must begin with a letter, and have no dot and at most 37 characters." }}
 {{- end }}
 {{- $reserved := print "^(name|at|join|founder|from-.*|config-file|read-replica|max-learners"
-  "|force-new-cluster|unsafe-no-fsync|auto-repair|strict-reconfig-check|format-level-max"
+  "|force-new-cluster|unsafe-no-fsync|auto-repair|strict-reconfig-check|format-level-max|require-auth"
   "|initial-cluster.*|discovery.*|peer-.*|.*-dir|.*-urls"
   "|cert-file|key-file|trusted-ca-file|client-cert-auth)$" }}
 {{- range keys .Values.flags }}

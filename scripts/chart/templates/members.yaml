@@ -46,6 +46,9 @@ spec:
             - --{{ default "client-" $prefix }}crl-file=/etc/mainstay/revoked/serials
             {{- end }}
             {{- end }}
+            {{- if and .Values.auth.enabled (not .Values.tls.plainClients) }}
+            - --require-auth
+            {{- end }}
             # DNS learns a pod's new address late, and only members have certificates of this CA.
             - --peer-skip-client-san-verification
           args: {{ include "mainstay.flags" . }}

@@ -145,7 +145,7 @@ pub(super) const OURS: &str = "at audit-ignore audit-log audit-reads audit-stric
     auto-defrag auto-disarm-nospace auto-repair backup-count backup-dir backup-interval \
     enable-status-page failure-domain from-snapshot \
     etcd-programs format-level-max founder from-archive join memory-budget-bytes read-replica \
-    peer-cert-names-member scrub-interval serving-threads switch-port-offset";
+    peer-cert-names-member require-auth scrub-interval serving-threads switch-port-offset";
 
 /// The values that etcd must not get. With the second one, etcd 3.5 refuses to start on v2 keys.
 pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 3] = [
@@ -533,6 +533,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "Number of years for which self-signed certificates are valid."),
     flag("peer-crl-file", SECURITY, Text(|r| &mut r.peer_crl_file), Fills("peer_tls.crl_file"),
         "File with the revoked certificates of members, in DER or PEM format."),
+    flag("require-auth", SECURITY, Bool(|r| &mut r.require_auth), Fills("require_auth"),
+        "Serve only a certificate named root until authentication is on, and keep it on."),
     flag("peer-cert-names-member", SECURITY, Bool(|r| &mut r.peer_cert_names_member),
         Fills("peer_cert_names_member"),
         "Let a peer speak only for the member whose name is the common name of its certificate."),

@@ -185,6 +185,7 @@ raw! {
     log_level: String = "info",
     log_format: String = "json",
     peer_cert_names_member: bool = false,
+    require_auth: bool = false,
     audit_log: String = "",
     audit_reads: Vec<String> = Vec::new(),
     audit_ignore: Vec<String> = Vec::new(),

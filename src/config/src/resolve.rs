@@ -392,6 +392,7 @@ fn assemble(
         enable_pprof: raw.enable_pprof,
         metrics_extensive: raw.metrics == "extensive",
         peer_cert_names_member: raw.peer_cert_names_member,
+        require_auth: raw.require_auth,
         audit: logging.audit,
         log_level: logging.level,
         log_format: logging.format,

@@ -205,6 +205,8 @@ pub struct Config {
     pub enable_pprof: bool,
     pub enable_status_page: bool,
     pub peer_cert_names_member: bool,
+    /// Whether only a certificate named root is served while authentication is off.
+    pub require_auth: bool,
     /// `None` if the audit log is off.
     pub audit: Option<crate::AuditSettings>,
     /// Whether the server measures the duration of gRPC calls in a histogram.

@@ -67,7 +67,7 @@ fn source(local: &LocalMember, head: &Parts) -> Source {
         host: host.to_owned(),
         method: method.to_owned(),
         is_routine: ROUTINE.contains(&method),
-        needs_user: local.reader().is_auth_enabled(),
+        needs_user: local.limits().requires_auth || local.reader().is_auth_enabled(),
     }
 }
 

@@ -27,7 +27,7 @@ impl Health for Api {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        self.admit(&request, ServedBy::Voter).await?;
+        self.admit(&request, ServedBy::Probe).await?;
         if is_known(&request.into_inner().service) {
             Ok(Response::new(HealthCheckResponse { status: ServingStatus::Serving as i32 }))
         } else {
@@ -39,7 +39,7 @@ impl Health for Api {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        self.admit(&request, ServedBy::Voter).await?;
+        self.admit(&request, ServedBy::Probe).await?;
         let serving = HealthCheckResponse { status: ServingStatus::Serving as i32 };
         Ok(Response::new(HealthListResponse { statuses: [(String::new(), serving)].into() }))
     }
@@ -50,7 +50,7 @@ impl Health for Api {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        self.admit(&request, ServedBy::Voter).await?;
+        self.admit(&request, ServedBy::Probe).await?;
         let known = is_known(&request.into_inner().service);
         let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
         let (updates, stream) = mpsc::channel(1);

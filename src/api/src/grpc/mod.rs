@@ -128,6 +128,8 @@ enum ServedBy {
     Voter,
     /// Learners serve the method, too.
     Anyone,
+    /// Like `Voter`, for a method that only reports the member's health.
+    Probe,
 }
 
 struct RequestHead {
@@ -169,7 +171,9 @@ impl Api {
         let arguments = trail.map(|_| Arguments::of(request.get_ref()));
         let admission = Admission {
             trail: trail.cloned().unwrap_or_default(),
-            voters_only: kind == ServedBy::Voter,
+            voters_only: kind != ServedBy::Anyone,
+            is_probe: kind == ServedBy::Probe,
+            certificate: request.extensions().get().cloned(),
             garbled_version: version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()),
             wants_leader: wants_leader(request),
             credentials: credentials(

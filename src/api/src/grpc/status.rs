@@ -29,7 +29,8 @@ pub(crate) fn status(error: &ServeError) -> Status {
         ServeError::NoBackup(why) => {
             return Status::failed_precondition(format!("mainstay: {why}"));
         }
-        ServeError::NotUpgraded(..) => {
+        ServeError::AwaitsAuth => return Status::permission_denied(format!("mainstay: {error}")),
+        ServeError::NotUpgraded(..) | ServeError::KeepsAuth => {
             return Status::failed_precondition(format!("mainstay: {error}"));
         }
         ServeError::NotDefragmented(why) => return Status::unknown(format!("mainstay: {why}")),

@@ -114,6 +114,10 @@ pub enum ServeError {
          members, and try again"
     )]
     NotUpgraded(FormatLevel, String),
+    #[error("until authentication is on, this member serves only root's certificate")]
+    AwaitsAuth,
+    #[error("authentication stays on while this member has --require-auth")]
+    KeepsAuth,
     /// The downgrade must not start.
     #[error("{0}")]
     DowngradeError(DowngradeError),

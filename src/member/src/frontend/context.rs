@@ -22,6 +22,8 @@ pub struct Limits {
     pub learners_max: u32,
     /// Whether this member serves all requests while it is a learner.
     pub read_replica: bool,
+    /// Whether only a certificate named root is served while authentication is off.
+    pub requires_auth: bool,
     /// True if membership changes that endanger the quorum are rejected.
     pub strict_reconfig: bool,
     /// The store's quota in bytes; `None` for no limit.

@@ -174,6 +174,7 @@ fn limits(config: &Config) -> Limits {
         supported_level: config.supported_level(),
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         read_replica: config.read_replica,
+        requires_auth: config.require_auth,
         strict_reconfig: config.strict_reconfig_check,
         quota_bytes: config.quota_backend_bytes,
         quota_configured,

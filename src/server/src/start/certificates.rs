@@ -57,6 +57,11 @@ impl Certificates {
             /* check_address */ false,
             &platform,
         )?;
+        if config.require_auth && !(client.is_some() && config.client_tls.client_cert_auth) {
+            let text = "--require-auth needs a client URL with https and --client-cert-auth, or \
+                        not even root could get in";
+            return Err(StartError::Bootstrap(text.to_owned()));
+        }
         let peer = server_tls(
             &config.peer_tls,
             &config.listen_peer_urls,

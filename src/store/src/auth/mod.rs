@@ -56,7 +56,7 @@ mod tokens;
 pub use known::Known;
 pub use permissions::Permissions;
 pub use permits::LeaseKeys;
-pub use table::{Auth, Change, Version};
+pub use table::{Auth, Change, ROOT, Version};
 pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};
 
 /// The sender of a request, as identified by the member that received it. The default value means

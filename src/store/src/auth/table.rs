@@ -23,7 +23,7 @@ use super::permissions::{Permissions, is_grantable};
 use super::tokens::Epoch;
 
 /// The name of the user and of the role with all permissions.
-pub(crate) const ROOT: &str = "root";
+pub const ROOT: &str = "root";
 
 /// The auth revision of a table without any change.
 const FIRST_REVISION: u64 = 1;

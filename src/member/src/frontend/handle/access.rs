@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use mainstay_budget::Claim;
 use mainstay_command::{Command, KeyRange, Op, Rejection, Txn};
+use mainstay_net::tls::PeerIdentity;
 use mainstay_runtime::timeout;
-use mainstay_store::auth::{Auth, Principal, Requester};
+use mainstay_store::auth::{Auth, Principal, ROOT, Requester};
 use mainstay_types::Origin;
 
 use super::Handle;
@@ -56,6 +57,10 @@ pub struct Admission {
     pub garbled_version: bool,
     /// Whether the client has set `hasleader`, asking for an error if this member has no leader.
     pub wants_leader: bool,
+    /// Whether the method only reports the member's health.
+    pub is_probe: bool,
+    /// The verified certificate of the connection, even if the `credentials` are a token.
+    pub certificate: Option<PeerIdentity>,
     pub credentials: Credentials,
     pub origin: Origin,
     /// The claim to which the request's memory is charged.
@@ -72,6 +77,9 @@ impl Handle {
         let Availability { stopped, is_learner, has_leader } = self.local.context().availability();
         if stopped {
             return Err(ServeError::Stopped);
+        }
+        if !request.is_probe {
+            self.check_certificate(request.certificate.as_ref())?;
         }
         if request.voters_only && is_learner && !self.limits().read_replica {
             return Err(ServeError::NotForLearner);
@@ -93,6 +101,16 @@ impl Handle {
             claim: request.claim,
             trail: request.trail,
         })
+    }
+
+    /// Applies `--require-auth`. A check at admission is enough, because such a member does not let
+    /// authentication be turned off again, which would give the open streams full access.
+    fn check_certificate(&self, certificate: Option<&PeerIdentity>) -> Result<(), ServeError> {
+        let is_locked = self.limits().requires_auth && !self.is_auth_enabled();
+        if is_locked && certificate.is_none_or(|it| it.common_name() != ROOT) {
+            return Err(ServeError::AwaitsAuth);
+        }
+        Ok(())
     }
 
     /// Returns `true` if `credentials` is a token that is newer than this member's state.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mainstay_budget::Charge;
 use mainstay_command::{
-    KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender, Txn, TxnOutcome,
+    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Sender, Txn, TxnOutcome,
 };
 use mainstay_command::{KeyValue, LongRange};
 use mainstay_store::auth::{Auth, Requester};
@@ -239,6 +239,10 @@ impl Handle {
         let mut auth = self.local.reader().auth();
         let mut who = self.identify(caller, &auth)?;
         let mut credential = auth.credential(&who.user);
+        if self.limits().requires_auth && matches!(op, Op::Auth(AuthOp::Disable)) {
+            auth.permits_admin(&who).map_err(|rejection| self.rejected(rejection))?;
+            return Err(ServeError::KeepsAuth);
+        }
         loop {
             // Reject anonymous compactions and alarms before they cost a log entry.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;

@@ -170,6 +170,10 @@ fn usable_minors(
         ));
     }
 
+    if config.require_auth {
+        return Err("etcd ignores --require-auth. Restart this member without it".to_owned());
+    }
+
     // The cluster keeps the version of the etcd that it came from.
     let origin = local.reader().members().version().map(|it| it.minor);
     installed.sort_by_key(|it| Reverse((Some(*it) == origin, *it)));

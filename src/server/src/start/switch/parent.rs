@@ -92,6 +92,11 @@ pub(in crate::start) async fn run(
     parent.recall().await?;
     match parent.choose(has_etcd_data).await? {
         Choice::Mainstay => return Ok(()),
+        Choice::Etcd { .. } if config.require_auth => {
+            let text = "etcd would serve this directory, and it ignores --require-auth. Set that \
+                        after the switch, or take a restored backup over with --etcd-programs=none";
+            return Err(StartError::Bootstrap(text.to_owned()));
+        }
         Choice::Etcd { minor } => {
             parent.check_original().await?;
             parent.minor = Some(minor);
