@@ -1047,7 +1047,7 @@ pub struct DescribeRequest {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DescribeResponse {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
@@ -1074,6 +1074,16 @@ pub struct DescribeResponse {
     /// Whether this member is about to stop for its rebuild.
     #[prost(bool, tag = "15")]
     pub is_leaving: bool,
+    /// The settings that must be equal on all members. Release 0.4.0 sends none.
+    #[prost(message, repeated, tag = "17")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Setting {
+    #[prost(string, tag = "1")]
+    pub flag: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceHashRequest {

@@ -128,6 +128,12 @@ groups:
         annotations:
           summary: "{{ $labels.job }} loses its quorum if {{ $labels.value }} fails."
           runbook: "runbooks/setup.md#a-majority-runs-in-one-place"
+      - alert: MainstaySettingsDiffer
+        expr: max by (job, flag, values) (mainstay_setting_differs_seconds) > 1800
+        labels: {severity: warning}
+        annotations:
+          summary: "The members of {{ $labels.job }} differ in --{{ $labels.flag }} ({{ $labels.values }})."
+          runbook: "runbooks/setup.md#the-settings-differ"
       - alert: MainstayAuditBlocking
         expr: mainstay_audit_blocking == 1
         for: 1m

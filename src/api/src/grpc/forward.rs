@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::stream::{self, TryStreamExt};
 use mainstay_member::common::ServeError;
+use mainstay_member::common::agreement::Values;
 use mainstay_member::driver::event::Forwarder;
 use mainstay_member::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 use mainstay_member::transport::grpc::{Client, Transport};
@@ -43,6 +44,17 @@ fn forwarded(status: &Status) -> ServeError {
         Code::DeadlineExceeded => ServeError::Timeout,
         _ => ServeError::NoLeader,
     }
+}
+
+async fn describe(transport: Transport, member: NodeId) -> Result<wire::DescribeResponse, String> {
+    let mut client = transport.client(member).ok_or("there is no connection")?;
+    let request = wire::DescribeRequest { cluster_id: transport.cluster_id().0 };
+    let found = transport.call(client.describe(request)).await;
+    let found = found.map_err(|status| status.message().to_owned())?;
+    if found.member_id != member.0 {
+        return Err("another member responds at its address".to_owned());
+    }
+    Ok(found)
 }
 
 /// Asks another member for the hash of its keys.
@@ -162,19 +174,21 @@ impl PeerCalls for Forward {
     }
 
     fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>> {
-        let transport = self.transport.clone();
+        let found = describe(self.transport.clone(), member);
         Box::pin(async move {
-            let mut client = transport.client(member).ok_or("there is no connection")?;
-            let request = wire::DescribeRequest { cluster_id: transport.cluster_id().0 };
-            let found = transport.call(client.describe(request)).await;
-            let found = found.map_err(|status| status.message().to_owned())?;
-            if found.member_id != member.0 {
-                return Err("another member responds at its address".to_owned());
-            }
+            let found = found.await?;
             Ok(Levels {
                 supported: FormatLevel::new(found.supported_level),
                 store: FormatLevel::new(found.store_level),
             })
+        })
+    }
+
+    fn settings(&self, member: NodeId) -> BoxFuture<'static, Option<Values>> {
+        let found = describe(self.transport.clone(), member);
+        Box::pin(async move {
+            let settings = found.await.ok()?.settings;
+            Some(settings.into_iter().map(|it| (it.flag, it.value)).collect())
         })
     }
 

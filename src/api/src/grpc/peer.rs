@@ -144,6 +144,7 @@ impl Peer for PeerApi {
         let state = self.local.status();
         let membership = reader.members();
         let levels = Levels::of(&self.local);
+        let settings = self.local.agreement().own().into_iter();
         Ok(Response::new(wire::DescribeResponse {
             cluster_id: self.local.cluster_id().0,
             member_id: self.local.id().0,
@@ -156,6 +157,7 @@ impl Peer for PeerApi {
             store_level: levels.store.get(),
             is_damaged: self.local.is_damaged(),
             is_leaving: self.local.repairs().is_leaving.load(Ordering::SeqCst),
+            settings: settings.map(|(flag, value)| wire::Setting { flag, value }).collect(),
         }))
     }
 

@@ -34,6 +34,9 @@ async fn read_one_key(local: &LocalMember, serializable: bool) -> Result<(), Str
         if local.status().is_stalled {
             return Err("mainstay: writes do not become durable".to_owned());
         }
+        if let Some(obstacle) = local.agreement().obstacle() {
+            return Err(format!("mainstay: {obstacle}"));
+        }
         if local.audit().is_blocking() {
             return Err("mainstay: the strict audit log cannot be written".to_owned());
         }

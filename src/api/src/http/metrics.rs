@@ -56,6 +56,7 @@ pub(super) fn text(local: &LocalMember) -> String {
     network::network(&mut page, local);
     network::grpc(&mut page, metrics);
     health(&mut page, metrics);
+    settings(&mut page, local);
     process(&mut page, local);
     memory::budget(&mut page, local.budget());
     diagnosis(&mut page, local);
@@ -518,6 +519,25 @@ fn leases(page: &mut Page, metrics: &Metrics) {
     counter("etcd_debugging_server_lease_expired_total", help, &metrics.leases_expired);
     let help = "TTLs of granted leases, in seconds.";
     page.histogram("etcd_debugging_lease_ttl_total", help, &metrics.lease_ttl);
+}
+
+fn settings(page: &mut Page, local: &LocalMember) {
+    let now = local.runtime().now();
+    let differences = local.agreement().differences();
+    page.family(
+        "mainstay_setting_differs_seconds",
+        "gauge",
+        "How long the members have disagreed on a setting that must be equal.",
+        differences.iter().map(|(flag, it)| {
+            ([("flag", flag.as_str()), ("values", &it.values)], (now - it.since).as_secs())
+        }),
+    );
+    let help = "1 while this member serves no clients, because a setting would harm the cluster.";
+    page.gauge(
+        "mainstay_waits_for_setting",
+        help,
+        u8::from(local.agreement().obstacle().is_some()),
+    );
 }
 
 fn process(page: &mut Page, local: &LocalMember) {

@@ -1,6 +1,7 @@
 //! The types and small mechanisms that the driver and the frontend share. Nothing here knows either
 //! of them.
 
+pub mod agreement;
 pub(crate) mod apply_metrics;
 pub mod audit;
 pub(crate) mod authentication;

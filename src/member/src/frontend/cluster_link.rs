@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use super::context::MemberContext;
 use super::driver_link::DriverLink;
+use crate::common::agreement::Values;
 use crate::common::error::ServeError;
 use crate::driver::event::{Forwarder, Replication};
 use crate::driver::{CHANGE_TIMEOUT, Event};
@@ -94,6 +95,8 @@ pub trait PeerCalls: Send + Sync {
     ) -> BoxFuture<'static, Result<PeerHash, String>>;
     /// Asks another member for its format levels. The error is a message for the operator.
     fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>>;
+    /// Asks another member for the settings that must agree. `None` if it does not respond.
+    fn settings(&self, member: NodeId) -> BoxFuture<'static, Option<Values>>;
     /// Promotes a learner at the leader.
     fn promote(
         &self,
@@ -277,6 +280,11 @@ impl ClusterLink {
     /// Asks another member for its format levels. The error is a message for the operator.
     pub(super) fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>> {
         self.peers.levels(member)
+    }
+
+    /// Asks another member for the settings that must agree. `None` if it does not respond.
+    pub(crate) fn settings(&self, member: NodeId) -> BoxFuture<'static, Option<Values>> {
+        self.peers.settings(member)
     }
 
     /// Returns the connected peers, for the quorum check of a membership change.

@@ -10,6 +10,7 @@ use mainstay_runtime::latest;
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
+use crate::common::agreement::Agreement;
 use crate::common::{DiskSpace, NodeStatus, Repairs};
 
 /// The configuration values that request handlers use.
@@ -62,6 +63,7 @@ pub struct MemberContext {
     pub status: latest::Receiver<NodeStatus>,
     pub limits: Limits,
     pub disk_space: Arc<DiskSpace>,
+    pub agreement: Arc<Agreement>,
     pub repairs: Arc<Repairs>,
     pub budget: Budget,
     pub metrics: Arc<Metrics>,

@@ -27,6 +27,7 @@ use super::cluster_link::{ClusterLink, PeerCalls};
 use super::context::{Limits, MemberContext};
 use super::driver_link::DriverLink;
 use super::stream_waker::{StreamWaker, wake_round_robin};
+use crate::common::agreement::Agreement;
 use crate::common::audit::Audit;
 use crate::common::{DiskSpace, NodeStatus, Repairs, ServeError};
 use crate::driver::Event;
@@ -122,6 +123,10 @@ impl LocalMember {
 
     pub fn reader(&self) -> &Reader {
         &self.context().reader
+    }
+
+    pub fn agreement(&self) -> &Arc<Agreement> {
+        &self.context().agreement
     }
 
     pub fn limits(&self) -> &Limits {

@@ -88,6 +88,11 @@ fn find_problems(local: &LocalMember, now: Instant) -> impl Iterator<Item = Foun
         slow_disk("slow disk of the log", &metrics.log_waits, election_timeout / 2, now),
         slow_disk("slow disk of the store", &metrics.store_waits, STORE_WAIT_MAX, now),
         full_disk(local),
+        local.agreement().obstacle().map(|reason| Found {
+            problem: "no service",
+            reason,
+            ..Found::default()
+        }),
         alarm(local, NOSPACE, "alarm NOSPACE", "the quota or the disk is full"),
         alarm(local, CORRUPT, "alarm CORRUPT", "the keys differ from those of the majority"),
     ];

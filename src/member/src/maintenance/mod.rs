@@ -25,5 +25,6 @@ pub mod old_files;
 mod periodic;
 pub mod repair_triggers;
 pub mod scrub;
+pub mod settings;
 
 pub use periodic::Periodic;

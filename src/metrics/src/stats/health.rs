@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_types::NodeId;
 
-use super::{Scrape, Stats, units};
+use super::{Disagreement, Scrape, Stats, units};
 
 /// How long a leader change counts as recent.
 pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(300);
@@ -61,6 +61,7 @@ impl Stats {
             all.push(Notice::error("DISK", format!("{name} has little disk space left")));
         }
         all.extend(self.blocking_audit(name));
+        all.extend(self.disagreements.iter().map(Disagreement::notice));
         for flag in &self.dead_certificates {
             let text = format!("--{flag} of {name} is expired or not usable");
             all.push(Notice::error("CERTIFICATE", text));

@@ -11,6 +11,7 @@ mod health;
 mod prefixes;
 mod repair_progress;
 mod scrape;
+mod settings;
 pub mod units;
 
 use std::time::Duration;
@@ -19,6 +20,7 @@ pub use health::{ELECTIONS_WINDOW, Elections, Notice, Verdict};
 pub use prefixes::{Busy, Prefixes};
 pub use repair_progress::Repair;
 pub use scrape::{Latency, Scrape};
+pub use settings::{Disagreement, SHARED_SETTINGS};
 
 /// The status page and `top` average their rates over this period.
 pub const WINDOW: Duration = Duration::from_secs(10);
@@ -48,6 +50,7 @@ pub struct Stats {
     pub disk_is_short: bool,
     /// Whether a strict audit log rejects requests.
     pub audit_is_blocking: bool,
+    pub disagreements: Vec<Disagreement>,
     /// The flags whose certificate files have expired or cannot be used. Always empty for etcd.
     pub dead_certificates: Vec<String>,
     /// The recent changes of the leader.
@@ -119,6 +122,7 @@ impl Stats {
                 .filter(|it| Some(*it) > election_timeout),
             disk_is_short: now.value("mainstay_disk_short") == Some(1.0),
             audit_is_blocking: now.value("mainstay_audit_blocking") == Some(1.0),
+            disagreements: Disagreement::all_in(now),
             dead_certificates: now
                 .by_label("mainstay_certificate_not_after_seconds", "flag")
                 .into_iter()

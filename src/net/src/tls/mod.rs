@@ -38,7 +38,7 @@ mod verify;
 pub(crate) mod tests;
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -50,7 +50,7 @@ use load::{Pair, Roots};
 use mainstay_runtime::Runtime;
 pub(crate) use revocation::Revocable;
 use revocation::{Revocation, RevocationList};
-pub use revocation::{check_revocation_list, is_der_list};
+pub use revocation::{is_der_list, revoked_serials};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::ClientHello;
@@ -63,6 +63,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 pub(crate) use server_name::Masking;
+use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 pub use validity::Validity;
@@ -231,6 +232,16 @@ impl ServerTls {
         self.options.asks_for_certificates()
     }
 
+    /// Reads the CA file again, and returns the trusted certificates. Empty without such a file.
+    pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
+        let bundle = self.bundle.as_ref().filter(|_| self.options.trusted_ca_file.is_some());
+        bundle.map(|it| it.roots().certificates.clone()).unwrap_or_default()
+    }
+
+    pub fn crl_file(&self) -> Option<&Path> {
+        self.options.allowed.crl_file.as_deref()
+    }
+
     /// Does the handshake.
     ///
     /// If the handshake fails, the TLS alert has already been sent.
@@ -347,6 +358,11 @@ impl ServerTls {
         }
         self.options.allowed.check(shown, /* verified */ true)
     }
+}
+
+/// Returns the first half of the SHA-256 of `bytes`, in hexadecimal.
+pub fn fingerprint(bytes: &[u8]) -> String {
+    Sha256::digest(bytes)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A plaintext TLS record with the fatal alert `internal_error`.

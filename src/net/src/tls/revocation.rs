@@ -40,12 +40,12 @@ pub(super) fn check(path: &Path, chain: &[CertificateDer<'_>]) -> io::Result<()>
     }
 }
 
-/// Checks that a file can serve as a revocation list, and returns the number of its certificates.
+/// Returns the serial numbers in a revocation list, in hexadecimal.
 ///
 /// # Errors
 /// If the file cannot be read, or does not consist of complete lists.
-pub fn check_revocation_list(path: &Path) -> Result<usize, TlsError> {
-    read(path).map(|it| it.len())
+pub fn revoked_serials(path: &Path) -> Result<BTreeSet<String>, TlsError> {
+    Ok(read(path)?.iter().map(|serial| format!("{serial:x}")).collect())
 }
 
 /// Returns `true` if the file has the one format that all releases of etcd read.

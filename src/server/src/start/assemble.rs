@@ -29,7 +29,7 @@ use mainstay_types::Revision;
 use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, Plan, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use super::StartError;
+use super::{StartError, shared_settings};
 
 /// The number of random bits appended to the boot number, which distinguishes the request ids of
 /// different starts. Every log entry carries that number, so more bits would make the log larger.
@@ -112,6 +112,7 @@ pub(super) fn assemble(
     let alarm =
         disk_space::is_alarm_raised(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
     let disk_space = Arc::new(DiskSpace::new(alarm, Shares::of(&*runtime.disk(), paths)));
+    let agreement = Arc::new(shared_settings::of_flags(config, &tokens));
     let authentication = Arc::new(Authentication::new(runtime, tokens, config.bcrypt_cost));
     let driver = Driver::new(
         runtime,
@@ -151,6 +152,7 @@ pub(super) fn assemble(
         status,
         limits: limits(config),
         disk_space,
+        agreement,
         repairs: repairs.clone(),
         budget,
         metrics,

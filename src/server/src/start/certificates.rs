@@ -120,7 +120,7 @@ impl Certificates {
 /// Checks that the revocation lists of clients and peers are usable.
 pub(super) fn check_revocation_lists(config: &Config) -> Result<(), tls::TlsError> {
     let files = [&config.client_tls.crl_file, &config.peer_tls.crl_file];
-    files.into_iter().flatten().try_for_each(|path| tls::check_revocation_list(path).map(drop))
+    files.into_iter().flatten().try_for_each(|path| tls::revoked_serials(path).map(drop))
 }
 
 /// Returns the restrictions on the other side's certificate. As in etcd, they apply to both

@@ -16,7 +16,7 @@ use mainstay_net::tls::{Platform, ServerTls, Validity};
 use mainstay_runtime::{Executor, LogLimit, Runtime, timestamp};
 use tracing::warn;
 
-use super::Certificates;
+use super::{Certificates, shared_settings};
 
 /// The time between two reads of the files.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -32,7 +32,8 @@ enum Source {
     Cas(Arc<ServerTls>),
 }
 
-/// Starts the task that checks the certificates, if the member has any.
+/// Starts the task that checks the certificates, if the member has any. It also keeps the settings
+/// that come from files up to date, for the comparison with the peers.
 pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) {
     let sides = [
         (&tls.client, "cert-file", "trusted-ca-file"),
@@ -50,6 +51,7 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
         sources.push(("peer-client-cert-file", Source::Files(cert, key)));
     }
     if sources.is_empty() {
+        shared_settings::read_files(local.agreement(), tls);
         return;
     }
     let runtime = local.runtime();
@@ -62,12 +64,17 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
     let checked: Arc<[Checked]> = checked.collect();
     let worker = runtime.worker("certificates");
     let metrics = local.metrics().clone();
+    let agreement = local.agreement().clone();
+    let tls = tls.clone();
     drop(runtime.spawn(Executor::Serve, "certificates", async move {
         loop {
             let checked = checked.clone();
             let runtime = member.runtime().clone();
             let metrics = metrics.clone();
             worker.ask(move || checked.iter().for_each(|it| it.check(&runtime, &metrics))).await;
+            let agreement = agreement.clone();
+            let tls = tls.clone();
+            worker.ask(move || shared_settings::read_files(&agreement, &tls)).await;
             if member.after(INTERVAL).await.is_none() {
                 return;
             }

@@ -17,6 +17,7 @@ use mainstay_config::{Config, ETCD_VERSION, Feature, texts};
 use mainstay_member::common::audit::Audit;
 use mainstay_member::common::{Repairs, StopReason, TokenKind};
 use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::settings;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_runtime::{BoxFuture, Disk, Runtime};
 use mainstay_store::datadir::salvage::has_store;
@@ -57,6 +58,7 @@ mod recovery;
 mod remedy;
 mod running;
 mod services;
+mod shared_settings;
 mod srv;
 mod startup_log;
 mod steps;
@@ -262,6 +264,7 @@ async fn catch_up(
     }
     publish(config, local, store_id).await;
     finish::finish(local).await;
+    settings::wait_for_quota(local).await;
     Ok(())
 }
 

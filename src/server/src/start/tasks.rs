@@ -9,7 +9,7 @@ use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
     Periodic, auto_backup, auto_defrag, disk_monitor, erasure, first_level, health_monitor,
-    identity, old_files, repair_triggers,
+    identity, old_files, repair_triggers, settings,
 };
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::datadir::DataDirPaths;
@@ -57,6 +57,7 @@ pub(super) fn start_maintenance(
     if config.auto_defrag {
         detach(runtime, "auto-defrag", auto_defrag::run(Periodic::new(local)));
     }
+    detach(runtime, "settings", settings::run(Periodic::new(local)));
     detach(runtime, "monitor", health_monitor::run(Periodic::new(local)));
 }
 

@@ -135,6 +135,12 @@ impl Claims {
 }
 
 impl Jwt {
+    /// Returns what members must share to accept each other's tokens. It may be a secret.
+    pub fn identity(&self) -> [&[u8]; 2] {
+        let (Key::Shared(key) | Key::Pair { public: key, .. }) = &self.key;
+        [self.name.as_bytes(), key]
+    }
+
     /// Reads keys from the contents of PEM files. For an HMAC method, the whole file of the private
     /// key is the shared secret.
     ///

@@ -191,7 +191,7 @@ fn usable_minors(
 fn check_revocation_lists(config: &Config) -> Result<(), String> {
     let mut lists = config.client_tls.crl_file.iter().chain(&config.peer_tls.crl_file);
     let advice = if config.file.is_some() {
-        if lists.all(|it| matches!(tls::check_revocation_list(it), Ok(0))) {
+        if lists.all(|it| tls::revoked_serials(it).is_ok_and(|serials| serials.is_empty())) {
             return Ok(());
         }
         "etcd ignores `crl-file` in a configuration file. Use flags instead of the file"

@@ -26,6 +26,7 @@ mod members;
 mod peer_ports;
 mod report;
 mod runbook;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -45,7 +46,7 @@ use crate::ctl::{Shell, print};
 type RunCheck = fn(&Facts, &mut Check) -> Result<(), Gap>;
 
 /// All checks with their names, ordered so that the report lists causes before their effects.
-const CHECKS: [(&str, RunCheck); 14] = [
+const CHECKS: [(&str, RunCheck); 15] = [
     ("certificates", machines::certificates),
     ("clocks", machines::clocks),
     ("disk", machines::disk),
@@ -56,6 +57,7 @@ const CHECKS: [(&str, RunCheck); 14] = [
     ("elections", members::elections),
     ("membership", members::membership),
     ("versions", members::versions),
+    ("settings", settings::check),
     ("consistency", data::consistency),
     ("alarms", data::alarms),
     ("quota", data::quota),

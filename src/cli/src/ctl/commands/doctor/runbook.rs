@@ -42,6 +42,7 @@ runbooks! {
     PLACEMENT = "setup.md#a-majority-runs-in-one-place",
     REPAIR = "damaged-member.md#a-repair-runs-or-has-ended",
     REPAIR_WAITS = "damaged-member.md#a-repair-waits",
+    SETTINGS = "setup.md#the-settings-differ",
     SLOW_DISK = "unstable.md#a-disk-is-slow",
     SPLIT = "split-cluster.md",
     TWO_HISTORIES = "split-cluster.md#two-histories",
