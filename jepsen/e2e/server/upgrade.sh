@@ -21,28 +21,34 @@ a_late_member() {
     await 1 2
     use 1
     c put greeting hello >/dev/null
-    same "the metrics before" "1 4 4" "$(metric 1 mainstay_format_level_cluster) $(metric 1 \
+    same "the metrics before" "1 5 5" "$(metric 1 mainstay_format_level_cluster) $(metric 1 \
         mainstay_format_level_store) $(metric 1 mainstay_format_level_supported)"
     like "a silent member is in the way" 'member "m3" \([0-9a-f]+\) has not responded' \
         "$(c upgrade finalize 2>&1)"
     start 3
-    soon "the level follows the last member" '^4 4/4 4/4 4/4$' levels
+    soon "the level is one that all support" '^4 5/4 4/4 5/4$' levels
     same "the metric after" 4 "$(metric 3 mainstay_format_level_cluster)"
+    like "an old member is in the way" '"m2" .* supports only level 4' "$(c upgrade finalize 2>&1)"
+    stop 2
+    start 2
+    soon "an upgrade raises no level" '^4 5/4 5/4 5/4$' levels
+    c upgrade finalize >/dev/null
+    soon "finalize does" '^5 5/5 5/5 5/5$' levels
     like "nothing is left to do" 'nothing to finalize' "$(c upgrade finalize)"
 
     reserve 4
     soon "a member is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
     initial_cluster 1 2 3 4
     start 4 --initial-cluster-state existing
-    soon "it gets the level" '^4 4/4 4/4 4/4 4/4$' levels
+    soon "it gets the level" '^5 5/5 5/5 5/5 5/5$' levels
 }
 
 a_new_cluster() {
     cluster 3
-    soon "it needs no finalize" '^4 4/4 4/4 4/4$' levels
+    soon "it needs no finalize" '^5 5/5 5/5 5/5$' levels
     stop 1 2 3
     start 1 --force-new-cluster
-    same "--force-new-cluster keeps the level" "4 4/4" "$(levels)"
+    same "--force-new-cluster keeps the level" "5 5/5" "$(levels)"
 }
 
 a_restore() {
@@ -59,7 +65,7 @@ a_restore() {
     like "so does the server" 'at least 4' "$("$server" check-config --format-level-max=3 2>&1)"
     restore --format-level-max=4 >restore.log
     start 1
-    same "a restore has the newest level" "4 4/4" "$(levels)"
+    same "a restore has the newest level" "5 5/5" "$(levels)"
 }
 
 files() { find m1.etcd -type f -exec cksum {} + -o -print | sort; }

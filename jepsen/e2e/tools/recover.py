@@ -130,7 +130,7 @@ def refuses(what, reason, result):
 run("setup", f"--dir={dir}", *(f"m{it}={net}.{it}:{port}" for it in ALL))
 start(*ALL)
 ready(*ALL)
-until("level 4", lambda: "mainstay_format_level_cluster 4" in page(1, "metrics"))
+until("a level", lambda: "mainstay_format_level_cluster 1" not in page(1, "metrics"))
 refuses("a healthy cluster is left alone", "nothing to recover", recover())
 
 print("-- a lost majority, and a survivor that lags")

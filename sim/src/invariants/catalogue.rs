@@ -191,6 +191,12 @@ pub const CHECKS: &[Check] = &[
         "Thesis, §4.2.3",
         "a removed member does not serve, even after a restart",
     ),
+    check(
+        "L1",
+        "rollback-possible",
+        "format levels",
+        "no format level rises before an upgrade is finalized",
+    ),
     check("L1", "graceful-stop", "etcd's server", "a process exits in time after SIGTERM"),
     check("L1", "liveness", "Thesis, §3.9", "a healed cluster accepts a put through every member"),
     check("L1", "ready", "Kubernetes' probes", "a healed member reports that it is ready"),

@@ -18,6 +18,7 @@ mod membership;
 mod outside;
 mod rare;
 mod unattended_data_loss;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -168,6 +169,11 @@ impl Nemesis {
             let rng = Rng::new(plan.seed, "failed sync");
             let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
             injections.push(crate::runtime::spawn(injection.failed_log_sync()));
+        }
+        if plan.rare.upgrade {
+            let rng = Rng::new(plan.seed, "upgrade");
+            let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
+            injections.push(crate::runtime::spawn(injection.upgrade()));
         }
         for fault in plan.rare.faults(plan.members) {
             injections.push(crate::runtime::spawn(self.clone().inject_once(fault)));

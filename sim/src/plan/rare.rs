@@ -37,6 +37,10 @@ pub struct Rare {
     pub undialled: bool,
     /// Leadership is transferred repeatedly in an otherwise fault-free cluster.
     pub restless: bool,
+    /// The members begin with the previous release, which supports only format level 4.
+    pub old_release: bool,
+    /// These members are upgraded and rolled back, and at some time the upgrade is finalized.
+    pub upgrade: bool,
     /// One member loses data just before the other faults start, so that they can hit its repair if
     /// faults may overlap.
     pub repair: bool,
@@ -71,12 +75,14 @@ impl Rare {
             rare.token_ttl = Rng::new(seed, "life of tokens").between(2, 4);
         }
         rare.undialled = fault_level == FaultLevel::Fair && one_in(4, "undialled at first");
-        rare.repair = one_in(2, "repair");
+        rare.old_release = one_in(3, "old release");
+        rare.upgrade = rare.old_release && !one_in(4, "no upgrade");
+        rare.repair = !rare.old_release && one_in(2, "repair");
         rare
     }
 
     /// Returns the name of each situation, whether the run has it, and its description.
-    fn situations(&self) -> [(&'static str, bool, &'static str); 11] {
+    fn situations(&self) -> [(&'static str, bool, &'static str); 13] {
         [
             ("foreign-cluster", self.foreign_cluster, "another cluster connects"),
             ("returning", self.returning, "a removed member returns"),
@@ -87,6 +93,8 @@ impl Rare {
             ("late-snapshot", self.late_snapshot, "a snapshot is sent after the faults"),
             ("undialled", self.undialled, "at first, no peer can connect to one member"),
             ("restless", self.restless, "leadership is transferred repeatedly"),
+            ("old-release", self.old_release, "the members begin at format level 4"),
+            ("upgrade", self.upgrade, "they are upgraded"),
             ("repair", self.repair, "a member repairs itself"),
             ("users", self.users, "users and permissions change"),
         ]

@@ -32,6 +32,7 @@ use madsim::task::NodeId;
 use madsim::time::TimeHandle;
 use mainstay_member::frontend::LocalMember;
 use mainstay_runtime::Runtime;
+use mainstay_types::FormatLevel;
 use tokio::sync::oneshot;
 
 use self::endpoint::{CLIENT_PORT, Endpoint, RootToken};
@@ -115,6 +116,10 @@ struct State {
     join: bool,
     /// Flags and values that replace those of the plan for the next process.
     overrides: Vec<(&'static str, String)>,
+    /// The highest format level of the release that the next process runs.
+    installed: FormatLevel,
+    /// The same for the last process that was started.
+    running: FormatLevel,
     stop: Option<oneshot::Sender<()>>,
     /// If set, a scheduled crash is a power cut with this persistence model. Otherwise it kills
     /// only the process.
@@ -183,6 +188,7 @@ impl World {
         let urls: Vec<String> = (1..=plan.members)
             .map(|i| format!("m{i}={}", peer_url(&plan, &format!("m{i}"))))
             .collect();
+        let release = if plan.rare.old_release { FormatLevel::OLDEST } else { FormatLevel::NEWEST };
         let mut slots = Vec::new();
         for i in 1..=plan.members + spares {
             let name = format!("m{i}");
@@ -213,6 +219,8 @@ impl World {
                 join: false,
                 overrides: Vec::new(),
                 stop: None,
+                installed: release,
+                running: release,
                 crash_model: None,
                 paused: false,
             }));
@@ -406,6 +414,16 @@ impl World {
         let urls: Vec<String> =
             names.iter().map(|it| format!("{it}={}", self.peer_url(it))).collect();
         urls.join(",")
+    }
+
+    /// Lets the next process in a slot be one of a release whose newest format level is `level`.
+    pub fn install(&self, i: usize, level: FormatLevel) {
+        lock(&self.slots[i].state).installed = level;
+    }
+
+    /// Returns the newest format level of the last process that was started in a slot.
+    pub fn release(&self, i: usize) -> FormatLevel {
+        lock(&self.slots[i].state).running
     }
 
     /// Starts a process if slot `i` is down. From now on, [`World::supervise`] restarts it whenever

@@ -59,6 +59,7 @@ impl World {
         let (starts, initial_cluster, initial_state, stopped) = {
             let mut state = lock(&slot.state);
             state.starts += 1;
+            state.running = state.installed;
             state.phase = Phase::Starting;
             state.crash_model = None;
             let (stop, stopped) = oneshot::channel();
@@ -174,6 +175,7 @@ impl World {
             ("pre-vote", tuning.pre_vote.to_string()),
             ("read-replica", self.has_read_replicas().to_string()),
             ("strict-reconfig-check", "true".to_owned()),
+            ("format-level-max", lock(&slot.state).running.to_string()),
         ];
         let mut args = vec!["mainstay".to_owned()];
         args.extend(flags.map(|(flag, value)| format!("--{flag}={value}")));

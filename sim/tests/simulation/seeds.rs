@@ -93,6 +93,8 @@ fn the_fixed_seeds_hold() {
         "failed-log-sync",
         "late-snapshot",
         "settled-permissions",
+        "rollback",
+        "finalized-upgrade",
         "self-repair",
         "stale-flags",
     ] {

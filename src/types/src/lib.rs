@@ -126,8 +126,11 @@ impl FormatLevel {
     /// The lowest level that this release supports: that of release 0.4.0.
     pub const OLDEST: Self = Self(4);
 
+    /// The level of release 0.5.0, which adds the revoked certificates.
+    pub const FIVE: Self = Self(5);
+
     /// The highest level that this release supports.
-    pub const NEWEST: Self = Self(4);
+    pub const NEWEST: Self = Self::FIVE;
 
     /// Makes a level. 0 yields `UNSET`, because that is what a message without a level means.
     pub const fn new(number: u32) -> Self {

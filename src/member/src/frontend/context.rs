@@ -20,6 +20,9 @@ pub struct Limits {
     pub request_bytes_max: usize,
     pub txn_ops_max: usize,
     pub supported_level: FormatLevel,
+    /// The level that this member wants for a cluster without one. It is the oldest one if the data
+    /// directory has served before, perhaps with a release to which the operator wants to go back.
+    pub first_level: FormatLevel,
     pub learners_max: u32,
     /// Whether this member serves all requests while it is a learner.
     pub read_replica: bool,

@@ -31,7 +31,8 @@ pub struct MemberLevels {
 
 impl Levels {
     pub fn of(local: &LocalMember) -> Self {
-        let store = local.reader().members().level().max(FormatLevel::OLDEST);
+        let level = local.reader().members().level();
+        let store = if level.is_set() { level } else { local.limits().first_level };
         Self { supported: local.limits().supported_level, store }
     }
 }

@@ -25,7 +25,7 @@ use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::datadir::{self, Booted};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
-use mainstay_types::Revision;
+use mainstay_types::{FormatLevel, Revision};
 use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, Plan, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -145,12 +145,13 @@ pub(super) fn assemble(
         Channels { events: events.clone(), inbox: own_events, requests: requested, status },
     )?;
     let status = published.clone();
+    let has_served = reader.members().store_of(id).is_some();
     let context = Arc::new(MemberContext {
         id,
         cluster_id,
         reader,
         status,
-        limits: limits(config),
+        limits: limits(config, has_served),
         disk_space,
         agreement,
         repairs: repairs.clone(),
@@ -165,7 +166,7 @@ pub(super) fn assemble(
     Ok((member, driver))
 }
 
-fn limits(config: &Config) -> Limits {
+fn limits(config: &Config, has_served: bool) -> Limits {
     let quota_configured = match config.quota_backend_bytes {
         Some(quota) => i64::try_from(quota).unwrap_or(i64::MAX),
         None => -1,
@@ -174,6 +175,7 @@ fn limits(config: &Config) -> Limits {
         request_bytes_max: config.max_request_bytes,
         txn_ops_max: config.max_txn_ops,
         supported_level: config.supported_level(),
+        first_level: if has_served { FormatLevel::OLDEST } else { config.supported_level() },
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         read_replica: config.read_replica,
         requires_auth: config.require_auth,

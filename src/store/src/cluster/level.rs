@@ -12,7 +12,10 @@
 //!   stops instead.
 //! - No backup and no hash depends on a level.
 //!
-//! The only level so far is 4, that of release 0.4.0.
+//! | level | release | adds |
+//! |---|---|---|
+//! | 4 | 0.4.0 | |
+//! | 5 | 0.5.0 | the entries and rows of [`revocations`](super::revocations) |
 //!
 //! A new cluster has no level until all its members have run (`maintenance/first_level.rs`). Until
 //! then, it records no terms, names no histories, and remembers neither places nor the successors

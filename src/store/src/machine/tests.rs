@@ -117,7 +117,7 @@ pub(super) fn bytes(text: &str) -> Bytes {
 #[test]
 fn the_machine_stops_before_a_format_level_that_it_does_not_support() {
     use mainstay_types::FormatLevel;
-    for (level, why) in [(3, "through Mainstay 0.4.0"), (5, "supports only level 4")] {
+    for (level, why) in [(3, "through Mainstay 0.4.0"), (6, "supports only level 5")] {
         let mut world = World::new();
         let before = world.machine().applied();
         let payload = world.command(Op::FormatLevelSet { level: FormatLevel::new(level) });
@@ -133,13 +133,13 @@ fn the_machine_stops_before_a_format_level_that_it_does_not_support() {
 fn a_store_of_a_newer_format_level_does_not_open() {
     use mainstay_types::FormatLevel;
     let mut world = World::new();
-    let newer = FormatLevel::new(5);
+    let newer = FormatLevel::new(6);
     world.machine().support_only(newer).unwrap();
     world.apply_op(Op::FormatLevelSet { level: newer });
     let limited = world.machine().support_only(FormatLevel::NEWEST);
     let opened = Machine::open(world.machine().storage(), MachineOptions::default()).map(drop);
     for error in [limited, opened].map(|it| it.unwrap_err().to_string()) {
-        assert!(error.contains("supports only level 4"), "{error}");
+        assert!(error.contains("supports only level 5"), "{error}");
     }
 }
 
