@@ -14,7 +14,7 @@ pub struct Extension {
     /// The proposer. Entries of etcd and of earlier releases have neither field.
     #[prost(oneof = "extension::Sender", tags = "3, 4")]
     pub sender: ::core::option::Option<extension::Sender>,
-    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 17, 18, 19, 20, 21")]
+    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 17, 18, 19, 20, 21, 22")]
     pub command: ::core::option::Option<extension::Command>,
 }
 /// Nested message and enum types in `Extension`.
@@ -49,6 +49,9 @@ pub mod extension {
         /// The revision to which a recovery jumps. The member trims this entry before it runs, so no peer gets it.
         #[prost(int64, tag = "21")]
         RevisionJump(i64),
+        /// From format level 5 on.
+        #[prost(message, tag = "22")]
+        RevocationChange(super::RevocationChange),
     }
 }
 /// Identifies a proposal of a member, even after restarts. Without the number of the start, an entry that is
@@ -157,6 +160,24 @@ pub struct Fence {
     /// Whether an operator may have the final backup, so that etcd may have served from it.
     #[prost(bool, tag = "3")]
     pub is_released: bool,
+}
+/// Changes the set of client certificates that no member accepts. A certificate in both lists is revoked.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RevocationChange {
+    #[prost(message, repeated, tag = "1")]
+    pub revoked: ::prost::alloc::vec::Vec<Certificate>,
+    /// The ids of certificates that are valid again.
+    #[prost(string, repeated, tag = "2")]
+    pub reinstated: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Certificate {
+    /// `ISSUER:SERIAL` in lower-case hex. ISSUER is the first half of the SHA-256 of the issuer's name in DER.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The common name, for people. It may be empty.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportRequest {

@@ -116,3 +116,6 @@ pub mod grpc {
 
 pub use grpc::health::v1 as health;
 pub use mainstay::{admin, internal};
+
+// prost derives this only for messages without a list of other messages.
+impl Eq for internal::RevocationChange {}

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use mainstay_net::Channel;
+use mainstay_proto::admin::certificates_client::CertificatesClient;
 use mainstay_proto::admin::upgrade_client::UpgradeClient;
 use mainstay_proto::admin::{
-    ChangeFenceResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, UpgradeStatusRequest,
-    UpgradeStatusResponse,
+    ChangeFenceResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, Revocations,
+    UpgradeStatusRequest, UpgradeStatusResponse,
 };
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -16,7 +17,7 @@ use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use mainstay_proto::etcdserverpb::*;
 use mainstay_proto::health::health_client::HealthClient;
 use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse};
-use mainstay_proto::internal::FenceChange;
+use mainstay_proto::internal::{FenceChange, RevocationChange};
 use prost::Message;
 use tonic::codegen::tokio_stream::StreamExt;
 use tonic::{Request, Status};
@@ -95,6 +96,8 @@ calls! {
     /// Compares and swaps the cluster's fence, the replicated row that stops all service. Repeating
     /// the call is safe, so it is retried like a read.
     change_fence = UpgradeClient(FenceChange) -> ChangeFenceResponse, Reads;
+    /// Revokes or reinstates client certificates. It is idempotent, so it is retried like a read.
+    change_revocations = CertificatesClient(RevocationChange) -> Revocations, Reads;
     /// Reads, raises or clears alarms.
     alarm = MaintenanceClient(AlarmRequest) -> AlarmResponse, Writes;
     /// Switches authentication on.

@@ -39,7 +39,7 @@ use bytes::Bytes;
 pub use codec::DecodeError;
 pub use etcd_compat::from_etcd;
 pub use long_range::{Later, LaterOf, LongRange, RangeChunk};
-pub use mainstay_proto::internal::{Fence, FenceChange};
+pub use mainstay_proto::internal::{Certificate, Fence, FenceChange, RevocationChange};
 use mainstay_types::{FormatLevel, HistoryName, LeaseId, NodeId, Revision, Term};
 pub use outcome::{
     AlarmMember, Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
@@ -217,6 +217,8 @@ pub enum Op {
     },
     /// Sets, updates or removes the fence, which stops all service before a migration back to etcd.
     FenceChange(FenceChange),
+    /// Revokes or reinstates client certificates. It needs format level 5.
+    RevocationChange(RevocationChange),
     /// Changes users, roles, or whether authentication is on.
     Auth(AuthOp),
 }

@@ -109,6 +109,7 @@ impl Op {
             | Self::HistoryNamed { .. }
             | Self::RevisionJump { .. }
             | Self::FormatLevelSet { .. }
+            | Self::RevocationChange(_)
             | Self::FenceChange(_) => "Unknown",
         }
     }
@@ -136,6 +137,7 @@ impl Op {
             Self::RevisionJump { .. } => "revision_jump".to_owned(),
             Self::FormatLevelSet { level } => format!("format_level_set:<level:{level} >"),
             Self::FenceChange(_) => "fence_change".to_owned(),
+            Self::RevocationChange(_) => "revocation_change".to_owned(),
             Self::Auth(_) => "auth".to_owned(),
         }
     }

@@ -76,7 +76,10 @@ pub fn caller(fields: Fields, extensions: &http::Extensions) -> Fields {
     let Some(connection) = extensions.get::<Arc<ConnectionInfo>>() else { return fields };
     let fields = fields.text("address", &connection.address);
     let Some(identity) = &connection.identity else { return fields };
-    fields.text("certificate", identity.common_name()).text("serial", identity.serial())
+    fields
+        .text("certificate", identity.common_name())
+        .text("serial", identity.serial())
+        .text("certificate_id", identity.id())
 }
 
 /// Returns the outcome of a call, and the text for its error.

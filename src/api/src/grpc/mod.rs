@@ -6,7 +6,7 @@
 //! - [`convert`] turns requests into commands and outcomes into responses.
 //! - [`status`] contains every error code and message.
 //! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`],
-//!   [`auth`], [`lock`], [`election`], [`health`], [`upgrade`].
+//!   [`auth`], [`lock`], [`election`], [`health`], [`upgrade`], [`certificates`].
 //!
 //! Left out: server reflection, as in etcd.
 
@@ -14,6 +14,7 @@ mod admission;
 pub mod audit;
 pub(crate) mod auth;
 mod backup;
+mod certificates;
 pub(crate) mod cluster;
 mod concurrency;
 pub mod convert;
@@ -109,6 +110,7 @@ pub const METHODS: &[(&str, &str, Streams)] = &[
     ("mainstay.admin.Upgrade", "UpgradeStatus", Streams::Unary),
     ("mainstay.admin.Upgrade", "FinalizeUpgrade", Streams::Unary),
     ("mainstay.admin.Upgrade", "ChangeFence", Streams::Unary),
+    ("mainstay.admin.Certificates", "ChangeRevocations", Streams::Unary),
     ("grpc.health.v1.Health", "Check", Streams::Unary),
     ("grpc.health.v1.Health", "Watch", Streams::Server),
 ];

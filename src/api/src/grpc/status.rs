@@ -29,8 +29,10 @@ pub(crate) fn status(error: &ServeError) -> Status {
         ServeError::NoBackup(why) => {
             return Status::failed_precondition(format!("mainstay: {why}"));
         }
-        ServeError::AwaitsAuth => return Status::permission_denied(format!("mainstay: {error}")),
-        ServeError::NotUpgraded(..) | ServeError::KeepsAuth => {
+        ServeError::AwaitsAuth | ServeError::CertificateRevoked => {
+            return Status::permission_denied(format!("mainstay: {error}"));
+        }
+        ServeError::NotUpgraded(..) | ServeError::KeepsAuth | ServeError::NotRevoked(_) => {
             return Status::failed_precondition(format!("mainstay: {error}"));
         }
         ServeError::NotDefragmented(why) => return Status::unknown(format!("mainstay: {why}")),

@@ -250,6 +250,7 @@ impl Op {
             | Self::HistoryNamed { .. }
             | Self::RevisionJump { .. }
             | Self::FormatLevelSet { .. }
+            | Self::RevocationChange(_)
             | Self::FenceChange(_) => {
                 let command = self.to_extension();
                 let command_number = command_number(&command);
@@ -308,6 +309,7 @@ impl Op {
                 Ours::FormatLevelSet(internal::FormatLevelSet { level: level.get() })
             }
             Self::FenceChange(change) => Ours::FenceChange(*change),
+            Self::RevocationChange(change) => Ours::RevocationChange(change.clone()),
             _ => unreachable!("etcd has this operation"),
         }
     }
@@ -417,6 +419,7 @@ impl Op {
                 Self::FormatLevelSet { level: FormatLevel::new(set.level) }
             }
             Ours::FenceChange(change) => Self::FenceChange(change),
+            Ours::RevocationChange(change) => Self::RevocationChange(change),
         }
     }
 }
@@ -434,6 +437,7 @@ fn command_number(command: &extension::Command) -> u32 {
         Ours::HistoryNamed(_) => 19,
         Ours::MemberPlaceSet(_) => 20,
         Ours::RevisionJump(_) => 21,
+        Ours::RevocationChange(_) => 22,
     }
 }
 

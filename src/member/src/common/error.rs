@@ -114,6 +114,11 @@ pub enum ServeError {
          members, and try again"
     )]
     NotUpgraded(FormatLevel, String),
+    #[error("the client's certificate was revoked")]
+    CertificateRevoked,
+    /// The message says what to do.
+    #[error("{0}")]
+    NotRevoked(&'static str),
     #[error("until authentication is on, this member serves only root's certificate")]
     AwaitsAuth,
     #[error("authentication stays on while this member has --require-auth")]

@@ -10,7 +10,7 @@
 //! Operators store member ids, because an etcd member never changes its own. Ours gets a new one
 //! when it rejoins, so in a request, a replaced id stands for its successor.
 
-use mainstay_command::{Fence, FenceChange, Op, Rejection};
+use mainstay_command::{Certificate, Fence, FenceChange, Op, Rejection, RevocationChange};
 use mainstay_identity::switch::Attempt;
 use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::{
@@ -25,6 +25,9 @@ use super::handle::{Caller, Handle};
 use super::local_member::LocalMember;
 use super::upgrade::UpgradeStatus;
 use crate::common::error::ServeError;
+
+/// How many certificates can be revoked. Every member keeps them in memory.
+const REVOCATIONS_MAX: usize = 10_000;
 
 /// The administrative operations, bound to the caller of one request.
 pub struct Admin<'a> {
@@ -256,6 +259,32 @@ impl<'a> Admin<'a> {
             self.handle.propose(self.caller, Op::FenceChange(change)).await?;
         }
         Ok(self.local.reader().members().fence())
+    }
+
+    /// Revokes and reinstates client certificates. Returns all that are revoked afterwards.
+    ///
+    /// # Errors
+    /// When the format level is below 5, too many are revoked, or no leader responds in time.
+    pub async fn change_revocations(
+        &self,
+        change: RevocationChange,
+    ) -> Result<Vec<Certificate>, ServeError> {
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        let members = self.local.reader().members();
+        let added =
+            change.revoked.iter().filter(|it| !members.revocations.contains(&it.id)).count();
+        if added > 0 && members.revocations.count() + added > REVOCATIONS_MAX {
+            let text = "too many certificates are revoked. Reinstate those that have expired";
+            return Err(ServeError::NotRevoked(text));
+        }
+        if change != RevocationChange::default() {
+            if members.level() < FormatLevel::FIVE {
+                let text = "revocations need format level 5. Run `mainstayctl upgrade finalize`";
+                return Err(ServeError::NotRevoked(text));
+            }
+            self.handle.propose(self.caller, Op::RevocationChange(change)).await?;
+        }
+        Ok(self.local.reader().members().revocations.list())
     }
 
     /// Cancels a downgrade, and returns the version that the cluster had until now.

@@ -16,7 +16,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use super::{TlsError, rejected, revocation};
+use super::{TlsError, fingerprint, rejected, revocation};
 
 /// The names in a verified client certificate. It is cheap to clone, because every request has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +26,7 @@ pub struct PeerIdentity(Arc<Listed>);
 struct Listed {
     common_name: String,
     serial: String,
+    id: String,
     dns_names: Vec<String>,
     ip_addresses: Vec<IpAddr>,
 }
@@ -39,6 +40,11 @@ impl PeerIdentity {
     /// Returns the serial number in hexadecimal.
     pub fn serial(&self) -> &str {
         &self.0.serial
+    }
+
+    /// See [`certificate_id`].
+    pub fn id(&self) -> &str {
+        &self.0.id
     }
 
     /// Returns `true` if one of the subject alternative names matches this host name or address.
@@ -81,7 +87,9 @@ impl PeerIdentity {
     pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, &'static str> {
         let malformed = "x509: malformed certificate";
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed)?;
-        let mut names = Listed { serial: format!("{:x}", certificate.serial), ..Listed::default() };
+        let serial = format!("{:x}", certificate.serial);
+        let id = certificate_id(certificate.issuer().as_raw(), &serial);
+        let mut names = Listed { serial, id, ..Listed::default() };
         let subject = certificate.subject();
         // If there are several common names, keep the last one, as Go does.
         for name in subject.iter_common_name() {
@@ -97,6 +105,21 @@ impl PeerIdentity {
         }
         Ok(Self(Arc::new(names)))
     }
+}
+
+/// Names a certificate by its issuer and its serial number, which identify it (RFC 5280, 4.1.2.2).
+/// `issuer` is a name in DER, and `serial` is in lower-case hexadecimal without leading zeros.
+pub fn certificate_id(issuer: &[u8], serial: &str) -> String {
+    format!("{}:{serial}", fingerprint(issuer))
+}
+
+/// Returns `true` if [`certificate_id`] could have returned `text`.
+pub fn is_certificate_id(text: &str) -> bool {
+    let is_hex = |text: &str| text.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
+    let Some((issuer, serial)) = text.split_once(':') else { return false };
+    let is_serial =
+        (1..=128).contains(&serial.len()) && (serial == "0" || !serial.starts_with('0'));
+    issuer.len() == 32 && is_hex(issuer) && is_serial && is_hex(serial)
 }
 
 /// Decodes a part of a subject. As in Go, a `T61String` is Latin-1, and a `BMPString` is UCS-2 with

@@ -39,18 +39,18 @@ pub(crate) mod tests;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
 use bundle::{Bundle, Bundles};
 pub use generate::generate;
-pub use identity::{Allowed, PeerIdentity};
+pub use identity::{Allowed, PeerIdentity, certificate_id, is_certificate_id};
 use load::{Pair, Roots};
 use mainstay_runtime::Runtime;
 pub(crate) use revocation::Revocable;
 use revocation::{Revocation, RevocationList};
-pub use revocation::{is_der_list, revoked_serials};
+pub use revocation::{RevokedIds, is_der_list, revoked_serials};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::ClientHello;
@@ -183,6 +183,7 @@ pub struct ServerTls {
     provider: Arc<CryptoProvider>,
     bundle: Option<Arc<Bundle>>,
     revoked: Option<Arc<RevocationList>>,
+    revoked_ids: OnceLock<Arc<RevokedIds>>,
     current: Mutex<ServerConfigs>,
 }
 
@@ -220,12 +221,20 @@ impl ServerTls {
         let pair = Pair::read(&options.cert_file, &options.key_file)?;
         let current = server_configs(&options, &platform, &provider, roots, pair)?;
         let revoked = options.allowed.crl_file.clone().map(RevocationList::new);
-        Ok(Self { options, platform, provider, bundle, revoked, current: Mutex::new(current) })
+        let revoked_ids = OnceLock::new();
+        let current = Mutex::new(current);
+        Ok(Self { options, platform, provider, bundle, revoked, revoked_ids, current })
     }
 
-    /// Watches the CRL for the client certificate of a new connection.
+    /// Also rejects the certificates with these `ids`. Only the first call counts.
+    pub fn also_revoke(&self, ids: RevokedIds) {
+        self.revoked_ids.get_or_init(|| Arc::new(ids));
+    }
+
+    /// Watches for the revocation of a new connection's client certificate.
     pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
-        revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
+        let ids = self.revoked_ids.get();
+        revocation::watch(self.revoked.as_ref(), ids, runtime, state.peer_certificates())
     }
 
     pub fn asks_for_certificates(&self) -> bool {
@@ -333,6 +342,12 @@ impl ServerTls {
             Some(HandshakeKind::Resumed) => self.judge(shown)?,
             _ => self.options.allowed.check(shown, /* verified */ true)?,
         };
+        if let Some(identity) = &identity
+            && self.revoked_ids.get().is_some_and(|ids| (ids.contains)(identity.id()))
+        {
+            let name = identity.common_name();
+            return Err(rejected(format!("certificate {} of {name:?} is revoked", identity.id())));
+        }
         if self.options.check_address
             && let Some(identity) = &identity
             && let Some(remote) = remote
@@ -520,7 +535,7 @@ impl ClientTls {
 
     /// Watches the CRL for the server certificate of a new connection.
     pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
-        revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
+        revocation::watch(self.revoked.as_ref(), None, runtime, state.peer_certificates())
     }
 
     pub(super) fn presents_certificate(&self) -> bool {

@@ -5,6 +5,7 @@
 //! because a mistake with one file must not cut off all clients and members.
 
 use std::collections::BTreeSet;
+use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -13,14 +14,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use mainstay_runtime::{BoxFuture, Instant, Runtime};
+use mainstay_runtime::{BoxFuture, Instant, Runtime, latest};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use x509_parser::num_bigint::BigUint;
 use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
-use super::{TlsError, load, rejected};
+use super::{PeerIdentity, TlsError, load, rejected};
 
 /// How often an open connection checks the CRL, and how long one read of the file is cached.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -132,24 +133,56 @@ impl RevocationList {
 /// CRL or no certificate.
 pub(crate) type Revocation = Option<BoxFuture<'static, ()>>;
 
-/// Returns a future that completes when a certificate of `chain` appears in the CRL `list`.
+/// Certificates that are revoked apart from any file.
+pub struct RevokedIds {
+    /// Takes the [id](PeerIdentity::id) of a certificate.
+    pub contains: Box<dyn Fn(&str) -> bool + Send + Sync>,
+    /// Makes the open connections ask again, so that idle ones need no timer.
+    pub changes: latest::Receiver<()>,
+}
+
+/// Returns a future that completes when a certificate of `chain` appears in the CRL `list`, or the
+/// first one in `ids`.
 pub(super) fn watch(
     list: Option<&Arc<RevocationList>>,
+    ids: Option<&Arc<RevokedIds>>,
     runtime: &Runtime,
     chain: Option<&[CertificateDer<'_>]>,
 ) -> Revocation {
-    let list = list?.clone();
-    let serials = serials(chain?).ok()?;
-    let runtime = runtime.clone();
+    if list.is_none() && ids.is_none() {
+        return None;
+    }
+    let id = PeerIdentity::read(chain?.first()?).ok()?.id().to_owned();
+    let listed = until_listed(list.cloned(), serials(chain?).ok()?, runtime.clone());
+    let ids = ids.cloned();
     Some(Box::pin(async move {
-        loop {
-            runtime.sleep(INTERVAL).await;
-            if list.has_any(&serials, runtime.now()) {
-                return tracing::warn!(file = %list.path.display(), "closing a connection with a \
-                    revoked certificate");
-            }
+        tokio::select! {
+            biased;
+            () = listed => {}
+            () = until_contained(ids, &id) => {}
         }
+        tracing::warn!(id, "closing a connection with a revoked certificate");
     }))
+}
+
+async fn until_listed(list: Option<Arc<RevocationList>>, serials: Serials, runtime: Runtime) {
+    let Some(list) = list else { return pending().await };
+    loop {
+        runtime.sleep(INTERVAL).await;
+        if list.has_any(&serials, runtime.now()) {
+            return;
+        }
+    }
+}
+
+async fn until_contained(ids: Option<Arc<RevokedIds>>, id: &str) {
+    let Some(ids) = ids else { return pending().await };
+    let mut changes = ids.changes.clone();
+    while !(ids.contains)(id) {
+        if changes.changed().await.is_err() {
+            return pending().await;
+        }
+    }
 }
 
 /// A stream whose reads and writes fail once the remote side's certificate is revoked.

@@ -9,13 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_config::{Config, TlsSettings, TlsVersion, Url};
+use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::Periodic;
 use mainstay_net::Security;
 use mainstay_net::tls::{
-    self, Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, ServerTls, ServerTlsOptions,
+    self, Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls,
+    ServerTlsOptions,
 };
-use mainstay_runtime::Runtime;
+use mainstay_runtime::{Executor, Runtime, latest};
+use mainstay_store::cluster::revocations::Revocations;
 
 use super::StartError;
+
+/// How soon the open connections of a revoked certificate are closed.
+const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS settings for the client ports, the peer ports and outgoing calls. `None` means no TLS.
 #[derive(Clone)]
@@ -102,6 +109,27 @@ impl Certificates {
             Some(tls) if urls.iter().any(|url| url.is_tls()) => Security::Either(tls.clone()),
             _ => Security::Plain,
         }
+    }
+
+    /// Makes the ports for clients reject the certificates that the cluster has revoked.
+    pub(super) fn apply_revocations_of(&self, local: &LocalMember) {
+        let Some(tls) = &self.client else { return };
+        let member = Periodic::new(local);
+        let (changed, changes) = latest::channel(());
+        let contains = move |id: &str| member.now().is_some_and(|it| it.reader().is_revoked(id));
+        tls.also_revoke(RevokedIds { contains: Box::new(contains), changes });
+
+        let mut member = Periodic::new(local);
+        let mut known = Revocations::default();
+        drop(local.runtime().spawn(Executor::Serve, "revocations", async move {
+            while let Some(local) = member.after(REVOCATION_INTERVAL).await {
+                let newest = local.reader().members().revocations.clone();
+                if newest != known {
+                    known = newest;
+                    changed.send_modify(|()| {});
+                }
+            }
+        }));
     }
 
     /// Tells whether a port with TLS admits only clients with a certificate.

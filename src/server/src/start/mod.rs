@@ -187,6 +187,7 @@ async fn start_member(
     let local = member.local[0].clone();
     tasks::start_driver(&runtime, driver);
     tasks::start_maintenance(&config, &runtime, &local, &paths);
+    tls.apply_revocations_of(&local);
     expiry::monitor(&config, &tls, &local);
     tasks::start_corruption_checks(&config, &runtime, &local);
     tasks::start_repair_tasks(&local, settings);

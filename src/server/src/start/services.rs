@@ -13,6 +13,7 @@ use mainstay_member::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 use mainstay_net::grpc::fast_path::FastPath;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::grpc::{Grpc, Split};
+use mainstay_proto::admin::certificates_server::CertificatesServer;
 use mainstay_proto::admin::upgrade_server::UpgradeServer;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::KvServer;
@@ -33,7 +34,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// Clients may compress their requests with gzip, as with etcd. Members do not.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
-const CLIENT_SERVICES: [&str; 10] = [
+const CLIENT_SERVICES: [&str; 11] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -44,6 +45,7 @@ const CLIENT_SERVICES: [&str; 10] = [
     "v3electionpb.Election",
     "grpc.health.v1.Health",
     "mainstay.admin.Upgrade",
+    "mainstay.admin.Certificates",
 ];
 
 /// Sets the common options on a generated gRPC server. This is a macro because those servers share
@@ -83,6 +85,7 @@ pub(super) fn client_grpc(
     let election = for_clients!(ElectionServer::new(api.clone()), most);
     let health = for_clients!(HealthServer::new(api.clone()), most);
     let upgrade = for_clients!(UpgradeServer::new(api.clone()), most);
+    let certificates = for_clients!(CertificatesServer::new(api.clone()), most);
     let routes = tonic::service::Routes::new(watch)
         .add_service(lease)
         .add_service(cluster)
@@ -92,6 +95,7 @@ pub(super) fn client_grpc(
         .add_service(election)
         .add_service(health)
         .add_service(upgrade)
+        .add_service(certificates)
         .prepare()
         .into_axum_router();
     let routes =

@@ -79,6 +79,7 @@ const METHODS: &[(&str, Level, &str)] = &[
     ("Upgrade.UpgradeStatus", User, "{}"),
     ("Upgrade.FinalizeUpgrade", Admin, "{}"),
     ("Upgrade.ChangeFence", Admin, "{}"),
+    ("Certificates.ChangeRevocations", Admin, "{}"),
     ("Auth.Authenticate", BadToken, r#"{"name":"root","password":"p"}"#),
     ("Auth.AuthStatus", Anonymous, "{}"),
     ("Auth.UserGet", Admin, r#"{"name":"root"}"#),
@@ -314,6 +315,7 @@ fn every_method_admits_exactly_its_callers() {
                         let paths = gateway_paths(&methods()[*name]);
                         let only_grpc = name.starts_with("Health.")
                             || name.starts_with("Upgrade.")
+                            || name.starts_with("Certificates.")
                             || *name == "KV.RangeStream";
                         assert_eq!(paths.is_empty(), only_grpc, "{name}");
                         for path in paths {

@@ -306,7 +306,7 @@ impl Auth {
                 self.permits_lease_end(who, *id, lease_keys)
             }
             Op::Auth(AuthOp::Authenticate { .. }) => Ok(()),
-            Op::Auth(_) | Op::FenceChange(_) => self.permits_admin(who),
+            Op::Auth(_) | Op::FenceChange(_) | Op::RevocationChange(_) => self.permits_admin(who),
             // In old logs, a compaction or alarm without a user counts as proposed by a member.
             Op::Compact { .. } | Op::Alarm { .. } if who.user.is_empty() => Ok(()),
             Op::Compact { .. } => self.permits_admin(who),

@@ -20,6 +20,7 @@ use prost::Message as _;
 use super::change::Change;
 use super::identity;
 use super::member::{Member, unknown_field};
+use super::revocations::{self, Revocations};
 use super::version::{self, DowngradeError, Version};
 
 /// The maximum number of learners if the proposer does not specify it. It is etcd's default.
@@ -58,6 +59,7 @@ pub struct Membership {
     successors: BTreeMap<NodeId, NodeId>,
     /// Where each member's data directory lies. A member that rejoins inherits its place.
     places: BTreeMap<NodeId, String>,
+    pub revocations: Revocations,
 }
 
 /// Why an entry must not change the membership. The decision only depends on the log.
@@ -139,6 +141,9 @@ impl Membership {
             Table::Cluster if key.starts_with(ROW_PLACE) => {
                 let place = std::str::from_utf8(value).ok()?.to_owned();
                 self.places.insert(read_hex(&key[ROW_PLACE.len()..])?, place);
+            }
+            Table::Cluster if key.starts_with(revocations::ROW) => {
+                self.revocations.load_row(key, value)?;
             }
             Table::Cluster if key == ROW_FENCE => self.fence = Some(Fence::decode(value).ok()?),
             // These rows belong to the state machine, which loads them itself.

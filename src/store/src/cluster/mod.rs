@@ -30,6 +30,7 @@ pub mod level;
 pub mod member;
 pub mod membership;
 pub mod reconfig;
+pub mod revocations;
 #[cfg(test)]
 mod tests;
 pub mod version;

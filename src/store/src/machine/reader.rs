@@ -116,6 +116,11 @@ impl Reader {
         self.shared.read().membership.fence().is_some()
     }
 
+    /// Returns `true` if the cluster has revoked the client certificate with this id.
+    pub fn is_revoked(&self, id: &str) -> bool {
+        self.shared.read().membership.revocations.contains(id)
+    }
+
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
         self.shared.read().leases.get(id).map(|lease| info(id, lease))
     }

@@ -3,6 +3,7 @@
 mod archive;
 mod auth;
 mod basic;
+mod certificate;
 mod check;
 mod cluster;
 mod concurrency;
@@ -43,6 +44,7 @@ pub(crate) fn all() -> Vec<Command> {
         cluster::alarm(),
         archive::definition(),
         auth::auth(),
+        certificate::definition(),
         check::definition(),
         kv::compaction(),
         completion::definition(),
@@ -169,6 +171,7 @@ async fn run(
         ("make-mirror", _) => mirror::run(shell, matches).await,
         ("move-leader", _) => cluster::run_move_leader(shell, matches).await,
         ("downgrade", action) => cluster::run_downgrade(shell, matches, action).await,
+        ("certificate", action) => certificate::run(shell, action, matches).await,
         ("upgrade", action) => upgrade::run(shell, action).await,
         ("alarm", "list") => cluster::run_alarm_list(shell).await,
         ("alarm", "disarm") => cluster::run_alarm_disarm(shell).await,

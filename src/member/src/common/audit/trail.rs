@@ -543,6 +543,11 @@ pub(super) fn describe(fields: Fields, op: &Op) -> Fields {
         }
         Op::DowngradeSet { target } => fields.text("target", target.as_deref().unwrap_or_default()),
         Op::FenceChange(change) => fields.number("fenced", change.new.is_some()),
+        Op::RevocationChange(change) => {
+            let revoked = Vec::from_iter(change.revoked.iter().map(|it| it.id.as_str()));
+            let fields = fields.text("revoked", &revoked.join(","));
+            fields.text("reinstated", &change.reinstated.join(","))
+        }
         Op::Auth(op) => describe_auth(fields, op),
         _ => fields,
     }

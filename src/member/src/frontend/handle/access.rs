@@ -103,9 +103,13 @@ impl Handle {
         })
     }
 
-    /// Applies `--require-auth`. A check at admission is enough, because such a member does not let
-    /// authentication be turned off again, which would give the open streams full access.
+    /// Rejects a revoked certificate, whose connection is closed only within a second, and applies
+    /// `--require-auth`. For that flag, a check at admission is enough, because such a member does
+    /// not let authentication be turned off again, which would give the open streams full access.
     fn check_certificate(&self, certificate: Option<&PeerIdentity>) -> Result<(), ServeError> {
+        if certificate.is_some_and(|it| self.local.reader().is_revoked(it.id())) {
+            return Err(ServeError::CertificateRevoked);
+        }
         let is_locked = self.limits().requires_auth && !self.is_auth_enabled();
         if is_locked && certificate.is_none_or(|it| it.common_name() != ROOT) {
             return Err(ServeError::AwaitsAuth);

@@ -137,6 +137,7 @@ fn check(config: &Config, local: &LocalMember, launcher: &dyn Launcher) -> Findi
     let checked = usable_minors(config, local, launcher).and_then(|minors| {
         findings.etcd_minors = minors;
         check_revocation_lists(config)?;
+        check_revocations(config, local)?;
         check_data(config, local)
     });
     match checked {
@@ -203,6 +204,20 @@ fn check_revocation_lists(config: &Config) -> Result<(), String> {
          --peer-crl-file to nothing"
     };
     Err(advice.to_owned())
+}
+
+/// Fails if etcd would accept a certificate that the cluster has revoked.
+fn check_revocations(config: &Config, local: &LocalMember) -> Result<(), String> {
+    let file = config.client_tls.crl_file.as_deref();
+    let listed = file.and_then(|it| tls::revoked_serials(it).ok()).unwrap_or_default();
+    let is_listed = |id: &str| id.split_once(':').is_some_and(|(_, it)| listed.contains(it));
+    let revoked = local.reader().members().revocations.list();
+    let Some(missing) = revoked.iter().find(|it| !is_listed(&it.id)) else { return Ok(()) };
+    Err(format!(
+        "etcd would accept the revoked certificate {}. Add it to --client-crl-file, or give it up \
+         with `mainstayctl certificate reinstate`",
+        missing.id
+    ))
 }
 
 /// Returns the size of etcd's database in bytes.

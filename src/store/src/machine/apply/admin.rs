@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use mainstay_command::{AlarmAction, AlarmMember, FenceChange, Outcome, Rejection, RequestId};
+use mainstay_command::{
+    AlarmAction, AlarmMember, FenceChange, Outcome, Rejection, RequestId, RevocationChange,
+};
 use mainstay_identity::switch::Attempt;
 use mainstay_raft::ConfChange;
 use mainstay_storage::Write;
@@ -78,6 +80,15 @@ impl Step<'_> {
         let mut writes = Vec::new();
         Arc::make_mut(&mut self.machine.shared.write().membership).raise_level(to, &mut writes);
         self.out.membership_changed |= !writes.is_empty();
+        self.commit_tables(writes);
+        self.done()
+    }
+
+    pub(super) fn change_revocations(&mut self, change: &RevocationChange) -> Outcome {
+        let mut writes = Vec::new();
+        let mut state = self.machine.shared.write();
+        Arc::make_mut(&mut state.membership).revocations.apply(change, &mut writes);
+        drop(state);
         self.commit_tables(writes);
         self.done()
     }

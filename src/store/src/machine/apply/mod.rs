@@ -398,6 +398,7 @@ impl Step<'_> {
             Op::DowngradeSet { target } => self.set_downgrade(target.as_deref()),
             Op::FormatLevelSet { level } => self.raise_level(*level),
             Op::FenceChange(change) => self.change_fence(change),
+            Op::RevocationChange(change) => self.change_revocations(change),
             Op::MemberAttributes { member, name, client_urls } => {
                 self.publish(*member, name, client_urls)
             }
@@ -437,7 +438,7 @@ impl Step<'_> {
             }
             // An administrator must still be able to log in.
             Op::Auth(AuthOp::Authenticate { .. }) => None,
-            Op::Auth(_) if is_fenced => Some(Rejection::Fenced),
+            Op::Auth(_) | Op::RevocationChange(_) if is_fenced => Some(Rejection::Fenced),
             Op::Put(_) | Op::LeaseGrant { .. } if full => Some(Rejection::NoSpace),
             Op::Txn(txn) if full && has_put(txn) => Some(Rejection::NoSpace),
             _ => None,
