@@ -39,6 +39,10 @@ pub enum Rejection {
     AuthenticationOff,
     /// The user does not exist, or has another password.
     WrongPassword,
+    /// Authentication is on, and the request has no user.
+    NoUser,
+    /// The user lacks a permission, or does not exist.
+    Denied,
     /// A user with this name exists already.
     UserExists,
     /// A role with this name exists already.
@@ -57,6 +61,8 @@ impl Rejection {
             return status.message().contains("larger than max").then_some(Self::TooLarge);
         };
         Some(match message {
+            "user name is empty" => Self::NoUser,
+            "permission denied" => Self::Denied,
             "mvcc: required revision has been compacted" => Self::Compacted,
             "mvcc: required revision is a future revision" => Self::FutureRevision,
             "request is too large" => Self::TooLarge,

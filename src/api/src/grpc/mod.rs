@@ -46,10 +46,12 @@ use mainstay_command::Secret;
 use mainstay_member::common::audit::Trail;
 use mainstay_member::common::{Credentials, ServeError};
 use mainstay_member::frontend::{Admin, Admission, Caller, Handle};
+use mainstay_member::maintenance::health_monitor::REPEAT_INTERVAL;
 use mainstay_metrics::Streams;
 use mainstay_net as net;
 use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::etcdserverpb::ResponseHeader;
+use mainstay_runtime::LogLimit;
 use mainstay_types::Revision;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
@@ -121,6 +123,7 @@ pub struct Api {
     handle: Handle,
     /// Whether the common name in a client's certificate is the name of its user.
     certificates_authenticate: bool,
+    strangers: LogLimit,
 }
 
 /// The members that may serve a method. This is checked before everything else.
@@ -143,7 +146,8 @@ impl Api {
     /// Creates the services. If `certificates_authenticate` is true, the common name in a client's
     /// certificate is its user name.
     pub fn new(handle: Handle, certificates_authenticate: bool) -> Self {
-        Self { handle, certificates_authenticate }
+        let strangers = LogLimit::new(handle.runtime(), REPEAT_INTERVAL);
+        Self { handle, certificates_authenticate, strangers }
     }
 
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {
@@ -210,6 +214,7 @@ impl Api {
         let caller = self.handle.admit(admission).await.map_err(fail)?;
         if let Some(head) = unknown {
             self.recognise(&caller.claim, head.metadata.as_ref(), &head.extensions);
+            self.warn_of_missing_user(caller.credentials());
         }
         if let Some(Arguments { fields, login }) = arguments {
             if let Some(user) = self.handle.user(caller.credentials()) {
@@ -218,6 +223,23 @@ impl Api {
             caller.trail.describe(fields, login);
         }
         Ok(caller)
+    }
+
+    /// Logs the name in a certificate that has no user, because etcd's error does not have it.
+    fn warn_of_missing_user(&self, credentials: &Credentials) {
+        if let Credentials::Certificate(name) = credentials
+            && !name.is_empty()
+            && self.handle.is_auth_enabled()
+            && self.handle.user(credentials).is_none()
+        {
+            self.strangers.log(name, "", |_, _| {
+                tracing::warn!(
+                    name,
+                    "a client's certificate names no user, so it is denied. \
+                     `mainstayctl user add NAME --no-password` adds one"
+                );
+            });
+        }
     }
 
     /// Returns the interface for administrative operations. Fails unless the caller is an

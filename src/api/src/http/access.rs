@@ -20,8 +20,10 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use mainstay_member::frontend::LocalMember;
+use mainstay_member::maintenance::health_monitor::REPEAT_INTERVAL;
 use mainstay_net::ConnectionInfo;
 use mainstay_net::tls::PeerIdentity;
+use mainstay_runtime::LogLimit;
 
 /// Means all origins or all host names.
 const ALL: &str = "*";
@@ -46,11 +48,22 @@ const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 /// While authentication is on, rejects JSON gateway calls whose client certificate has a common
 /// name. The JSON gateway ignores that name, so the call would have no user.
 pub fn reject_names(routes: Router, local: LocalMember) -> Router {
+    let log = LogLimit::new(local.runtime(), REPEAT_INTERVAL);
     routes.layer(from_fn(move |request: Request, next: Next| {
         let identity = request.extensions().get::<PeerIdentity>();
         let has_name = identity.is_some_and(|identity| !identity.common_name().is_empty());
         let calls_gateway = GATEWAY.iter().any(|prefix| request.uri().path().starts_with(prefix));
         let rejected = has_name && calls_gateway && local.reader().auth().is_enabled();
+        if rejected {
+            let certificate = identity.map(PeerIdentity::common_name).unwrap_or_default();
+            log.log(certificate, "", |_, _| {
+                tracing::warn!(
+                    certificate,
+                    "the JSON gateway rejects a certificate with a name. Use one from \
+                     `mainstayctl setup --gateway-client NAME`, and log in with a password"
+                );
+            });
+        }
         async move {
             if !rejected {
                 return next.run(request).await;

@@ -84,10 +84,12 @@ impl From<client::Error> for Failure {
 /// printed on separate lines, because scripts match etcdctl's error message, which omits the cause.
 pub(crate) fn connection_problem(error: &client::Error) -> Option<String> {
     let client::Error::Deadline(Some(reason)) = error else { return None };
-    Some(format!(
-        "Cannot connect: {reason}\nCheck --endpoints. TLS needs --cacert, and mutual TLS also \
-         --cert and --key."
-    ))
+    let advice = if reason.contains("the certificate of this client") {
+        "The certificate may be revoked, or its name not allowed. The member's log has the reason."
+    } else {
+        "Check --endpoints. TLS needs --cacert, and mutual TLS also --cert and --key."
+    };
+    Some(format!("Cannot connect: {reason}\n{advice}"))
 }
 
 impl From<ConnectError> for Failure {

@@ -111,13 +111,12 @@ pub(crate) struct Merged<'a> {
 
 impl<'a> Merged<'a> {
     /// Combines the command line and the environment. `names` are the flags that have an
-    /// `ETCDCTL_*` variable. Warns of any other such variable, and fails if a flag and its variable
-    /// are both set.
+    /// `ETCDCTL_*` variable. Warns of any other such variable.
     pub(crate) fn new(
         matches: &'a ArgMatches,
         environment: &'a BTreeMap<String, String>,
         names: &[&str],
-    ) -> Outcome<Self> {
+    ) -> Self {
         for (variable, value) in environment {
             let Some(rest) = variable.strip_prefix("ETCDCTL_") else { continue };
             let name = rest.to_ascii_lowercase().replace('_', "-");
@@ -131,30 +130,22 @@ impl<'a> Merged<'a> {
                     "environment-variable": setting(variable, value),
                 });
                 eprintln!("{line}");
-            } else if !value.is_empty() && Self::is_given(matches, &name) {
-                let text = "conflicting environment variable is shadowed by corresponding \
-                            command-line flag (either unset environment variable or disable flag)";
-                let line = serde_json::json!({
-                    "level": "fatal", "msg": text, "environment-variable": variable,
-                });
-                let mut failure = Failure::new(exit::ERROR, "");
-                failure.detail = Some(line.to_string());
-                return Err(failure);
             }
         }
-        Ok(Self { matches, environment })
+        Self { matches, environment }
     }
 
     fn is_given(matches: &ArgMatches, name: &str) -> bool {
         matches.value_source(name) == Some(ValueSource::CommandLine)
     }
 
-    /// Returns the value of the environment variable for the flag `name`, unless it is empty. A
-    /// flag in `OWN_VARIABLES` overrides its variable. For other flags, `new` has ensured that not
-    /// both are set.
+    /// Returns the value of the environment variable for the flag `name`, unless it is empty or the
+    /// flag is given. etcdctl would exit if both are set.
     fn variable(&self, name: &str) -> Option<&str> {
+        if Self::is_given(self.matches, name) {
+            return None;
+        }
         let variable = match OWN_VARIABLES.iter().find(|(flag, _)| *flag == name) {
-            Some(_) if Self::is_given(self.matches, name) => return None,
             Some((_, own)) => (*own).to_owned(),
             None => format!("ETCDCTL_{}", name.to_ascii_uppercase().replace('-', "_")),
         };

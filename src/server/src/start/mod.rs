@@ -20,6 +20,7 @@ use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::settings;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_runtime::{BoxFuture, Disk, Runtime};
+use mainstay_store::auth::ROOT;
 use mainstay_store::datadir::salvage::has_store;
 use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths, exchange};
 use tracing::{info, warn};
@@ -201,6 +202,7 @@ async fn start_member(
     let metrics = services.serve_metrics(ports.metrics, &tls).await;
     log_serving(&config, &local);
     unless_stopped(&member, catch_up(&config, &local, store_id, checks_keys)).await?;
+    warn_if_root_is_locked_out(&config, &local);
     tasks::start_late_tasks(&runtime, &local);
     let mut clients = services.serve_clients(ports.clients, tracer.clone()).await;
     clients.extend(metrics);
@@ -283,6 +285,19 @@ async fn unless_stopped<T>(
     match reason {
         StopReason::Removed => Err(StartError::Removed(member.local[0].id().0)),
         reason => Err(StartError::Stopped(reason)),
+    }
+}
+
+/// A backup keeps its users, so a fork without TLS may have no way in.
+fn warn_if_root_is_locked_out(config: &Config, local: &LocalMember) {
+    let auth = local.reader().auth();
+    let is_fork = !config.from_snapshot.is_empty() || !config.from_archive.is_empty();
+    let lacks_password = auth.user(ROOT).is_some_and(|root| root.no_password);
+    if auth.is_enabled() && !config.client_tls.client_cert_auth && (is_fork || lacks_password) {
+        warn!(
+            "authentication is on. Unless root has a password, it needs --client-cert-auth and a \
+             certificate named root, of any CA. `mainstayctl setup NAME=localhost` writes such files"
+        );
     }
 }
 

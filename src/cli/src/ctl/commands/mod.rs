@@ -31,6 +31,7 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
+use mainstay_client::Rejection;
 use mainstay_runtime::Runtime;
 
 use super::cli::root;
@@ -95,7 +96,7 @@ pub(crate) async fn dispatch(
     let (name, below) = matches.subcommand().expect("the parser has seen to it");
     match name {
         "version" => return print(super::text::version("etcdctl", args).as_bytes()).map(|()| 0),
-        "setup" => return setup::run(&runtime, below),
+        "setup" => return setup::run(runtime, below, signals).await,
         "recover" => return recover::run(&runtime, below).await,
         "completion" => {
             print(&completion::script(below, root())?)?;
@@ -112,7 +113,7 @@ pub(crate) async fn dispatch(
     if name == "endpoint" {
         names.push("cluster");
     }
-    let merged = Merged::new(deepest, environment, &names)?;
+    let merged = Merged::new(deepest, environment, &names);
     let mut globals = Globals::read(&merged)?;
     if globals.debug {
         Globals::explain(&merged, &names);
@@ -121,12 +122,36 @@ pub(crate) async fn dispatch(
     let shell = Shell::new(runtime, globals, signals)?;
 
     // These commands choose their own exit code.
-    match name {
+    let outcome = match name {
         "watch" => watch::run(&shell, deepest, args, environment).await,
         "archive" => archive::dispatch(&shell, child, deepest).await,
         "doctor" => doctor::run(&shell, deepest, environment).await,
         _ => run(&shell, name, child, deepest, &merged).await.map(|()| 0),
-    }
+    };
+    outcome.map_err(|failure| explain_denial(failure, &shell.globals))
+}
+
+/// Adds a line that says who was denied. The error itself stays etcd's, because scripts match it.
+fn explain_denial(mut failure: Failure, globals: &Globals) -> Failure {
+    let has_login = !globals.user.is_empty() || !globals.auth_jwt_token.is_empty();
+    let pem = globals.cert.as_deref().and_then(|path| std::fs::read_to_string(path).ok());
+    let name = pem.and_then(|it| certificate::of_pem(&it).ok()).map(|it| it.name);
+    let hint = match (failure.rejection, name) {
+        _ if has_login => return failure,
+        (Some(Rejection::NoUser), _) => {
+            "Authentication is on, also in a restored backup. Give --user, or a certificate to a \
+             member that has --client-cert-auth."
+                .to_owned()
+        }
+        (Some(Rejection::Denied), Some(name)) => format!(
+            "The certificate names the user {name:?}, who must exist and have a role that permits \
+             this. As root, see `mainstayctl user get`."
+        ),
+        _ => return failure,
+    };
+    let lines = Vec::from_iter(failure.detail.into_iter().chain([hint]));
+    failure.detail = Some(lines.join("\n"));
+    failure
 }
 
 /// Runs the command `name`. `child` is the subcommand of a group, and empty otherwise.
