@@ -77,6 +77,18 @@ pub fn with_overrides(text: &str, overrides: &[(&str, Option<String>)]) -> Optio
         .find(|it| top_level_keys(it).is_some_and(|it| it.len() == wanted))
 }
 
+/// Checks the types of the values in a part of a configuration file, and returns its top-level keys.
+///
+/// # Errors
+/// The message for a wrong value, or for a key that the server would ignore.
+pub fn check_file(text: &str) -> Result<Vec<String>, String> {
+    let raw = parse(text).map_err(|(Rejection::Verify(why) | Rejection::Print(why))| why)?;
+    match raw.unknown_keys.first() {
+        Some(key) => Err(format!("there is no setting {key}")),
+        None => Ok(top_level_keys(text).unwrap_or_default()),
+    }
+}
+
 /// Renames `key`, so that etcd ignores it. The same word within a value stays.
 fn without_key(text: &str, key: &str) -> String {
     let mut edited = text.to_owned();

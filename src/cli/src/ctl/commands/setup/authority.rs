@@ -178,6 +178,15 @@ pub(super) fn serial(path: &Path) -> Outcome<Option<u64>> {
     }))
 }
 
+/// Returns the subject of the certificate at `path`, in DER.
+pub(super) fn subject(path: &Path) -> Outcome<Vec<u8>> {
+    let subject = read(path)?.and_then(|text| {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).ok()?;
+        Some(pem.parse_x509().ok()?.subject().as_raw().to_vec())
+    });
+    subject.ok_or_else(|| failed(format!("{} is no certificate", path.display())))
+}
+
 /// Reads the private key at `path`. If the file is missing, generates a key and saves it there.
 fn key(path: &Path) -> Outcome<KeyPair> {
     if let Some(pem) = read(path)? {

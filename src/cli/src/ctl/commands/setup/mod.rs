@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! DIR/setup.json               what the earlier runs were asked for
+//! DIR/settings.yaml            the settings that all members share
 //! DIR/{ca,peer-ca}.{crt,key}   two authorities, so that no client can act as a member
 //! DIR/CLIENT.{crt,key,env}     a client's certificate, and the variables for mainstayctl
 //! DIR/MEMBER/                  mainstay.yaml and the certificates of one machine
@@ -11,25 +12,32 @@
 //! It writes `setup.json` last, so an interrupted run can be repeated.
 
 pub(super) mod authority;
+mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, Command};
+use mainstay_command::{Certificate, RevocationChange};
 use mainstay_config::Url;
 use mainstay_runtime::Runtime;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use self::authority::{Authority, Usage, read, serial, write};
-use super::lossy;
+use self::shared::{Changes, Entries};
+use super::{certificate, lossy};
 use crate::ctl::cli::{Args, arguments, command, integer, list, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::print;
+use crate::ctl::globals::{self, Globals, Merged};
+use crate::ctl::{Shell, Signals, print};
 
 /// The settings that are added to an existing file if it lacks them.
 const ADDED: [&str; 2] = ["initial-cluster-state: unanimous", "peer-cert-names-member: true"];
+
+/// The shared settings of a new cluster.
+const DEFAULTS: &str = "auto-compaction-retention: 12h";
 
 pub(super) fn definition() -> Command {
     command("setup", "Writes the certificates and configuration files of a cluster with TLS")
@@ -50,6 +58,7 @@ pub(super) fn definition() -> Command {
             "revoke this client's or member's certificates; root and members get new ones",
         ))
         .arg(switch("read-replica", "the named members are read replicas, and never vote"))
+        .arg(switch("require-auth", "serve only root until it has enabled authentication"))
         .arg(switch("renew", "issue all certificates again, with their old keys"))
         .arg(
             integer("days", "the validity of new certificates; the CAs get ten years more")
@@ -75,6 +84,9 @@ struct Cluster {
     issued: BTreeMap<String, BTreeSet<u64>>,
     #[serde(default)]
     revoked: BTreeSet<u64>,
+    /// What `settings.yaml` had at the end of the last run.
+    #[serde(default)]
+    shared: Entries,
 }
 
 /// A member's host and its client port. The next two ports are for peers and for metrics.
@@ -92,31 +104,52 @@ enum Port {
 
 /// Runs `setup`: applies the command line to the cluster in `setup.json`, and creates or updates
 /// the files of each member and client.
-pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
+pub(super) async fn run(runtime: Runtime, matches: &ArgMatches, signals: Signals) -> Outcome<u8> {
     let dir = std::path::absolute(matches.string("dir")).map_err(failed)?;
+    let cluster = write_files(&runtime, matches, &dir)?;
+    let mut revoked = matches.get_many::<String>("revoke").unwrap_or_default();
+    if revoked.any(|name| cluster.issued.contains_key(&format!("{name}.crt"))) {
+        let told = cluster.revoke_in_cluster(runtime, matches, signals, &dir).await;
+        told.map_err(|failure| {
+            failure.with_context(
+                "the files have the revocation, but the running cluster has not taken it: ",
+                ". Copy the members' folders, or repeat this command",
+            )
+        })?;
+        print(
+            b"All members reject these clients now, even those with an old copy of the files.\n",
+        )?;
+    }
+    Ok(0)
+}
+
+/// Returns the cluster as it is afterwards.
+fn write_files(runtime: &Runtime, matches: &ArgMatches, dir: &Path) -> Outcome<Cluster> {
     let days = u32::try_from(matches.number("days")).ok().filter(|days| *days <= 36_500);
     let days = days.ok_or_else(|| Failure::bad_args("--days must be between 0 and 36500"))?;
-    let mut old = Cluster::load(runtime, &dir)?;
+    let mut old = Cluster::load(runtime, dir)?;
     if !old.members.is_empty() {
-        old.note_certificates(&dir)?;
+        old.note_certificates(dir)?;
     }
     let mut new = old.changed_by(matches)?;
     if !dir.join("setup.json").exists() {
-        new.check_free(&dir)?;
+        new.check_free(dir)?;
     }
-    old.save(&dir)?;
+    let settings = Settings::merge(&old, dir, matches.flag("require-auth"))?;
+    new.shared = shared::entries(&settings.text);
+    old.save(dir)?;
 
     let renews = matches.flag("renew");
     let is_first = old.members.is_empty();
-    let ca = Authority::open(runtime, &dir, "ca", &new, days, is_first)?;
-    let peer_ca = Authority::open(runtime, &dir, "peer-ca", &new, days, is_first)?;
+    let ca = Authority::open(runtime, dir, "ca", &new, days, is_first)?;
+    let peer_ca = Authority::open(runtime, dir, "peer-ca", &new, days, is_first)?;
     let ca_file = ca.certificate(renews)?;
     let peer_ca_file = peer_ca.certificate(renews)?;
 
     // The second setting would lock out a member whose name or certificate was changed by hand.
-    let has_edits = new.members.keys().any(|name| is_edited(&dir, name));
+    let has_edits = new.members.keys().any(|name| is_edited(dir, name));
     let folders = MemberFolders {
-        dir: &dir,
+        dir,
         old: &old,
         new: &new,
         renews,
@@ -124,7 +157,8 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
         peer_ca: &peer_ca,
         ca_file,
         peer_ca_file,
-        audit: old.audit_settings(&dir),
+        edits: &settings.edits,
+        audit: old.audit_settings(dir),
         added: if has_edits { &ADDED[..1] } else { &ADDED },
     };
     for (name, address) in &new.members {
@@ -133,17 +167,68 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     }
 
     for name in &new.clients {
-        ca.issue(&dir, name, name, Usage::Client, renews)?;
-        write(&dir.join(format!("{name}.env")), new.client_variables(&dir, name))?;
+        ca.issue(dir, name, name, Usage::Client, renews)?;
+        write(&dir.join(format!("{name}.env")), exports(&new.client_variables(dir, name)))?;
     }
     for name in &new.gateway_clients {
-        ca.issue(&dir, name, name, Usage::Gateway, renews)?;
+        ca.issue(dir, name, name, Usage::Gateway, renews)?;
     }
 
-    new.note_certificates(&dir)?;
-    new.save(&dir)?;
-    print(new.next_steps(&old, &dir).as_bytes())?;
-    Ok(0)
+    new.note_certificates(dir)?;
+    write(&dir.join("settings.yaml"), &settings.text)?;
+    new.save(dir)?;
+    print(new.next_steps(&old, dir, &settings.edits).as_bytes())?;
+    Ok(new)
+}
+
+/// The shared settings of one run.
+struct Settings {
+    /// The new content of `settings.yaml`.
+    text: String,
+    /// What the operator has changed there since the last run.
+    edits: Changes,
+}
+
+impl Settings {
+    fn merge(old: &Cluster, dir: &Path, requires_auth: bool) -> Outcome<Self> {
+        let mut last = old.shared.clone();
+        if old.members.is_empty() {
+            last = shared::entries(DEFAULTS);
+        }
+        let path = dir.join("settings.yaml");
+        let found = read(&path)?;
+        let is_complete = found.is_some() && !old.members.is_empty();
+        let mut text = found.unwrap_or(shared::HEADER.to_owned());
+        if !is_complete {
+            // A file from before the first run only adds to the defaults.
+            let mut all = last.clone();
+            all.extend(shared::entries(&text));
+            text = shared::with(&text, &all);
+        }
+        if requires_auth {
+            text = shared::with(&text, &shared::entries("require-auth: true"));
+        }
+        Self::check(&text).map_err(|why| failed(format!("{}: {why}", path.display())))?;
+
+        let edits = shared::changes(&last, &shared::entries(&text));
+        let configs = old.members.keys().filter_map(|name| config_of(dir, name));
+        let members = Vec::from_iter(configs.map(|it| shared::entries(&it)));
+        let mut adoptions = shared::changes(&last, &shared::adopted(&last, &members));
+        adoptions.retain(|key, _| !edits.contains_key(key));
+        Ok(Self { text: shared::edited(&text, &adoptions), edits })
+    }
+
+    fn check(text: &str) -> Result<(), String> {
+        let entries = shared::entries(text);
+        if let Some(key) = entries.keys().find(|key| shared::is_own(key)) {
+            return Err(format!("{key} belongs into the mainstay.yaml of one member"));
+        }
+        let keys = mainstay_config::check_file(text)?;
+        if keys.iter().any(|key| !entries.contains_key(key)) {
+            return Err("each setting must begin a line, without quotes".to_owned());
+        }
+        Ok(())
+    }
 }
 
 /// Writes the members' folders in `dir`, for the change from the `old` cluster to the `new` one.
@@ -157,8 +242,10 @@ struct MemberFolders<'a> {
     /// The CAs' own certificates, as PEM.
     ca_file: String,
     peer_ca_file: String,
-    /// The lines that configure the audit log in a fresh `mainstay.yaml`.
-    audit: String,
+    /// The changes of the shared settings, for the files that exist.
+    edits: &'a Changes,
+    /// The settings of the audit log for a fresh `mainstay.yaml`, unless the shared ones have them.
+    audit: Entries,
     /// The part of `ADDED` that is safe for this cluster.
     added: &'a [&'a str],
 }
@@ -193,14 +280,17 @@ impl MemberFolders<'_> {
         // or from a loopback address, because all its paths change.
         let config = match (read(&path)?, self.old.members.get(name)) {
             (Some(config), Some(before)) if before.is_loopback() == address.is_loopback() => {
-                updated(&config, &fresh, |key| match key {
+                updated(&shared::edited(&config, self.edits), &fresh, |key| match key {
                     // Always update this line, because restores and repairs need the current
                     // members.
                     "initial-cluster:" => true,
                     _ => is_new && key.ends_with("-urls:"),
                 })
             }
-            _ => fresh + &self.audit,
+            _ => {
+                let with_audit = shared::edited(&shared::with(&fresh, &self.audit), self.edits);
+                shared::with(&with_audit, &self.new.shared)
+            }
         };
 
         let mut lines = Vec::from_iter(config.lines().map(str::to_owned));
@@ -272,9 +362,42 @@ impl Cluster {
 
     /// Returns the longest audit settings of any member. A member without an audit log would be a
     /// way around those of the others.
-    fn audit_settings(&self, dir: &Path) -> String {
+    fn audit_settings(&self, dir: &Path) -> Entries {
+        let of_member = |config: String| {
+            let mut entries = shared::entries(&config);
+            entries.retain(|key, _| key.starts_with("audit-"));
+            entries
+        };
         let configs = self.members.keys().filter_map(|name| config_of(dir, name));
-        configs.map(|config| audit_lines(&config)).max_by_key(String::len).unwrap_or_default()
+        configs.map(of_member).max_by_key(Entries::len).unwrap_or_default()
+    }
+
+    /// Adds all revoked client certificates to the cluster's set, with root's newest certificate.
+    async fn revoke_in_cluster(
+        &self,
+        runtime: Runtime,
+        matches: &ArgMatches,
+        signals: Signals,
+        dir: &Path,
+    ) -> Outcome {
+        let issuer = authority::subject(&dir.join("ca.crt"))?;
+        let mut change = RevocationChange::default();
+        for (file, serials) in self.issued.iter().filter(|(file, _)| !file.contains('/')) {
+            for serial in serials.intersection(&self.revoked) {
+                let id = mainstay_net::tls::certificate_id(&issuer, &format!("{serial:x}"));
+                let name = file.trim_end_matches(".crt").to_owned();
+                change.revoked.push(Certificate { id, name });
+            }
+        }
+
+        let mut variables = self.client_variables(dir, "root");
+        // The same run may have replaced a member's key, which can cause an election.
+        variables.insert("ETCDCTL_COMMAND_TIMEOUT".to_owned(), "15s".to_owned());
+        let names = globals::names();
+        let names = Vec::from_iter(names.iter().map(String::as_str));
+        let globals = Globals::read(&Merged::new(matches, &variables, &names))?;
+        let shell = Shell::new(runtime, globals, signals)?;
+        certificate::change(&shell, &shell.client()?, change).await.map(drop)
     }
 
     /// Revokes all certificates that these files have had. Returns `false` if there are none.
@@ -434,7 +557,6 @@ impl Cluster {
             ADDED[0].to_owned(),
             format!("join: {}", self.replicas.contains(name)),
             format!("read-replica: {}", self.replicas.contains(name)),
-            "auto-compaction-retention: 12h".to_owned(),
             "client-transport-security:\n  client-cert-auth: true".to_owned(),
             format!("  trusted-ca-file: {}", file("ca.crt")),
             format!("  cert-file: {}", file("server.crt")),
@@ -450,8 +572,8 @@ impl Cluster {
         lines.join("\n")
     }
 
-    /// Returns a shell script that exports the `ETCDCTL_*` variables for the client `name`.
-    fn client_variables(&self, dir: &Path, name: &str) -> String {
+    /// Returns the `ETCDCTL_*` variables for the client `name`.
+    fn client_variables(&self, dir: &Path, name: &str) -> BTreeMap<String, String> {
         let endpoints = self.voters().map(|(_, at)| at.url(Port::Client));
         let dir = dir.display();
         let variables = [
@@ -460,15 +582,11 @@ impl Cluster {
             ("CERT", format!("{dir}/{name}.crt")),
             ("KEY", format!("{dir}/{name}.key")),
         ];
-        variables
-            .map(|(name, value)| {
-                format!("export ETCDCTL_{name}='{}'\n", value.replace('\'', r"'\''"))
-            })
-            .concat()
+        variables.map(|(name, value)| (format!("ETCDCTL_{name}"), value)).into()
     }
 
     /// Returns the operator's instructions for getting from the `old` cluster to this one.
-    fn next_steps(&self, old: &Self, dir: &Path) -> String {
+    fn next_steps(&self, old: &Self, dir: &Path, edits: &Changes) -> String {
         let dir = dir.display();
         let mut lines =
             vec![format!("Wrote {dir}. Keep it safe, because it has the keys of the CAs.")];
@@ -509,12 +627,36 @@ impl Cluster {
                 .push(format!("Revoked certificates: {count}. Each member's folder has the list."));
         }
         if old.members.values().any(|at| !at.is_loopback()) {
-            lines.push(
-                "Copy the folders of the running members again. They need no restart.".to_owned(),
-            );
+            let rest = if edits.is_empty() { " They need no restart." } else { "" };
+            lines.push(format!("Copy the folders of the running members again.{rest}"));
         }
-        lines.push(format!("Connect: . {dir}/root.env\n"));
+        if !edits.is_empty() && !old.members.is_empty() {
+            let keys = Vec::from_iter(edits.keys().map(String::as_str)).join(", ");
+            lines.push(format!("Restart one member after the other, to change: {keys}"));
+        }
+        lines.extend(self.ways_to_connect(old, &dir.to_string()));
+        lines.push(String::new());
         lines.join("\n")
+    }
+
+    /// Returns a line for each new client, or for root if there is none.
+    fn ways_to_connect(&self, old: &Self, dir: &str) -> Vec<String> {
+        let added = self.clients.difference(&old.clients);
+        let mut lines =
+            Vec::from_iter(added.map(|it| format!("Connect as {it}: . {dir}/{it}.env")));
+        for name in self.gateway_clients.difference(&old.gateway_clients) {
+            let flags =
+                format!("--cacert {dir}/ca.crt --cert {dir}/{name}.crt --key {dir}/{name}.key");
+            lines.push(format!("Call the JSON gateway as {name}: curl {flags} URL"));
+        }
+        if lines.is_empty() || old.members.is_empty() {
+            lines.push(format!("Connect: . {dir}/root.env"));
+        }
+        if self.shared.contains_key("require-auth") && !old.shared.contains_key("require-auth") {
+            lines
+                .push("Let the other clients in: mainstayctl auth enable --create-root".to_owned());
+        }
+        lines
     }
 }
 
@@ -566,20 +708,11 @@ fn is_edited(dir: &Path, name: &str) -> bool {
     !config.contains(&format!("\nname: {}", json!(name))) || !config.contains("/peer.crt")
 }
 
-/// Returns the lines of `config` that belong to keys beginning with `audit-`.
-fn audit_lines(config: &str) -> String {
-    let mut lines = String::new();
-    let mut is_wanted = false;
-    for line in config.lines() {
-        if line.starts_with(char::is_alphabetic) {
-            is_wanted = line.starts_with("audit-");
-        }
-        if is_wanted {
-            lines += line;
-            lines.push('\n');
-        }
-    }
-    lines
+/// Returns a shell script that exports `variables`.
+fn exports(variables: &BTreeMap<String, String>) -> String {
+    let line =
+        |(name, value): (_, &String)| format!("export {name}='{}'\n", value.replace('\'', r"'\''"));
+    variables.iter().map(line).collect()
 }
 
 /// Returns the file of a client with this name, and then the two of a member.

@@ -1,0 +1,122 @@
+//! Keeps `settings.yaml`, the one place for the settings that all members share.
+//!
+//! Operators also edit the members' own files, so this is a three-way merge with the state of the
+//! last run. An edit of `settings.yaml` goes to all members. Otherwise, a setting that all members
+//! have goes into `settings.yaml`, and from there to each new member.
+
+use std::collections::BTreeMap;
+
+/// The YAML text of each top-level setting, by its key.
+pub(super) type Entries = BTreeMap<String, String>;
+
+/// The new text of each setting that has changed, or `None` if it was removed.
+pub(super) type Changes = BTreeMap<String, Option<String>>;
+
+pub(super) const HEADER: &str =
+    "# The settings of all members. After an edit, run `mainstayctl setup` in this directory.\n";
+
+/// Returns `true` for a setting that belongs to one member, or that must act only once.
+pub(super) fn is_own(key: &str) -> bool {
+    const OWN: [&str; 8] = [
+        "name",
+        "at",
+        "join",
+        "founder",
+        "read-replica",
+        "failure-domain",
+        "force-new-cluster",
+        "peer-cert-names-member",
+    ];
+    OWN.contains(&key)
+        || ["initial-cluster", "from-"].iter().any(|it| key.starts_with(it))
+        || ["-dir", "-urls", "-transport-security"].iter().any(|it| key.ends_with(it))
+}
+
+/// Returns the key of the setting that begins in this line, if one does.
+fn key_of(line: &str) -> Option<&str> {
+    let (key, _) = line.split_once(':').filter(|_| line.starts_with(char::is_alphabetic))?;
+    Some(key.trim_end())
+}
+
+/// Returns each line with the key of its setting. Comments and blank lines have none.
+fn lines_with_keys(text: &str) -> Vec<(Option<&str>, &str)> {
+    let mut key = None;
+    let mut lines = Vec::new();
+    for line in text.lines() {
+        key = key_of(line).or(key);
+        let is_filler = line.trim().is_empty() || line.starts_with('#');
+        lines.push((if is_filler { None } else { key }, line));
+    }
+    lines
+}
+
+pub(super) fn entries(text: &str) -> Entries {
+    let mut entries = Entries::new();
+    for (key, line) in lines_with_keys(text) {
+        if let Some(key) = key {
+            *entries.entry(key.to_owned()).or_default() += &format!("{line}\n");
+        }
+    }
+    entries
+}
+
+pub(super) fn changes(before: &Entries, after: &Entries) -> Changes {
+    let keys = before.keys().chain(after.keys());
+    let changed = keys.filter(|key| before.get(*key) != after.get(*key));
+    changed.map(|key| (key.clone(), after.get(key).cloned())).collect()
+}
+
+/// Returns `text` with these changes. All other lines stay as they are.
+pub(super) fn edited(text: &str, changes: &Changes) -> String {
+    let mut unused = changes.clone();
+    let mut result = String::new();
+    for (key, line) in lines_with_keys(text) {
+        match key.filter(|key| changes.contains_key(*key)) {
+            Some(key) => result += &unused.remove(key).flatten().unwrap_or_default(),
+            None => result += &format!("{line}\n"),
+        }
+    }
+    result.extend(unused.into_values().flatten());
+    result
+}
+
+/// Returns `text` with these `entries` added or replaced.
+pub(super) fn with(text: &str, entries: &Entries) -> String {
+    edited(text, &changes(&Entries::new(), entries))
+}
+
+/// Returns `last` with each setting on which the files of all `members` now agree, and without
+/// those that none of them has any more.
+pub(super) fn adopted(last: &Entries, members: &[Entries]) -> Entries {
+    let mut shared = last.clone();
+    let Some(first) = members.first() else { return shared };
+    shared.retain(|key, _| members.iter().any(|it| it.contains_key(key)));
+    for (key, text) in first {
+        if !is_own(key) && members.iter().all(|it| it.get(key) == Some(text)) {
+            shared.insert(key.clone(), text.clone());
+        }
+    }
+    shared
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_edit_keeps_the_other_lines() {
+        let text = "a: 1\nlist:\n- x\n\n# why\nb:\n  c: 2\n";
+        let changes = changes(&entries(text), &entries("list: [y]\nb:\n  c: 2\nd: 3"));
+        assert_eq!(edited(text, &changes), "list: [y]\n\n# why\nb:\n  c: 2\nd: 3\n");
+    }
+
+    #[test]
+    fn only_what_all_members_share_is_adopted() {
+        let members = [
+            entries("all: 2\nsome: 1\nmixed: 1\nforce-new-cluster: true"),
+            entries("all: 2\nmixed: 5\nforce-new-cluster: true"),
+        ];
+        let shared = adopted(&entries("all: 1\nmixed: 1\nremoved: 1"), &members);
+        assert_eq!(shared, entries("all: 2\nmixed: 1"));
+    }
+}
