@@ -243,6 +243,33 @@ def forced():
     return cluster
 
 
+def gone():
+    """What a new start needs has disappeared, although the running program does not miss it."""
+    cluster = Cluster("gone", etcd_3_7, size=1)
+    # This script stays etcd's parent.
+    script = cluster.folder / "etcd"
+    script.write_text(f'#!/bin/sh\n{etcd_3_7} "$@"\n')
+    script.chmod(0o755)
+    key = cluster.folder / "jwt.key"
+    key.write_text("secret")
+    tokens = f"jwt,sign-method=HS256,priv-key={key}"
+    cluster.configure({"etcd-programs": [str(script)], "auth-token": tokens})
+    cluster.restart()
+
+    def is_refused(path, why, *flags):
+        path.rename(cluster.folder / "away")
+        report = until(lambda: why in cluster.command("switch", "--check", *flags), 10)
+        (cluster.folder / "away").rename(path)
+        return report
+
+    cluster.check("the way in needs etcd for a fallback", is_refused(script, "install it again"))
+    cluster.check("a script may run etcd", cluster.switch() and cluster.serves_with("Mainstay"))
+    cluster.check("the way back needs the files", is_refused(key, "invalid auth options", "--back"))
+    script.write_text(f'#!/bin/sh\nexec {etcd_3_7} "$@"\n')
+    cluster.check("and works with them", cluster.switch("--back") and cluster.serves_with("etcd"))
+    return cluster
+
+
 def pump(source, target):
     with contextlib.suppress(OSError), source, target:
         while data := source.recv(65536):
@@ -287,5 +314,5 @@ def proxy():
 etcd_3_5 = build("3.5")
 etcd_3_7 = build("3.7")
 with ThreadPoolExecutor(2) as pool:
-    list(pool.map(lambda case: case().stop(), [parent, stranger, late_error, forced, proxy]))
+    list(pool.map(lambda case: case().stop(), [parent, stranger, late_error, forced, gone, proxy]))
 harness.end()

@@ -113,6 +113,35 @@ impl Invocation {
     }
 }
 
+/// Returns the ids of all processes below `parent`.
+fn descendants(parent: i32) -> Vec<i32> {
+    let mut found = Vec::new();
+    for task in std::fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten() {
+        let children = std::fs::read_to_string(task.path().join("children")).unwrap_or_default();
+        for child in children.split_whitespace().filter_map(|it| it.parse().ok()) {
+            found.push(child);
+            found.extend(descendants(child));
+        }
+    }
+    found
+}
+
+/// Kills a process that is not our child, and waits until it has closed its files.
+fn kill_and_wait(id: i32) {
+    let Some(pid) = Pid::from_raw(id) else { return };
+    let _ = kill_process(pid, Signal::KILL);
+    let has_files = |task: std::fs::DirEntry| {
+        std::fs::read_dir(task.path().join("fd")).is_ok_and(|mut files| files.next().is_some())
+    };
+    for _ in 0..500 {
+        let tasks = std::fs::read_dir(format!("/proc/{id}/task"));
+        if !tasks.into_iter().flatten().flatten().any(has_files) {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
@@ -384,8 +413,11 @@ impl Launcher for Etcd {
 
     fn kill(&self) {
         if let Some(Running { mut child, .. }) = self.running().take() {
+            // The program may be a script that runs the real etcd as its own child.
+            let below = descendants(child.id().cast_signed());
             // If this fails, the next program finds etcd's lock taken.
             let _ = child.kill().and_then(|()| child.wait());
+            below.into_iter().for_each(kill_and_wait);
         }
     }
 }

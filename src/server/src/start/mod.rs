@@ -155,7 +155,7 @@ async fn start_member(
     datadir::check_format(&*runtime.disk(), &paths)?;
     addresses::use_default_host(&mut config, &runtime);
     if let Some(launcher) = &launcher {
-        switch::parent::run(&config, &runtime, &**launcher).await?;
+        switch::parent::run(&config, &runtime, launcher).await?;
     }
 
     let Prepared { mut tls, tokens, tracer } = Prepared::load(&config, &runtime)?;

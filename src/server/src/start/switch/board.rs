@@ -1,5 +1,6 @@
 //! Shows this member's status to its peers and to the command, and fetches that of the peers.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -14,7 +15,7 @@ use mainstay_identity::switch::{
 use mainstay_member::transport::grpc::target;
 use mainstay_net::fetch;
 use mainstay_net::tls::ClientTls;
-use mainstay_runtime::{BoxFuture, Executor, Instant, LogLimit, Runtime, timeout};
+use mainstay_runtime::{Address, BoxFuture, Executor, Instant, LogLimit, Runtime, timeout};
 use mainstay_store::auth::Auth;
 use mainstay_store::datadir::{BootError, DataDirPaths, exchange};
 use mainstay_types::Index;
@@ -23,6 +24,7 @@ use tracing::warn;
 
 use super::orders::{self, Orders};
 use super::{PATIENCE, PEER_TIMEOUT, REPEAT, locked};
+use crate::start::check_config;
 
 /// What the board needs to know about the program that serves: etcd or Mainstay.
 pub(super) trait Host: Send + Sync {
@@ -165,11 +167,39 @@ impl Board {
             return last.findings.clone();
         }
         let Some(host) = self.host.get() else { return Findings::default() };
-        let findings = host.check(self).await;
+        let mut findings = host.check(self).await;
+        findings.obstacles.extend(self.obstacles_to_a_restart().await);
         let now = self.runtime.now();
         let is_reused_until = now + 3 * (now - began);
         *last_check = Some(LastCheck { findings: findings.clone(), is_reused_until });
         findings
+    }
+
+    /// Makes the next check anew, because root may have just removed an obstacle.
+    pub(super) async fn forget_check(&self) {
+        *self.last_check.lock().await = None;
+    }
+
+    /// Either verdict ends in a new start, for which files and addresses may be missing that the
+    /// running program no longer needs.
+    async fn obstacles_to_a_restart(&self) -> Vec<String> {
+        let config = &self.config;
+        let mut obstacles = Vec::new();
+        obstacles.extend(check_config(config, &self.runtime).err().map(|it| it.to_string()));
+
+        let urls = [
+            &config.listen_client_urls,
+            &config.listen_client_http_urls,
+            &config.listen_peer_urls,
+            &config.listen_metrics_urls,
+        ];
+        let tcp_urls = urls.into_iter().flatten().filter(|url| url.socket_path().is_none());
+        for host in BTreeSet::from_iter(tcp_urls.map(Url::host)) {
+            if let Err(error) = self.runtime.listen(&Address::tcp(host, 0)).await {
+                obstacles.push(format!("it could not listen on {host} again: {error}"));
+            }
+        }
+        obstacles
     }
 
     /// Fetches the head and the body of a peer's page.

@@ -13,10 +13,10 @@ use mainstay_store::machine::backup::Outline;
 use mainstay_types::Index;
 
 use super::board::{Board, Findings, Host};
-use super::locked;
+use super::{Launcher, fitting_minor, locked};
+use crate::start::StartError;
 use crate::start::import::options;
 use crate::start::recovery::place;
-use crate::start::{StartError, check_config};
 
 /// How soon the log is read again if it has shown an obstacle.
 const RETRY: Duration = Duration::from_secs(10);
@@ -54,16 +54,22 @@ impl View {
 pub(super) struct Viewer {
     disk: Arc<dyn Disk>,
     paths: DataDirPaths,
+    launcher: Arc<dyn Launcher>,
     /// Does the urgent work on etcd's files, such as that of an open attempt to switch.
     pub(super) worker: Worker,
     pub(super) view: Mutex<View>,
 }
 
 impl Viewer {
-    pub(super) fn new(board: &Board, paths: DataDirPaths) -> Arc<Self> {
+    pub(super) fn new(
+        board: &Board,
+        paths: DataDirPaths,
+        launcher: Arc<dyn Launcher>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             disk: board.runtime.disk(),
             paths,
+            launcher,
             worker: board.runtime.worker("switch"),
             view: Mutex::default(),
         })
@@ -160,10 +166,16 @@ impl Host for Viewer {
 
     fn check<'a>(&'a self, board: &'a Board) -> BoxFuture<'a, Findings> {
         Box::pin(async move {
-            let View { outline, inspection, obstacle, .. } = self.view();
+            let view = self.view();
+            let wanted = view.minor();
+            let View { outline, inspection, obstacle, .. } = view;
             let mut obstacles = board.broken_links(&inspection.seats).await;
-            let settings = check_config(&board.config, &board.runtime);
-            obstacles.extend(settings.err().map(|it| it.to_string()));
+            let launcher = self.launcher.clone();
+            let installed = self.worker.ask(move || launcher.minors()).await.unwrap_or_default();
+            if wanted.is_some() && fitting_minor(&board.config, &installed, wanted).is_none() {
+                let advice = "A fallback needs it, so install it again";
+                obstacles.push(format!("the program of its etcd is gone or replaced. {advice}"));
+            }
 
             let options = options(&board.config, &board.runtime);
             let data = self.on_worker(move |disk, paths| {

@@ -93,6 +93,7 @@ impl Board {
         let named = match request.wish {
             Wish::Prepare => {
                 host.open_ports(self).await;
+                self.forget_check().await;
                 return Ok(None);
             }
             Wish::Begin => None,

@@ -52,7 +52,7 @@ const IDLE: Duration = Duration::from_secs(2);
 pub(in crate::start) async fn run(
     config: &Config,
     runtime: &Runtime,
-    launcher: &dyn Launcher,
+    launcher: &Arc<dyn Launcher>,
 ) -> Result<(), StartError> {
     let disk = runtime.disk();
     let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
@@ -87,7 +87,8 @@ pub(in crate::start) async fn run(
         return return_to_etcd(&board, launcher, &tls, promise).await;
     }
 
-    let viewer = Viewer::new(&board, paths);
+    let viewer = Viewer::new(&board, paths, launcher.clone());
+    let launcher = &**launcher;
     let mut parent = Parent { board, launcher, viewer, preparation: Arc::default(), minor: None };
     parent.recall().await?;
     match parent.choose(has_etcd_data).await? {
@@ -137,7 +138,7 @@ async fn open_side_ports(
 /// Ends the way back of a member that has stopped Mainstay with `promise`.
 async fn return_to_etcd(
     board: &Arc<Board>,
-    launcher: &dyn Launcher,
+    launcher: &Arc<dyn Launcher>,
     tls: &Result<Certificates, StartError>,
     promise: Promise,
 ) -> Result<(), StartError> {
@@ -147,7 +148,9 @@ async fn return_to_etcd(
         warn!("the directory for etcd was deleted, so Mainstay runs again");
         return Ok(board.record(|it| it.fall_back(promise.attempt))?);
     }
-    let mut view = Viewer::new(board, exchange::staged_paths(&board.paths)).look(board).await?;
+    let viewer = Viewer::new(board, exchange::staged_paths(&board.paths), launcher.clone());
+    let mut view = viewer.look(board).await?;
+    drop(viewer);
     if view.inspection.seats.is_empty() {
         // The member must still take part in the poll.
         let own = of_remains(&*disk, &board.paths, WalOptions::default(), true).report;
@@ -159,6 +162,7 @@ async fn return_to_etcd(
     board.show_attempt(Some(promise.attempt));
     let minor = fitting_minor(&board.config, &launcher.minors(), view.minor());
     let _ports = open_side_ports(board, tls).await;
+    let launcher = &**launcher;
     let Err(end) = Pending { board, launcher, view: &view, promise, minor }.settle().await;
     Err(end)
 }

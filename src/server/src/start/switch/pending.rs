@@ -81,6 +81,12 @@ impl Pending<'_> {
                 "the members have committed the switch"
             }
             Step::Follow(promise) => {
+                if promise.attempt == attempt {
+                    warn!(
+                        "this member's data differs from the majority's, which replaces it. etcd's \
+                         files stay in `before-switch` for a week"
+                    );
+                }
                 follow(board, promise).await?;
                 "the cluster has switched to Mainstay"
             }

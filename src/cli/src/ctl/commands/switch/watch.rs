@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_command::FenceChange;
-use mainstay_identity::switch::{Attempt, STATUS_PATH, Status, Trial};
+use mainstay_identity::switch::{Attempt, Promise, STATUS_PATH, Stage, Status, Trial};
 use mainstay_proto::etcdserverpb as pb;
 
 use super::members::{Members, STATUS_LIMIT, Statuses};
@@ -29,10 +29,16 @@ pub(super) async fn until_outcome(
     let target = members.target();
     let expected = checked.iter().flatten().map(|it| it.pause_millis).max().unwrap_or(0);
     let until = runtime.now() + PATIENCE + Duration::from_millis(10 * expected);
+    // The state with which each member has stopped the previous program, by its id.
+    let mut promises = BTreeMap::new();
     loop {
         runtime.sleep(POLL).await;
         let statuses = members.ask_all(STATUS_PATH, STATUS_LIMIT).await;
+        for status in statuses.iter().flatten() {
+            promises.extend(status.ballot.promise().map(|it| (status.member, it)));
+        }
         if has_succeeded(members, &statuses).await {
+            warn_of_replaced_data(members, &statuses, &promises);
             return print(format!("All members serve with {target}.\n").as_bytes());
         }
 
@@ -55,6 +61,25 @@ pub(super) async fn until_outcome(
                 members.lines(&statuses, |it| vec![describe(it).to_owned()])
             )));
         }
+    }
+}
+
+/// Names the members whose etcd had other data than the majority. Their logs say so too, for the
+/// case that we have missed their promises.
+fn warn_of_replaced_data(
+    members: &Members<'_>,
+    statuses: &Statuses,
+    promises: &BTreeMap<u64, Promise>,
+) {
+    let difference = |status: &Status| match (status.ballot.stage, promises.get(&status.member)) {
+        (Stage::Switched(agreed), Some(own)) if agreed != *own => {
+            vec!["etcd's files stay in `before-switch` for a week".to_owned()]
+        }
+        _ => Vec::new(),
+    };
+    let lines = members.lines(statuses, difference);
+    if !lines.is_empty() {
+        eprintln!("Warning: the majority's data has replaced other data on some members.{lines}");
     }
 }
 
