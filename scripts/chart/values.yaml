@@ -8,9 +8,13 @@ nameOverride: ""
 fullnameOverride: ""
 # Of a parent's global values, the chart uses imageRegistry, imagePullSecrets and storageClass.
 global: {}
+# Labels for all objects and pods.
+commonLabels: {}
 
 # 1, 3, 5 or 7.
 members: 3
+# Up to 5 members without a vote, behind the Service RELEASE-replica.
+readReplicas: 0
 # Set this once the cluster has data. It then never begins empty or from a backup.
 existing: false
 
@@ -18,6 +22,8 @@ existing: false
 spread: true
 # The affinity of the members.
 affinity: {}
+# Further containers for the members and the read replicas.
+sidecars: []
 
 # A member keeps within its memory limit.
 resources:
@@ -54,11 +60,13 @@ tls:
   # - cert-manager: cert-manager issues and renews them.
   # - secrets: you provide the secrets below, each with ca.crt, tls.crt and tls.key.
   source: chart
+  # With cert-manager, your own issuer for servers and clients, as in {kind: ClusterIssuer, name: NAME}.
+  issuer: {}
   # Clients connect without TLS. The members still use it among themselves.
   plainClients: false
   # The defaults are RELEASE-server, RELEASE-peer and RELEASE-client-root.
   secrets: {server: "", peer: "", root: ""}
-  # Each user gets a certificate in the secret RELEASE-client-USER.
+  # Each user gets a certificate in the secret RELEASE-client-USER. Removing the name revokes it.
   clients: []
   # Each gets a certificate without a user in RELEASE-gateway-NAME, for the JSON gateway.
   gatewayClients: []
@@ -68,7 +76,8 @@ tls:
   names: []
 
 auth:
-  # Adds the user root, and enables authentication. The chart never disables it.
+  # Adds the user root, and enables authentication. Until then, only root is served. The chart
+  # never disables it.
   enabled: false
   # The access to each prefix, as in {shop: {/shop/: readwrite, /prices/: read}}.
   roles: {}
@@ -117,7 +126,8 @@ admin:
   # For its service account, if that is how it gets access to the archive.
   accountAnnotations: {}
 
-# These settings apply to all pods of the chart, except that the admin pod has its own account.
+# These settings apply to all pods of the chart, except that two have their own accounts.
+extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 pod:

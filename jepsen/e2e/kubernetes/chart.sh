@@ -13,7 +13,8 @@ needs "the chart" helm promtool || {
 }
 chart=$repository/scripts/chart
 all=(--set archive.url=s3://a/new,archive.secret=s,archive.expireSecret=e,auth.enabled=true
-    --set restore.url=s3://a/old,restore.secret=s,networkPolicy.enabled=true)
+    --set restore.url=s3://a/old,restore.secret=s,networkPolicy.enabled=true
+    --set 'readReplicas=2,commonLabels.team=shop,extraEnv[0].name=TZ,extraEnv[0].value=UTC')
 for source in chart cert-manager secrets; do
     render() { helm template a "$chart" "${all[@]}" --set tls.source=$source "$@"; }
     same "two renderings with $source" "$(render)" "$(render --is-upgrade --no-hooks)"
@@ -21,6 +22,13 @@ for source in chart cert-manager secrets; do
         "$(helm lint --strict "$chart" "${all[@]}" \
             --set monitoring.enabled=true,tls.source=$source 2>&1)"
 done
+source=cert-manager
+objects=$(render --set monitoring.enabled=true,tls.issuer.name=own \
+    --set 'sidecars[0].name=logs,sidecars[0].image=shipper')
+same "each object has the common labels" "" \
+    "$(awk -v RS='\n---\n' '/kind:/ && !/team"?: ?"?shop/' <<<"$objects")"
+same "the own issuer signs two servers and root" 3 "$(grep -c 'issuerRef: .*"own"' <<<"$objects")"
+same "members and replicas have the sidecar" 2 "$(grep -c shipper <<<"$objects")"
 members=$(helm template a "$chart" -s templates/members.yaml)
 for needed in 'name: '{POD,NAMESPACE}',' 'MAINSTAY_SUPERVISOR, value: helm' \
     =/etc/mainstay/peer/{ca.crt,tls.crt,tls.key}; do
@@ -46,19 +54,25 @@ helm upgrade shop ./shop --set etcd.enabled=true,global.imageRegistry=mirror.exa
 like "an enabled one" 'shop-etcd .* mirror.example/mainstay' "$(kubectl get statefulsets -o wide)"
 like "all values, without a warning" '^NAME: b.*deployed' "$(helm install b "$chart" "${all[@]}" 2>&1)"
 
-# control: replaces the controller, as its Deployment would.
-control() {
-    [ -z "${pids[admin]:-}" ] || crash admin
-    mkdir -p account
-    printf %s "$(kubectl create token a-admin)" >account/token
-    printf default >account/namespace
-    kubectl config view --raw -o 'jsonpath={..certificate-authority-data}' | base64 -d >account/ca.crt
-    spawn admin env -i KUBERNETES_SERVICE_{HOST=127.0.0.1,PORT="$apiserver_port"} unshare -rm sh -ec '
-        mount -t tmpfs none /var/run; mkdir -p $0; cp account/* $0; exec "$@"' \
-        /var/run/secrets/kubernetes.io/serviceaccount "$mainstayctl" reconcile --statefulset=a \
-        "$(kubectl get deployment a-admin -o 'jsonpath={..containers[0].args[0]}')"
-    soon "the controller has done a round" 'no member is ready' cat admin.log
+# run_pod admin|courier: replaces the process of this Deployment.
+run_pod() {
+    [ -z "${pids[$1]:-}" ] || crash "$1"
+    mkdir -p "$1.account"
+    printf %s "$(kubectl create token "a-$1")" >"$1.account/token"
+    printf default >"$1.account/namespace"
+    kubectl config view --raw -o 'jsonpath={..certificate-authority-data}' |
+        base64 -d >"$1.account/ca.crt"
+    spawn "$1" env -i KUBERNETES_SERVICE_{HOST=127.0.0.1,PORT="$apiserver_port"} unshare -rm sh -ec '
+        mount -t tmpfs none /var/run; mkdir -p $0; cp $1/* $0; shift; exec "$@"' \
+        /var/run/secrets/kubernetes.io/serviceaccount "$1.account" "$mainstayctl" reconcile \
+        --statefulset=a "$(kubectl get deployment "a-$1" -o 'jsonpath={..containers[0].args[0]}')"
 }
+control() {
+    run_pod courier
+    run_pod admin
+    soon "the controller has done a round" 'Waiting: no member is ready' cat admin.log
+}
+may() { kubectl auth can-i --as "system:serviceaccount:default:a-$1" "${@:2}"; }
 change() { helm upgrade --install a "$chart" --reuse-values "$@" 2>&1; }
 certificates() { kubectl get secret a-{ca,peer-ca,server,peer,client-root} -o 'jsonpath={..data}'; }
 layout() { kubectl get statefulset/a configmap/a-members -o 'jsonpath={..spec.replicas} {..data}'; }
@@ -70,6 +84,11 @@ kubectl create secret tls a-ca --cert old.crt --key old.key >/dev/null
 change >/dev/null && control
 like "three blank pods may begin" '^3 .*a-2=.*JOIN":"false' "$(layout)"
 before=$(certificates)
+same "no account both creates and reads a secret" "no no" \
+    "$(may admin create secrets) $(may courier get secret/a-client-root)"
+same "no key stays in the outbox" "" "$(kubectl get secret a-outbox -o 'jsonpath={.data}')"
+like "a renamed controller does nothing" fullnameOverride \
+    "$(POD=my-a-admin-1 "$mainstayctl" reconcile --statefulset=a 2>&1)"
 echo 'flags: {quota-backend-bytes: 8000000000}' >values.yaml
 like "an upgrade" 'STATUS: deployed' "$(change -f values.yaml \
     --set 'members=5,existing=true,tls.clients={shop},tls.gatewayClients={proxy}')"
@@ -86,7 +105,7 @@ for file in {server,client-shop,gateway-proxy}/{ca.crt,tls.crt,tls.key}; do
     kubectl get secret "a-${file%/*}" -o json |
         jq -j --arg name "${file#*/}" '.data[$name] | @base64d' >"${file/\//-}"
 done
-mount_list() { kubectl get configmap a-revoked -o 'jsonpath={.data.serials}' >serials; }
+mount_list() { kubectl get configmap a-clients -o 'jsonpath={.data.serials}' >serials; }
 call() {
     curl -sS --cacert server-ca.crt --cert "$1-tls.crt" --key "$1-tls.key" "$url/v3/$2" -d "$3" 2>&1
 }
@@ -96,15 +115,18 @@ url=https://localhost:$(free_port)
 "$server" --data-dir local --{listen,advertise}-client-urls="$url" --client-crl-file serials \
     --listen-peer-urls "http://localhost:$(free_port)" --trusted-ca-file server-ca.crt \
     --client-cert-auth --cert-file server-tls.crt --key-file server-tls.key 2>local.log &
+local_member=$!
 soon "a client is served" header call client-shop auth/user/add '{"name":"root","password":"r"}'
 call client-shop auth/user/grant '{"user":"root","role":"root"}' >/dev/null
 call client-shop auth/enable {} >/dev/null
 serial=$(openssl x509 -in client-shop-tls.crt -noout -serial)
-change --set-string "tls.revoked={${serial#*=}}" >/dev/null && mount_list
+change --set-string "tls.revoked={${serial#*=}}" >/dev/null && control && mount_list
 like "a revoked one is not" '^curl: ' "$(call client-shop kv/range {})"
 like "a gateway's client logs in" token \
     "$(call gateway-proxy auth/authenticate '{"name":"root","password":"r"}')"
-kill $!
+change --set-json 'tls.gatewayClients=[]' >/dev/null && control && mount_list
+like "removing its name revokes it" '^curl: ' "$(call gateway-proxy kv/range {})"
+kill $local_member
 while read -r value reason; do like "$value is rejected" "Error.*$reason" "$(change --set "$value")"; done <<'END'
 members=0 must be one of
 members=2 must be one of
@@ -112,6 +134,9 @@ replicas=5 not allowed
 flags.force-new-cluster=true lose the quorum
 flags.data-dir=/tmp lose the quorum
 restore.at=7 would be empty
+readReplicas=6 maximum
+tls.issuer.name=own needs tls.source
+extraEnv[0].name=ETCD_NAME into flags
 auth.enabled=true,tls.plainClients=true root needs
 END
 

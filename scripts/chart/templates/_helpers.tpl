@@ -1,7 +1,12 @@
-{{/* The labels of a component. Takes (list ROOT COMPONENT). */}}
+{{/* The labels that select a component. Takes (list ROOT COMPONENT). */}}
 {{- define "mainstay.labels" -}}
 {{- dict "app.kubernetes.io/name" "mainstay" "app.kubernetes.io/component" (last .)
   "app.kubernetes.io/instance" (include "mainstay.name" (first .)) | toJson }}
+{{- end }}
+
+{{/* All labels of a component's objects. Takes (list ROOT COMPONENT). */}}
+{{- define "mainstay.allLabels" -}}
+{{- merge (include "mainstay.labels" . | fromJson) (default dict (first .).Values.commonLabels) | toJson }}
 {{- end }}
 
 {{/* The prefix of all names. In a subchart, it must differ from that of the parent's objects. */}}
@@ -14,14 +19,23 @@
 {{- define "mainstay.metadata" -}}
 {{- $ := first . }}
 {{- $all := dict "name" (print (include "mainstay.name" $) (last .))
-  "labels" (include "mainstay.labels" (initial .) | fromJson) }}
+  "labels" (include "mainstay.allLabels" (initial .) | fromJson) }}
 {{- /* After `helm template` without a namespace, kubectl or Kustomize may still choose one. */}}
 {{- with without (list $.Release.Namespace) "default" }}{{ $_ := set $all "namespace" (first .) }}{{ end }}
 {{- toJson $all }}
 {{- end }}
 
+{{/* What the names of a StatefulSet's objects have after the prefix. Takes member or replica. */}}
+{{- define "mainstay.infix" }}{{ if eq . "replica" }}-replica{{ end }}{{ end }}
+
+{{/* The domain of a StatefulSet's pods. Takes (list ROOT member|replica). */}}
 {{- define "mainstay.domain" -}}
-{{ include "mainstay.name" . }}-peers.$(NAMESPACE).svc
+{{ include "mainstay.name" (first .) }}{{ include "mainstay.infix" (last .) }}-peers.$(NAMESPACE).svc
+{{- end }}
+
+{{/* The components that run the server, as JSON. */}}
+{{- define "mainstay.servers" -}}
+{{ if .Values.readReplicas }}["member", "replica"]{{ else }}["member"]{{ end }}
 {{- end }}
 
 {{- define "mainstay.scheme" }}{{ ternary "http" "https" .Values.tls.plainClients }}{{ end }}
@@ -33,11 +47,12 @@
 {{ if kindIs "float64" . }}{{ int64 . }}{{ else }}{{ . }}{{ end }}
 {{- end }}
 
-{{/* The name of a secret with a certificate. Takes (list ROOT server|peer|client-USER). */}}
+{{/* The name of a secret with a certificate. Takes (list ROOT [replica-]server|[replica-]peer|client-USER). */}}
 {{- define "mainstay.secret" -}}
-{{- $given := (first .).Values.tls.secrets }}
-{{- get (dict "server" $given.server "peer" $given.peer "client-root" $given.root) (last .)
-  | default (printf "%s-%s" (include "mainstay.name" (first .)) (last .)) }}
+{{- $tls := (first .).Values.tls }}
+{{- $purpose := ternary (trimPrefix "replica-" (last .)) (last .) (eq $tls.source "secrets") }}
+{{- get (dict "server" $tls.secrets.server "peer" $tls.secrets.peer "client-root" $tls.secrets.root) $purpose
+  | default (printf "%s-%s" (include "mainstay.name" (first .)) $purpose) }}
 {{- end }}
 
 {{/* The server's flags that name no certificate and no pod, as JSON. */}}
@@ -56,21 +71,27 @@ own, so that no client can act as a member.
 */}}
 {{- define "mainstay.certificates" -}}
 {{- $name := include "mainstay.name" . }}
-{{- $pods := printf "*.%s" (include "mainstay.domain" .) }}
-{{- $service := print $name ".$(NAMESPACE)" }}
-{{- $names := concat .Values.tls.names (list $pods (print $pods ".cluster.local") "localhost" $name
+{{- $leaves := dict }}
+{{- $peers := dict }}
+{{- range include "mainstay.servers" . | fromJsonArray }}
+{{- $prefix := ternary "replica-" "" (eq . "replica") }}
+{{- $pods := printf "*.%s" (include "mainstay.domain" (list $ .)) }}
+{{- $short := print $name (include "mainstay.infix" .) }}
+{{- $service := print $short ".$(NAMESPACE)" }}
+{{- $names := concat $.Values.tls.names (list $pods (print $pods ".cluster.local") "localhost" $short
   $service (print $service ".svc") (print $service ".svc.cluster.local")) }}
-{{- $server := include "mainstay.secret" (list . "server") }}
-{{- $peer := include "mainstay.secret" (list . "peer") }}
-{{- $leaves := dict $server (list $server (dict "Server" $names)) }}
+{{- $server := include "mainstay.secret" (list $ (print $prefix "server")) }}
+{{- $peer := include "mainstay.secret" (list $ (print $prefix "peer")) }}
+{{- $_ := set $leaves $server (list $server (dict "Server" $names)) }}
+{{- $_ := set $peers $peer (list $peer (dict "Peer" $pods)) }}
+{{- end }}
 {{- range append .Values.tls.clients "root" }}
 {{- $_ := set $leaves (include "mainstay.secret" (list $ (print "client-" .))) (list . "Client") }}
 {{- end }}
 {{- range .Values.tls.gatewayClients }}
 {{- $_ := set $leaves (print $name "-gateway-" .) (list . "Gateway") }}
 {{- end }}
-{{- dict (print $name "-ca") $leaves
-  (print $name "-peer-ca") (dict $peer (list $peer (dict "Peer" $pods))) | toJson }}
+{{- dict (print $name "-ca") $leaves (print $name "-peer-ca") $peers | toJson }}
 {{- end }}
 
 {{/* What `mainstayctl reconcile` has to bring about, as JSON. */}}
@@ -85,6 +106,16 @@ own, so that no client can act as a member.
 {{- if eq .Values.tls.source "chart" }}
 {{- $_ := set $plan "authorities" (include "mainstay.certificates" . | fromJson) }}
 {{- end }}
+{{- $_ := set $plan "replicas" (default 0 .Values.readReplicas) }}
+{{- $clients := list }}
+{{- if ne .Values.tls.source "secrets" }}
+{{- range $secret, $leaf := get (include "mainstay.certificates" . | fromJson) (print (include "mainstay.name" .) "-ca") }}
+{{- if kindIs "string" (last $leaf) }}{{ $clients = append $clients $secret }}{{ end }}
+{{- end }}
+{{- end }}
+{{- /* cert-manager replaces root's certificate regularly, and its users need time to notice. */}}
+{{- $_ := set $plan "clients" (dict "secrets" $clients "serials" (default list .Values.tls.revoked)
+  "replaceable" (ternary $plan.root "" (eq .Values.tls.source "chart"))) }}
 {{- if .Values.auth.enabled }}
 {{- $root := dict "roles" dict "users" (dict "root" (dict "roles" (list "root"))) }}
 {{- $_ := set $plan "auth" (merge $root (deepCopy .Values.auth)) }}
@@ -95,10 +126,10 @@ own, so that no client can act as a member.
 {{/* The start of a pod template, up to its first volumes. Takes (list ROOT COMPONENT). */}}
 {{- define "mainstay.pod" -}}
 {{- $ := first . }}
-{{- $isAdmin := eq (last .) "admin" }}
+{{- $hasAccount := has (last .) (list "admin" "courier") }}
 {{- $fields := omit $.Values.pod "annotations" "labels" }}
-{{- if $isAdmin }}
-{{- $_ := set $fields "serviceAccountName" (print (include "mainstay.name" $) "-admin") }}
+{{- if $hasAccount }}
+{{- $_ := set $fields "serviceAccountName" (print (include "mainstay.name" $) "-" (last .)) }}
 {{- end }}
 {{- if eq (last .) "member" }}{{ $_ := set $fields "affinity" $.Values.affinity }}{{ end }}
 {{- $pull := list }}
@@ -107,11 +138,12 @@ own, so that no client can act as a member.
 {{- end }}
 {{- $_ := set $fields "imagePullSecrets" $pull -}}
 metadata:
-  labels: {{ merge (include "mainstay.labels" . | fromJson) $.Values.pod.labels | toJson }}
-  {{- $own := ternary (dict "kubectl.kubernetes.io/default-container" "admin") dict $isAdmin }}
+  labels: {{ merge (include "mainstay.labels" . | fromJson) $.Values.pod.labels (default dict $.Values.commonLabels) | toJson }}
+  {{- $own := dict }}
+  {{- if eq (last .) "admin" }}{{ $own = dict "kubectl.kubernetes.io/default-container" "admin" }}{{ end }}
   annotations: {{ merge $own $.Values.pod.annotations | toJson }}
 spec:
-  automountServiceAccountToken: {{ $isAdmin }}
+  automountServiceAccountToken: {{ $hasAccount }}
   {{- /* A service named "etcd" would otherwise set variables that begin with ETCD_. */}}
   enableServiceLinks: false
   {{- range $field, $value := $fields }}
@@ -145,7 +177,7 @@ spec:
       {{- end }}
     {{- $archive := ternary $.Values.restore $.Values.archive (eq (last .) "member") }}
     - name: archive
-      {{- if $archive.url }}
+      {{- if and $archive.url (not (has (last .) (list "replica" "courier"))) }}
       secret:
         secretName: {{ $archive.secret }}
         items: [{key: archive.key, path: archive.key}]
@@ -174,7 +206,10 @@ env:
   - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
   - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
   - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-  {{- if ne (last .) "member" }}
+  {{- if eq (last .) "replica" }}
+  - name: ETCD_INITIAL_CLUSTER
+    valueFrom: {configMapKeyRef: {name: {{ include "mainstay.name" $ }}-members, key: ETCD_INITIAL_CLUSTER}}
+  {{- else if ne (last .) "member" }}
   - name: ETCDCTL_ENDPOINTS
     value: {{ include "mainstay.scheme" $ }}://{{ include "mainstay.name" $ }}.$(NAMESPACE).svc:{{ $.Values.service.port }}
   {{- with and $.Values.tls.plainClients (dig "users" "root" "passwordSecret" "" $.Values.auth) }}
@@ -187,6 +222,9 @@ env:
   {{- end }}
   - {name: MAINSTAY_SUPERVISOR, value: helm}
   - {name: MAINSTAY_ARCHIVE_KEY_FILE, value: /etc/mainstay/archive/archive.key}
+  {{- range $.Values.extraEnv }}
+  - {{ toJson . }}
+  {{- end }}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}
   - {name: root, mountPath: /etc/mainstay/root}

@@ -10,7 +10,7 @@
 {{- range $ca, $leaves := $plan.authorities }}
 {{- $secrets = concat $secrets (list $ca) (keys $leaves | sortAlpha) }}
 {{- end }}
-{{- $readable := list $plan.root }}
+{{- $readable := prepend $plan.clients.secrets $plan.root }}
 {{- range .Values.auth.users }}{{ $readable = append $readable .passwordSecret }}{{ end }}
 apiVersion: v1
 kind: ServiceAccount
@@ -28,9 +28,9 @@ rules:
     (list "" "pods" "get, delete" $pods)
     (list "" "pods/eviction" "create" $pods)
     (list "" "persistentvolumeclaims" "get, patch" $claims)
-    (list "" "configmaps" "get, update" (list (print $name "-members")))
-    (list "" "secrets" "get" (compact $readable))
-    (list "" "secrets" "get, update" $secrets) }}
+    (list "" "configmaps" "get, update" (list (print $name "-members") (print $name "-clients")))
+    (list "" "secrets" "get" (compact $readable | uniq))
+    (list "" "secrets" "get, update" (and $secrets (append $secrets (print $name "-outbox")))) }}
   {{- range $rules }}
   {{- if last . }}
   - apiGroups: [{{ index . 0 | quote }}]
@@ -40,7 +40,7 @@ rules:
   {{- end }}
   {{- end }}
   # Kubernetes cannot limit this verb to names.
-  - {apiGroups: [""], resources: [configmaps{{ if $secrets }}, secrets{{ end }}], verbs: [create]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -74,3 +74,42 @@ spec:
           readinessProbe: {httpGet: {path: /readyz, port: 2381}, periodSeconds: 2, failureThreshold: 1}
           resources: {{ toJson .Values.admin.resources }}
           {{- include "mainstay.container" (list . "admin") | nindent 10 }}
+{{- if $secrets }}
+{{- /* The account that creates secrets must not read them (docs/design/chart.md). */}}
+{{- $metadata := include "mainstay.metadata" (list . "courier" "-courier") }}
+---
+apiVersion: v1
+kind: Secret
+metadata: {{ include "mainstay.metadata" (list . "courier" "-outbox") }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{ $metadata }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ $metadata }}
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: [{{ $name }}-outbox]}
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-courier}
+subjects: [{kind: ServiceAccount, name: {{ $name }}-courier}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{ $metadata }}
+spec:
+  selector: {matchLabels: {{ include "mainstay.labels" (list . "courier") }}}
+  template:
+    {{- include "mainstay.pod" (list . "courier") | nindent 4 }}
+      containers:
+        - name: courier
+          command: [mainstayctl, reconcile, --statefulset={{ $name }}]
+          args: ["--courier={{ join "," $secrets }}"]
+          resources: {{ toJson .Values.admin.resources }}
+          {{- include "mainstay.container" (list . "member") | nindent 10 }}
+{{- end }}

@@ -1,12 +1,17 @@
 {{- if eq .Values.tls.source "cert-manager" }}
 {{- $name := include "mainstay.name" . }}
-{{- $labels := include "mainstay.labels" (list . "member") }}
+{{- $labels := include "mainstay.allLabels" (list . "member") }}
 {{- $all := include "mainstay.certificates" . | replace "$(NAMESPACE)" .Release.Namespace }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata: {name: {{ $name }}-self-signed, namespace: {{ quote $.Release.Namespace }}, labels: {{ $labels }}}
 spec: {selfSigned: {}}
 {{- range $caName, $leaves := fromJson $all }}
+{{- $issuer := dict "name" $caName }}
+{{- /* The members keep a CA of their own, because whoever has a certificate from it is trusted. */}}
+{{- if and $.Values.tls.issuer (eq $caName (print $name "-ca")) }}
+{{- $issuer = $.Values.tls.issuer }}
+{{- else }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
@@ -24,6 +29,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata: {name: {{ $caName }}, namespace: {{ quote $.Release.Namespace }}, labels: {{ $labels }}}
 spec: {ca: {secretName: {{ $caName }}}}
+{{- end }}
 {{- range $secret, $leaf := $leaves }}
 {{- $usage := last $leaf }}
 {{- $names := list }}
@@ -43,7 +49,7 @@ spec:
   dnsNames: {{ toJson $names }}
   usages: [digital signature, client auth{{ if $names }}, server auth{{ end }}]
   privateKey: {algorithm: ECDSA}
-  issuerRef: {name: {{ $caName }}}
+  issuerRef: {{ toJson $issuer }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -12,6 +12,14 @@
 {{- fail (printf "flags.%s could lose the quorum or data, so the chart does not accept it." .) }}
 {{- end }}
 {{- end }}
+{{- range .Values.extraEnv }}
+{{- if hasPrefix "ETCD_" .name }}
+{{- fail (printf "extraEnv has %s, which is a setting of the server. Put it into flags." .name) }}
+{{- end }}
+{{- end }}
+{{- if and .Values.tls.issuer (ne .Values.tls.source "cert-manager") }}
+{{- fail "tls.issuer needs tls.source=cert-manager." }}
+{{- end }}
 {{- range $key, $value := pick .Values "archive" "restore" }}
 {{- if and $value.url (not $value.secret) }}
 {{- fail (printf "%s.url needs %s.secret." $key $key) }}

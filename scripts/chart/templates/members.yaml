@@ -1,28 +1,44 @@
 {{- $name := include "mainstay.name" . }}
 {{- $labels := include "mainstay.labels" (list . "member") }}
-{{- $host := printf "$(POD).%s" (include "mainstay.domain" .) }}
+{{- $servers := include "mainstay.servers" . | fromJsonArray }}
+{{- range $component := $servers }}
+{{- with $ }}
+{{- $isMember := eq $component "member" }}
+{{- $infix := include "mainstay.infix" $component }}
+{{- $labels := include "mainstay.labels" (list . $component) }}
+{{- $host := printf "$(POD).%s" (include "mainstay.domain" (list . $component)) }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  {{- include "mainstay.metadata" (list . "member" "") | fromJson | toYaml | nindent 2 }}
+  {{- include "mainstay.metadata" (list . $component $infix) | fromJson | toYaml | nindent 2 }}
+  {{- if $isMember }}
   annotations:
     mainstay/plan: {{ include "mainstay.plan" . | quote }}
     mainstay/checksum: {{ include "mainstay.checksum" . | quote }}
+  {{- end }}
 spec:
-  serviceName: {{ $name }}-peers
+  serviceName: {{ $name }}{{ $infix }}-peers
+  {{- if $isMember }}
   # The controller sets `replicas` and replaces the pods, because only it knows the quorum.
   updateStrategy: {type: OnDelete}
+  {{- else }}
+  replicas: {{ .Values.readReplicas }}
+  # A replica has nothing that the members lack, and a removed one cannot use its data again.
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Delete}
+  {{- end }}
   # No member becomes ready before a majority runs.
   podManagementPolicy: Parallel
   selector: {matchLabels: {{ $labels }}}
   template:
-    {{- include "mainstay.pod" (list . "member") | nindent 4 }}
+    {{- include "mainstay.pod" (list . $component) | nindent 4 }}
         {{- range list "server" "peer" }}
         - name: {{ . }}
-          secret: {secretName: {{ include "mainstay.secret" (list $ .) }}, defaultMode: 288}
+          secret: {secretName: {{ include "mainstay.secret" (list $ (ternary . (print "replica-" .) $isMember)) }}, defaultMode: 288}
         {{- end }}
         - {name: revoked, configMap: {name: {{ $name }}-revoked}}
-        {{- with .Values.backup.claim }}
+        - {name: clients, configMap: {name: {{ $name }}-clients}}
+        {{- with and $isMember .Values.backup.claim }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ . }}}}
         {{- end }}
       containers:
@@ -43,7 +59,7 @@ spec:
             - --{{ $prefix }}trusted-ca-file=/etc/mainstay/{{ $folder }}/ca.crt
             - --{{ $prefix }}cert-file=/etc/mainstay/{{ $folder }}/tls.crt
             - --{{ $prefix }}key-file=/etc/mainstay/{{ $folder }}/tls.key
-            - --{{ default "client-" $prefix }}crl-file=/etc/mainstay/revoked/serials
+            - --{{ default "client-" $prefix }}crl-file=/etc/mainstay/{{ ternary "revoked" "clients" (ne $prefix "") }}/serials
             {{- end }}
             {{- end }}
             {{- if and .Values.auth.enabled (not .Values.tls.plainClients) }}
@@ -51,13 +67,19 @@ spec:
             {{- end }}
             # DNS learns a pod's new address late, and only members have certificates of this CA.
             - --peer-skip-client-san-verification
-          args: {{ include "mainstay.flags" . }}
+          {{- $flags := include "mainstay.flags" . | fromJsonArray }}
+          {{- if not $isMember }}
+          {{- $flags = concat (without $flags "--backup-dir=/var/lib/etcd/backups") (list "--read-replica" "--join") }}
+          {{- end }}
+          args: {{ toJson $flags }}
+          {{- if $isMember }}
           envFrom:
             # The list of members is not in the pod itself, so scaling restarts none of them.
             - configMapRef: {name: {{ $name }}-members}
             {{- with .Values.restore.secret }}
             - secretRef: {name: {{ . }}, optional: true}
             {{- end }}
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -77,17 +99,21 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 10
           resources: {{ toJson .Values.resources }}
-          {{- include "mainstay.container" (list . "member") | nindent 10 }}
+          {{- include "mainstay.container" (list . $component) | nindent 10 }}
             - {name: data, mountPath: /var/lib/etcd}
-            {{- if or .Values.backup.claim .Values.backup.size }}
+            {{- if and $isMember (or .Values.backup.claim .Values.backup.size) }}
             - {name: backups, mountPath: /var/lib/etcd/backups}
             {{- end }}
             - {name: server, mountPath: /etc/mainstay/server, readOnly: true}
             - {name: peer, mountPath: /etc/mainstay/peer, readOnly: true}
             - {name: revoked, mountPath: /etc/mainstay/revoked, readOnly: true}
+            - {name: clients, mountPath: /etc/mainstay/clients, readOnly: true}
+        {{- range .Values.sidecars }}
+        - {{ toJson . }}
+        {{- end }}
   volumeClaimTemplates:
     {{- range $volume, $it := dict "data" .Values.storage "backups" .Values.backup }}
-    {{- if $it.size }}
+    {{- if and $it.size (or $isMember (eq $volume "data")) }}
     - metadata: {name: {{ $volume }}}
       spec:
         accessModes: [ReadWriteOnce]
@@ -100,7 +126,7 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: {{ include "mainstay.metadata" (list . "member" "-peers") }}
+metadata: {{ include "mainstay.metadata" (list . $component (print $infix "-peers")) }}
 spec:
   clusterIP: None
   # The members must find each other before any of them is ready.
@@ -111,13 +137,17 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  {{- merge (include "mainstay.metadata" (list . "member" "") | fromJson)
-    (pick .Values.service "labels" "annotations") | toYaml | nindent 2 }}
+  {{- /* The replicas' Service cannot have the same address or node port. */}}
+  {{- $service := ternary .Values.service (pick .Values.service "port" "labels") $isMember }}
+  {{- merge (include "mainstay.metadata" (list . $component $infix) | fromJson)
+    (pick $service "labels" "annotations") | toYaml | nindent 2 }}
 spec:
-  {{- omit .Values.service "labels" "annotations" "port" "nodePort" | toYaml | nindent 2 }}
+  {{- with omit $service "labels" "annotations" "port" "nodePort" }}{{ toYaml . | nindent 2 }}{{ end }}
   selector: {{ $labels }}
   ports:
-    - {{ merge (dict "name" "client" "targetPort" 2379) (pick .Values.service "port" "nodePort") | toJson }}
+    - {{ merge (dict "name" "client" "targetPort" 2379) (pick $service "port" "nodePort") | toJson }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -135,8 +165,10 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{ include "mainstay.metadata" (list . "member" "") }}
+{{- $selector := dict "matchLabels" (omit (fromJson $labels) "app.kubernetes.io/component") "matchExpressions"
+  (list (dict "key" "app.kubernetes.io/component" "operator" "In" "values" $servers)) }}
 spec:
-  podSelector: {matchLabels: {{ $labels }}}
+  podSelector: {{ toJson $selector }}
   ingress:
     - ports: [{port: 2379}]
       from:
@@ -146,6 +178,6 @@ spec:
         - {{ toJson . }}
         {{- end }}
     - ports: [{port: 2380}]
-      from: [{podSelector: {matchLabels: {{ $labels }}}}]
+      from: [{podSelector: {{ toJson $selector }}}]
     - ports: [{port: 2381}]
 {{- end }}

@@ -1,9 +1,10 @@
 {{- if .Values.monitoring.enabled }}
 {{- $name := include "mainstay.name" . }}
 {{- $labels := merge (include "mainstay.labels" (list . "monitoring") | fromJson)
-  .Values.monitoring.labels }}
+  .Values.monitoring.labels (default dict .Values.commonLabels) }}
 {{- $release := printf "%s/%s" .Release.Namespace $name }}
 {{- $jobs := dict "member" (print "mainstay/" $release) "archiver" (print "archiver/" $release) }}
+{{- if .Values.readReplicas }}{{ $_ := set $jobs "replica" $jobs.member }}{{ end }}
 {{- range $component, $job := $jobs }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -121,11 +121,12 @@ pub(crate) async fn dispatch(
     globals.discover(runtime.names()).await?;
     let shell = Shell::new(runtime, globals, signals)?;
 
-    // These commands choose their own exit code.
+    // These commands need the environment, or choose their own exit code.
     let outcome = match name {
         "watch" => watch::run(&shell, deepest, args, environment).await,
         "archive" => archive::dispatch(&shell, child, deepest).await,
         "doctor" => doctor::run(&shell, deepest, environment).await,
+        "reconcile" => reconcile::run(&shell, deepest, environment).await.map(|()| 0),
         _ => run(&shell, name, child, deepest, &merged).await.map(|()| 0),
     };
     outcome.map_err(|failure| explain_denial(failure, &shell.globals))
@@ -186,7 +187,6 @@ async fn run(
         ("member", "promote") => cluster::run_promote(shell, matches).await,
         ("member", "replace") => replace::run(shell, matches).await,
         ("member", "sync") => sync::run(shell, matches).await,
-        ("reconcile", _) => reconcile::run(shell, matches).await,
         ("history", _) => history::run_history(shell, matches).await,
         ("du", _) => history::run_du(shell, matches).await,
         ("diff", _) => history::run_diff(shell, matches).await,

@@ -1,4 +1,4 @@
-//! Creates the secrets with certificates that are missing. A CA is never replaced.
+//! Issues the certificates that are missing, outdated or revoked. A CA is never replaced.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,11 @@ use serde_json::{Value, json};
 
 use super::super::setup::authority::{Usage, ca_params, leaf_params};
 use super::api::{Api, entry};
+use super::courier::{Content, ISSUED_FOR, Orders};
+use super::ledger::Ledger;
 use crate::ctl::failure::{Outcome, failed};
 
 const DAYS: u32 = 3650;
-
-/// The annotation that says for what we have issued a certificate. A secret without it stays.
-const ISSUED_FOR: &str = "mainstay/issued-for";
 
 /// The certificates of one CA, by the name of their secret.
 pub(super) type Leaves = BTreeMap<String, Leaf>;
@@ -42,22 +41,31 @@ struct Due<'a> {
     old: Value,
 }
 
-pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leaves) -> Outcome {
+/// Replaces the secrets that exist, and returns those that must be created.
+pub(super) async fn issue(
+    runtime: &Runtime,
+    api: &Api,
+    ledger: &Ledger,
+    ca: &str,
+    leaves: &Leaves,
+) -> Outcome<Orders> {
+    let mut orders = Orders::new();
     let mut due = Vec::new();
     let mut is_in_use = false;
     for (name, leaf) in leaves {
         let old = api.get(&format!("secrets/{name}")).await?;
         is_in_use |= !old.is_null();
         let issued_for = old["metadata"]["annotations"][ISSUED_FOR].as_str();
-        if old.is_null() || issued_for.is_some_and(|it| it != leaf.annotation()) {
+        let is_stale = |issued_for| issued_for != leaf.annotation() || ledger.has_revoked(&old);
+        if old.is_null() || issued_for.is_some_and(is_stale) {
             due.push(Due { name, leaf, old });
         }
     }
     if due.is_empty() {
-        return Ok(());
+        return Ok(orders);
     }
 
-    let mut stored = api.get(&format!("secrets/{ca}")).await?;
+    let stored = api.get(&format!("secrets/{ca}")).await?;
     if stored.is_null() && is_in_use {
         let names = Vec::from_iter(leaves.keys().map(String::as_str)).join(" ");
         return Err(failed(format!(
@@ -67,7 +75,8 @@ pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leave
     } else if stored.is_null() {
         let key = KeyPair::generate().map_err(failed)?;
         let own = ca_params(runtime, ca, DAYS)?.self_signed(&key).map_err(failed)?;
-        stored = api.save("secrets", &stored, secret(ca, &own.pem(), &key)).await?;
+        orders.insert(ca.to_owned(), content(own.pem(), &key));
+        return Ok(orders);
     }
 
     let ca_file = entry(&stored, ca, "tls.crt")?;
@@ -77,22 +86,22 @@ pub(super) async fn issue(runtime: &Runtime, api: &Api, ca: &str, leaves: &Leave
         let key = KeyPair::generate().map_err(failed)?;
         let signed =
             leaf_params(runtime, &leaf.subject, leaf.usage.clone(), DAYS)?.signed_by(&key, &issuer);
-        let mut new = secret(name, &signed.map_err(failed)?.pem(), &key);
-        new["stringData"]["ca.crt"] = json!(ca_file);
-        new["metadata"]["annotations"] = json!({ ISSUED_FOR: leaf.annotation() });
-        api.save("secrets", &old, new).await?;
-        println!("Issued a certificate in the secret {name}.");
+        let mut new = content(signed.map_err(failed)?.pem(), &key);
+        new.files.insert("ca.crt".to_owned(), ca_file.clone());
+        new.issued_for = Some(leaf.annotation());
+        if old.is_null() {
+            orders.insert(name.to_owned(), new);
+        } else {
+            api.save("secrets", &old, new.to_secret(name)).await?;
+            println!("Issued a new certificate in the secret {name}.");
+        }
     }
-    Ok(())
+    Ok(orders)
 }
 
-/// NB: With the label `app.kubernetes.io/instance`, Argo CD would prune the secret.
-fn secret(name: &str, certificate: &str, key: &KeyPair) -> Value {
-    json!({
-        "metadata": {"name": name},
-        "type": "kubernetes.io/tls",
-        "stringData": {"tls.crt": certificate, "tls.key": key.serialize_pem()},
-    })
+fn content(certificate: String, key: &KeyPair) -> Content {
+    let files = [("tls.crt".to_owned(), certificate), ("tls.key".to_owned(), key.serialize_pem())];
+    Content { files: files.into(), issued_for: None }
 }
 
 /// Also accepts a P-256 key in the SEC 1 form, which ring cannot read. Helm generates that form,

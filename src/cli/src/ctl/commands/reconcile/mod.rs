@@ -7,6 +7,9 @@
 mod accounts;
 mod api;
 mod certificates;
+mod courier;
+mod ledger;
+mod replicas;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use self::api::{Api, entry, text};
+use self::ledger::Ledger;
 use super::setup::authority::{read, write};
 use super::sync::{self, Step, Survey, Wanted};
 use crate::ctl::cli::{self, Args};
@@ -50,12 +54,14 @@ pub(super) fn definition() -> Command {
     cli::command("reconcile", "Runs the controller of the Helm chart, inside its admin pod")
         .arg(cli::text("statefulset", "the name of the members' StatefulSet").required(true))
         .arg(cli::text("checksum", "act only while the StatefulSet has these values"))
+        .arg(cli::list("courier", "only create these secrets, as the controller orders them"))
 }
 
 /// The chart's values, as far as they concern the controller.
 #[derive(Deserialize)]
 struct Plan {
     members: usize,
+    replicas: usize,
     /// Whether a new cluster is forbidden, be it empty or restored.
     existing: bool,
     /// The variables with which the server restores a backup.
@@ -65,6 +71,7 @@ struct Plan {
     root: String,
     /// The certificates to issue, by the secret of their CA.
     authorities: BTreeMap<String, certificates::Leaves>,
+    clients: ledger::Clients,
     auth: Option<accounts::Accounts>,
 }
 
@@ -82,8 +89,29 @@ struct Record {
     accounts: accounts::Managed,
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub(super) async fn run(
+    shell: &Shell,
+    matches: &ArgMatches,
+    environment: &BTreeMap<String, String>,
+) -> Outcome {
+    let release = matches.string("statefulset");
+    // The renamed pod would act on another release, if one has the original name.
+    if environment.get("POD").is_some_and(|pod| !pod.starts_with(&format!("{release}-"))) {
+        return Err(failed(
+            "the chart's objects were renamed, as by Kustomize's `namePrefix`, so nothing starts. \
+             Set the value `fullnameOverride` instead",
+        ));
+    }
     let api = Api::of_pod()?;
+    if let Some(names) = matches.get_many::<String>("courier") {
+        let names = Vec::from_iter(names.map(String::as_str));
+        tokio::select! {
+            biased;
+            _ = shell.signal()? => return Ok(()),
+            never = courier::run(shell, &api, release, &names) => match never {},
+        }
+    }
+
     let is_done = Arc::new(AtomicBool::new(false));
     let _serving = serve_readiness(shell, is_done.clone()).await?;
     tokio::select! {
@@ -217,7 +245,8 @@ impl<'a> Round<'a> {
 
     /// Succeeds only if nothing is left to do. An obstacle to one part does not hold up the others.
     async fn run(mut self) -> Outcome {
-        let certificates = self.provide_certificates().await;
+        let mut ledger = Ledger::read(self.api, self.name).await?;
+        let certificates = self.provide_certificates(&mut ledger).await;
         let survey = self.survey().await;
         let members = survey.as_ref().ok().map(|survey| &survey.members[..]);
         let hint = self.provide_pods(members).await?;
@@ -231,6 +260,7 @@ impl<'a> Round<'a> {
             }
         };
 
+        let revocations = ledger.replicate(self.shell).await;
         let wanted = Vec::from_iter((0..self.plan.members).map(|number| self.seat(number)));
         let step = sync::next_step(&members, &alive, &wanted, /* waits_for_all */ true);
         let is_waiting = matches!(step, Step::WaitFor(_));
@@ -239,8 +269,11 @@ impl<'a> Round<'a> {
         let is_stable = membership.is_ok() || (is_waiting && self.all_serve().await);
         let restarts = self.restart_next(is_stable).await;
         let content = self.provide_content().await;
+        let namespace = &self.api.namespace;
+        let replicas =
+            replicas::provide(self.shell, self.name, namespace, self.plan.replicas).await;
         self.save(self.stored["data"].clone()).await?;
-        all([certificates, claims, membership, restarts, content])
+        all([certificates, claims, membership, restarts, content, revocations, replicas])
     }
 
     /// Lists the members that run in this StatefulSet.
@@ -324,15 +357,21 @@ impl<'a> Round<'a> {
         (0..MEMBERS_MAX).find(|number| member.peer_urls.contains(&self.peer_url(*number)))
     }
 
-    /// Issues certificates, and copies root's to this pod, which had to start without it.
-    async fn provide_certificates(&self) -> Outcome {
-        let mut issued = Ok(());
+    /// Issues and revokes certificates, and copies root's to this pod, which had to start without it.
+    async fn provide_certificates(&self, ledger: &mut Ledger) -> Outcome {
+        let mut outcomes = Vec::new();
+        let mut orders = courier::Orders::new();
         for (ca, leaves) in &self.plan.authorities {
-            let outcome = certificates::issue(&self.shell.runtime, self.api, ca, leaves).await;
-            issued = issued.and(outcome);
+            let issued =
+                certificates::issue(&self.shell.runtime, self.api, ledger, ca, leaves).await;
+            outcomes.push(issued.map(|missing| orders.extend(missing)));
         }
-        let copied = self.copy_root_certificate().await;
-        issued.and(copied)
+        if !self.plan.authorities.is_empty() {
+            outcomes.push(courier::order(self.api, self.name, &orders).await);
+        }
+        outcomes.push(self.copy_root_certificate().await);
+        outcomes.push(ledger.update(self.api, &self.plan.clients).await);
+        all(outcomes)
     }
 
     async fn copy_root_certificate(&self) -> Outcome {
@@ -535,9 +574,11 @@ impl<'a> Round<'a> {
             return Pod::default();
         }
         let revision = &pod["metadata"]["labels"]["controller-revision-hash"];
+        let containers = pod["status"]["containerStatuses"].as_array();
+        let runs = |container: &Value| !container["state"]["running"].is_null();
         Pod {
             is_outdated: *revision != self.set["status"]["updateRevision"],
-            is_running: !pod["status"]["containerStatuses"][0]["state"]["running"].is_null(),
+            is_running: containers.is_some_and(|all| all.iter().all(runs)),
             is_ready: conditions(pod).any(|it| it["type"] == "Ready" && it["status"] == "True"),
         }
     }

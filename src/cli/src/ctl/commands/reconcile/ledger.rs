@@ -1,0 +1,111 @@
+//! Remembers each client certificate of the release, to revoke it when its name leaves the values.
+//!
+//! The ledger is the ConfigMap `NAME-clients`. Like the certificates, it has no owner and survives a
+//! reinstallation. The members also read it as their revocation list, because a restore loses the
+//! replicated set.
+
+use std::collections::BTreeMap;
+
+use mainstay_command::{Certificate, RevocationChange};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::super::certificate::{change, of_pem};
+use super::api::{Api, entry, text};
+use crate::ctl::Shell;
+use crate::ctl::failure::{Outcome, failed};
+
+#[derive(Deserialize)]
+pub(super) struct Clients {
+    /// The secrets that have the clients' certificates.
+    secrets: Vec<String>,
+    /// The secret whose old certificate ends when it gets a new one, or an empty string.
+    replaceable: String,
+    /// The serial numbers that the operator has revoked.
+    serials: Vec<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Issued {
+    secret: String,
+    name: String,
+    is_revoked: bool,
+}
+
+pub(super) struct Ledger {
+    name: String,
+    stored: Value,
+    /// By the id of the certificate.
+    issued: BTreeMap<String, Issued>,
+}
+
+impl Ledger {
+    pub(super) async fn read(api: &Api, release: &str) -> Outcome<Self> {
+        let name = format!("{release}-clients");
+        let stored = api.get(&format!("configmaps/{name}")).await?;
+        let issued = match text(&stored["data"]["issued"]) {
+            _ if stored.is_null() => BTreeMap::new(),
+            json => serde_json::from_str(json)
+                .map_err(|it| failed(format!("the ConfigMap {name} is not ours: {it}")))?,
+        };
+        Ok(Self { name, stored, issued })
+    }
+
+    /// Returns `true` if the certificate in `secret` is revoked.
+    pub(super) fn has_revoked(&self, secret: &Value) -> bool {
+        let issued = certificate_in(secret).and_then(|it| self.issued.get(&it.id));
+        issued.is_some_and(|it| it.is_revoked)
+    }
+
+    /// Notes the present certificates, revokes those that are no longer wanted, and saves that.
+    pub(super) async fn update(&mut self, api: &Api, clients: &Clients) -> Outcome {
+        for secret in &clients.secrets {
+            let found = certificate_in(&api.get(&format!("secrets/{secret}")).await?);
+            let Some(Certificate { id, name }) = found else { continue };
+            for (old_id, old) in &mut self.issued {
+                let is_replaced = old.secret == *secret && *old_id != id;
+                old.is_revoked |= is_replaced && *secret == clients.replaceable;
+            }
+            let issued = self.issued.entry(id);
+            let new = Issued { secret: secret.clone(), name, is_revoked: false };
+            // The operator may have moved the certificate to another secret.
+            issued.or_insert(new).secret.clone_from(secret);
+        }
+        // Without any secrets, the operator issues the certificates now, and may keep the old ones.
+        if !clients.secrets.is_empty() {
+            for old in self.issued.values_mut() {
+                old.is_revoked |= !clients.secrets.contains(&old.secret);
+            }
+        }
+
+        let mut words = vec!["revoked:".to_owned()];
+        words.extend(clients.serials.iter().cloned());
+        words.extend(self.revoked().filter_map(|it| Some(it.id.split_once(':')?.1.to_owned())));
+        let data = json!({"issued": json!(self.issued).to_string(), "serials": words.join(" ")});
+        if self.stored["data"] != data {
+            let new = json!({"metadata": {"name": self.name}, "data": data});
+            self.stored = api.save("configmaps", &self.stored, new).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds the revoked certificates to the cluster's set. A kubelet takes a minute for the file.
+    pub(super) async fn replicate(&self, shell: &Shell) -> Outcome {
+        if self.revoked().next().is_none() {
+            return Ok(());
+        }
+        let client = shell.client()?;
+        let known = change(shell, &client, RevocationChange::default()).await?;
+        let revoked = self.revoked().filter(|own| known.iter().all(|it| it.id != own.id)).collect();
+        change(shell, &client, RevocationChange { revoked, reinstated: Vec::new() }).await.map(drop)
+    }
+
+    fn revoked(&self) -> impl Iterator<Item = Certificate> {
+        let revoked = self.issued.iter().filter(|(_, it)| it.is_revoked);
+        revoked.map(|(id, it)| Certificate { id: id.clone(), name: it.name.clone() })
+    }
+}
+
+fn certificate_in(secret: &Value) -> Option<Certificate> {
+    of_pem(&entry(secret, "", "tls.crt").ok()?).ok()
+}
