@@ -95,10 +95,10 @@ struct Run {
 struct Scenario {
     /// The scenario to run. If omitted, all scenarios are listed.
     name: Option<String>,
-    /// The first seed (only for the scenarios `archive`, `from-etcd` and `to-etcd`).
+    /// The first seed (only for `archive`, `from-etcd`, `to-etcd` and `revocation`).
     #[arg(long, default_value_t = 0)]
     seed: u64,
-    /// The number of seeds (only for the scenarios `archive`, `from-etcd` and `to-etcd`).
+    /// The number of seeds (only for `archive`, `from-etcd`, `to-etcd` and `revocation`).
     #[arg(long, default_value_t = 1)]
     seeds: u64,
     /// Print the members' logs during the run.

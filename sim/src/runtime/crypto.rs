@@ -10,7 +10,7 @@
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
-use mainstay_net::tls::ClientTlsOptions;
+use mainstay_net::tls::{ClientTlsOptions, PeerIdentity};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -107,6 +107,9 @@ pub struct Files {
     pub certificate: PathBuf,
     /// The private key of `certificate`.
     pub key: PathBuf,
+    /// A second certificate for the same key, which a scenario may revoke, and its id.
+    pub stolen: PathBuf,
+    pub stolen_id: String,
 }
 
 impl Files {
@@ -124,6 +127,9 @@ impl Files {
         own.distinguished_name.push(DnType::CommonName, "everybody");
         own.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let mut stolen = own.clone();
+        stolen.serial_number = Some(7.into());
+        let stolen = stolen.signed_by(&own_key, &issuer).expect("an authority signs");
         let own = own.signed_by(&own_key, &issuer).expect("an authority signs");
         let write = |name: &str, text: String| {
             let path = dir.join(name);
@@ -134,6 +140,8 @@ impl Files {
             authority: write("authority.pem", root.pem()),
             certificate: write("certificate.pem", own.pem()),
             key: write("key.pem", own_key.serialize_pem()),
+            stolen: write("stolen.pem", stolen.pem()),
+            stolen_id: PeerIdentity::read(stolen.der()).expect("it is valid").id().to_owned(),
         }
     }
 

@@ -24,6 +24,7 @@ mod membership;
 mod new_token;
 mod read_then_watch;
 mod renewal_behind_slow_write;
+mod revocation;
 mod self_repair;
 mod sick_member;
 mod slow_links;
@@ -67,6 +68,7 @@ pub struct Generator {
 
 pub const FROM_ETCD: Generator = Generator { name: "from-etcd", story: from_etcd::replace };
 pub const TO_ETCD: Generator = Generator { name: "to-etcd", story: to_etcd::go_back };
+const REVOCATION: Generator = Generator { name: "revocation", story: revocation::story };
 
 impl Generator {
     /// Runs one seed. A failure has the command that replays it.
@@ -85,11 +87,12 @@ impl Generator {
 
 /// Returns the generator of the scenario `name`, if it has one.
 pub fn generator(name: &str) -> Option<Generator> {
-    [FROM_ETCD, TO_ETCD].into_iter().find(|it| it.name == name)
+    [FROM_ETCD, TO_ETCD, REVOCATION].into_iter().find(|it| it.name == name)
 }
 
 /// The scenarios that `scripts/check` runs, by name.
 pub const ALL: &[(&str, Scenario)] = &[
+    ("revocation", |options| REVOCATION.run_first_seeds(options)),
     ("leader-kill", leader_kill::run),
     ("disk-loss", disks::disk_loss::run),
     ("disk-loss-leader", disks::disk_loss::run_leader),
@@ -270,10 +273,14 @@ impl Scene {
 
     /// Starts all members and waits until they serve.
     async fn start_all(&mut self) -> Act {
+        self.start_all_within(Duration::from_secs(30)).await
+    }
+
+    async fn start_all_within(&mut self, limit: Duration) -> Act {
         for name in self.names.clone() {
             self.world.start(self.at(&name)).await;
         }
-        self.all_serve(Duration::from_secs(30)).await
+        self.all_serve(limit).await
     }
 
     async fn all_serve(&mut self, limit: Duration) -> Act {

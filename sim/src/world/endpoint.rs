@@ -11,6 +11,7 @@ use checker::op::{Operation, Reply};
 use checker::wire;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_net::{Channel, ChannelOptions};
+use mainstay_proto::admin::certificates_client::CertificatesClient;
 use mainstay_proto::admin::upgrade_client::UpgradeClient;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::v3lockpb::lock_client::LockClient;
@@ -193,6 +194,10 @@ impl Endpoint {
 
     pub fn maintenance(&mut self, member: &str) -> MaintenanceClient<Line> {
         MaintenanceClient::new(self.channel(member))
+    }
+
+    pub fn certificates(&mut self, member: &str) -> CertificatesClient<Line> {
+        CertificatesClient::new(self.channel(member))
     }
 
     pub fn upgrade(&mut self, member: &str) -> UpgradeClient<Line> {

@@ -288,6 +288,17 @@ impl World {
         Endpoint::new(Runtime::new(runtime), tls).with_root_token(self.root_token.clone())
     }
 
+    /// Returns a client with the certificate that has the id [`World::stolen_id`]. It needs mTLS.
+    pub fn thief(&self) -> Endpoint {
+        let files = self.tls.clone().expect("the plan has mTLS");
+        let files = Files { certificate: files.stolen.clone(), ..files };
+        Endpoint::new(self.endpoint("thief").runtime().clone(), Some(files.client()))
+    }
+
+    pub fn stolen_id(&self) -> String {
+        self.tls.as_ref().expect("the plan has mTLS").stolen_id.clone()
+    }
+
     /// Returns the advertised peer URL of the member called `name`.
     pub fn peer_url(&self, name: &str) -> String {
         peer_url(&self.plan, name)

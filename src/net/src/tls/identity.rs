@@ -84,7 +84,11 @@ impl PeerIdentity {
         &self.0.ip_addresses
     }
 
-    pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, &'static str> {
+    /// Reads a certificate, without verifying it.
+    ///
+    /// # Errors
+    /// If it is malformed.
+    pub fn read(der: &CertificateDer<'_>) -> Result<Self, &'static str> {
         let malformed = "x509: malformed certificate";
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| malformed)?;
         let serial = format!("{:x}", certificate.serial);

@@ -112,6 +112,12 @@ macro_rules! serve_errors {
 serve_errors! {
     Rejected(example().0, example().1)
         => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
+    AwaitsAuth => PermissionDenied,
+        "mainstay: until authentication is on, this member serves only root's certificate";
+    KeepsAuth => FailedPrecondition,
+        "mainstay: authentication stays on while this member has --require-auth";
+    CertificateRevoked => PermissionDenied, "mainstay: the client's certificate was revoked";
+    NotRevoked("why") => FailedPrecondition, "mainstay: why";
     NoBackup("why".to_owned()) => FailedPrecondition, "mainstay: why";
     TablesFull("leases")
         => ResourceExhausted, "mainstay: there is no memory for further leases; remove some, or \
