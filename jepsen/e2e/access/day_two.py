@@ -78,7 +78,7 @@ def born_locked():
     report = ctl("get", "k")
     check("a waiting member is not blamed on a certificate", "certificate" not in report, report)
     report = doctor()
-    check("nor does it need a recovery", "recover" not in report and "m3" in report, report)
+    check("nor does it need a recovery", "recover" not in report and ":3001" in report, report)
     start(3)
     until(lambda: all(writes(n) for n in (1, 2, 3))) or sys.exit("the cluster does not start")
 
@@ -111,7 +111,7 @@ def settings():
     edit("settings.yaml", "90000000", "80000000")
     says("one edit changes all files", "Restart one member", setup())
     restart(1)
-    difference = "--quota-backend-bytes (m1: 80000000; m2, m3: 90000000)"
+    difference = "--quota-backend-bytes (m1: 80000000; m2 and m3: 90000000)"
     check("doctor names a difference", until(lambda: difference in doctor(), 30))
     check("so does the status page", until(lambda: difference in page(2, "status"), 30))
     restart(2)
@@ -125,7 +125,9 @@ def settings():
 def small_quota():
     for n in range(6):
         ctl("put", f"large/{n}", input=os.urandom(1 << 20))
-    setup("m4=127.0.0.1:4000")
+    for n in 1, 2, 3:
+        edit(f"m{n}/mainstay.yaml", ".backups", ".copies")
+    says("setup names what a new member lacks", "others: backup-dir", setup("m4=127.0.0.1:4000"))
     edit("m4/mainstay.yaml", "80000000", "4000000")
     add = ["member", "add", "m4", "--learner", "--peer-urls=https://127.0.0.1:4001"]
     until(lambda: "added" in ctl(*add), pause=1)
@@ -137,7 +139,16 @@ def small_quota():
     check("its log too", until(lambda: advice in Path("m4.log").read_text(), 20))
     check("it harms nobody", not writes(4) and writes(1) and not ctl("alarm", "list"))
     says("doctor reports it", "quota", doctor())
-    edit("m4/mainstay.yaml", "4000000", "80000000")
+
+    edit("m4/mainstay.yaml", "4000000", "12000000")
+    edit("m4/mainstay.yaml", "read-replica: false", "read-replica: true")
+    restart(4)
+    check("it serves while the store fits", until(lambda: writes(4)))
+    for n in range(6, 14):
+        ctl("put", f"large/{n}", input=os.urandom(1 << 20))
+    check("it rejects writes when the store has grown", until(lambda: not writes(4), 20))
+    check("and still harms nobody", writes(1) and not ctl("alarm", "list"))
+    edit("m4/mainstay.yaml", "12000000", "80000000")
     restart(4)
 
 

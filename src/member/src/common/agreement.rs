@@ -12,9 +12,19 @@ pub type Values = BTreeMap<String, String>;
 /// Begins a value that is a hash. Only peers get to see it, because it may be that of a secret.
 pub const FINGERPRINT: char = '#';
 
+/// The flag for the store's quota. Its value is a number of bytes, or -1 for no limit.
+pub const QUOTA: &str = "quota-backend-bytes";
+
+/// A member whose quota is large enough.
+pub(crate) struct Room {
+    pub name: String,
+    pub quota: String,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// Which members have which value, such as `m1, m2: true; m3: false`.
+    /// Which members have which value, such as `m1 and m2: true; m3: false`. It has no comma or
+    /// backslash, because the readers of metrics skip labels with those.
     pub values: String,
     pub since: Instant,
 }
@@ -25,6 +35,8 @@ pub struct Agreement(Mutex<State>);
 #[derive(Default)]
 struct State {
     own: Values,
+    /// What the members have reported last, by their names.
+    members: BTreeMap<String, Values>,
     /// By the name of the flag.
     differences: BTreeMap<String, Difference>,
     /// Why the member serves no clients, if a setting is the reason.
@@ -56,10 +68,25 @@ impl Agreement {
         self.state().obstacle = obstacle;
     }
 
+    /// Returns what the member with this `name` has reported last.
+    pub(crate) fn last_of(&self, name: &str) -> Option<Values> {
+        self.state().members.get(name).cloned()
+    }
+
+    /// Returns a member whose quota allows a store of `bytes`.
+    pub(crate) fn room_for(&self, bytes: u64) -> Option<Room> {
+        self.state().members.iter().find_map(|(name, values)| {
+            let quota = values.get(QUOTA)?;
+            let fits = quota.parse().ok().is_none_or(|quota: u64| bytes < quota);
+            fits.then(|| Room { name: name.clone(), quota: quota.clone() })
+        })
+    }
+
     /// Compares the settings of `members`, which are listed by name and include this one. A member
     /// of an older release does not count for the settings that it does not report.
     pub(crate) fn compare(&self, members: &BTreeMap<String, Values>, now: Instant) {
-        let State { own, differences, .. } = &mut *self.state();
+        let State { own, members: reported, differences, .. } = &mut *self.state();
+        reported.clone_from(members);
         for flag in own.keys() {
             let Some(values) = describe(flag, members) else {
                 differences.remove(flag);
@@ -89,9 +116,9 @@ fn describe(flag: &str, members: &BTreeMap<String, Values>) -> Option<String> {
     for (number, (value, names)) in (1..).zip(groups) {
         let shown =
             if value.starts_with(FINGERPRINT) { &format!("variant {number}") } else { value };
-        parts.push(format!("{}: {shown}", names.join(", ")));
+        parts.push(format!("{}: {shown}", names.join(" and ")));
     }
-    Some(parts.join("; "))
+    Some(parts.join("; ").replace([',', '\\', '"'], "_"))
 }
 
 #[cfg(test)]
@@ -109,7 +136,7 @@ mod tests {
     #[test]
     fn a_difference_names_the_members_and_hides_fingerprints() {
         let text = |values| describe("flag", &members(values));
-        assert_eq!(text([Some("8"), Some("2"), Some("8")]).as_deref(), Some("m1, m3: 8; m2: 2"));
+        assert_eq!(text([Some("8"), Some("2"), Some("8")]).as_deref(), Some("m1 and m3: 8; m2: 2"));
         assert_eq!(text([Some("8"), None, Some("8")]), None);
         assert_eq!(
             text([Some("#f"), Some("simple"), Some("#a")]).as_deref(),

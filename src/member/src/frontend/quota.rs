@@ -51,7 +51,8 @@ fn txn_cost(txn: &Txn) -> u64 {
 }
 
 /// Rejects a write that would exceed the store's quota, or that this member's disk has no space
-/// for. In both cases, it also raises the alarm, so that every member rejects writes.
+/// for. In both cases, it also raises the alarm, so that every member rejects writes. A quota that
+/// is smaller than a peer's is a mistake in this member's settings, and must not stop the others.
 pub(super) async fn check_write(
     context: &MemberContext,
     driver: &DriverLink,
@@ -73,6 +74,12 @@ pub(super) async fn check_write(
     let exceeds_quota = used + bytes >= quota;
     if !exceeds_quota && !disk_space.rejects() {
         return Ok(());
+    }
+
+    let exceeds_flag = context.limits.quota_bytes.is_some_and(|flag| used + bytes >= flag);
+    let fits_peer = context.agreement.room_for(used + bytes).is_some();
+    if exceeds_flag && fits_peer && !disk_space.rejects() {
+        return rejected;
     }
 
     let own = context.id.0;

@@ -5,7 +5,7 @@ use super::{Notice, Scrape};
 
 /// The name of each flag, with the effect of a difference.
 pub const SHARED_SETTINGS: [(&str, &str); 16] = [
-    ("quota-backend-bytes", "All members reject writes once the store reaches the lowest quota."),
+    ("quota-backend-bytes", "The members with the lower quota reject writes before the others."),
     ("max-request-bytes", "A large request fails at some members only."),
     ("max-txn-ops", "A large transaction fails at some members only."),
     ("max-learners", "Adding a learner fails at some members only."),

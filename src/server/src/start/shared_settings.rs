@@ -4,7 +4,7 @@ use std::path::Path;
 
 use mainstay_config::{AuditSettings, AutoCompaction, Config};
 use mainstay_member::common::TokenKind;
-use mainstay_member::common::agreement::{Agreement, FINGERPRINT};
+use mainstay_member::common::agreement::{Agreement, FINGERPRINT, QUOTA};
 use mainstay_net::tls::{ServerTls, fingerprint, revoked_serials};
 
 use super::Certificates;
@@ -24,7 +24,7 @@ pub(super) fn of_flags(config: &Config, tokens: &TokenKind) -> Agreement {
     };
 
     let agreement = Agreement::default();
-    agreement.set("quota-backend-bytes", quota);
+    agreement.set(QUOTA, quota);
     agreement.set("max-request-bytes", config.max_request_bytes.to_string());
     agreement.set("max-txn-ops", config.max_txn_ops.to_string());
     agreement.set("max-learners", config.max_learners.to_string());
