@@ -40,6 +40,7 @@ for _ in range(50):
 for n in range(200):
     for path, body in REQUESTS:
         send(path, body, f"127.0.1.{n + 1}")
+send("auth/authenticate", {"name": "root", "password": "guess"}, "127.0.0.3", ann)
 member.put("a/after", token=ann)
 member.stop()
 
@@ -51,10 +52,12 @@ check("the denials leave no line between two writes", not between, len(between))
 texts = denials.read_text().splitlines() if denials.exists() else []
 found = [json.loads(it) for it in texts if '"Stop"' not in it]
 total = sum(it.get("count", 1) for it in found)
-check("each one is listed or counted", total == 50 + 200 * len(REQUESTS), total)
+check("each one is listed or counted", total == 51 + 200 * len(REQUESTS), total)
 # A slow machine may need a second minute.
 check("many addresses get few lines", 0 < len(found) < 520, len(found))
 check("no line is long", texts and max(map(len, texts)) < 4000)
 counted = [it for it in found if it["method"] == "Denials" and it.get("user") == "ann"]
 check("a count names its caller", counted and counted[0]["target"] == "RoleAdd", counted)
+guesses = [it.get("user") for it in found if it.get("address", "").startswith("127.0.0.3:")]
+check("a user's guess is listed with the name that it tried", guesses == ["root"], guesses)
 harness.end()

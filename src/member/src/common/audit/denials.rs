@@ -1,7 +1,8 @@
 //! Decides which denied requests get a line of their own, and counts the others.
 //!
-//! The limits are for one [`PERIOD`]. No choice of addresses or names gets a flood of requests more
-//! than `LINES_MAX + COUNTS_MAX + 1` lines, nor more memory than they take.
+//! The limits are for one [`PERIOD`], and hold separately for users and for callers without one. No
+//! choice of addresses or names gets either group more than `LINES_MAX + COUNTS_MAX + 1` lines, nor
+//! more memory than they take.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +11,9 @@ use super::{Fields, own};
 
 pub(super) const PERIOD: Duration = Duration::from_secs(60);
 
-/// How many denials are listed for one [`Kind`], and for all of them.
+/// How many denials are listed for one [`Kind`], for one user at one host, and for a whole group.
 const LINES_OF_ONE_KIND_MAX: u64 = 10;
+const LINES_OF_ONE_CALLER_MAX: u64 = 30;
 const LINES_MAX: u64 = 200;
 
 /// How many kinds get a count of their own, beyond those that have had a line.
@@ -34,22 +36,41 @@ struct Count {
 
 #[derive(Default)]
 pub(super) struct Tally {
+    users: Group,
+    strangers: Group,
+}
+
+impl Tally {
+    /// Counts a denial. Returns `true` if it gets a line.
+    pub(super) fn note(&mut self, kind: Kind) -> bool {
+        let group = if kind.user.is_empty() { &mut self.strangers } else { &mut self.users };
+        group.note(kind)
+    }
+
+    /// Returns the lines that account for the denials that were not listed.
+    pub(super) fn into_lines(self) -> Vec<Fields> {
+        [self.users, self.strangers].into_iter().flat_map(Group::into_lines).collect()
+    }
+}
+
+#[derive(Default)]
+struct Group {
     kinds: BTreeMap<Kind, Count>,
     listed: u64,
     /// The number of denials whose kinds have found no room.
     others: u64,
 }
 
-impl Tally {
-    /// Counts a denial. Returns `true` if it gets a line.
-    pub(super) fn note(&mut self, kind: Kind) -> bool {
+impl Group {
+    fn note(&mut self, kind: Kind) -> bool {
         let is_full = self.kinds.len() >= LINES_MAX as usize + COUNTS_MAX;
         if is_full && !self.kinds.contains_key(&kind) {
             self.others += 1;
             return false;
         }
+        let has_room = self.listed < LINES_MAX && self.listed_for(&kind) < LINES_OF_ONE_CALLER_MAX;
         let count = self.kinds.entry(kind).or_default();
-        if count.listed == LINES_OF_ONE_KIND_MAX || self.listed == LINES_MAX {
+        if !has_room || count.listed == LINES_OF_ONE_KIND_MAX {
             count.unlisted += 1;
             return false;
         }
@@ -58,8 +79,13 @@ impl Tally {
         true
     }
 
-    /// Returns the lines that account for the denials that were not listed.
-    pub(super) fn into_lines(self) -> Vec<Fields> {
+    /// Returns how many lines the caller of `kind` has had, with any method.
+    fn listed_for(&self, kind: &Kind) -> u64 {
+        let own = self.kinds.iter().filter(|(it, _)| it.host == kind.host && it.user == kind.user);
+        own.map(|(_, count)| count.listed).sum()
+    }
+
+    fn into_lines(self) -> Vec<Fields> {
         let mut counts = Vec::from_iter(self.kinds.into_iter().filter(|(_, it)| it.unlisted > 0));
         counts.sort_by_key(|(_, it)| std::cmp::Reverse(it.unlisted));
         let smallest = counts.split_off(counts.len().min(COUNTS_MAX));
@@ -99,7 +125,17 @@ mod tests {
         let mut tally = Tally::default();
         let listed = (0..100_000).filter(|n| tally.note(from(n % 10_000))).count();
         assert_eq!(listed as u64, LINES_MAX);
-        assert_eq!(tally.kinds.len(), LINES_MAX as usize + COUNTS_MAX);
+        assert_eq!(tally.strangers.kinds.len(), LINES_MAX as usize + COUNTS_MAX);
+        assert!(tally.note(Kind { user: "ann".to_owned(), ..from(1) }));
         assert_eq!(tally.into_lines().len(), COUNTS_MAX + 1);
+    }
+
+    #[test]
+    fn many_methods_leave_room_too() {
+        let mut tally = Tally::default();
+        let kinds = (0..10_000).map(|n| Kind { method: (n % 40).to_string(), ..from(1) });
+        let listed = kinds.filter(|kind| tally.note(kind.clone())).count();
+        assert_eq!(listed as u64, LINES_OF_ONE_CALLER_MAX);
+        assert!(tally.note(from(2)));
     }
 }

@@ -114,8 +114,12 @@ impl Audit {
         self.note(method, |it| trail::describe(it, op).number("revision", outcome.revision().0));
     }
 
-    /// Records the expiry of leases, which has deleted `keys`.
+    /// Records the expiry of leases, if it has deleted `keys`. Even a caller without a user can
+    /// make any number of empty leases expire.
     pub(crate) fn note_expiry(&self, outcome: &Outcome, keys: Vec<Bytes>) {
+        if keys.is_empty() {
+            return;
+        }
         let Outcome::LeaseExpire { revoked, .. } = outcome else { return };
         let Some(&id) = revoked.first() else { return };
         let trail = self.trail(|| Source { fields: own("LeaseExpire"), ..Source::default() });

@@ -127,9 +127,10 @@ impl Request {
         self.source.needs_user && self.user.get().is_none()
     }
 
+    /// Returns the name of a login, or else that of the caller.
     fn user_name(&self) -> &str {
-        let login = self.details.get().map(|it| &it.login);
-        self.user.get().filter(|it| !it.is_empty()).or(login).map_or("", String::as_str)
+        let login = self.details.get().map(|it| &it.login).filter(|it| !it.is_empty());
+        login.or(self.user.get()).map_or("", String::as_str)
     }
 
     /// Sends the last line of an access to the output where it belongs.
