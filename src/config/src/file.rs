@@ -77,15 +77,15 @@ pub fn with_overrides(text: &str, overrides: &[(&str, Option<String>)]) -> Optio
         .find(|it| top_level_keys(it).is_some_and(|it| it.len() == wanted))
 }
 
-/// Checks the types of the values in a part of a configuration file, and returns its top-level keys.
+/// Checks the types of the values in a part of a configuration file.
 ///
 /// # Errors
 /// The message for a wrong value, or for a key that the server would ignore.
-pub fn check_file(text: &str) -> Result<Vec<String>, String> {
+pub fn check_file(text: &str) -> Result<(), String> {
     let raw = parse(text).map_err(|(Rejection::Verify(why) | Rejection::Print(why))| why)?;
     match raw.unknown_keys.first() {
         Some(key) => Err(format!("there is no setting {key}")),
-        None => Ok(top_level_keys(text).unwrap_or_default()),
+        None => Ok(()),
     }
 }
 
@@ -102,7 +102,8 @@ fn without_key(text: &str, key: &str) -> String {
     edited
 }
 
-fn top_level_keys(text: &str) -> Option<Vec<String>> {
+/// Returns the keys that the server would read, or `None` if `text` is no YAML mapping.
+pub fn top_level_keys(text: &str) -> Option<Vec<String>> {
     let documents = Yaml::load_from_str(text).ok()?;
     let keys = documents.first()?.as_mapping()?.keys();
     Some(keys.map(|it| it.as_str().unwrap_or_default().to_owned()).collect())
@@ -218,7 +219,7 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
     }
     let is_ours = OURS.split_whitespace().any(|it| it == flag.name);
     let wrong = |kind| if is_ours { expected(key, flag.slot) } else { mismatch(value, key, kind) };
-    let integer = value.as_integer();
+    let integer = integer(value);
     match flag.slot {
         Slot::Forgotten => return Ok(()),
         Slot::Bool(at) => *at(raw) = boolean(value).ok_or_else(|| wrong("bool"))?,
@@ -270,6 +271,19 @@ fn boolean(value: &Yaml<'_>) -> Option<bool> {
             "n" | "no" | "off" => Some(false),
             _ => None,
         },
+        _ => None,
+    }
+}
+
+/// Reads a whole number. Like etcd, it also accepts `8_000_000_000`, and `8e+09`, which Helm makes
+/// of a large number.
+fn integer(value: &Yaml<'_>) -> Option<i64> {
+    match value {
+        Yaml::Value(Scalar::Integer(number)) => Some(*number),
+        Yaml::Value(Scalar::FloatingPoint(number)) => number.to_string().parse().ok(),
+        Yaml::Value(Scalar::String(text)) if text.contains('_') => {
+            text.replace('_', "").parse().ok()
+        }
         _ => None,
     }
 }

@@ -615,6 +615,17 @@ fn timing_follows_from_ticks() {
 }
 
 #[test]
+fn a_file_may_spell_a_whole_number_as_for_etcd() {
+    let quota = |text| crate::file::parse(&format!("quota-backend-bytes: {text}"));
+    for text in ["8000000000", "8_000_000_000", "8e+09", "8000000000.0"] {
+        assert_eq!(quota(text).expect(text).quota_backend_bytes, 8_000_000_000);
+    }
+    for text in ["0.5", "8GB", "1e+30"] {
+        assert!(quota(text).is_err(), "{text}");
+    }
+}
+
+#[test]
 fn members_compare_their_keys_unless_it_is_turned_off() {
     assert_eq!(config("").corrupt_check_time, Some(std::time::Duration::from_secs(300)));
     assert_eq!(config("--corrupt-check-time 0").corrupt_check_time, None);
