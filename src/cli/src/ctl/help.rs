@@ -9,7 +9,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Health", "doctor recover top endpoint alarm check"),
     ("Cluster", "setup member move-leader upgrade downgrade compaction defrag reconcile"),
     ("Backup", "snapshot archive make-mirror"),
-    ("Access", "auth user role"),
+    ("Access", "auth user role certificate"),
     ("Migration", "switch"),
     ("Other", "help options completion version"),
 ];

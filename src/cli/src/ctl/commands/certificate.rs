@@ -7,6 +7,8 @@ use mainstay_client::Client;
 use mainstay_command::{Certificate, RevocationChange};
 use mainstay_metrics::stats::units::printable;
 use mainstay_net::tls::certificate_id;
+use mainstay_proto::admin::UpgradeStatusRequest;
+use mainstay_types::FormatLevel;
 use serde_json::json;
 use x509_parser::pem::Pem;
 
@@ -45,14 +47,27 @@ pub(super) async fn run(shell: &Shell, action: &str, matches: &ArgMatches) -> Ou
     let mut wanted = RevocationChange::default();
     let result = if action == "revoke" {
         wanted.revoked.clone_from(&named);
-        "is revoked on all members"
+        "is revoked on all members, for their client ports"
     } else {
         wanted.reinstated = named.iter().map(|it| it.id.clone()).collect();
         "is valid, unless a member's file revokes it"
     };
     change(shell, &client, wanted).await?;
     let lines = named.iter().map(|it| format!("Certificate {} {result}.\n", it.id));
-    print(String::from_iter(lines).as_bytes())
+    print(String::from_iter(lines).as_bytes())?;
+    if action == "revoke" {
+        print(b"A member's own certificate needs --peer-crl-file, or `setup --revoke MEMBER`.\n")?;
+    }
+    Ok(())
+}
+
+/// Returns `true` if the cluster's program and format level can replicate revocations.
+pub(super) async fn has_set(shell: &Shell, client: &Client) -> Outcome<bool> {
+    match client.upgrade_status(UpgradeStatusRequest {}, shell.limit()).await {
+        Ok(status) => Ok(FormatLevel::new(status.cluster_level) >= FormatLevel::FIVE),
+        Err(error) if error.code() == tonic::Code::Unimplemented => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Makes a change, and returns all revoked certificates.

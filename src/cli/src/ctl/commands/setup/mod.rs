@@ -36,6 +36,9 @@ use crate::ctl::{Shell, Signals, print};
 /// The settings that are added to an existing file if it lacks them.
 const ADDED: [&str; 2] = ["initial-cluster-state: unanimous", "peer-cert-names-member: true"];
 
+const PLAIN_FORM: &str =
+    "each setting must begin a line, once and without quotes, and no `---` or `...` may follow";
+
 /// The shared settings of a new cluster.
 const DEFAULTS: &str = "auto-compaction-retention: 12h";
 
@@ -109,18 +112,31 @@ pub(super) async fn run(runtime: Runtime, matches: &ArgMatches, signals: Signals
     let cluster = write_files(&runtime, matches, &dir)?;
     let mut revoked = matches.get_many::<String>("revoke").unwrap_or_default();
     if revoked.any(|name| cluster.issued.contains_key(&format!("{name}.crt"))) {
-        let told = cluster.revoke_in_cluster(runtime, matches, signals, &dir).await;
-        told.map_err(|failure| {
-            failure.with_context(
-                "the files have the revocation, but the running cluster has not taken it: ",
-                ". Copy the members' folders, or repeat this command",
-            )
+        let shell = cluster.shell_of_root(runtime, matches, signals, &dir)?;
+        let revoked = cluster.revoked_clients(&dir)?;
+        // A second run of this command would also revoke the certificates that this one has issued.
+        let ids = Vec::from_iter(revoked.iter().map(|it| it.id.as_str())).join(" ");
+        let advice =
+            format!(". Copy the members' folders, or run: mainstayctl certificate revoke {ids}");
+        revoke_in_cluster(&shell, revoked).await.map_err(|failure| {
+            let before =
+                "the files have the revocation, but the running cluster has not taken it: ";
+            failure.with_context(before, &advice)
         })?;
-        print(
-            b"All members reject these clients now, even those with an old copy of the files.\n",
-        )?;
     }
     Ok(0)
+}
+
+async fn revoke_in_cluster(shell: &Shell, revoked: Vec<Certificate>) -> Outcome {
+    let client = shell.client()?;
+    if !certificate::has_set(shell, &client).await? {
+        return print(
+            b"Until the upgrade is finalized, each member needs the new files for that.\n",
+        );
+    }
+    let change = RevocationChange { revoked, reinstated: Vec::new() };
+    certificate::change(shell, &client, change).await?;
+    print(b"All members reject these clients now, even those with an old copy of the files.\n")
 }
 
 /// Returns the cluster as it is afterwards.
@@ -134,6 +150,11 @@ fn write_files(runtime: &Runtime, matches: &ArgMatches, dir: &Path) -> Outcome<C
     let mut new = old.changed_by(matches)?;
     if !dir.join("setup.json").exists() {
         new.check_free(dir)?;
+    }
+    for name in new.members.keys() {
+        if config_of(dir, name).is_some_and(|it| !shared::is_editable(&it)) {
+            return Err(failed(format!("{name}/mainstay.yaml: {PLAIN_FORM}")));
+        }
     }
     let settings = Settings::merge(&old, dir, matches.flag("require-auth"))?;
     new.shared = shared::entries(&settings.text);
@@ -223,9 +244,10 @@ impl Settings {
         if let Some(key) = entries.keys().find(|key| shared::is_own(key)) {
             return Err(format!("{key} belongs into the mainstay.yaml of one member"));
         }
-        let keys = mainstay_config::check_file(text)?;
-        if keys.iter().any(|key| !entries.contains_key(key)) {
-            return Err("each setting must begin a line, without quotes".to_owned());
+        mainstay_config::check_file(text)?;
+        let keys = mainstay_config::top_level_keys(text).unwrap_or_default();
+        if !shared::is_editable(text) || keys.iter().any(|key| !entries.contains_key(key)) {
+            return Err(PLAIN_FORM.to_owned());
         }
         Ok(())
     }
@@ -372,32 +394,49 @@ impl Cluster {
         configs.map(of_member).max_by_key(Entries::len).unwrap_or_default()
     }
 
-    /// Adds all revoked client certificates to the cluster's set, with root's newest certificate.
-    async fn revoke_in_cluster(
+    fn revoked_clients(&self, dir: &Path) -> Outcome<Vec<Certificate>> {
+        let issuer = authority::subject(&dir.join("ca.crt"))?;
+        let mut revoked = Vec::new();
+        for (file, serials) in self.issued.iter().filter(|(file, _)| !file.contains('/')) {
+            for serial in serials.intersection(&self.revoked) {
+                let id = mainstay_net::tls::certificate_id(&issuer, &format!("{serial:x}"));
+                let name = file.trim_end_matches(".crt").to_owned();
+                revoked.push(Certificate { id, name });
+            }
+        }
+        Ok(revoked)
+    }
+
+    /// Returns the keys that cannot be shared, and that the operator has changed for each member.
+    fn own_edits(&self, dir: &Path) -> Vec<String> {
+        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        for name in self.members.keys() {
+            let Some(config) = config_of(dir, name) else { continue };
+            let fresh = shared::entries(&self.config(dir, name));
+            for key in shared::changes(&fresh, &shared::entries(&config)).into_keys() {
+                *counts.entry(key).or_default() += 1;
+            }
+        }
+        let is_setting = |key: &str| key.ends_with("-dir") || key.ends_with("-transport-security");
+        counts.retain(|key, count| is_setting(key) && *count == self.members.len());
+        counts.into_keys().collect()
+    }
+
+    /// Returns a shell with root's newest certificate.
+    fn shell_of_root(
         &self,
         runtime: Runtime,
         matches: &ArgMatches,
         signals: Signals,
         dir: &Path,
-    ) -> Outcome {
-        let issuer = authority::subject(&dir.join("ca.crt"))?;
-        let mut change = RevocationChange::default();
-        for (file, serials) in self.issued.iter().filter(|(file, _)| !file.contains('/')) {
-            for serial in serials.intersection(&self.revoked) {
-                let id = mainstay_net::tls::certificate_id(&issuer, &format!("{serial:x}"));
-                let name = file.trim_end_matches(".crt").to_owned();
-                change.revoked.push(Certificate { id, name });
-            }
-        }
-
+    ) -> Outcome<Shell> {
         let mut variables = self.client_variables(dir, "root");
         // The same run may have replaced a member's key, which can cause an election.
         variables.insert("ETCDCTL_COMMAND_TIMEOUT".to_owned(), "15s".to_owned());
         let names = globals::names();
         let names = Vec::from_iter(names.iter().map(String::as_str));
         let globals = Globals::read(&Merged::new(matches, &variables, &names))?;
-        let shell = Shell::new(runtime, globals, signals)?;
-        certificate::change(&shell, &shell.client()?, change).await.map(drop)
+        Shell::new(runtime, globals, signals)
     }
 
     /// Revokes all certificates that these files have had. Returns `false` if there are none.
@@ -633,6 +672,11 @@ impl Cluster {
         if !edits.is_empty() && !old.members.is_empty() {
             let keys = Vec::from_iter(edits.keys().map(String::as_str)).join(", ");
             lines.push(format!("Restart one member after the other, to change: {keys}"));
+        }
+        let own_edits = old.own_edits(Path::new(&dir.to_string())).join(", ");
+        let added = self.members.keys().filter(|name| !old.members.contains_key(*name));
+        for name in added.filter(|_| !own_edits.is_empty()) {
+            lines.push(format!("Edit {name}/mainstay.yaml as you have the others: {own_edits}"));
         }
         lines.extend(self.ways_to_connect(old, &dir.to_string()));
         lines.push(String::new());

@@ -60,6 +60,14 @@ pub(super) fn entries(text: &str) -> Entries {
     entries
 }
 
+/// Returns `true` if the server sees each of the [`entries`] in `text`, and would see one that is
+/// appended. That is not so for JSON, or after a line `---` or `...`.
+pub(super) fn is_editable(text: &str) -> bool {
+    let longer = format!("{text}\nappended: 1");
+    let seen = mainstay_config::top_level_keys(&longer).unwrap_or_default();
+    entries(&longer).keys().all(|key| seen.contains(key))
+}
+
 pub(super) fn changes(before: &Entries, after: &Entries) -> Changes {
     let keys = before.keys().chain(after.keys());
     let changed = keys.filter(|key| before.get(*key) != after.get(*key));
@@ -108,6 +116,16 @@ mod tests {
         let text = "a: 1\nlist:\n- x\n\n# why\nb:\n  c: 2\n";
         let changes = changes(&entries(text), &entries("list: [y]\nb:\n  c: 2\nd: 3"));
         assert_eq!(edited(text, &changes), "list: [y]\n\n# why\nb:\n  c: 2\nd: 3\n");
+    }
+
+    #[test]
+    fn a_file_is_not_edited_if_the_server_would_miss_the_edit() {
+        for text in ["", "# why", "---\na: 1\nlist:\n- x\n"] {
+            assert!(is_editable(text), "{text}");
+        }
+        for text in ["a: 1\n---\nb: 2", "a: 1\n...\n", r#"{"a": 1}"#] {
+            assert!(!is_editable(text), "{text}");
+        }
     }
 
     #[test]
