@@ -85,7 +85,7 @@ own, so that no client can act as a member.
 {{- $_ := set $leaves $server (list $server (dict "Server" $names)) }}
 {{- $_ := set $peers $peer (list $peer (dict "Peer" $pods)) }}
 {{- end }}
-{{- range append .Values.tls.clients "root" }}
+{{- range append (default list .Values.tls.clients) "root" }}
 {{- $_ := set $leaves (include "mainstay.secret" (list $ (print "client-" .))) (list . "Client") }}
 {{- end }}
 {{- range .Values.tls.gatewayClients }}

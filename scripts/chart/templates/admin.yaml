@@ -58,9 +58,10 @@ spec:
   template:
     {{- include "mainstay.pod" (list . "admin") | nindent 4 }}
       # With a wrong image or flag, the controller never starts, and so it replaces no member.
+      # --require-auth stands for all that this chart needs and an older image lacks.
       initContainers:
         - name: check-flags
-          command: [mainstay, check-config, --name=check]
+          command: [mainstay, check-config, --name=check, --require-auth=false]
           args: {{ include "mainstay.flags" . }}
           resources: {{ toJson .Values.admin.resources }}
           {{- include "mainstay.container" (list . "member") | nindent 10 }}

@@ -6,7 +6,7 @@
 {{- $reserved := print "^(name|at|join|founder|from-.*|config-file|read-replica|max-learners"
   "|force-new-cluster|unsafe-no-fsync|auto-repair|strict-reconfig-check|format-level-max|require-auth"
   "|initial-cluster.*|discovery.*|peer-.*|.*-dir|.*-urls"
-  "|cert-file|key-file|trusted-ca-file|client-cert-auth)$" }}
+  "|cert-file|key-file|trusted-ca-file|client-cert-auth|client-crl-file)$" }}
 {{- range keys .Values.flags }}
 {{- if regexMatch $reserved . }}
 {{- fail (printf "flags.%s could lose the quorum or data, so the chart does not accept it." .) }}

@@ -1,5 +1,5 @@
-# The steps `chart`, `rendered` and `recovery` of scripts/long/kubeadm-check. The release is called
-# mainstay, and is in $namespace.
+# The steps `chart`, `rendered`, `recovery` and `tenant` of scripts/long/kubeadm-check. The release
+# is called mainstay, and is in $namespace.
 
 . "$repository/jepsen/harness/s3.sh"
 chart=$repository/scripts/chart namespace=store
@@ -72,7 +72,7 @@ missing_writes() {
         comm -13 - "$dir/acks"
 }
 has_voters() {
-    [ "$(in_pod member list | cut -d, -f2,6 | uniq -c | xargs)" = "$1 started, false" ] &&
+    [ "$(in_pod member list | grep -v mainstay-replica | cut -d, -f2,6 | uniq -c | xargs)" = "$1 started, false" ] &&
         [ "$(kn get statefulset mainstay -o 'jsonpath={.status.readyReplicas}')" = "$1" ] &&
         in_pod endpoint health --cluster || ! sleep 2
 }
@@ -275,6 +275,73 @@ step_recovery() {
     must "all pods lose their volumes" eval 'lose 0 1 2 && sleep 20'
     like "the command asks before it begins empty" 'add --empty' "$(follow_log mainstay-1 2>&1)"
     recovers "the command with --empty" "" follow_log mainstay-1 --empty
+    must "the deletion" k delete namespace store
+}
+# intrude_for_ever COMMAND…: runs on the node, and logs how each attempt has ended.
+intrude_for_ever() {
+    local n
+    while sleep 0.1; do
+        for n in 0 1 2; do
+            "$@" --endpoints "mainstay-$n.mainstay-peers.store.svc:2379" --dial-timeout 300ms \
+                --command-timeout 300ms user add intruder:p 2>&1 | tail -n 1
+        done
+    done
+}
+intrusions() { cat "$dir/node1/var/log/intruder.log"; }
+# save_client NAME: copies a client's secret to $dir/NAME.*.
+save_client() {
+    local file
+    for file in ca.crt tls.crt tls.key; do
+        kn get secret "mainstay-client-$1" -o "jsonpath={.data.${file/./\\.}}" |
+            base64 -d >"$dir/$1.$file"
+        [ -s "$dir/$1.$file" ] || return
+    done
+}
+# as_client NAME SERVICE ARGUMENT…
+as_client() {
+    on 1 "$etcdctl" --endpoints "$2.store.svc:2379" --cacert "$dir/$1.ca.crt" \
+        --cert "$dir/$1.tls.crt" --key "$dir/$1.tls.key" "${@:3}" 2>&1
+}
+step_tenant() {
+    local tool=helm
+    prepare_chart && new_namespace store || return
+    must "a backup without users" on 1 sh -ec "cd $dir; mainstay --data-dir /tmp/open \
+        --listen-client-urls http://localhost:7379 --advertise-client-urls http://localhost:7379 \
+        --listen-peer-urls http://localhost:7380 & export ETCDCTL_ENDPOINTS=localhost:7379
+        mainstayctl put key kept; mainstayctl snapshot save backup.db; kill \$!"
+    must "the installation" submit --set 'auth.enabled=true,tls.clients={shop}' \
+        --set 'auth.roles.shop./shop/=readwrite,auth.users.shop.roles={shop}' \
+        --set restore.file=/tmp/backup.db
+    must "the tenant's certificate" until_true 120 save_client shop
+    on 1 systemd-run --unit=intruder bash \
+        -c "$(declare -f intrude_for_ever)"'; intrude_for_ever "$@"' - "$etcdctl" \
+        --cacert "$dir/shop.ca.crt" --cert "$dir/shop.tls.crt" --key "$dir/shop.tls.key"
+    must "the file" follow_helm_page "Restore a file"
+    recovers "the restore" kept settle
+    like "the tenant has its prefix" OK "$(as_client shop mainstay put /shop/a b)"
+
+    recovers "an upgrade" kept change --set restore.file=,readReplicas=1,commonLabels.team=shop \
+        --set-json 'sidecars=[{"name": "idle", "image": "'"$image"'", "securityContext":
+            {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}, "command":
+            ["mainstay", "gateway", "start", "--endpoints=localhost:2379"]}]'
+    must "the replica" kn rollout status statefulset mainstay-replica --timeout 200s
+    soon "it serves the tenant" '^OK$' as_client shop mainstay-replica put /shop/a c
+    must "two pods lose their volumes" eval 'sleep 2 && lose 1 2 && sleep 20'
+    recovers "a recovery" kept follow_log mainstay-2
+    soon "the replica has followed" '^OK$' as_client shop mainstay-replica put /shop/a d
+    on 1 systemctl stop intruder
+    intrusions | sort | uniq -c
+    like "the tenant has reached the members" 'permission denied' "$(intrusions)"
+    same "and has gained nothing" "" "$(intrusions | grep 'created\|exists')"
+
+    save_client root
+    must "the name is removed" change --set tls.clients=null,readReplicas=0
+    like "its certificate ends" 'deadline exceeded' "$(as_client shop mainstay put /shop/a e)"
+    same "the replica has left" 3 "$(in_pod member list | wc -l)"
+    like "root's certificate works" kept "$(as_client root mainstay get key)"
+    must "root's secret is deleted" kn delete secret mainstay-client-root
+    must "the old certificate ends" until_true 120 eval 'in_pod certificate list | grep root'
+    like "for good" 'deadline exceeded' "$(as_client root mainstay get key)"
     must "the deletion" k delete namespace store
 }
 step_chart() {

@@ -1,7 +1,7 @@
 //! Remembers each client certificate of the release, to revoke it when its name leaves the values.
 //!
-//! The ledger is the ConfigMap `NAME-clients`. Like the certificates, it has no owner and survives a
-//! reinstallation. The members also read it as their revocation list, because a restore loses the
+//! The ledger is the ConfigMap `NAME-clients`. Like the certificates, it has no owner and survives
+//! a reinstallation. The members also read it as their revocation list, because a restore loses the
 //! replicated set.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use mainstay_command::{Certificate, RevocationChange};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::super::certificate::{change, of_pem};
+use super::super::certificate::{change, has_set, of_pem};
 use super::api::{Api, entry, text};
 use crate::ctl::Shell;
 use crate::ctl::failure::{Outcome, failed};
@@ -58,7 +58,11 @@ impl Ledger {
     }
 
     /// Notes the present certificates, revokes those that are no longer wanted, and saves that.
+    ///
+    /// # Errors
+    /// Also if a wanted secret has a revoked certificate, as after a name was added again.
     pub(super) async fn update(&mut self, api: &Api, clients: &Clients) -> Outcome {
+        let mut useless = None;
         for secret in &clients.secrets {
             let found = certificate_in(&api.get(&format!("secrets/{secret}")).await?);
             let Some(Certificate { id, name }) = found else { continue };
@@ -66,10 +70,13 @@ impl Ledger {
                 let is_replaced = old.secret == *secret && *old_id != id;
                 old.is_revoked |= is_replaced && *secret == clients.replaceable;
             }
-            let issued = self.issued.entry(id);
             let new = Issued { secret: secret.clone(), name, is_revoked: false };
+            let present = self.issued.entry(id).or_insert(new);
             // The operator may have moved the certificate to another secret.
-            issued.or_insert(new).secret.clone_from(secret);
+            present.secret.clone_from(secret);
+            if present.is_revoked {
+                useless = Some(secret);
+            }
         }
         // Without any secrets, the operator issues the certificates now, and may keep the old ones.
         if !clients.secrets.is_empty() {
@@ -86,7 +93,12 @@ impl Ledger {
             let new = json!({"metadata": {"name": self.name}, "data": data});
             self.stored = api.save("configmaps", &self.stored, new).await?;
         }
-        Ok(())
+        match useless {
+            Some(secret) => Err(failed(format!(
+                "a client's certificate is revoked. Get a new one: kubectl delete secret {secret}"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Adds the revoked certificates to the cluster's set. A kubelet takes a minute for the file.
@@ -95,6 +107,9 @@ impl Ledger {
             return Ok(());
         }
         let client = shell.client()?;
+        if !has_set(shell, &client).await? {
+            return Ok(());
+        }
         let known = change(shell, &client, RevocationChange::default()).await?;
         let revoked = self.revoked().filter(|own| known.iter().all(|it| it.id != own.id)).collect();
         change(shell, &client, RevocationChange { revoked, reinstated: Vec::new() }).await.map(drop)

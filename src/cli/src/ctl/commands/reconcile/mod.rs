@@ -357,7 +357,7 @@ impl<'a> Round<'a> {
         (0..MEMBERS_MAX).find(|number| member.peer_urls.contains(&self.peer_url(*number)))
     }
 
-    /// Issues and revokes certificates, and copies root's to this pod, which had to start without it.
+    /// Issues and revokes certificates, and copies root's to this pod, which began without it.
     async fn provide_certificates(&self, ledger: &mut Ledger) -> Outcome {
         let mut outcomes = Vec::new();
         let mut orders = courier::Orders::new();
@@ -574,11 +574,12 @@ impl<'a> Round<'a> {
             return Pod::default();
         }
         let revision = &pod["metadata"]["labels"]["controller-revision-hash"];
-        let containers = pod["status"]["containerStatuses"].as_array();
-        let runs = |container: &Value| !container["state"]["running"].is_null();
+        // A member votes even if a sidecar fails.
+        let mut containers = pod["status"]["containerStatuses"].as_array().into_iter().flatten();
+        let server = containers.find(|it| it["name"] == "mainstay");
         Pod {
             is_outdated: *revision != self.set["status"]["updateRevision"],
-            is_running: containers.is_some_and(|all| all.iter().all(runs)),
+            is_running: server.is_some_and(|it| !it["state"]["running"].is_null()),
             is_ready: conditions(pod).any(|it| it["type"] == "Ready" && it["status"] == "True"),
         }
     }
