@@ -89,6 +89,7 @@ impl Step<'_> {
         let mut state = self.machine.shared.write();
         Arc::make_mut(&mut state.membership).revocations.apply(change, &mut writes);
         drop(state);
+        self.out.membership_changed = true;
         self.commit_tables(writes);
         self.done()
     }
