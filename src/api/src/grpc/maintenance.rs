@@ -169,7 +169,7 @@ impl Maintenance for Api {
         let version = match DowngradeAction::try_from(request.action) {
             Ok(DowngradeAction::Cancel) => {
                 match self.admin(&caller).await?.cancel_downgrade().await {
-                    // As in etcd, having nothing to cancel is logged but is no error for the client.
+                    // As in etcd, having nothing to cancel is logged, but is no error.
                     Err(error @ ServeError::DowngradeError(_)) => {
                         let error = fail(error);
                         tracing::warn!(error = error.message(), "failed to cancel downgrade");

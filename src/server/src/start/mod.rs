@@ -296,7 +296,7 @@ fn warn_if_root_is_locked_out(config: &Config, local: &LocalMember) {
     if auth.is_enabled() && !config.client_tls.client_cert_auth && (is_fork || lacks_password) {
         warn!(
             "authentication is on. Unless root has a password, it needs --client-cert-auth and a \
-             certificate named root, of any CA. `mainstayctl setup NAME=localhost` writes such files"
+             certificate named root, of any CA. `mainstayctl setup NAME=localhost` makes them"
         );
     }
 }

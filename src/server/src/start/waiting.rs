@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_identity::{Peer, Step, Wait};
+use mainstay_identity::{Intent, Peer, Step, Wait};
 use mainstay_member::common::StopReason;
 use mainstay_store::datadir::findings::Repair;
 use mainstay_store::datadir::salvage::{Loss, has_store};
@@ -16,6 +16,17 @@ use super::steps::repair_of;
 /// The pause between two decisions of a member that waits.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// Returns `true` if this looks like a new cluster, which has nothing to recover. Once a peer with
+/// data responds, the advice changes.
+fn awaits_founders(round: &Round<'_>) -> bool {
+    let mut reports = round.peers.reports.iter().chain([round.own]);
+    round.decision.case.step == Step::Wait(Wait::ForPeers)
+        && round.decision.facts.intent == Intent::Unanimous
+        && round.decision.detail.is_empty()
+        && !round.peers.silent.is_empty()
+        && reports.all(|it| it.holds.is_fresh())
+}
+
 impl Recovery<'_> {
     /// Says what the member waits for.
     pub(super) fn explain(&self, wait: Wait, round: &Round<'_>) -> String {
@@ -27,6 +38,9 @@ impl Recovery<'_> {
                 let urls = self.own_urls().join(",");
                 let command = format!("mainstayctl member add {name} --learner --peer-urls={urls}");
                 return format!("{reason}; to add it, run `{command}`");
+            }
+            Wait::ForPeers if awaits_founders(round) => {
+                return format!("no member has data so far, and not all have responded: {silent}");
             }
             Wait::ForPeers if round.decision.detail.is_empty() => &silent,
             Wait::NoQuorum if round.decision.facts.peer != Peer::Unconfirmed => "",
@@ -89,7 +103,7 @@ impl Recovery<'_> {
     fn advice(&mut self, round: &Round<'_>) -> String {
         let advice = "The member goes on by itself when the obstacle is gone";
         let ends_with_recover = match round.decision.case.step {
-            Step::Wait(wait) => wait.ends_with_recover(),
+            Step::Wait(wait) => wait.ends_with_recover() && !awaits_founders(round),
             Step::Rebuild => round.decision.sources.is_empty(),
             _ => false,
         };

@@ -126,8 +126,8 @@ impl Tokens {
         self.bytes
     }
 
-    /// Ends tokens if they take more than `bytes_max`, and leaves room so that this is rare. Returns
-    /// the user who had the most, if it has ended any.
+    /// Ends tokens if they take more than `bytes_max`, and leaves room so that this is rare.
+    /// Returns the user who had the most, if it has ended any.
     pub fn fit(&mut self, bytes_max: usize) -> Option<String> {
         if self.bytes <= bytes_max {
             return None;

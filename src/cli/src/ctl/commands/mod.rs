@@ -28,6 +28,7 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
@@ -129,7 +130,29 @@ pub(crate) async fn dispatch(
         "reconcile" => reconcile::run(&shell, deepest, environment).await.map(|()| 0),
         _ => run(&shell, name, child, deepest, &merged).await.map(|()| 0),
     };
-    outcome.map_err(|failure| explain_denial(failure, &shell.globals))
+    match outcome {
+        Ok(code) => Ok(code),
+        Err(failure) => Err(explain_hangup(explain_denial(failure, &shell.globals), &shell).await),
+    }
+}
+
+/// A member that waits closes gRPC connections just like one that rejects their certificate, but it
+/// answers probes.
+async fn explain_hangup(mut failure: Failure, shell: &Shell) -> Failure {
+    if !failure.detail.as_ref().is_some_and(|it| it.contains("error reading server preface")) {
+        return failure;
+    }
+    for endpoint in &shell.globals.endpoints {
+        let Ok(client) = shell.client_of(vec![endpoint.clone()]) else { continue };
+        if client.page("/livez", Some(Duration::from_secs(1))).await.is_ok() {
+            failure.detail = Some(format!(
+                "Cannot connect: {endpoint} runs, but serves no gRPC. It may wait for other \
+                 members, and `mainstayctl doctor` says for which."
+            ));
+            break;
+        }
+    }
+    failure
 }
 
 /// Adds a line that says who was denied. The error itself stays etcd's, because scripts match it.

@@ -24,7 +24,12 @@ pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     });
     for disagreement in by_flag.into_values() {
         let problem = format!("{}.", disagreement.problem());
-        check.add(Warning, runbook::SETTINGS, problem).why(disagreement.effect);
+        let advice = "Give all members the same setting. A file needs no restart, but a flag does. \
+                      Ten seconds later, check again";
+        check
+            .add(Warning, runbook::SETTINGS, problem)
+            .why(disagreement.effect)
+            .step(advice, facts.command("doctor"));
     }
     listed
 }

@@ -189,7 +189,12 @@ fn problems(view: &View) -> Vec<Notice> {
     }
     for (seen, stats) in probe.members.iter().zip(&view.stats) {
         all.extend(status_problem(probe, seen, stats));
-        all.extend(stats.notices(&seen.name()));
+        for notice in stats.notices(&seen.name()) {
+            // Each member reports a difference of the settings.
+            if !all.contains(&notice) {
+                all.push(notice);
+            }
+        }
     }
     all
 }
