@@ -16,7 +16,7 @@ use crate::lock;
 use crate::tls::PeerIdentity;
 
 /// The estimated size of the HTTP and TLS buffers of an idle connection.
-const CONNECTION_BYTES: usize = 36 << 10;
+const CONNECTION_BYTES: usize = 38 << 10;
 /// The estimated size of a stream's state, and of the futures and channels of its handler.
 const REQUEST_BYTES: usize = 7 << 10;
 /// The memory of a header in addition to its name and value.
