@@ -236,6 +236,7 @@ until("a second bootstrap notices the first", lambda: "two histories" in log(2))
 time.sleep(5)
 check("nobody is told to delete it", "must be removed" not in log(2) + log(3))
 silent.close()
-run(ctl, "recover", f"--peer-urls={peers[2]}", "--keep=m2", "--yes")
+# m1 serves if its store had the removals before the kill. Then the operator must name it too.
+run(ctl, "recover", f"--peer-urls={peers[2]},{peers[1]}", "--keep=m2", "--yes")
 until("recover can keep it", lambda: serve("second", *ALL))
 end()

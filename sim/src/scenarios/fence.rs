@@ -40,6 +40,8 @@ pub(super) fn run(options: &Options) -> Held {
             scene.put_until_done("m3", "k", TTL).await?;
         }
         sleep(2 * TTL).await;
+        // The member closes the idle connection at about this time.
+        let client = &mut scene.world.endpoint("operator");
         must(seconds_left(client, "m1").await == Ok(-1), "the lease never expires")
     })
 }

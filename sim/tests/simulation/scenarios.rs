@@ -27,6 +27,7 @@ macro_rules! scenarios {
 }
 
 scenarios! {
+    a_revoked_certificate_works_on_no_member_that_has_caught_up = "revocation",
     writes_resume_soon_after_the_leader_is_killed = "leader-kill",
     a_wiped_voter_is_rejected_and_replaced = "disk-loss",
     a_wiped_leader_is_rejected_and_replaced = "disk-loss-leader",
@@ -96,7 +97,6 @@ scenarios! {
     a_lock_has_one_owner_while_leaders_change = "locks",
     a_new_member_takes_no_identity_from_a_member_that_lags = "replaced-while-one-lags",
     an_etcd_cluster_switches_to_mainstay = "from-etcd",
-    a_revoked_certificate_works_on_no_member_that_has_caught_up = "revocation",
     a_cluster_switches_back_to_etcd = "to-etcd",
     a_fenced_cluster_serves_nothing_and_keeps_its_leases = "fence",
     a_follower_reads_and_renews_in_one_round_trip = "one-round-trip",
