@@ -36,6 +36,11 @@ tests:
       - {series: 'mainstay_certificate_not_after_seconds{job="kube-etcd"}', values: 604800+0x900}
       - {series: 'mainstay_audit_lines_lost_total{job="mainstay-good"}', values: 3+0x900}
       - {series: 'mainstay_audit_lines_lost_total{job="kube-etcd"}', values: 0+1x900}
+      - {series: 'mainstay_audit_blocking{job="mainstay-good"}', values: 0 1 0+0x900}
+      - {series: 'mainstay_audit_blocking{job="kube-etcd"}', values: 1+0x900}
+      # A rolling change takes 20 minutes here.
+      - {series: 'mainstay_setting_differs_seconds{job="mainstay-good", flag="a"}', values: 0+60x20 stale}
+      - {series: 'mainstay_setting_differs_seconds{job="kube-etcd", flag="a"}', values: 0+60x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-good"}', values: 0+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="kube-etcd"}', values: 50000+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-old"}', values: 60+0x900}
@@ -85,6 +90,8 @@ tests:
           - {labels: '{alertname="MainstayDiskHangs"}', value: 1}
           - {labels: '{alertname="MainstayCertificateExpires"}', value: 1}
           - {labels: '{alertname="MainstayAuditLinesLost"}', value: 1}
+          - {labels: '{alertname="MainstayAuditBlocking"}', value: 1}
+          - {labels: '{alertname="MainstaySettingsDiffer"}', value: 1}
 
   - interval: 1m
     input_series:
