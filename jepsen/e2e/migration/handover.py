@@ -111,7 +111,13 @@ class Cluster:
 
     def switch(self, *flags):
         """Repeats the command while a busy machine makes the members give up."""
-        return until(lambda: "All members" in self.command("switch", *flags), pause=1)
+
+        def succeeds():
+            report = self.command("switch", *flags)
+            assert "has replaced other data" not in report, report
+            return "All members" in report
+
+        return until(succeeds, pause=1)
 
     def serves_with(self, program):
         def has_key(member):

@@ -77,8 +77,9 @@ fn warn_of_replaced_data(
         }
         _ => Vec::new(),
     };
-    let lines = members.lines(statuses, difference);
-    if !lines.is_empty() {
+    // After the way back, no member has a status, which is no reason to warn.
+    if statuses.iter().flatten().any(|it| !difference(it).is_empty()) {
+        let lines = members.lines(statuses, difference);
         eprintln!("Warning: the majority's data has replaced other data on some members.{lines}");
     }
 }
