@@ -153,9 +153,7 @@ impl Recovery<'_> {
             return Ok(self.repairs.update(|record| record.order = Some(follow)).await?);
         };
 
-        if self.has_failed_to_lead {
-            self.check_room()?;
-        }
+        self.check_room()?;
         // From here on, the member must not run as before, whatever fails.
         let reason = "this member has begun to go on alone";
         self.repairs.update(|record| record.note(Finding::LostPromises, reason)).await?;
@@ -183,15 +181,17 @@ impl Recovery<'_> {
         Ok(led?)
     }
 
-    /// Fails while less than the member's reserve is free. Each attempt to lead adds entries to the
-    /// log, so we don't just repeat it.
+    /// Fails while the disk has no room for leading. The recovery itself may fit into the log's
+    /// last page, and the member would then exit at its first write. Each attempt adds entries to
+    /// the log, so after a failure we wait for the whole reserve.
     fn check_room(&self) -> Result<(), Obstacle> {
         let disk = &*self.runtime.disk();
         let paths = &self.repairs.paths;
-        let needed = Shares::of(disk, paths).reserve_bytes;
+        let reserve = Shares::of(disk, paths).reserve_bytes;
+        let needed = if self.has_failed_to_lead { reserve } else { reserve.min(1 << 20) };
         for dir in [&paths.log, &paths.stores] {
             if disk.free_bytes(dir).is_ok_and(|free| free < needed) {
-                let megabytes = needed.div_ceil(1 << 20);
+                let megabytes = reserve.div_ceil(1 << 20);
                 let dir = dir.display();
                 let text = format!("the disk is full; the member needs {megabytes} MiB at {dir}");
                 return Err(Obstacle::Temporary(text));
