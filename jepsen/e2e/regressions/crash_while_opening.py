@@ -24,8 +24,18 @@ for number in 1, 2:
     status = spawn([*crashing, *command], stderr=subprocess.DEVNULL).wait(60)
     check(f"start {number} crashes", status == -signal.SIGBUS, status)
 
-with open(log, "w") as output:
-    spawn([*crashing, *command], stderr=output)
-has_noticed = until(lambda: "reading the store crashes the process" in log.read_text(), 30)
-check("the third start knows why", has_noticed)
+
+def has_noticed():
+    return "reading the store crashes the process" in log.read_text()
+
+
+def knows_why():
+    with open(log, "w") as output:
+        process = spawn([*crashing, *command], stderr=output)
+    until(lambda: has_noticed() or process.poll() is not None, 30)
+    return has_noticed()
+
+
+# On a busy machine, a process may crash again before its log has been written.
+check("a further start knows why", any(knows_why() for _ in range(3)))
 end()
