@@ -1,7 +1,7 @@
 //! `--backup-dir`: saves backups regularly, verifies them, and deletes old ones.
 //!
-//! A file is called `auto-MEMBER-rREVISION-SECONDS-STORE.db`, with the time since 1970 and the
-//! store id. The names are the only state, and members may share a directory. Invariants:
+//! Each file has a [`BackupName`]. The names are the only state, and members may share a directory.
+//! Invariants:
 //! - A file gets such a name only after it was read back from the disk.
 //! - The newest backup of each store id stays, because a new data directory may have another
 //!   history. Each backup of a later revision than the cluster's stays too.
@@ -17,7 +17,7 @@ use mainstay_config::Backups;
 use mainstay_etcdfile::Image;
 use mainstay_runtime::{Disk, DiskFile, OpenMode, Worker};
 use mainstay_store::datadir::quarantine;
-use mainstay_store::machine::backup::Piece;
+use mainstay_store::machine::backup::{BackupName, Piece};
 use mainstay_types::Origin;
 use tracing::{info, warn};
 
@@ -41,19 +41,12 @@ pub struct Saved {
     pub path: PathBuf,
 }
 
-fn prefix(member: &str) -> String {
-    format!("auto-{}-", member.replace('/', "_"))
-}
-
 /// Returns a member's backups in `dir`, oldest first. A missing directory has none.
 pub fn saved(disk: &dyn Disk, dir: &Path, member: &str) -> io::Result<Vec<Saved>> {
     let parse = |name: &String| {
-        let numbers = name.strip_prefix(&prefix(member))?.strip_prefix('r')?.strip_suffix(".db")?;
-        let (revision, rest) = numbers.split_once('-')?;
-        let (seconds, store) = rest.split_once('-')?;
-        let store = u64::from_str_radix(store, 16).ok()?;
-        let time = Duration::from_secs(seconds.parse().ok()?);
-        Some(Saved { revision: revision.parse().ok()?, time, store, path: dir.join(name) })
+        let BackupName { time, revision, store, prefix } = BackupName::parse(name)?;
+        let is_own = prefix == BackupName::prefix_of(member);
+        is_own.then(|| Saved { time, revision, store, path: dir.join(name) })
     };
     let names = match disk.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -70,7 +63,8 @@ pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     let store = local.repairs().report().store.map_or(0, |store| store.0);
     let runtime = member.runtime().clone();
     // A member of another cluster may have the same name, and must not write into our file.
-    let part = settings.dir.join(format!("{}{:016x}.part", prefix(&name), runtime.random_u64()));
+    let prefix = BackupName::prefix_of(&name);
+    let part = settings.dir.join(format!("{prefix}{:016x}.part", runtime.random_u64()));
     let interval = settings.interval;
     let folder = Arc::new(Folder { disk: runtime.disk(), settings, name, store, part });
     let mut saver = Saver {
@@ -303,7 +297,7 @@ impl Folder {
     /// Deletes the unfinished backups of earlier processes.
     fn remove_old_parts(&self) -> io::Result<()> {
         let dir = &self.settings.dir;
-        let prefix = prefix(&self.name);
+        let prefix = BackupName::prefix_of(&self.name);
         for name in self.disk.list(dir)? {
             let number = name.strip_prefix(&prefix).and_then(|it| it.strip_suffix(".part"));
             if number.is_some_and(|it| it.len() == 16) {
@@ -349,9 +343,9 @@ impl Folder {
             return Err(Error::other("the file is incomplete"));
         }
 
-        let name =
-            format!("{}r{revision}-{}-{:x}.db", prefix(&self.name), time.as_secs(), self.store);
-        let path = dir.join(name);
+        let prefix = BackupName::prefix_of(&self.name);
+        let name = BackupName { time, revision, store: self.store, prefix };
+        let path = dir.join(name.to_string());
         disk.rename(&self.part, &path)?;
         disk.sync_dir(dir)?;
 

@@ -30,12 +30,14 @@
 
 mod conversion;
 mod hash;
+mod name;
 mod receive;
 mod send;
 mod take_over;
 
 pub use conversion::{Conversion, Pass, Workspace};
 pub use hash::FullHash;
+pub use name::BackupName;
 pub use receive::{RestoreError, Restored, restore, restore_into};
 pub use send::{Backup, BackupError, Piece};
 pub use take_over::{EtcdMember, Outline, TakeoverError};
