@@ -17,7 +17,7 @@ use mainstay_net::tls::{
     ServerTlsOptions,
 };
 use mainstay_runtime::{Executor, Runtime, latest};
-use mainstay_store::cluster::revocations::Revocations;
+use mainstay_store::cluster::Membership;
 
 use super::StartError;
 
@@ -120,14 +120,14 @@ impl Certificates {
         tls.also_revoke(RevokedIds { contains: Box::new(contains), changes });
 
         let mut member = Periodic::new(local);
-        let mut known = Revocations::default();
+        let mut known = Arc::<Membership>::default();
         drop(local.runtime().spawn(Executor::Serve, "revocations", async move {
             while let Some(local) = member.after(REVOCATION_INTERVAL).await {
-                let newest = local.reader().members().revocations.clone();
-                if newest != known {
-                    known = newest;
+                let newest = local.reader().members();
+                if !Arc::ptr_eq(&newest, &known) && newest.revocations != known.revocations {
                     changed.send_modify(|()| {});
                 }
+                known = newest;
             }
         }));
     }
