@@ -140,8 +140,17 @@ def small_quota():
     check("it harms nobody", not writes(4) and writes(1) and not ctl("alarm", "list"))
     says("doctor reports it", "quota", doctor())
 
-    edit("m4/mainstay.yaml", "4000000", "12000000")
+    edit("m4/mainstay.yaml", "4000000", "7200000")
     edit("m4/mainstay.yaml", "read-replica: false", "read-replica: true")
+    stop(4)
+    start(4)
+    until(lambda: "ok" in page(4, "readyz"), pause=0.01)
+    says(
+        "its first write is too large", "space exceeded", ctl("put", "k", at=4, input=b"x" * 10**6)
+    )
+    check("that harms nobody either", writes(1) and not ctl("alarm", "list"))
+
+    edit("m4/mainstay.yaml", "7200000", "12000000")
     restart(4)
     check("it serves while the store fits", until(lambda: writes(4)))
     for n in range(6, 14):

@@ -73,6 +73,11 @@ impl Agreement {
         self.state().members.get(name).cloned()
     }
 
+    /// Returns `true` if another member has reported its settings.
+    pub(crate) fn knows_a_peer(&self) -> bool {
+        self.state().members.len() > 1
+    }
+
     /// Returns a member whose quota allows a store of `bytes`.
     pub(crate) fn room_for(&self, bytes: u64) -> Option<Room> {
         self.state().members.iter().find_map(|(name, values)| {

@@ -93,11 +93,6 @@ impl DriverLink {
         Reply::new(self.thread, to)
     }
 
-    /// Rejects a write that the store's quota or the disk has no space for.
-    pub(super) async fn check_space(&self, op: &Op) -> Result<(), ServeError> {
-        super::quota::check_write(&self.context, self, op).await
-    }
-
     /// Builds a command with a new request id. It carries `who`, so that the state machine can
     /// check the client's permissions when it applies the command.
     pub(super) fn command(&self, sender: Sender, who: Requester, op: Op) -> Command {

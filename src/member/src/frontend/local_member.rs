@@ -196,7 +196,7 @@ impl LocalMember {
     /// and [`ServeError::Stopped`], the command may still be applied. A write is rejected when the
     /// store has reached its quota or the disk is nearly full.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ServeError> {
-        self.driver().check_space(&op).await?;
+        super::quota::check_write(self, &op).await?;
         self.driver().submit_own(op).await
     }
 

@@ -18,6 +18,7 @@ mod handle;
 mod local_member;
 mod proposing;
 pub(crate) mod quota;
+mod settings;
 mod stream_waker;
 mod upgrade;
 mod watch_stream;

@@ -5,7 +5,7 @@ use mainstay_command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};
 use mainstay_store::cluster::alarms::NOSPACE;
 use tracing::warn;
 
-use super::{DriverLink, MemberContext};
+use super::{LocalMember, MemberContext};
 use crate::common::ServeError;
 
 /// Returns the size at which the store accepts no further data: its quota, or the end of its
@@ -53,11 +53,8 @@ fn txn_cost(txn: &Txn) -> u64 {
 /// Rejects a write that would exceed the store's quota, or that this member's disk has no space
 /// for. In both cases, it also raises the alarm, so that every member rejects writes. A quota that
 /// is smaller than a peer's is a mistake in this member's settings, and must not stop the others.
-pub(super) async fn check_write(
-    context: &MemberContext,
-    driver: &DriverLink,
-    op: &Op,
-) -> Result<(), ServeError> {
+pub(super) async fn check_write(local: &LocalMember, op: &Op) -> Result<(), ServeError> {
+    let context = local.context();
     let disk_space = &context.disk_space;
     let rejected = Err(ServeError::Rejected(Rejection::NoSpace, context.reader.revision()));
     // With no space left at all, even a delete or an alarm could fail to be written to the WAL.
@@ -77,6 +74,10 @@ pub(super) async fn check_write(
     }
 
     let exceeds_flag = context.limits.quota_bytes.is_some_and(|flag| used + bytes >= flag);
+    if exceeds_flag && !context.agreement.knows_a_peer() {
+        // Just after a start, the regular comparison may not have run yet.
+        Box::pin(local.compare_settings()).await;
+    }
     let fits_peer = context.agreement.room_for(used + bytes).is_some();
     if exceeds_flag && fits_peer && !disk_space.rejects() {
         return rejected;
@@ -91,6 +92,6 @@ pub(super) async fn check_write(
         warn!(quota, counted_bytes = used, "message exceeded backend quota; raising alarm");
     }
     let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
-    driver.submit_own(alarm).await?;
+    local.driver().submit_own(alarm).await?;
     rejected
 }

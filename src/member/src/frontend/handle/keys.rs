@@ -18,7 +18,7 @@ use super::{CHUNK_BYTES, Handle};
 use crate::common::apply_metrics::count_read_only;
 use crate::common::audit::{Entry, Subject, Verdict, announce};
 use crate::common::error::ServeError;
-use crate::frontend::proposing;
+use crate::frontend::{proposing, quota};
 
 /// A transaction that reads at most this many keys takes only a few milliseconds, so it runs
 /// through `Handle::chunk`. A larger one runs through `Handle::job`.
@@ -250,7 +250,7 @@ impl Handle {
             let command = Arc::new(driver.command(sender, who.clone(), op));
             let permitted = self.permit_write(caller, &command).await?;
             announce(entry).await?;
-            driver.check_space(&command.op).await?;
+            quota::check_write(&self.local, &command.op).await?;
             let (data, charge) = proposing::encode(&self.local, caller, permitted).await?;
             let result = driver.submit(caller.origin, &command, data, charge, entry.cloned()).await;
             if !matches!(&result, Err(ServeError::Rejected(why, _)) if is_about_identity(why)) {

@@ -14,7 +14,7 @@ pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             let problem = format!("{} serves no clients until its quota is raised.", seen.name());
             check
                 .add(Error, runbook::SETTINGS, problem)
-                .why("The store is larger already, so its first write would stop all members.")
+                .why("The store is larger already, so it could only reject writes.")
                 .act(facts, seen, "Its log names the value", Action::SearchLog("quota"));
         }
         for disagreement in facts.stats(seen).disagreements {
