@@ -35,6 +35,12 @@ impl Levels {
         let store = if level.is_set() { level } else { local.limits().first_level };
         Self { supported: local.limits().supported_level, store }
     }
+
+    /// A new member reports the level that it would like, until it has received the state. Once the
+    /// `cluster` has a level, that wish means nothing, and must not look like a raised store.
+    fn within(self, cluster: FormatLevel) -> Self {
+        if cluster.is_set() { Self { store: self.store.min(cluster), ..self } } else { self }
+    }
 }
 
 impl UpgradeStatus {
@@ -46,7 +52,7 @@ impl UpgradeStatus {
             let levels = if id == local.id() {
                 Ok(Levels::of(local))
             } else {
-                local.cluster().levels(id).await
+                local.cluster().levels(id).await.map(|levels| levels.within(membership.level()))
             };
             MemberLevels { id, name: member.name.clone(), release: local.release_of(id), levels }
         });
