@@ -75,6 +75,11 @@ impl<'a> ObjectKey<'a> {
         self.resource == "namespaces" && self.namespace.is_none()
     }
 
+    /// Returns `true` for a CustomResourceDefinition.
+    pub fn is_definition(&self) -> bool {
+        self.resource == "customresourcedefinitions.apiextensions.k8s.io"
+    }
+
     /// Returns the namespace that contains the object. A Namespace object belongs to itself.
     pub fn home(&self) -> Option<&'a str> {
         if self.is_namespace() { Some(self.name) } else { self.namespace }

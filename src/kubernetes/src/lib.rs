@@ -4,7 +4,8 @@
 //! the first three: the JSON that `kubectl get -o json` shows, without the resource version, which
 //! is not stored. Nothing here encodes or decrypts a value.
 //!
-//! [`undelete`] plans how deleted objects come back. This crate does no I/O of its own.
+//! [`undelete`] plans how deleted objects come back, and [`rewind`] how all of them go back to an
+//! earlier state. This crate does no I/O of its own.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -12,6 +13,7 @@ mod changes;
 mod key;
 mod protobuf;
 mod resources;
+pub mod rewind;
 #[cfg(test)]
 mod tests;
 pub mod undelete;

@@ -370,7 +370,10 @@ impl State {
     }
 
     /// Passes all MVCC rows to `each` in revision order: first the base's, then the replayed ones.
-    pub(super) fn rows(
+    ///
+    /// # Errors
+    /// If a temporary file or `each` fails.
+    pub fn rows(
         &self,
         mut each: impl FnMut(RowKey, KeyValue) -> Result<(), Error>,
     ) -> Result<(), Error> {

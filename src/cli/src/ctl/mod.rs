@@ -20,6 +20,7 @@ pub(crate) mod failure;
 pub(crate) mod globals;
 mod help;
 mod lines;
+mod pasted;
 pub(crate) mod printer;
 mod probe;
 mod prompt;

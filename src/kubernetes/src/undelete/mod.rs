@@ -10,7 +10,8 @@ mod versions;
 use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
 
-pub use self::plan::{Action, Entry, waves};
+pub use self::plan::{Action, Entry, Step, steps_of_puts};
+pub(crate) use self::plan::{OwnerReference, deletion_steps, infer_uids};
 pub use self::rules::{
     Cluster, LEASE_FLAGS, Leases, Options, Surroundings, decide_keys, decide_objects,
 };

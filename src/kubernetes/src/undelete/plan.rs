@@ -11,20 +11,47 @@
 //!   each further generation is a *wave* of its own, which follows after a pause.
 //! - Nothing can be created in a missing namespace. So the Namespace object comes last, and keeps
 //!   controllers out until then.
+//! - To the garbage collector, an owner is missing until the API server serves its resource. So
+//!   CustomResourceDefinitions come first.
+//! - Kubernetes reclaims a volume whose claim is missing. So volumes come last too.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_metrics::stats::units::printable;
 use mainstay_proto::mvccpb::KeyValue;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{Content, ObjectKey, Title, decode, items, string};
 
-/// One item of an `undelete` plan: an old version of a key, and what to do with it.
+/// The fields that a plan looks at. A whole object takes ten times the memory of its value.
+const METADATA_FIELDS: [&str; 8] = [
+    "generation",
+    "name",
+    "namespace",
+    "uid",
+    "creationTimestamp",
+    "ownerReferences",
+    "deletionTimestamp",
+    "finalizers",
+];
+const SPEC_FIELDS: [&str; 9] = [
+    "replicas",
+    "ordinals",
+    "persistentVolumeClaimRetentionPolicy",
+    "clusterIPs",
+    "ports",
+    "healthCheckNodePort",
+    "volumeName",
+    "claimRef",
+    "persistentVolumeReclaimPolicy",
+];
+
+/// One item of a plan: a version of a key, and what to do with it.
 pub struct Entry {
-    /// The key with its old value.
+    /// The version to write, or the present one if the action deletes it.
     pub kv: KeyValue,
-    /// The decoded value.
+    /// The decoded value, with only the fields that a plan needs.
     pub content: Content,
     /// The object's UID. For an encrypted object, it is inferred from its dependents' owner
     /// references.
@@ -36,6 +63,8 @@ pub struct Entry {
 pub enum Action {
     /// Write the key if it still has this `mod_revision`. With 0, it must still be missing.
     Put(i64),
+    /// Delete the key if it still has this `mod_revision`.
+    Delete(i64),
     /// The key exists, or need not be restored. The printed plan shows the reason, if it is not
     /// empty.
     Skip(String),
@@ -47,7 +76,10 @@ impl Entry {
     /// Makes an entry for the old version `kv`, and decodes its value. The initial action is to
     /// write the key if it is missing.
     pub fn new(kv: KeyValue) -> Self {
-        let content = decode(&kv.value);
+        let mut content = decode(&kv.value);
+        if let Content::Object(object) = &mut content {
+            object.tree = outline(&object.tree);
+        }
         Self {
             uid: content.object().map(|it| it.uid().to_owned()),
             content,
@@ -63,6 +95,41 @@ impl Entry {
 
     pub fn is_put(&self) -> bool {
         matches!(self.action, Action::Put(_))
+    }
+
+    pub fn is_creation(&self) -> bool {
+        self.action == Action::Put(0)
+    }
+
+    pub fn is_deletion(&self) -> bool {
+        matches!(self.action, Action::Delete(_))
+    }
+
+    pub fn is_write(&self) -> bool {
+        self.is_put() || self.is_deletion()
+    }
+
+    /// Returns `true` if Kubernetes recreates this object itself, or if it has no content that
+    /// matters. A new one is then as good as the old one.
+    pub(crate) fn is_interchangeable(&self) -> bool {
+        self.key().is_some_and(|key| {
+            matches!(
+                (&*key.resource, key.name),
+                ("namespaces", _)
+                    | ("serviceaccounts", "default")
+                    | ("configmaps", "kube-root-ca.crt")
+            )
+        })
+    }
+
+    /// Returns the UIDs of the object's owners.
+    pub fn owner_uids(&self) -> impl Iterator<Item = &str> {
+        self.owners().iter().map(|owner| string(&owner["uid"]))
+    }
+
+    /// Returns the UID of the claim that a volume is bound to.
+    pub fn claim_uid(&self) -> Option<&str> {
+        self.content.object()?.tree["spec"]["claimRef"]["uid"].as_str()
     }
 
     /// Parses the key as that of a Kubernetes object. Returns `None` if the key or the value does
@@ -104,42 +171,64 @@ impl Entry {
     }
 }
 
+/// Copies the type of an object, and its [`METADATA_FIELDS`] and [`SPEC_FIELDS`].
+fn outline(tree: &Value) -> Value {
+    let part = |fields: &Value, names: &[&str]| -> Value {
+        names.iter().filter_map(|name| Some((*name, fields.get(name)?.clone()))).collect()
+    };
+    json!({
+        "kind": tree["kind"],
+        "metadata": part(&tree["metadata"], &METADATA_FIELDS),
+        "spec": part(&tree["spec"], &SPEC_FIELDS),
+    })
+}
+
 /// Infers the UIDs of encrypted objects from the owner references of other objects, matching by
-/// name, namespace and kind.
-pub(super) fn infer_uids(entries: &mut [Entry]) {
-    let mut by_name = BTreeMap::<String, Vec<OwnerReference>>::new();
-    for entry in entries.iter() {
-        for owner in entry.owners() {
-            let reference = OwnerReference {
-                namespace: entry.key().and_then(|key| key.namespace).map(str::to_owned),
-                resource_stem: string(&owner["kind"])
-                    .to_lowercase()
-                    .trim_end_matches('y')
-                    .to_owned(),
-                uid: string(&owner["uid"]).to_owned(),
-            };
-            by_name.entry(string(&owner["name"]).to_owned()).or_default().push(reference);
+/// name, namespace and kind. An old object and a new one may have the same name, so deletions are
+/// only matched with deletions.
+pub(crate) fn infer_uids(entries: &mut [Entry]) {
+    for is_deletion in [false, true] {
+        let mut by_name = BTreeMap::<String, Vec<OwnerReference>>::new();
+        for entry in entries.iter().filter(|it| it.is_deletion() == is_deletion) {
+            let namespace = entry.key().and_then(|key| key.namespace);
+            for owner in entry.owners() {
+                let references = by_name.entry(string(&owner["name"]).to_owned()).or_default();
+                references.push(OwnerReference::new(owner, namespace));
+            }
         }
-    }
-    for entry in entries.iter_mut().filter(|it| it.is_encrypted()) {
-        entry.uid = entry.key().and_then(|key| {
-            let reference = by_name.get(key.name)?.iter().find(|reference| reference.fits(&key))?;
-            Some(reference.uid.clone())
-        });
+        let is_wanted = |it: &&mut Entry| it.is_encrypted() && it.is_deletion() == is_deletion;
+        for entry in entries.iter_mut().filter(is_wanted) {
+            entry.uid = entry.key().and_then(|key| {
+                let reference = by_name.get(key.name)?.iter().find(|it| it.fits(&key))?;
+                Some(reference.uid.clone())
+            });
+        }
     }
 }
 
-struct OwnerReference {
+/// An item of `ownerReferences`, without the owner's name.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct OwnerReference {
     /// The namespace of the dependent.
     namespace: Option<String>,
     /// How the name of the owner's resource begins. That name is usually the plural of the kind. A
     /// final "y" is dropped, so that "policy" matches "policies".
     resource_stem: String,
-    uid: String,
+    pub uid: String,
 }
 
 impl OwnerReference {
-    fn fits(&self, key: &ObjectKey<'_>) -> bool {
+    /// Reads the reference `owner` of a dependent in `namespace`.
+    pub(crate) fn new(owner: &Value, namespace: Option<&str>) -> Self {
+        Self {
+            namespace: namespace.map(str::to_owned),
+            resource_stem: string(&owner["kind"]).to_lowercase().trim_end_matches('y').to_owned(),
+            uid: string(&owner["uid"]).to_owned(),
+        }
+    }
+
+    /// Returns `true` if the object at `key` can be the owner, provided that it has its name.
+    pub(crate) fn fits(&self, key: &ObjectKey<'_>) -> bool {
         key.resource.starts_with(&self.resource_stem)
             && (key.namespace.is_none() || key.namespace == self.namespace.as_deref())
     }
@@ -184,6 +273,13 @@ pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<Strin
     }
 }
 
+const DEFINITIONS_WAVE: usize = 0;
+/// The wave of all objects without owners, and of their direct dependents.
+const FIRST_WAVE: usize = 1;
+/// The first of three waves for objects whose owners are unknown.
+const GUESSED_WAVE: usize = LAST_WAVE - 3;
+const LAST_WAVE: usize = usize::MAX;
+
 /// The place of an object in the order of writes.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
@@ -196,24 +292,55 @@ struct Rank {
     depth: usize,
 }
 
-/// Orders the writes so that Kubernetes' controllers keep the objects: owners before their
-/// dependents, and namespaces last. Returns a list of waves, between which the caller pauses. Each
-/// wave is a list of groups, and the entries of a group should share a transaction.
-pub fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
-    let mut puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
-    // Sort by age, because an owner is usually older than its dependents. This also orders
-    // encrypted objects, whose owner references cannot be read.
-    puts.sort_by_key(|it| it.kv.create_revision);
-    let mut ranked: Vec<(Rank, &Entry)> = ranks(&puts).into_iter().zip(puts).collect();
-    ranked.sort_by_key(|(rank, _)| *rank);
+/// Writes that follow each other without a pause.
+pub struct Step<'e> {
+    /// The entries of a group should share a transaction.
+    pub groups: Vec<Vec<&'e Entry>>,
+    /// Whether the controllers must see these writes before the next step begins.
+    pub needs_pause: bool,
+}
 
-    let mut waves = Vec::new();
-    for wave in ranked.chunk_by(|(a, _), (b, _)| a.wave == b.wave) {
-        let families = wave.chunk_by(|(a, _), (b, _)| a.family == b.family);
-        let groups = families.map(|family| family.iter().map(|(_, entry)| *entry).collect());
-        waves.push(groups.collect());
-    }
-    waves
+/// Orders the puts so that Kubernetes' controllers keep the objects: owners before their
+/// dependents, and namespaces last. Each step is one wave.
+pub fn steps_of_puts(entries: &[Entry]) -> Vec<Step<'_>> {
+    let mut ranked = ranked(entries.iter().filter(|it| it.is_put()).collect());
+    ranked.sort_by_key(|it| it.rank);
+    let step = |wave| Step { groups: families(wave), needs_pause: true };
+    ranked.chunk_by(|a, b| a.rank.wave == b.rank.wave).map(step).collect()
+}
+
+/// Orders deletions the other way round. Namespaces go first, which keeps controllers from creating
+/// their objects again. An owner shares a transaction with all its dependents, because their
+/// deletion would make its controller write it.
+pub(crate) fn deletion_steps(deletions: Vec<&Entry>) -> Vec<Step<'_>> {
+    let mut ranked = ranked(deletions);
+    ranked.reverse();
+    let first: Vec<Ranked<'_>> = ranked.extract_if(.., |it| it.rank.wave == LAST_WAVE).collect();
+    ranked.sort_by_key(|Ranked { rank, .. }| {
+        (rank.wave == DEFINITIONS_WAVE, rank.family, Reverse(rank.wave), Reverse(rank.depth))
+    });
+    let steps = [
+        Step { groups: families(&first), needs_pause: true },
+        Step { groups: families(&ranked), needs_pause: false },
+    ];
+    steps.into_iter().filter(|step| !step.groups.is_empty()).collect()
+}
+
+struct Ranked<'e> {
+    rank: Rank,
+    entry: &'e Entry,
+}
+
+/// Ranks `entries`, and sorts them by age, because an owner is usually older than its dependents.
+/// That also orders encrypted objects, whose owner references cannot be read.
+fn ranked(mut entries: Vec<&Entry>) -> Vec<Ranked<'_>> {
+    entries.sort_by_key(|it| it.kv.create_revision);
+    ranks(&entries).into_iter().zip(entries).map(|(rank, entry)| Ranked { rank, entry }).collect()
+}
+
+fn families<'e>(ranked: &[Ranked<'e>]) -> Vec<Vec<&'e Entry>> {
+    let families = ranked.chunk_by(|a, b| a.rank.family == b.rank.family);
+    families.map(|family| family.iter().map(|it| it.entry).collect()).collect()
 }
 
 /// Returns the rank of each entry of `puts`.
@@ -230,17 +357,21 @@ fn ranks(puts: &[&Entry]) -> Vec<Rank> {
     let mut ranks = Vec::new();
     for (at, entry) in puts.iter().enumerate() {
         let has_dependents = with_dependents.contains(&at);
-        let is_namespace = entry.key().is_some_and(|key| key.is_namespace());
+        let Some(key) = entry.key() else {
+            ranks.push(in_wave(FIRST_WAVE));
+            continue;
+        };
+        let is_last = key.is_namespace() || key.resource == "persistentvolumes";
+        let is_overwrite = entry.is_put() && !entry.is_creation();
         ranks.push(match by_ownership[at] {
-            // A Namespace goes last, unless it owns other objects and so must precede them.
-            _ if is_namespace && !has_dependents => in_wave(usize::MAX),
+            // An owner of other objects must precede them.
+            _ if is_last && !has_dependents => in_wave(LAST_WAVE),
+            _ if key.is_definition() && owners[at].is_empty() => in_wave(DEFINITIONS_WAVE),
             Some(rank) if !entry.is_encrypted() || has_dependents => rank,
-            // The owners are unknown or form a cycle. Use one of the three waves just before the
-            // namespaces, guessed from the resource type.
-            _ => {
-                let generation = entry.key().map_or(2, |key| usual_generation(&key.resource));
-                in_wave(usize::MAX - 3 + generation)
-            }
+            // The owners are unknown or form a cycle. Existing objects share a wave, because their
+            // controllers would change them during a pause.
+            _ if is_overwrite => in_wave(LAST_WAVE - 1),
+            _ => in_wave(GUESSED_WAVE + usual_generation(&key.resource)),
         });
     }
     ranks
@@ -265,9 +396,8 @@ fn ranks_by_ownership(
             let depth = above.iter().map(|it| it.depth + 1).max().unwrap_or(0);
             let own_family = if with_dependents.contains(&at) { at + 1 } else { 0 };
             let family = above.iter().map(|it| it.family).max().unwrap_or(own_family);
-            // Top-level owners and their direct dependents share wave 0. Each deeper level gets its
-            // own wave.
-            ranks[at] = Some(Rank { wave: depth.saturating_sub(1), family, depth });
+            // Each level below the direct dependents gets its own wave.
+            ranks[at] = Some(Rank { wave: FIRST_WAVE + depth.saturating_sub(1), family, depth });
             has_changed = true;
         }
         if !has_changed {
@@ -278,8 +408,6 @@ fn ranks_by_ownership(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     /// Makes objects from words such as `pods/a<rs`, which means that `rs` owns the pod `a`. Each
@@ -316,9 +444,9 @@ mod tests {
         let batch = |batch: &Vec<&Entry>| {
             batch.iter().map(|it| it.title().name).collect::<Vec<_>>().join(" ")
         };
-        waves(entries)
+        steps_of_puts(entries)
             .iter()
-            .map(|wave| wave.iter().map(batch).collect::<Vec<_>>().join(", "))
+            .map(|step| step.groups.iter().map(batch).collect::<Vec<_>>().join(", "))
             .collect::<Vec<_>>()
             .join(" | ")
     }

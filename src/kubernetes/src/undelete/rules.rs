@@ -7,14 +7,14 @@ use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::Value;
 
-use super::{Action, Entry, find, namespace_key, plan};
+use super::{Action, Entry, OwnerReference, find, namespace_key, plan};
 use crate::{Content, DEFINITIONS, ObjectKey, decode, items, root_of, string};
 
 /// The hint that is shown when a key is skipped because of a lease.
 pub const LEASE_FLAGS: &str = "add --with-lease or --without-lease";
 
 /// Read access to the current keys of the cluster to which objects are restored.
-pub trait Cluster {
+pub trait Cluster: Sync {
     type Error;
 
     /// Returns a key with its value, if it exists.
@@ -25,7 +25,7 @@ pub trait Cluster {
         &self,
         prefix: &str,
         keys_only: bool,
-        each: impl FnMut(KeyValue),
+        each: impl FnMut(KeyValue) + Send,
     ) -> impl Future<Output = Result<(), Self::Error>>;
 }
 
@@ -137,6 +137,7 @@ pub async fn decide_objects<C: Cluster>(
     let existing = existing_owners(cluster, entries).await?;
     skip_replaced_pods(entries, &namespaces, &existing);
     plan::leave_out_orphans(entries, &existing);
+    skip_unclaimed_volumes(cluster, entries).await?;
 
     let mut warnings = Vec::new();
     for key in &terminating {
@@ -206,6 +207,36 @@ fn skip_replaced_pods(entries: &mut [Entry], namespaces: &Namespaces, existing: 
     }
 }
 
+/// Skips the old volumes whose claim neither exists nor comes back. Kubernetes would reclaim
+/// them immediately, although a newer volume may use the same disk.
+async fn skip_unclaimed_volumes<C: Cluster>(
+    cluster: &C,
+    entries: &mut [Entry],
+) -> Result<(), C::Error> {
+    let claims = entries.iter().filter(|it| it.is_put_of("persistentvolumeclaims"));
+    let returning: BTreeSet<Bytes> = claims.map(|it| it.kv.key.clone()).collect();
+    for entry in entries.iter_mut().filter(|it| it.is_put_of("persistentvolumes")) {
+        let (Some(key), Some(volume)) = (entry.key(), entry.content.object()) else { continue };
+        let spec = &volume.tree["spec"];
+        let claim = &spec["claimRef"];
+        let uid = string(&claim["uid"]);
+        let namespace = string(&claim["namespace"]);
+        let name = string(&claim["name"]);
+        let claim_key: Bytes =
+            format!("{}persistentvolumeclaims/{namespace}/{name}", key.root).into();
+        let is_safe = uid.is_empty() || spec["persistentVolumeReclaimPolicy"] == "Retain";
+        if is_safe || returning.contains(&claim_key) {
+            continue;
+        }
+        let now = content_of(cluster, claim_key).await?.filter(|it| !it.is_terminating());
+        if now.as_ref().and_then(Content::object).is_none_or(|it| it.uid() != uid) {
+            let reason = "its claim is gone, so Kubernetes would delete its data";
+            entry.action = Action::Skip(reason.to_owned());
+        }
+    }
+    Ok(())
+}
+
 /// Returns a warning for each object that the entries need, and that neither exists nor is among
 /// the `returning` keys.
 async fn missing_prerequisites<C: Cluster>(
@@ -227,7 +258,7 @@ async fn missing_prerequisites<C: Cluster>(
 }
 
 /// Returns the UIDs of the entries' owners that exist and are not terminating. An encrypted object
-/// has no readable UID, so it counts if its name matches.
+/// has no readable UID, so it counts if its name, resource and namespace fit.
 async fn existing_owners<C: Cluster>(
     cluster: &C,
     entries: &[Entry],
@@ -237,12 +268,13 @@ async fn existing_owners<C: Cluster>(
         .filter(|it| it.action == Action::Put(0))
         .filter_map(|it| it.uid.as_deref())
         .collect();
-    // `wanted` maps the name of each owner to look for to the UIDs that the references give for it.
-    let mut wanted = BTreeMap::<&str, BTreeSet<&str>>::new();
+    // The owners to look for, by name.
+    let mut wanted = BTreeMap::<&str, BTreeSet<OwnerReference>>::new();
     let mut roots = BTreeSet::new();
     for entry in puts() {
         for owner in entry.owners().iter().filter(|it| !returning.contains(string(&it["uid"]))) {
-            wanted.entry(string(&owner["name"])).or_default().insert(string(&owner["uid"]));
+            let reference = OwnerReference::new(owner, entry.key().and_then(|key| key.namespace));
+            wanted.entry(string(&owner["name"])).or_default().insert(reference);
             roots.extend(root_of(&entry.kv.key));
         }
     }
@@ -251,15 +283,19 @@ async fn existing_owners<C: Cluster>(
         // An owner reference gives the kind, but keys contain the resource name, so the owner's key
         // cannot be derived. List all keys, and match by object name.
         let note = |kv: KeyValue| {
-            let uids = ObjectKey::parse(&kv.key).and_then(|it| wanted.get(it.name));
-            candidates.extend(uids.map(|uids| (Bytes::copy_from_slice(&kv.key), uids)));
+            let references = ObjectKey::parse(&kv.key).and_then(|it| wanted.get(it.name));
+            candidates.extend(references.map(|it| (Bytes::copy_from_slice(&kv.key), it)));
         };
         cluster.list(root, /* keys_only */ true, note).await?;
     }
     let mut existing = BTreeSet::new();
-    for (key, uids) in candidates {
-        match content_of(cluster, key).await? {
-            Some(Content::Encrypted(_)) => existing.extend(uids.iter().map(|it| (*it).to_owned())),
+    for (key, references) in candidates {
+        match content_of(cluster, key.clone()).await? {
+            Some(Content::Encrypted(_)) => {
+                let key = ObjectKey::parse(&key).expect("a candidate has a name");
+                existing
+                    .extend(references.iter().filter(|it| it.fits(&key)).map(|it| it.uid.clone()));
+            }
             Some(content) if !content.is_terminating() => {
                 existing.extend(content.object().map(|it| it.uid().to_owned()))
             }
@@ -315,13 +351,18 @@ async fn content_of<C: Cluster>(cluster: &C, key: Bytes) -> Result<Option<Conten
     Ok(cluster.read(key).await?.map(|kv| decode(&kv.value)))
 }
 
-/// Returns warnings about the risks that remain after restoring encrypted objects or node ports.
+/// Returns warnings about the risks that remain after restoring encrypted objects, volumes or node
+/// ports.
 fn caveats(entries: &[Entry]) -> Vec<String> {
     let puts = || entries.iter().filter(|it| it.is_put());
     let mut caveats = Vec::new();
     if puts().any(Entry::is_encrypted) {
         let text = "the command cannot read encrypted objects. Check with kubectl that none of \
                     them is terminating";
+        caveats.push(text.to_owned());
+    }
+    if puts().any(|it| it.is_creation() && it.is_put_of("persistentvolumes")) {
+        let text = "the command brings back the records of volumes, but not their data";
         caveats.push(text.to_owned());
     }
     if puts().flat_map(allocations).any(|it| matches!(it, Allocation::NodePort(_))) {
@@ -342,12 +383,7 @@ fn action_for(entry: &Entry, now: Option<&KeyValue>, overwrites: bool) -> Action
         .object()
         .zip(entry.content.object())
         .is_some_and(|(now, old)| now.uid() != old.uid());
-    let (kind, name) = entry.key().map(|it| (it.resource, it.name)).unwrap_or_default();
-    // Kubernetes recreates these objects itself, and the new one is as good as the old one.
-    let is_replaceable = matches!(
-        (&*kind, name),
-        ("namespaces", _) | ("serviceaccounts", "default") | ("configmaps", "kube-root-ca.crt")
-    );
+    let kind = entry.key().map(|it| it.resource).unwrap_or_default();
     let is_controlled_pod = kind == "pods" && !entry.owners().is_empty();
     if content.is_terminating() && (kind == "pods" || is_another) {
         // Wait for the deletion to finish instead of overwriting. For a pod, the reason is that a
@@ -355,7 +391,7 @@ fn action_for(entry: &Entry, now: Option<&KeyValue>, overwrites: bool) -> Action
         Action::LeaveOut(
             "Kubernetes is still deleting it; repeat the command when it is gone".to_owned(),
         )
-    } else if is_another && (is_replaceable || is_controlled_pod) {
+    } else if is_another && (entry.is_interchangeable() || is_controlled_pod) {
         Action::Skip("it was created anew".to_owned())
     } else if is_another {
         // An overwrite would bypass the finalizers of the new object, and release its volume.

@@ -235,7 +235,8 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     }
 
     let client = shell.client()?;
-    let response = if matches.contains_id("at") || matches.contains_id("archive") {
+    let is_historic = ["at", "archive", "backup"].into_iter().any(|id| matches.contains_id(id));
+    let response = if is_historic {
         super::history::get(shell, matches, request).await?
     } else if matches.flag("stream") {
         client.range_stream(request, shell.limit()).await?

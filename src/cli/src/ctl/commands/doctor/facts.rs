@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use clap::parser::ValueSource;
 use futures_util::future::join_all;
 use mainstay_client::Endpoint;
 use mainstay_client::recover::Survey;
@@ -23,12 +22,12 @@ use mainstay_types::NodeId;
 
 use super::backups::Backups;
 use super::{Gap, peer_ports, quoted, variable};
-use crate::ctl::cli::Args;
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::commands::switch::status_beside;
 use crate::ctl::consistency::{Comparison, compare};
 use crate::ctl::failure::Outcome;
 use crate::ctl::globals::Globals;
+use crate::ctl::pasted::access_flags;
 use crate::ctl::probe::{Probe, Prober, Seen, Silence};
 use crate::ctl::supervisor::{Supervisor, variable_of};
 use crate::ctl::{NAME, Shell};
@@ -285,26 +284,6 @@ impl CommandLine {
             format!("{NAME} --endpoints={endpoints}{flags} {command}")
         }
     }
-}
-
-/// Returns this invocation's TLS and user flags, for use in suggested commands. NB: Passwords and
-/// tokens are left out, because reports end up in emails and tickets.
-fn access_flags(matches: &ArgMatches) -> String {
-    let names = ["cacert", "cert", "key", "user", "insecure-transport", "insecure-skip-tls-verify"];
-    let mut flags = String::new();
-    for name in names {
-        if matches.value_source(name) != Some(ValueSource::CommandLine) {
-            continue;
-        }
-        let value = match name {
-            // The value may be `name:password`.
-            "user" => quoted(matches.string(name).split(':').next().unwrap_or_default()),
-            "cacert" | "cert" | "key" => quoted(matches.string(name)),
-            _ => matches.flag(name).to_string(),
-        };
-        flags += &format!(" --{name}={value}");
-    }
-    flags
 }
 
 /// Returns a responding member without a CORRUPT alarm, which would make it reject reads. Prefers

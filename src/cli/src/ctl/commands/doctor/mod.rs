@@ -39,6 +39,7 @@ use self::facts::Facts;
 use self::report::{Check, Finding, Gap, Report, Severity};
 use crate::ctl::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};
 use crate::ctl::failure::Outcome;
+use crate::ctl::pasted::quoted;
 use crate::ctl::probe::metrics_flag;
 use crate::ctl::supervisor::Supervisor;
 use crate::ctl::{Shell, print};
@@ -126,16 +127,6 @@ fn examine(facts: &Facts, skipped: &[&str]) -> Report {
         checks.push(check);
     }
     Report(checks)
-}
-
-/// Quotes a word for a shell, if necessary. Names and URLs come from the cluster, so they must not
-/// be able to inject anything into the commands that users paste.
-pub(super) fn quoted(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:,=@".contains(c))
-    {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', "'\\''"))
 }
 
 /// Returns `"${NAME:?}"`, a placeholder that makes a shell command fail until the user sets it.

@@ -275,7 +275,7 @@ fn sum(groups: &[(String, Usage)]) -> Usage {
 
 /// Returns the prefix under which `key` is grouped: its first `given` bytes (the user's own
 /// prefix), plus up to `depth` more path components. The key's last component is never added.
-fn prefix_of(key: &[u8], given: usize, depth: usize) -> &[u8] {
+pub(super) fn prefix_of(key: &[u8], given: usize, depth: usize) -> &[u8] {
     let slashes = (given.max(1)..key.len()).filter(|at| key[*at] == b'/');
     &key[..slashes.take(depth).last().map_or(given.min(key.len()), |at| at + 1)]
 }

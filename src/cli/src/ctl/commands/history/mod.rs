@@ -1,11 +1,20 @@
-//! `history`, `diff`, `get --at`, `du` and `undelete`: find out what has happened to keys, and put
-//! them back.
+//! `history`, `diff`, `get --at`, `du`, `undelete` and `rewind`: find out what has happened to
+//! keys, and put them back.
 
+mod backups;
 mod decoded;
 mod du;
 mod named;
+mod origin;
+mod rewind;
 mod source;
+mod spill;
+mod state;
+mod table;
+mod target;
 mod undelete;
+mod undo;
+mod writer;
 
 use std::collections::BTreeMap;
 
@@ -13,6 +22,7 @@ use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint, date};
 use mainstay_command::KeyRange;
+use mainstay_kubernetes::rewind::Versions;
 use mainstay_metrics::stats::units::{UNKNOWN, printable};
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -23,7 +33,9 @@ use self::decoded::Step;
 pub(super) use self::decoded::{Decoder, with_decoding};
 pub(super) use self::du::{definition as du, run as run_du};
 pub(super) use self::named::object_key;
+pub(super) use self::rewind::{definition as rewind, run as run_rewind};
 use self::source::{Selection, Source};
+use self::state::{Compare, compare};
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
 use super::lossy;
 use crate::ctl::archives::{RESTORE_POINT_HELP, restore_point_of};
@@ -32,8 +44,10 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
 
-fn archive() -> [Arg; 2] {
+fn sources() -> [Arg; 3] {
     [
+        text("backup", "read the history from this backup, or this directory of automatic backups")
+            .value_name("PATH"),
         text("archive", "read the history from this archive, which also knows times")
             .value_name("URL"),
         switch("allow-stale", "use the archive even if it lacks the cluster's latest changes"),
@@ -46,7 +60,7 @@ pub(super) fn namespace() -> Arg {
 
 /// Adds the flags that choose a restore point and its source.
 pub(super) fn with_restore_point(command: Command) -> Command {
-    command.arg(text("at", RESTORE_POINT_HELP)).args(archive())
+    command.arg(text("at", RESTORE_POINT_HELP)).args(sources())
 }
 
 pub(super) fn history() -> Command {
@@ -56,9 +70,9 @@ pub(super) fn history() -> Command {
         .arg(namespace())
         .arg(text(
             "from",
-            "the first revision or time (default: all of the server, or a day of an archive)",
+            "the first revision or time (default: all of the server, or a day of other sources)",
         ))
-        .args(archive())
+        .args(sources())
 }
 
 pub(super) fn diff() -> Command {
@@ -69,8 +83,8 @@ pub(super) fn diff() -> Command {
     .arg(arguments("prefix or TYPE/NAME"))
     .arg(namespace())
     .arg(text("from", RESTORE_POINT_HELP))
-    .arg(text("to", "the second time (default: the latest)"))
-    .args(archive())
+    .arg(text("to", "the second time (default: the latest, or with --backup, the cluster's state)"))
+    .args(sources())
 }
 
 fn shown(key: &[u8]) -> String {
@@ -226,45 +240,49 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = named::select(shell, matches, Selection::of_prefix).await?;
     let decoder = Decoder::of(matches)?;
     let wants_json = shell.wants_json()?;
-    let from = restore_point_of(shell, matches, "from")?
-        .ok_or_else(|| Failure::bad_args("diff needs --from"))?;
-    let to = restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest);
+    let from = restore_point_of(shell, matches, "from")?;
+    let to = restore_point_of(shell, matches, "to")?;
     let source = Source::open(shell, matches).await?;
-    if from == RestorePoint::Latest || to == RestorePoint::Latest {
+    if from.is_none() && !source.is_saved_state() {
+        return Err(Failure::bad_args("diff needs --from or --backup"));
+    }
+    if to.is_none() {
         source.check_end(shell, matches, &selection, None).await?;
     }
 
-    let mut keys = BTreeMap::<Bytes, Versions>::new();
-    for kv in source.keys(shell, &selection, from).await?.kvs {
-        let versions = keys.entry(kv.key.clone()).or_default();
-        versions.old = Some(kv);
-    }
-    for kv in source.keys(shell, &selection, to).await?.kvs {
-        let versions = keys.entry(kv.key.clone()).or_default();
-        versions.new = Some(kv);
-    }
-    if keys.is_empty() {
+    let old = source.state(shell, &selection, from.unwrap_or(RestorePoint::Latest)).await?;
+    let new_source = if to.is_none() && source.is_saved_state() {
+        &Source::Server(shell.client()?.patient())
+    } else {
+        &source
+    };
+    let new = new_source.state(shell, &selection, to.unwrap_or(RestorePoint::Latest)).await?;
+    let found = compare(shell, &old, &new, &selection, Compare::Writes).await?;
+    if found.differences.is_empty() && found.untouched == 0 {
         named::check_exists(shell, &source, &selection).await?;
     }
 
-    keys.retain(|_, versions| versions.old != versions.new);
+    let lines = found.differences.into_iter().map(|Versions { key, old, new }| Difference {
+        key,
+        old,
+        new,
+    });
     let text = if wants_json {
-        let entries = keys.iter().map(|(key, versions)| versions.json(key, decoder));
-        format!("{}\n", Value::from_iter(entries))
+        format!("{}\n", Value::from_iter(lines.map(|line| line.json(decoder))))
     } else {
-        keys.iter().map(|(key, versions)| versions.text(key, decoder)).collect()
+        lines.map(|line| line.text(decoder)).collect()
     };
     print(text.as_bytes())
 }
 
-/// One key at the two restore points of a `diff`. `None` means that it did not exist then.
-#[derive(Default)]
-struct Versions {
+/// One line of `diff`. `None` means that the key did not exist then.
+struct Difference {
+    key: Bytes,
     old: Option<KeyValue>,
     new: Option<KeyValue>,
 }
 
-impl Versions {
+impl Difference {
     fn kind(&self) -> &'static str {
         match (&self.old, &self.new) {
             (None, _) => "created",
@@ -273,10 +291,10 @@ impl Versions {
         }
     }
 
-    fn step(&self, key: &[u8], decoder: Decoder) -> Step {
+    fn step(&self, decoder: Decoder) -> Step {
         let old_value = self.old.as_ref().map(|kv| &kv.value[..]);
         let new_value = self.new.as_ref().map(|kv| &kv.value[..]);
-        let mut step = decoder.step(key, old_value, new_value);
+        let mut step = decoder.step(&self.key, old_value, new_value);
 
         let old_version = self.old.as_ref().map_or(0, |kv| kv.version);
         let new_version = self.new.as_ref().map_or(0, |kv| kv.version);
@@ -289,25 +307,26 @@ impl Versions {
         step
     }
 
-    fn json(&self, key: &[u8], decoder: Option<Decoder>) -> Value {
+    fn json(&self, decoder: Option<Decoder>) -> Value {
         let facts =
             |kv: &KeyValue| json!({"mod_revision": kv.mod_revision, "value_bytes": kv.value.len()});
         let mut entry = json!({
             "change": self.kind(),
-            "key": base64(key),
+            "key": base64(&self.key),
             "from": self.old.as_ref().map(facts),
             "to": self.new.as_ref().map(facts),
         });
         if let Some(decoder) = decoder {
-            self.step(key, decoder).add_to(&mut entry);
+            self.step(decoder).add_to(&mut entry);
         }
         entry
     }
 
-    fn text(&self, key: &[u8], decoder: Option<Decoder>) -> String {
+    fn text(&self, decoder: Option<Decoder>) -> String {
+        let key = &self.key;
         let kind = self.kind();
         if let Some(decoder) = decoder {
-            return format!("{kind}  {}", self.step(key, decoder).text(key, /* indent */ 4));
+            return format!("{kind}  {}", self.step(decoder).text(key, /* indent */ 4));
         }
         let size_of = |version: &Option<KeyValue>| match version {
             Some(kv) => size(kv.value.len() as u64),
@@ -317,7 +336,7 @@ impl Versions {
     }
 }
 
-/// Handles a `get` with `--at` or `--archive`.
+/// Handles a `get` with `--at`, `--backup` or `--archive`.
 pub(super) async fn get(
     shell: &Shell,
     matches: &ArgMatches,
@@ -341,7 +360,7 @@ pub(super) async fn get(
     Ok(narrowed(source.keys(shell, &selection, point).await?, &request))
 }
 
-/// Applies the filters, sort order and limit of `request` to keys that were read from an archive,
+/// Applies the filters, sort order and limit of `request` to keys that were read from a file,
 /// as a server would.
 fn narrowed(mut response: RangeResponse, request: &RangeRequest) -> RangeResponse {
     // A maximum of 0 means that there is none.

@@ -1,11 +1,13 @@
-//! Reads the history of keys, from an archive or from the revisions that the server has not
-//! compacted. Only an archive knows times.
+//! Reads the history of keys: from the revisions that the server has not compacted, from backups,
+//! from an archive, or from the undo file of a rewind. Only an archive and a directory of backups
+//! know times.
 //!
 //! The archiver may have died. So a command whose result depends on the end of an archive first
 //! calls [`Source::check_end`].
 
 use std::io::IsTerminal;
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +23,9 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::{Instant, timeout};
 
 use super::super::range;
+use super::backups::Backups;
+use super::state::{Data, State};
+use super::undo::{Undo, is_undo_file};
 use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives};
@@ -37,7 +42,7 @@ const PAGE_VALUES_MAX: usize = 500;
 /// The time between two lines about the progress of a long search.
 const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How far back a search in an archive goes, unless the user says otherwise.
+/// How far back a search in an archive or a directory goes, unless the user says otherwise.
 const LOOK_BACK: Duration = Duration::from_secs(86_400);
 
 /// How often an idle watch on the server's history requests a progress notification, to find out
@@ -51,6 +56,8 @@ const FIRST_WRITE_REVISION: i64 = 2;
 
 /// The width of a progress bar, in characters.
 const BAR_WIDTH: usize = 40;
+
+const OLDER_SOURCES: &str = "For older states, add --backup=PATH or --archive=URL";
 
 /// The keys that a command looks at.
 pub(super) struct Selection {
@@ -68,6 +75,12 @@ impl Selection {
         let (key, end) =
             range(prefix.to_vec(), None, /* prefix */ true, /* from_key */ false);
         Self::all_of(KeyRange::from_wire(key.into(), end.into()))
+    }
+
+    /// Selects `first`, `last` and the keys between them.
+    pub(crate) fn from_to(first: &[u8], last: &[u8]) -> Self {
+        let end = [last, b"\0"].concat();
+        Self::all_of(KeyRange::from_wire(Bytes::copy_from_slice(first), end.into()))
     }
 
     /// Selects the Namespace object with this key, and the objects in it.
@@ -124,15 +137,28 @@ impl Selection {
 pub(super) enum Source {
     Server(Client),
     Archive(Archive),
+    Backups(Backups),
+    Undo(Undo),
 }
 
 impl Source {
-    /// Opens the archive of `--archive`, or else the server.
+    /// Opens what `--archive` or `--backup` names, or else the server.
     pub(crate) async fn open(shell: &Shell, matches: &ArgMatches) -> Outcome<Self> {
-        Ok(match matches.try_get_one::<String>("archive").ok().flatten() {
-            Some(url) => Self::Archive(archives::open(shell, url, true).await?),
-            None => Self::Server(shell.client()?.patient()),
+        let flag = |name| matches.try_get_one::<String>(name).ok().flatten();
+        Ok(match (flag("archive"), flag("backup").map(Path::new)) {
+            (None, None) => Self::Server(shell.client()?.patient()),
+            (Some(url), None) => Self::Archive(archives::open(shell, url, true).await?),
+            (None, Some(path)) if is_undo_file(path) => Self::Undo(Undo::open(path)?),
+            (None, Some(path)) => Self::Backups(Backups::open(shell, path).await?),
+            (Some(_), Some(_)) => {
+                return Err(Failure::bad_args("use either --archive or --backup"));
+            }
         })
+    }
+
+    /// Returns `true` if the source ends at some time in the past, and does not follow the cluster.
+    pub(crate) fn is_saved_state(&self) -> bool {
+        matches!(self, Self::Backups(_) | Self::Undo(_))
     }
 
     /// Fails if the source is an archive that may lack the cluster's latest changes, so that no
@@ -193,6 +219,46 @@ impl Source {
         )))
     }
 
+    /// Returns the source's state at a restore point. A server is only asked about the first key of
+    /// `selection`, which the user is allowed to read.
+    pub(crate) async fn state(
+        &self,
+        shell: &Shell,
+        selection: &Selection,
+        point: RestorePoint,
+    ) -> Outcome<State> {
+        let revision_or = |last| match point {
+            RestorePoint::Revision(revision) => revision,
+            _ => last,
+        };
+        Ok(match self {
+            Self::Server(client) => {
+                let request = RangeRequest {
+                    key: selection.first_key(),
+                    revision: revision_of(point)?,
+                    count_only: true,
+                    ..RangeRequest::default()
+                };
+                let response = client.range(request, shell.limit()).await.map_err(explained)?;
+                let ResponseHeader { revision, cluster_id, .. } =
+                    response.header.unwrap_or_default();
+                let data = Data::Server(client.clone());
+                State { revision: revision_or(revision), cluster_id, data }
+            }
+            Self::Archive(archive) => {
+                let state = archives::state(shell, archive, point).await?;
+                let cluster_id = archive.cluster_id().unwrap_or(0);
+                State { revision: state.revision, cluster_id, data: Data::Archive(state.into()) }
+            }
+            Self::Backups(backups) => {
+                let backup = backups.at(point)?;
+                let revision = revision_or(backup.revision);
+                State { revision, cluster_id: 0, data: Data::Backup(backup) }
+            }
+            Self::Undo(undo) => undo.state(point)?,
+        })
+    }
+
     /// Returns the selected keys at a restore point. The header has the revision of that restore
     /// point.
     pub(crate) async fn keys(
@@ -201,25 +267,10 @@ impl Source {
         selection: &Selection,
         point: RestorePoint,
     ) -> Outcome<RangeResponse> {
-        let (header, kvs) = match self {
-            Self::Server(client) => {
-                let revision = revision_of(point)?;
-                let mut kvs = Vec::new();
-                let header =
-                    server_values(shell, client, selection, revision, |kv| kvs.push(kv)).await?;
-                (header, kvs)
-            }
-            Self::Archive(archive) => {
-                let state = archives::state(shell, archive, point).await?;
-                let cluster_id = archive.cluster_id().unwrap_or(0);
-                let header = ResponseHeader {
-                    cluster_id,
-                    revision: state.revision,
-                    ..ResponseHeader::default()
-                };
-                (header, state.keys(|key| selection.contains(key)).map_err(failed)?)
-            }
-        };
+        let state = self.state(shell, selection, point).await?;
+        let kvs = state.keys(shell, selection).await?;
+        let State { revision, cluster_id, .. } = state;
+        let header = ResponseHeader { cluster_id, revision, ..ResponseHeader::default() };
         Ok(RangeResponse {
             header: Some(header),
             count: kvs.len().try_into().unwrap_or(i64::MAX),
@@ -239,22 +290,30 @@ impl Source {
         selection: &Selection,
         from: Option<RestorePoint>,
         needs_state: bool,
-        each: impl FnMut(Change, &KeyValue),
+        mut each: impl FnMut(Change, &KeyValue),
     ) -> Outcome<Vec<String>> {
-        let archive = match self {
+        let recently = RestorePoint::Time(millis(shell.runtime.wall().saturating_sub(LOOK_BACK)));
+        let start = from.unwrap_or(recently);
+        match self {
             Self::Server(client) => {
                 let from = from.map_or(Ok(1), revision_of)?;
-                return server_changes(shell, client, selection, from, needs_state, each).await;
+                server_changes(shell, client, selection, from, needs_state, each).await
             }
-            Self::Archive(archive) => archive,
-        };
-        let start = from
-            .unwrap_or(RestorePoint::Time(millis(shell.runtime.wall().saturating_sub(LOOK_BACK))));
-        let found =
-            archive.history(start, |key| selection.contains(key), &archives::scratch(), each).await;
-        let gaps = found.map_err(failed)?;
-        archives::warn_of_problems(archive);
-        Ok(gaps)
+            Self::Archive(archive) => {
+                let is_selected = |key: &[u8]| selection.contains(key);
+                let found = archive.history(start, is_selected, &archives::scratch(), each).await;
+                let gaps = found.map_err(failed)?;
+                archives::warn_of_problems(archive);
+                Ok(gaps)
+            }
+            Self::Backups(backups) => backups.changes(shell, selection, start, each),
+            Self::Undo(undo) => {
+                for kv in undo.versions().into_iter().filter(|kv| selection.contains(&kv.key)) {
+                    each(Change::new(kv.mod_revision, kv, None), kv);
+                }
+                Ok(Vec::new())
+            }
+        }
     }
 }
 
@@ -265,17 +324,16 @@ pub(super) fn revision_of(point: RestorePoint) -> Outcome<i64> {
         RestorePoint::Latest => Ok(0),
         RestorePoint::Revision(revision) => Ok(revision),
         RestorePoint::Time(_) => Err(Failure::bad_args(
-            "the server knows no times: name a revision, or add --archive=URL",
+            "the server knows no times: name a revision, or add --backup=DIRECTORY or \
+             --archive=URL",
         )),
     }
 }
 
-/// Converts a client error, and suggests `--archive` if the revision was compacted.
+/// Converts a client error, and suggests other sources if the revision was compacted.
 pub(super) fn explained(error: client::Error) -> Failure {
     match error.rejection() {
-        Some(Rejection::Compacted) => {
-            Failure::compacted(format!("{error}. An archive may still have it: add --archive=URL"))
-        }
+        Some(Rejection::Compacted) => Failure::compacted(format!("{error}. {OLDER_SOURCES}")),
         _ => error.into(),
     }
 }
@@ -304,7 +362,7 @@ impl<'a> Meter<'a> {
     }
 
     /// Prints a progress line, at most once per `NOTE_INTERVAL`.
-    fn note(&mut self, text: impl FnOnce() -> String) {
+    pub(crate) fn note(&mut self, text: impl FnOnce() -> String) {
         if self.shell.runtime.now() - self.last >= NOTE_INTERVAL {
             self.last = self.shell.runtime.now();
             eprintln!("… {}", text());
@@ -355,7 +413,7 @@ pub(super) async fn server_pages(
 
 /// Like [`server_pages`], but always fetches the values. If a namespace is selected, it avoids
 /// downloading the values of other namespaces.
-async fn server_values(
+pub(super) async fn server_values(
     shell: &Shell,
     client: &Client,
     selection: &Selection,
@@ -378,8 +436,8 @@ async fn server_values(
 
     let revision = header.revision;
     for Span { first, last } in spans {
-        let range = KeyRange::from_wire(first.into(), [&last[..], b"\0"].concat().into());
-        let span = Selection { range, namespace: selection.namespace.clone() };
+        let namespace = selection.namespace.clone();
+        let span = Selection { namespace, ..Selection::from_to(&first, &last) };
         server_pages(shell, client, &span, revision, /* keys_only */ false, &mut each).await?;
     }
     Ok(header)
@@ -435,8 +493,7 @@ async fn server_changes(
         return Ok(Vec::new());
     }
     Ok(vec![format!(
-        "the server has compacted its history before revision {compacted}. --archive=URL may have \
-         more"
+        "the server has compacted its history before revision {compacted}. {OLDER_SOURCES}"
     )])
 }
 

@@ -10,29 +10,30 @@
 //! `objects.rs` handles those.
 
 mod objects;
-mod table;
-mod writer;
 
 use std::collections::BTreeSet;
 
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint};
-use mainstay_client::Client;
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::undelete::{
-    Action, Entry, LEASE_FLAGS, Leases, Options, decide_keys, is_object,
+    Action, Entry, LEASE_FLAGS, Leases, Options, Step, decide_keys, is_object,
 };
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode};
 use mainstay_proto::mvccpb::KeyValue;
 
-use self::table::counted;
-use self::writer::Writer;
 use super::source::{Selection, Source};
-use super::{namespace, with_restore_point};
-use crate::ctl::archives::{self, restore_point_of};
+use super::state::Comparison;
+use super::table::{self, counted};
+use super::target::Target;
+use super::writer::Writer;
+use super::{namespace, origin, with_restore_point};
+use crate::ctl::archives::restore_point_of;
 use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, print, prompt};
+
+const NOT_PUT_BACK: &str = "Not put back";
 
 pub(in crate::ctl) fn definition() -> Command {
     with_restore_point(command(
@@ -49,6 +50,7 @@ pub(in crate::ctl) fn definition() -> Command {
          again",
     ))
     .arg(switch("without-lease", "also put back keys that had a lease, so that they never expire"))
+    .arg(origin::flag())
     .arg(switch("dry-run", "only show the plan"))
     .arg(switch("yes", "do not ask before several keys are written"))
     .arg(switch(
@@ -60,8 +62,7 @@ pub(in crate::ctl) fn definition() -> Command {
 struct Job<'a> {
     shell: &'a Shell,
     matches: &'a ArgMatches,
-    /// The cluster to which the keys are restored.
-    client: Client,
+    target: Target<'a>,
     /// The origin of the old values.
     source: Source,
     selection: Selection,
@@ -70,7 +71,7 @@ struct Job<'a> {
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let mut selection = super::named::select(shell, matches, Selection::of_key).await?;
     let at = restore_point_of(shell, matches, "at")?;
-    let client = shell.client()?.patient();
+    let target = Target { shell, client: shell.client()?.patient() };
     if matches.flag("raw") && selection.namespace.is_some() {
         return Err(Failure::bad_args("use either --raw or --namespace"));
     } else if matches.flag("with-lease") && matches.flag("without-lease") {
@@ -80,8 +81,10 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         selection = with_contents(selection);
     }
     let source = Source::open(shell, matches).await?;
-    let job = Job { shell, matches, client, source, selection };
-    job.check_archive(at).await?;
+    // What a backup has and the cluster lacks was deleted after the backup's end.
+    let at = if source.is_saved_state() { at.or(Some(RestorePoint::Latest)) } else { at };
+    let job = Job { shell, matches, target, source, selection };
+    job.check_source(at).await?;
 
     // The restore point to read the keys at. Without one, search for the last deletion.
     let point = match &job.selection.namespace {
@@ -142,19 +145,22 @@ fn verdict(entries: &[Entry], failures: usize, noun: &str) -> Outcome {
 }
 
 impl Job<'_> {
-    /// Checks the archive, if the source is one. If `point` is `None`, the command will search for
-    /// the latest deletion, so a stale archive is an error. An archive of another cluster is
-    /// pointed out in a note.
-    async fn check_archive(&self, point: Option<RestorePoint>) -> Outcome {
-        let Self { shell, matches, client, source, selection } = self;
+    /// Checks that the source is from this cluster. If `point` is `None`, the command will search
+    /// for the latest deletion, so a stale archive is an error.
+    async fn check_source(&self, point: Option<RestorePoint>) -> Outcome {
+        let Self { shell, matches, target, source, selection } = self;
         if point.is_none() {
-            source.check_end(shell, matches, selection, Some(client)).await?;
+            source.check_end(shell, matches, selection, Some(&target.client)).await?;
         }
+        let now = target.state(selection).await?;
         if let Source::Archive(archive) = source {
-            let cluster = archives::present(shell, client, selection.first_key()).await?;
-            if archive.cluster_id() != Some(cluster.cluster_id) {
+            // Its keys would need a download, and a restored cluster has another id too.
+            if archive.cluster_id() != Some(now.cluster_id) {
                 eprintln!("Note: the archive is that of another cluster");
             }
+        } else if let Some(point) = point {
+            let old = source.state(shell, selection, point).await?;
+            origin::check(target, matches, &old, &now, &Comparison::default()).await?;
         }
         Ok(())
     }
@@ -170,10 +176,13 @@ impl Job<'_> {
         if !self.confirm(puts.len(), "key", puts.len() > 1)? {
             return Ok(());
         }
-        let written =
-            Writer::new(self.shell, &self.client).write(std::slice::from_ref(&puts)).await?;
-        print(format!("Put back {}.\n", counted(written.len(), "key")).as_bytes())?;
-        verdict(&entries, puts.len() - written.len(), "key")
+        let count = puts.len();
+        let mut writer = Writer::new(self.shell, &self.target.client);
+        let step = Step { groups: vec![puts], needs_pause: false };
+        writer.write(&[step], "key", NOT_PUT_BACK).await?;
+        let written = writer.written.len();
+        print(format!("Put back {}.\n", counted(written, "key")).as_bytes())?;
+        verdict(&entries, count - written, "key")
     }
 
     fn options(&self) -> Options {
@@ -204,10 +213,7 @@ impl Job<'_> {
 
     /// Returns the selected keys that the cluster has now.
     async fn present(&self) -> Outcome<Vec<KeyValue>> {
-        Ok(Source::Server(self.client.clone())
-            .keys(self.shell, &self.selection, RestorePoint::Latest)
-            .await?
-            .kvs)
+        self.target.state(&self.selection).await?.keys(self.shell, &self.selection).await
     }
 
     /// Finds the most recent revision that deleted any selected key. Returns the revision just

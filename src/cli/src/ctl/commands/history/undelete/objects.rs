@@ -3,55 +3,22 @@
 //!
 //! Values are written byte for byte. So the objects keep their UIDs, and encrypted ones stay valid.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-use bytes::Bytes;
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::undelete::{
     self, Action, Cluster, Entry, IntactVersions, LastDeletion, Scope, Surroundings, find,
     namespace_key,
 };
-use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode, root_of};
+use mainstay_kubernetes::{DEFAULT_ROOT, decode, root_of};
 use mainstay_metrics::stats::units::printable;
-use mainstay_proto::etcdserverpb::request_op::Request;
-use mainstay_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 use mainstay_proto::mvccpb::KeyValue;
 
-use super::table::{self, counted};
-use super::writer::{Writer, Written, unchanged};
-use super::{Job, verdict};
-use crate::ctl::commands::history::shown;
-use crate::ctl::commands::history::source::{Selection, Source, server_pages};
-use crate::ctl::failure::{Failure, Outcome, failed};
+use super::{Job, NOT_PUT_BACK, verdict};
+use crate::ctl::commands::history::source::{Selection, Source};
+use crate::ctl::commands::history::table::{self, counted};
+use crate::ctl::commands::history::writer::Writer;
+use crate::ctl::failure::{Outcome, failed};
 use crate::ctl::print;
-
-/// Objects are written in ordered groups, called waves. This pause lets the controllers see one
-/// wave before the next is written.
-const WAVE_PAUSE: Duration = Duration::from_secs(2);
-
-/// How long to wait before checking that Kubernetes has kept the objects. The namespace controller,
-/// which is the slowest, acts after 5 s.
-const CHECK_AFTER: Duration = Duration::from_secs(10);
-
-/// Kubernetes is assumed to have stopped emptying a namespace once nothing in it has changed for
-/// this many seconds. This exceeds the 30 s by which an admission webhook may delay a deletion.
-const QUIET_SECONDS: u32 = 35;
-
-impl Cluster for Job<'_> {
-    type Error = Failure;
-
-    async fn read(&self, key: Bytes) -> Outcome<Option<KeyValue>> {
-        let request = RangeRequest { key, ..RangeRequest::default() };
-        Ok(self.client.range(request, self.shell.limit()).await?.kvs.pop())
-    }
-
-    async fn list(&self, prefix: &str, keys_only: bool, each: impl FnMut(KeyValue)) -> Outcome {
-        let selection = Selection::prefix(prefix.as_bytes());
-        server_pages(self.shell, &self.client, &selection, 0, keys_only, each).await.map(drop)
-    }
-}
 
 impl Job<'_> {
     /// Returns a restore point at which the namespace `name` was intact. That is `at`, if it is
@@ -126,12 +93,12 @@ impl Job<'_> {
     }
 
     /// Returns where `Source::changes` must start in order to find versions older than `revision`.
-    /// An archive gets `revision` itself, because it reads from the preceding full backup. A server
-    /// gets `None`, which means its whole history.
+    /// Files get `revision` itself, because they are read from the preceding backup. A server gets
+    /// `None`, which means its whole history.
     fn search_start(&self, revision: Option<i64>) -> Option<RestorePoint> {
         match self.source {
-            Source::Archive(_) => revision.map(RestorePoint::Revision),
             Source::Server(_) => None,
+            _ => revision.map(RestorePoint::Revision),
         }
     }
 
@@ -179,7 +146,7 @@ impl Job<'_> {
 
         let must_stop = !surroundings.terminating.is_empty();
         if must_stop {
-            self.stop_deletions(&surroundings.terminating).await?;
+            self.target.stop_deletions(&surroundings.terminating).await?;
             self.decide(&mut entries).await?;
             let plan = table::text(&entries, revision, "object");
             print(format!("The deletion has stopped. {plan}").as_bytes())?;
@@ -223,7 +190,7 @@ impl Job<'_> {
     async fn present_with(&self, entries: &[Entry]) -> Outcome<Vec<KeyValue>> {
         let mut present = self.present().await?;
         for entry in entries.iter().filter(|it| !self.selection.contains(&it.kv.key)) {
-            present.extend(self.read(entry.kv.key.clone()).await?);
+            present.extend(self.target.read(entry.kv.key.clone()).await?);
         }
         present.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(present)
@@ -232,63 +199,7 @@ impl Job<'_> {
     /// Chooses the action for each entry, based on the cluster's current state.
     async fn decide(&self, entries: &mut [Entry]) -> Outcome<Surroundings> {
         let present = self.present_with(entries).await?;
-        undelete::decide_objects(self, entries, &present, self.options()).await
-    }
-
-    /// Stops Kubernetes from emptying `namespaces`, by deleting the keys of the Namespace objects.
-    /// That also freezes the objects inside, so a surviving volume claim keeps its volume. The
-    /// Namespace objects are written back at the end of the restore.
-    async fn stop_deletions(&self, namespaces: &BTreeSet<Bytes>) -> Outcome {
-        eprintln!(
-            "Stopping the deletion, which takes at least {QUIET_SECONDS} s. If the command is \
-             interrupted from here on, repeat it"
-        );
-        for key in namespaces {
-            self.delete_terminating(key).await?;
-        }
-
-        // The controller still finishes its current pass, so wait until the objects stop changing.
-        let mut before = None;
-        let mut quiet_seconds = 0;
-        while quiet_seconds < QUIET_SECONDS {
-            self.shell.runtime.sleep(Duration::from_secs(1)).await;
-            let revisions = Some(self.revisions_in(namespaces).await?);
-            quiet_seconds = if revisions == before { quiet_seconds + 1 } else { 0 };
-            before = revisions;
-        }
-        Ok(())
-    }
-
-    /// Deletes the key of a terminating object. Fails if a new object has taken its place.
-    async fn delete_terminating(&self, key: &Bytes) -> Outcome {
-        while let Some(kv) = self.read(key.clone()).await? {
-            if !decode(&kv.value).is_terminating() {
-                return Err(failed(format!(
-                    "somebody has created {} again, so the plan is outdated. Repeat the command",
-                    shown(key)
-                )));
-            }
-            let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-            let txn = TxnRequest {
-                compare: vec![unchanged(key, kv.mod_revision)],
-                success: vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }],
-                failure: Vec::new(),
-            };
-            self.client.txn(txn, self.shell.limit()).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns the `mod_revision` of each object in `namespaces`.
-    async fn revisions_in(&self, namespaces: &BTreeSet<Bytes>) -> Outcome<Vec<i64>> {
-        let mut revisions = Vec::new();
-        for key in namespaces.iter().filter_map(|key| ObjectKey::parse(key)) {
-            let selection = Selection::namespace_at(&key);
-            let note = |kv: KeyValue| revisions.push(kv.mod_revision);
-            server_pages(self.shell, &self.client, &selection, 0, /* keys_only */ true, note)
-                .await?;
-        }
-        Ok(revisions)
+        undelete::decide_objects(&self.target, entries, &present, self.options()).await
     }
 
     /// Writes the objects, waits, and checks that Kubernetes has kept them. Returns the number of
@@ -296,19 +207,17 @@ impl Job<'_> {
     /// objects that had survived that deletion are then checked too.
     async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
         let puts = entries.iter().filter(|it| it.is_put()).count();
-        let written = self.write_waves(entries).await?;
-        if written.is_empty() {
+        let mut writer = Writer::new(self.shell, &self.target.client);
+        writer.write(&undelete::steps_of_puts(entries), "object", NOT_PUT_BACK).await?;
+        if writer.written.is_empty() {
             return Ok(puts);
         }
 
-        eprintln!("Checking in {} s that Kubernetes keeps them", CHECK_AFTER.as_secs());
-        self.shell.runtime.sleep(CHECK_AFTER).await;
-        let present = self
-            .present_with(entries)
-            .await
-            .map_err(|it| it.with_context("the objects were written, but not checked: ", ""))?;
-        let lost_survivors = if was_stopped { report_lost_survivors(entries, &present) } else { 0 };
-        let kept = kept_of(written, &present);
+        let kept = self.target.kept_of(&writer.written, NOT_PUT_BACK).await?;
+        let mut lost_survivors = 0;
+        if was_stopped {
+            lost_survivors = report_lost_survivors(entries, &self.present_with(entries).await?);
+        }
 
         if kept.iter().any(|entry| !entry.owners().is_empty()) {
             eprintln!(
@@ -316,23 +225,8 @@ impl Job<'_> {
                  kube-controller-manager clears that"
             );
         }
-        print(format!("Put back {}.\n", objects(kept.len())).as_bytes())?;
+        print(format!("Put back {}.\n", counted(kept.len(), "object")).as_bytes())?;
         Ok(puts - kept.len() + lost_survivors)
-    }
-
-    async fn write_waves<'e>(&self, entries: &'e [Entry]) -> Outcome<Vec<Written<'e>>> {
-        let waves = undelete::waves(entries);
-        let mut writer = Writer::new(self.shell, &self.client);
-        let mut written = Vec::new();
-        for (number, wave) in waves.iter().enumerate() {
-            if number > 0 {
-                self.shell.runtime.sleep(WAVE_PAUSE).await;
-            }
-            let count = wave.iter().map(Vec::len).sum();
-            eprintln!("Writing {} (step {} of {})", objects(count), number + 1, waves.len());
-            written.extend(writer.write(wave).await?);
-        }
-        Ok(written)
     }
 }
 
@@ -344,7 +238,7 @@ fn report_lost_survivors(entries: &[Entry], present: &[KeyValue]) -> usize {
     for entry in entries.iter().filter(|it| it.action == Action::Skip(String::new())) {
         if find(present, &entry.kv.key).is_none_or(|now| decode(&now.value).is_terminating()) {
             eprintln!(
-                "Not put back: {}: the deletion went on; restart kube-controller-manager, and \
+                "{NOT_PUT_BACK}: {}: the deletion went on; restart kube-controller-manager, and \
                  repeat the command",
                 entry.title()
             );
@@ -352,25 +246,4 @@ fn report_lost_survivors(entries: &[Entry], present: &[KeyValue]) -> usize {
         }
     }
     count
-}
-
-/// Returns the `written` objects that are still in `present`, and reports the others.
-fn kept_of<'e>(written: Vec<Written<'e>>, present: &[KeyValue]) -> Vec<&'e Entry> {
-    let mut kept = Vec::new();
-    for Written { entry, revision } in written {
-        // A create revision after our write means that a controller has replaced the object.
-        let stays = find(present, &entry.kv.key).is_some_and(|now| {
-            now.create_revision <= revision && !decode(&now.value).is_terminating()
-        });
-        if stays {
-            kept.push(entry);
-        } else {
-            eprintln!("Not put back: {}: Kubernetes has deleted it again", entry.title());
-        }
-    }
-    kept
-}
-
-fn objects(count: usize) -> String {
-    counted(count, "object")
 }

@@ -14,20 +14,23 @@ pub(super) fn counted(count: usize, noun: &str) -> String {
 /// Formats the plan for restoring `entries` from `revision` as a table. `noun` is "key" or
 /// "object".
 pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
-    let mut rows: Vec<Row> = entries.iter().filter_map(Row::of).collect();
-    rows.sort();
-    let unchanged = entries.len() - rows.len();
-
-    let mut text = if rows.is_empty() {
+    let unchanged = entries.iter().filter(|it| it.action == Action::Skip(String::new())).count();
+    let mut text = if unchanged == entries.len() {
         format!("No {noun} of revision {revision} is missing.\n")
     } else {
-        let table = columns(rows.into_iter().map(|row| row.cells), 0..0);
-        format!("The plan, from revision {revision}:\n{table}")
+        format!("The plan, from revision {revision}:\n{}", lines(entries))
     };
     if unchanged > 0 {
         text += &format!("Existing {noun}s, which stay as they are: {unchanged}\n");
     }
     text
+}
+
+/// Formats one line for each entry, except for those that are as they should be.
+pub(super) fn lines(entries: &[Entry]) -> String {
+    let mut rows: Vec<Row> = entries.iter().filter_map(Row::of).collect();
+    rows.sort();
+    columns(rows.into_iter().map(|row| row.cells), 0..0)
 }
 
 /// A line of the plan. Those that need attention sort last, right above the confirmation prompt.
@@ -46,6 +49,7 @@ impl Row {
             Action::Skip(reason) if reason.is_empty() => return None,
             Action::Put(0) => (0, "put back", remarks(entry, is_cluster_wide)),
             Action::Put(_) => (0, "overwrite", remarks(entry, is_cluster_wide)),
+            Action::Delete(_) => (0, "delete", remarks(entry, is_cluster_wide)),
             Action::Skip(reason) => (1, "skip", printable(reason)),
             Action::LeaveOut(reason) => (2, "leave out", printable(reason)),
         };

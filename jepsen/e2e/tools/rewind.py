@@ -1,0 +1,445 @@
+#!/usr/bin/env python3
+"""Tests `rewind` on plain keys, and `--backup` of the other history commands.
+
+Use: rewind.py DIR [FIRST_SEED [SEEDS]]     SERVER may be etcd
+
+Each seed writes a random history, and rewinds a random prefix of it with --raw. The command is
+killed at random points. With odd seeds, other clients write meanwhile.
+"""
+
+import base64
+import itertools
+import json
+import os
+import pty
+import random
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import harness
+from harness import Member, b64, check, until
+
+harness.server = os.environ.get("SERVER", harness.server)
+is_mainstay = "SERVER" not in os.environ
+first_seed = int(sys.argv[2]) if sys.argv[2:] else 1
+seeds = int(sys.argv[3]) if sys.argv[3:] else 12
+os.environ["PATH"] = os.path.dirname(harness.ctl) + os.pathsep + os.environ["PATH"]
+os.chdir(harness.dir)
+
+
+def command(member, *words):
+    return [harness.ctl, f"--endpoints={member.url}", "--command-timeout=60s", *map(str, words)]
+
+
+def run(words):
+    """Returns the output with the exit code on its last line."""
+    done = subprocess.run(
+        words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+    return f"{done.stdout}exit {done.returncode}"
+
+
+def ctl(member, *words):
+    return run(command(member, *words))
+
+
+def like(what, pattern, text):
+    holds = re.search(pattern, text, re.S)
+    check(what, holds, "" if holds else text)
+
+
+def revision(member):
+    return int(member.post("kv/range", {"key": b64("a")})["header"]["revision"])
+
+
+def keys(member):
+    kvs = member.post("kv/range", {"key": b64("\0"), "range_end": b64("\0")}).get("kvs", [])
+    return {base64.b64decode(kv["key"]): base64.b64decode(kv.get("value", "")) for kv in kvs}
+
+
+def compact(member):
+    member.post("kv/compaction", {"revision": revision(member), "physical": True})
+
+
+def undo_command(output):
+    return shlex.split(re.findall(r"To undo this rewind, run:\n(.*)", output)[-1])
+
+
+def ask(member, words, meanwhile):
+    """Runs a command at a terminal, calls `meanwhile` at its question, and says yes."""
+    terminal, inner = pty.openpty()
+    with open("asked", "w") as out:
+        process = harness.spawn(command(member, *words), stdin=inner, stdout=out, stderr=out)
+    until(lambda: "y/N" in Path("asked").read_text() or process.poll() is not None)
+    meanwhile()
+    os.write(terminal, b"y\n")
+    code = process.wait()
+    return f"{Path('asked').read_text()}exit {code}"
+
+
+def basics():
+    member = Member()
+    lease = member.post("lease/grant", {"TTL": 3600})["ID"]
+    for key in "/app/changed", "/app/deleted", "/app/same", "/other/changed":
+        member.put(key, "old")
+    member.post("kv/put", {"key": b64("/app/released"), "lease": lease})
+    ctl(member, "snapshot", "save", "basics.db")
+    for key in "/app/changed", "/app/created", "/other/changed":
+        member.put(key, "new")
+    ctl(member, "del", "/app/deleted")
+    ctl(member, "del", "/app/released")
+    member.post("kv/put", {"key": b64("/app/lock"), "lease": lease})
+    compact(member)
+    bad, before = keys(member), revision(member)
+    backup = "--backup=basics.db"
+
+    like(
+        "get reads a backup", "^/app/deleted.old.exit 0", ctl(member, "get", "/app/deleted", backup)
+    )
+    like("so does history", "3 .*created.*exit 0", ctl(member, "history", "/app/deleted", backup))
+    like(
+        "diff compares it with the cluster",
+        "changed.*/app/changed.created.*/app/created.deleted.*/app/deleted.*exit 0",
+        ctl(member, "diff", "/app/", backup),
+    )
+    like(
+        "undelete finds what is missing",
+        "put back +key +/app/deleted.*exit 0",
+        ctl(member, "undelete", "--prefix", "/app/", backup, "--dry-run"),
+    )
+    like("a rewind needs a state", "--at REVISION.*exit 128", ctl(member, "rewind"))
+    like("a compacted one", "compacted.*--backup.*exit 1", ctl(member, "rewind", "--at=3"))
+    like("a file has no times", "no times", ctl(member, "rewind", backup, "--at=1h ago"))
+    like("nor later revisions", "revisions 1 to 6", ctl(member, "rewind", backup, "--at=7"))
+    like("a typo in the prefix", "neither.*exit 1", ctl(member, "rewind", backup, "/ap/"))
+    like(
+        "the plan",
+        r"/app/\* +1 +1 +1 +\+/app/deleted +~/app/changed +-/app/created.*total +1 +2 +1"
+        r".*stay as they are.*2 +it has a lease +/app/lock, /app/released.exit 0",
+        ctl(member, "rewind", backup, "--dry-run"),
+    )
+    like("without a terminal, it needs --yes", "--yes.*exit 1", ctl(member, "rewind", backup))
+    like(
+        "it needs a place for the undo file",
+        "cannot be saved.*--undo-file.*exit 1",
+        ctl(member, "rewind", backup, "--yes", "--undo-file=missing/file"),
+    )
+    like(
+        "which replaces no file",
+        "cannot be saved.*exit 1",
+        ctl(member, "rewind", backup, "--yes", "--undo-file=basics.db"),
+    )
+    damaged = bytearray(Path("basics.db").read_bytes())
+    damaged[damaged.index(b"old")] ^= 1
+    Path("damaged.db").write_bytes(damaged)
+    like(
+        "a damaged backup", "damaged.*exit 1", ctl(member, "rewind", "--backup=damaged.db", "--yes")
+    )
+    check("nothing was written yet", revision(member) == before and not list(Path().glob("*.undo")))
+
+    output = ask(member, ["rewind", backup, "/app/"], lambda: member.put("/app/changed", "newer"))
+    like("a key that changes meanwhile", "/app/changed: somebody.*Rewound 2 keys.*exit 1", output)
+    expected = {**bad, b"/app/changed": b"newer", b"/app/deleted": b"old"}
+    del expected[b"/app/created"]
+    check("keeps its value, and so do locks and other prefixes", keys(member) == expected)
+    [file] = Path().glob("*.undo")
+    check("only the owner can read the undo file", file.stat().st_mode & 0o777 == 0o600)
+    compact(member)
+    like("the printed command", "Rewound 2 keys.*exit 0", run([*undo_command(output), "--yes"]))
+    check("undoes only the rewind's writes", keys(member) == {**bad, b"/app/changed": b"newer"})
+    again = ctl(member, "rewind", backup, "/app/", "--yes")
+    like("a later rewind has its own file", "-2.undo.*exit 0", again)
+    like(
+        "then nothing is left",
+        "No key needs a write.*exit 0",
+        ctl(member, "rewind", backup, "/app/"),
+    )
+    member.stop()
+
+
+def late_dependent():
+    """The objects are written by hand, because only the garbage collector would be missing."""
+    member = Member()
+
+    def put(resource, name, *owners):
+        references = [{"kind": "Set", "name": it, "uid": it} for it in owners]
+        metadata = {"name": name, "uid": name, "ownerReferences": references}
+        value = json.dumps({"apiVersion": "v1", "kind": resource, "metadata": metadata})
+        member.put(f"/registry/{resource}/n/{name}", value)
+
+    put("configmaps", "old")
+    put("sets", "new")
+    output = ask(member, ["rewind", "--at=2"], lambda: put("pods", "late", "new"))
+    like("an owner that gets a pod after the plan stays", "new: it owns objects.*exit 1", output)
+    member.stop()
+
+
+def origins():
+    member, other = Member(), Member()
+    for it, value in (member, "mine"), (other, "theirs"):
+        it.put("/a/key", value)
+        it.put("/b/key", "equal")
+    ctl(member, "snapshot", "save", "mine.db")
+    ctl(other, "snapshot", "save", "theirs.db")
+    rewind = ["rewind", "--backup=theirs.db", "--yes"]
+    like(
+        "another cluster with the same revisions",
+        "another cluster, because the key /a/key.*--from-other-cluster.*exit 1",
+        ctl(member, *rewind),
+    )
+    undelete = ["undelete", "/a/key", "--backup=theirs.db", "--overwrite"]
+    like("undelete checks that too", "another cluster.*exit 1", ctl(member, *undelete))
+    output = ctl(member, *rewind, "--from-other-cluster")
+    check("the flag goes on", keys(member) == keys(other))
+    undo = [*undo_command(output), f"--endpoints={other.url}"]
+    like("an undo file belongs to its cluster", "another cluster", run([undo[0], *undo[2:]]))
+    other.put("/b/key", "changed")
+    ctl(other, "snapshot", "save", "later.db")
+    empty = Member()
+    like("an empty cluster", "has only reached 1", ctl(empty, "rewind", "--backup=later.db"))
+
+    ctl(member, "del", "--prefix", "/")
+    output = ctl(member, "rewind", "--backup=mine.db", "--yes")
+    like("a cluster that has lost all keys needs no flag", "Rewound 2 keys.*exit 0", output)
+    if is_mainstay:
+        restored = Member("--from-snapshot=mine.db")
+        ctl(restored, "del", "/a/key")
+        output = ctl(restored, "rewind", "--backup=mine.db", "/a/", "--yes")
+        like("nor does a restored one", "Rewound 1 key.*exit 0", output)
+        restored.stop()
+    for it in member, other, empty:
+        it.stop()
+
+
+def tenant():
+    member = Member()
+    member.put("/shop/key", "good")
+    ctl(member, "snapshot", "save", "tenant.db")
+    member.put("/shop/key", "bad")
+    member.require_passwords(shop=("secret", "/shop/"))
+    output = ctl(member, "--user=shop:secret", "rewind", "/shop/", "--backup=tenant.db", "--yes")
+    like("a tenant rewinds its prefix", "Rewound 1 key.*exit 0", output)
+    check("its password is not printed", "secret" not in output)
+    like("and undoes that", "Rewound 1 key", run([*undo_command(output), "--password=secret"]))
+    member.stop()
+
+
+def quota():
+    member = Member("--quota-backend-bytes=14000000")
+    for n in range(8):
+        member.put(f"/large/{n}", os.urandom(10**6))
+    before = revision(member)
+    ctl(member, "del", "--prefix", "/large/")
+    until(lambda: int(member.post("maintenance/status", {})["dbSizeInUse"]) > 8 * 10**6)
+    output = ctl(member, "rewind", f"--at={before}", "--yes")
+    like("the quota is checked first", "nothing was changed.*quota of 14.*exit 1", output)
+    check("and raises no alarm", not keys(member) and ctl(member, "alarm", "list") == "exit 0")
+    output = ctl(member, "rewind", f"--at={before}", "--yes", "/large/1")
+    like("what fits is written", "Rewound 1 key.*exit 0", output)
+    member.stop()
+
+
+def directory():
+    member = Member("--backup-dir=backups", "--backup-interval=1s", "--backup-count=500")
+
+    def backed_up():
+        until(lambda: list(Path("backups").glob(f"*-r{revision(member)}-*.db")))
+        time.sleep(1.1)
+
+    member.put("/app/key", "good")
+    member.put("/app/other", "good")
+    backed_up()
+    good = time.strftime("--at=%FT%TZ", time.gmtime())
+    time.sleep(1)
+    ctl(member, "del", "/app/key")
+    member.put("/app/other", "bad")
+    compact(member)
+    backed_up()
+
+    backups = "--backup=backups"
+    like(
+        "a directory needs a time", r"--at.*revision 3  auto-a-r3-", ctl(member, "rewind", backups)
+    )
+    like("one that it has", "no backup in.*exit 1", ctl(member, "rewind", backups, "--at=1h ago"))
+    like(
+        "history reads all backups",
+        "/app/key and 0 other keys were deleted after revision 3.*created.*changed",
+        ctl(member, "history", "--prefix", "/app/", backups),
+    )
+    Path(f"backups/auto-stranger-r2-{int(time.time())}-1.db").touch()
+    like("a revision finds its backup", "good", ctl(member, "get", "/app/key", backups, "--at=2"))
+    output = ctl(member, "rewind", backups, good, "--yes")
+    like("so does a time", "Using the backup of 20.*auto-a-r3-.*Rewound 2 keys.*exit 0", output)
+    member.stop()
+
+
+def archive():
+    """Also tests that an age means the same state when the command is repeated."""
+    member = Member()
+    url = f"file://{harness.dir}/archive"
+    archiver = harness.spawn(
+        command(member, "archive", "run", "--to", url, "--interval=200ms"),
+        stderr=subprocess.DEVNULL,
+    )
+    for key in "ab":
+        member.put(key, "good")
+    until(lambda: "good" in ctl(member, "get", "b", "--archive", url))
+    time.sleep(2)
+    good = time.time()
+    time.sleep(8)
+    for key in "ab":
+        member.put(key, "bad")
+    age = time.time() - good
+    rewind = ["rewind", "--archive", url, f"--at={int(age * 1000)}ms ago"]
+    first = ask(member, rewind, lambda: member.put("b", "worse"))
+    like("an archive is a source", "Rewound 1 key.*exit 1", first)
+    time.sleep(age + 1)
+    second = ctl(member, *rewind, "--yes")
+    check("a repetition has the same target", set(keys(member).values()) == {b"good"})
+    run(undo_command(second))
+    check("and one command undoes both runs", keys(member) == {b"a": b"bad", b"b": b"worse"})
+    archiver.kill()
+    member.stop()
+
+
+class Trial:
+    """One seed of the property test."""
+
+    def __init__(self, member, seed):
+        self.member = member
+        self.seed = seed
+        self.random = random.Random(seed)
+        self.acknowledged = {}  # the last value that a concurrent writer has written to each key
+        self.is_over = False
+        self.kills = 0
+        self.output = ""
+
+    def key(self):
+        parts = self.random.choices([b"a", b"b", b"/", b"\xff", b"\0"], k=self.random.randint(1, 4))
+        return b"".join(parts)
+
+    def write_history(self):
+        for _ in range(self.random.randint(30, 90)):
+            if self.random.random() < 0.15:
+                key = self.key()
+                deletion = {"key": b64(key), "range_end": b64(key + b"b")}
+                self.member.post("kv/deleterange", deletion)
+                continue
+            puts = []
+            for key in sorted({self.key() for _ in range(4)}):
+                value = self.random.randbytes(self.random.choice([0, 1, 1, 20, 3000]))
+                puts.append({"request_put": {"key": b64(key), "value": b64(value)}})
+            self.member.post("kv/txn", {"success": puts})
+
+    def write_concurrently(self, targets):
+        """Writes each key only once, because a later write could replace an earlier one."""
+        for count, key in enumerate(targets):
+            if self.is_over:
+                return
+            value = f"written by seed {self.seed} as {count};".encode()
+            self.member.put(key, value)
+            self.acknowledged[key] = value
+            time.sleep(0.003)
+
+    def rewind(self, words, kills):
+        """Runs the command until it succeeds. The first runs are killed, mostly while they write."""
+        for attempt in itertools.count():
+            with open("out", "w") as out:
+                process = harness.spawn(words, stdout=out, stderr=out)
+            if attempt < kills:
+                if self.random.random() < 0.7:
+                    while process.poll() is None and "undo" not in Path("out").read_text():
+                        time.sleep(0.001)
+                time.sleep(self.random.random() * 0.03)
+                process.kill()
+            code = process.wait()
+            self.output += Path("out").read_text()
+            self.kills += code < 0
+            if code == 0 or (code > 0 and "Repeat the command" not in Path("out").read_text()):
+                return code
+
+    def run(self):
+        """Returns the violated property, or None."""
+        member = self.member
+        self.write_history()
+        old, point = keys(member), revision(member)
+        self.write_history()
+        source = [f"--at={point}"]
+        if self.random.random() < 0.7:
+            ctl(member, "snapshot", "save", "trial.db")
+            source.append("--backup=trial.db")
+            self.write_history()
+            compact(member)
+        bad = keys(member)
+        prefix = self.random.choice([b"", b"", b"a", b"/", b"\xff", b"b"])
+
+        targets = sorted(old.keys() | bad.keys()) if self.seed % 2 else []
+        self.random.shuffle(targets)
+        writer = threading.Thread(target=self.write_concurrently, args=[targets[:150]])
+        writer.start()
+        words = [*command(member, "rewind", "--raw", "--yes", *source), prefix]
+        code = self.rewind(words, kills=self.random.randint(1, 4))
+        self.is_over = True
+        writer.join()
+        if code != 0:
+            return "the command succeeds"
+
+        written = self.acknowledged
+        now = keys(member)
+        for key in old.keys() | bad.keys() | now.keys():
+            expected = (old if key.startswith(prefix) else bad).get(key)
+            if now.get(key) != expected and (key not in written or now.get(key) != written[key]):
+                return f"{key} has the value of the source"
+
+        # A run that has finished before its kill has a file of its own, so undo the newest first.
+        compact(member)
+        for line in reversed(dict.fromkeys(re.findall(r"run:\n(.*)", self.output))):
+            self.output += run(shlex.split(line))
+        saved = b"".join(file.read_bytes() for file in Path().glob("*.undo"))
+        undone = keys(member)
+        for key, value in written.items():
+            if now.get(key) != value and value not in saved:
+                return f"the write to {key} is present or saved"
+        for key in old.keys() | bad.keys() | undone.keys():
+            is_written = key in written and undone.get(key) == written[key]
+            if undone.get(key) != bad.get(key) and not is_written:
+                return f"the undo brings {key} back"
+            if key in written and now.get(key) != written[key] and not is_written:
+                return f"the undo brings the write to {key} back"
+        return None
+
+
+def properties():
+    # Small transactions give the kills more chances to hit the middle.
+    member = Member("--max-txn-ops=4")
+    kills = 0
+    for seed in range(first_seed, first_seed + seeds):
+        os.mkdir("trial")
+        os.chdir("trial")
+        trial = Trial(member, seed)
+        violated = trial.run()
+        check(f"seed {seed}", not violated, f"{violated}\n{trial.output}" if violated else "")
+        kills += trial.kills
+        os.chdir("..")
+        shutil.rmtree("trial")
+        ctl(member, "del", "--from-key", "")
+    check("some runs were killed", kills > 0, kills)
+
+
+if not sys.argv[2:]:
+    basics()
+    late_dependent()
+    origins()
+    tenant()
+    quota()
+    archive()
+    if is_mainstay:
+        directory()
+properties()
+harness.end()

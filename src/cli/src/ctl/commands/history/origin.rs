@@ -1,0 +1,140 @@
+//! Checks that an old state is from the cluster that it shall be written to.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use clap::{Arg, ArgMatches};
+use mainstay_client::Rejection;
+use mainstay_kubernetes::rewind::Versions;
+use mainstay_kubernetes::undelete::find;
+use mainstay_proto::etcdserverpb::{MemberListRequest, RangeRequest};
+use mainstay_proto::mvccpb::KeyValue;
+
+use super::shown;
+use super::source::Selection;
+use super::state::{Comparison, Data, State};
+use super::target::Target;
+use crate::ctl::cli::{Args, switch};
+use crate::ctl::failure::{Outcome, failed};
+
+/// How many keys of the whole store are compared, because the selected ones may prove nothing.
+const SAMPLE_KEYS: i64 = 200;
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Origin {
+    ThisCluster,
+    Other,
+}
+
+pub(super) fn flag() -> Arg {
+    switch("from-other-cluster", "go on although the source is from another cluster")
+}
+
+/// Fails if `old` seems to be from another cluster, unless the user has given the [`flag`]. `now`
+/// is the cluster's state, and `found` is what the caller has compared of the two.
+pub(super) async fn check(
+    target: &Target<'_>,
+    matches: &ArgMatches,
+    old: &State,
+    now: &State,
+    found: &Comparison,
+) -> Outcome<Origin> {
+    let Some(doubt) = doubt(target, old, now, found).await? else { return Ok(Origin::ThisCluster) };
+    let text = format!("the source seems to be from another cluster, because {doubt}");
+    if !matches.flag("from-other-cluster") {
+        return Err(failed(format!("{text}. To use it anyway, add --from-other-cluster")));
+    }
+    eprintln!("Warning: {text}");
+    Ok(Origin::Other)
+}
+
+/// Returns why `old` seems not to be an earlier state of the cluster that has `now`.
+///
+/// Ids cannot decide that: equal flags give two clusters equal ids, and a restore gives the same
+/// data new ones. So they count only if the keys prove nothing.
+async fn doubt(
+    target: &Target<'_>,
+    old: &State,
+    now: &State,
+    found: &Comparison,
+) -> Outcome<Option<String>> {
+    if old.revision > now.revision {
+        return Ok(Some(format!(
+            "it has revision {}, and the cluster has only reached {}",
+            old.revision, now.revision
+        )));
+    }
+    let sample = match old.data {
+        Data::Server(_) => return Ok(None),
+        Data::Partial(_) => return Ok(other_id(old, now)),
+        Data::Archive(_) | Data::Backup(_) => sample(target, old, now).await?,
+    };
+
+    let mut compared = found.differences.iter().chain(&sample);
+    if let Some(versions) = compared.find(|versions| contradicts(versions, old.revision)) {
+        return Ok(Some(format!(
+            "the key {} had another history in the cluster up to revision {}",
+            shown(&versions.key),
+            old.revision
+        )));
+    }
+    if found.untouched > 0 || sample.iter().any(|it| it.old == it.new) {
+        return Ok(None);
+    }
+
+    let Data::Backup(backup) = &old.data else { return Ok(other_id(old, now)) };
+    let request = MemberListRequest::default();
+    let members = target.client.member_list(request, target.shell.limit()).await?.members;
+    let shares_a_member = members.iter().any(|member| backup.members.contains(&member.id));
+    Ok((!shares_a_member).then(|| "they have no member and no unchanged key in common".to_owned()))
+}
+
+fn other_id(old: &State, now: &State) -> Option<String> {
+    (old.cluster_id != now.cluster_id).then(|| {
+        format!(
+            "it has the cluster id {:x}, and the cluster has {:x}",
+            old.cluster_id, now.cluster_id
+        )
+    })
+}
+
+/// Returns the first keys of the cluster in both states. It is empty for a user who may not read
+/// all keys.
+async fn sample(target: &Target<'_>, old: &State, now: &State) -> Outcome<Vec<Versions>> {
+    let (key, range_end) = Selection::prefix(&[]).range.to_wire();
+    let request = RangeRequest {
+        key,
+        range_end,
+        revision: now.revision,
+        limit: SAMPLE_KEYS,
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    let first = match target.client.range(request, target.shell.limit()).await {
+        Err(error) if error.rejection() == Some(Rejection::Denied) => return Ok(Vec::new()),
+        response => response?.kvs,
+    };
+    let keys: BTreeSet<Bytes> = first.iter().map(|kv| kv.key.clone()).collect();
+    let then = old.values(target.shell, &keys).await?;
+
+    let versions = |kv: KeyValue| Versions {
+        key: kv.key.clone(),
+        old: find(&then, &kv.key).cloned(),
+        new: Some(kv),
+    };
+    Ok(now.values(target.shell, &keys).await?.into_iter().map(versions).collect())
+}
+
+/// Returns `true` if no history can have `versions.old` at `revision` and `versions.new` later. For
+/// example, a key that was last written at revision 7 must be the same in a backup of revision 9.
+fn contradicts(versions: &Versions, revision: i64) -> bool {
+    let Some(new) = &versions.new else { return false };
+    let old = versions.old.as_ref();
+    if new.mod_revision <= revision {
+        old.is_none_or(|old| old.mod_revision != new.mod_revision || old.value != new.value)
+    } else if new.create_revision <= revision {
+        old.is_none_or(|old| old.create_revision != new.create_revision)
+    } else {
+        false
+    }
+}

@@ -1,0 +1,74 @@
+//! Checks that the quota has room for the writes of a rewind.
+
+use clap::ArgMatches;
+use mainstay_kubernetes::undelete::Entry;
+use mainstay_metrics::stats::Scrape;
+use mainstay_proto::etcdserverpb::StatusRequest;
+
+use super::super::target::Target;
+use crate::ctl::cli::Args;
+use crate::ctl::failure::{Outcome, failed};
+use crate::ctl::text::size;
+
+/// What a revision of a key takes in a store besides its key and value.
+const ROW_OVERHEAD_BYTES: u64 = 100;
+
+/// Fails if the writes may exceed the quota, because the alarm would then stop all clients. Even a
+/// deletion takes room until the next compaction.
+pub(super) async fn check(target: &Target<'_>, matches: &ArgMatches, entries: &[Entry]) -> Outcome {
+    if matches.flag("ignore-quota") {
+        return Ok(());
+    }
+    let Some(Room { used, quota }) = room(target).await? else {
+        eprintln!("Note: the server does not tell its quota, so that was not checked");
+        return Ok(());
+    };
+
+    let bytes_of = |entry: &Entry| {
+        let value_bytes = if entry.is_put() { entry.kv.value.len() } else { 0 };
+        (entry.kv.key.len() + value_bytes) as u64 + ROW_OVERHEAD_BYTES
+    };
+    let bytes: u64 = entries.iter().filter(|it| it.is_write()).map(bytes_of).sum();
+    // Pages are not quite full.
+    let needed = bytes + bytes / 4;
+    if used + needed < quota {
+        return Ok(());
+    }
+    Err(failed(format!(
+        "nothing was changed, because the writes need up to {}, and the store already uses {} of \
+         its quota of {}. Compact its history, raise --quota-backend-bytes, or rewind a smaller \
+         prefix. If the values compress well, --ignore-quota goes on",
+        size(needed),
+        size(used),
+        size(quota)
+    )))
+}
+
+struct Room {
+    used: u64,
+    quota: u64,
+}
+
+/// Returns `None` if the server hides its quota from this user. Fails if it rejects all writes.
+async fn room(target: &Target<'_>) -> Outcome<Option<Room>> {
+    let Target { shell, client } = target;
+    let Ok(status) = client.status(StatusRequest {}, shell.limit()).await else { return Ok(None) };
+    if status.errors.iter().any(|error| error.contains("NOSPACE")) {
+        return Err(failed(
+            "nothing was changed, because the cluster has the alarm NOSPACE. `mainstayctl doctor` \
+             says how to end it",
+        ));
+    }
+    let used = u64::try_from(status.db_size_in_use).unwrap_or(0);
+    if status.db_size_quota != 0 {
+        // A negative quota means that there is none.
+        let quota = u64::try_from(status.db_size_quota).unwrap_or(u64::MAX);
+        return Ok(Some(Room { used, quota }));
+    }
+
+    // etcd 3.5 has its quota only in its metrics.
+    let Ok(page) = client.page("/metrics", shell.limit()).await else { return Ok(None) };
+    let metrics = Scrape::parse(&String::from_utf8_lossy(&page.body));
+    let quota = metrics.value("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0);
+    Ok(quota.map(|quota| Room { used, quota: quota as u64 }))
+}
