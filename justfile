@@ -146,6 +146,11 @@ kubernetes-scale *arguments:
 migration-pause *arguments:
     scripts/long/migration-pause "$@"
 
+# Measure a rewind of 1,000 keys of a large store
+[group("measurements")]
+rewind-time *arguments:
+    scripts/long/rewind-time "$@"
+
 # Build the Debian package, the image and the tarball
 [group("release")]
 package *arguments:
