@@ -241,6 +241,9 @@ def quota():
     like("the quota is checked first", "nothing was changed.*quota of 14.*exit 1", output)
     check("and raises no alarm", not keys(member) and ctl(member, "alarm", "list") == "exit 0")
     output = ctl(member, "rewind", f"--at={before}", "--yes", "/large/1")
+    if not is_mainstay and "defragment" in output:
+        ctl(member, "defrag")
+        output = ctl(member, "rewind", f"--at={before}", "--yes", "/large/1")
     like("what fits is written", "Rewound 1 key.*exit 0", output)
     member.stop()
 

@@ -216,7 +216,8 @@ async fn skip_unclaimed_volumes<C: Cluster>(
     let claims = entries.iter().filter(|it| it.is_put_of("persistentvolumeclaims"));
     let returning: BTreeSet<Bytes> = claims.map(|it| it.kv.key.clone()).collect();
     for entry in entries.iter_mut().filter(|it| it.is_put_of("persistentvolumes")) {
-        let (Some(key), Some(volume)) = (entry.key(), entry.content.object()) else { continue };
+        let Some(key) = entry.key() else { continue };
+        let Some(volume) = entry.content.object() else { continue };
         let spec = &volume.tree["spec"];
         let claim = &spec["claimRef"];
         let uid = string(&claim["uid"]);

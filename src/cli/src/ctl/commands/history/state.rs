@@ -76,7 +76,8 @@ impl State {
         shell: &Shell,
         keys: &BTreeSet<Bytes>,
     ) -> Outcome<Vec<KeyValue>> {
-        let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return Ok(Vec::new()) };
+        let Some(first) = keys.first() else { return Ok(Vec::new()) };
+        let last = keys.last().unwrap_or(first);
         let mut values = Values::default();
         if let Data::Server(client) = &self.data
             && keys.len() <= SINGLE_READS_MAX

@@ -269,7 +269,8 @@ fn write_if(batch: &[&Entry]) -> TxnRequest {
 /// same change, such as the garbage collector or an interrupted run of this command.
 fn is_as_planned(batch: &[&Entry], response: &TxnResponse) -> bool {
     let read = response.responses.first().and_then(|it| it.response.as_ref());
-    let ([entry], Some(Response::ResponseRange(read))) = (batch, read) else { return false };
+    let Some(Response::ResponseRange(read)) = read else { return false };
+    let [entry] = batch else { return false };
     match read.kvs.first() {
         None => entry.is_deletion(),
         Some(now) => entry.is_put() && now.value == entry.kv.value && now.lease == entry.kv.lease,

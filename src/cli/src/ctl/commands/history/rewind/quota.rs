@@ -4,6 +4,7 @@ use clap::ArgMatches;
 use mainstay_kubernetes::undelete::Entry;
 use mainstay_metrics::stats::Scrape;
 use mainstay_proto::etcdserverpb::StatusRequest;
+use tonic::Code;
 
 use super::super::target::Target;
 use crate::ctl::cli::Args;
@@ -13,13 +14,16 @@ use crate::ctl::text::size;
 /// What a revision of a key takes in a store besides its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 100;
 
+/// The largest request that a server accepts by default.
+const TRANSACTION_BYTES_MAX: u64 = 1536 << 10;
+
 /// Fails if the writes may exceed the quota, because the alarm would then stop all clients. Even a
 /// deletion takes room until the next compaction.
 pub(super) async fn check(target: &Target<'_>, matches: &ArgMatches, entries: &[Entry]) -> Outcome {
     if matches.flag("ignore-quota") {
         return Ok(());
     }
-    let Some(Room { used, quota }) = room(target).await? else {
+    let Some(Room { used, counted_file_bytes, quota }) = room(target).await? else {
         eprintln!("Note: the server does not tell its quota, so that was not checked");
         return Ok(());
     };
@@ -31,13 +35,15 @@ pub(super) async fn check(target: &Target<'_>, matches: &ArgMatches, entries: &[
     let bytes: u64 = entries.iter().filter(|it| it.is_write()).map(bytes_of).sum();
     // Pages are not quite full.
     let needed = bytes + bytes / 4;
-    if used + needed < quota {
+    let fits_file = counted_file_bytes + needed.min(TRANSACTION_BYTES_MAX) < quota;
+    if used + needed < quota && fits_file {
         return Ok(());
     }
+    let used = used.max(counted_file_bytes);
     Err(failed(format!(
         "nothing was changed, because the writes need up to {}, and the store already uses {} of \
-         its quota of {}. Compact its history, raise --quota-backend-bytes, or rewind a smaller \
-         prefix. If the values compress well, --ignore-quota goes on",
+         its quota of {}. Compact and defragment it, raise --quota-backend-bytes, or rewind a \
+         smaller prefix. If the values compress well, --ignore-quota goes on",
         size(needed),
         size(used),
         size(quota)
@@ -46,6 +52,9 @@ pub(super) async fn check(target: &Target<'_>, matches: &ArgMatches, entries: &[
 
 struct Room {
     used: u64,
+    /// etcd adds each request to the size of its file, even if that has free pages. It is 0 for
+    /// Mainstay, which counts only the pages in use.
+    counted_file_bytes: u64,
     quota: u64,
 }
 
@@ -60,15 +69,18 @@ async fn room(target: &Target<'_>) -> Outcome<Option<Room>> {
         ));
     }
     let used = u64::try_from(status.db_size_in_use).unwrap_or(0);
+    let levels = client.upgrade_status(Default::default(), shell.limit()).await;
+    let is_etcd = levels.is_err_and(|error| error.code() == Code::Unimplemented);
+    let counted_file_bytes = if is_etcd { u64::try_from(status.db_size).unwrap_or(0) } else { 0 };
     if status.db_size_quota != 0 {
         // A negative quota means that there is none.
         let quota = u64::try_from(status.db_size_quota).unwrap_or(u64::MAX);
-        return Ok(Some(Room { used, quota }));
+        return Ok(Some(Room { used, counted_file_bytes, quota }));
     }
 
     // etcd 3.5 has its quota only in its metrics.
     let Ok(page) = client.page("/metrics", shell.limit()).await else { return Ok(None) };
     let metrics = Scrape::parse(&String::from_utf8_lossy(&page.body));
     let quota = metrics.value("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0);
-    Ok(quota.map(|quota| Room { used, quota: quota as u64 }))
+    Ok(quota.map(|quota| Room { used, counted_file_bytes, quota: quota as u64 }))
 }
