@@ -133,6 +133,21 @@ def settle():
         time.sleep(5)
 
 
+def create_thing(name):
+    """Creates a custom resource that owns a ConfigMap with the same name."""
+    kind = {"apiVersion": "example.com/v1", "kind": "Thing"}
+    owner = json.loads(
+        kubectl("create -o json -f -", json.dumps({**kind, "metadata": {"name": name}}))
+    )
+    reference = {**kind, "name": name, "uid": owner["metadata"]["uid"]}
+    owned = {"metadata": {"name": name, "ownerReferences": [reference]}}
+    must("POST", "/api/v1/namespaces/default/configmaps", owned)
+
+
+def is_collected(name):
+    return f"ConfigMap {name}" not in uids("configmaps")
+
+
 def good_day():
     kubectl(f"apply -f {OBJECTS}/cluster.yaml")
     until(lambda: kubectl(f"-n shop apply -f {OBJECTS}/shop.yaml"), pause=1)
@@ -140,12 +155,11 @@ def good_day():
     kubectl("-n office create deployment mail --image mail:1 --replicas 2")
     kubectl("create deployment front --image front:1 --replicas 2")
     kubectl("create secret generic login --from-literal password=old")
-    thing = {"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "outside"}}
-    owner = json.loads(kubectl("create -o json -f -", json.dumps(thing)))
-    reference = {**thing, "name": "outside", "uid": owner["metadata"]["uid"]}
-    del reference["metadata"]
-    owned = {"metadata": {"name": "owned", "ownerReferences": [reference]}}
-    must("POST", "/api/v1/namespaces/default/configmaps", owned)
+    create_thing("outside")
+    # The garbage collector needs up to 30 s to learn of a new resource.
+    create_thing("probe")
+    kubectl("delete thing probe")
+    check("the garbage collector works", until(lambda: is_collected("probe"), 120, pause=1))
     until(lambda: len(uids("pods -A")) == 8, pause=1)
     until(lambda: kubectl("-n shop get pvc").count("Bound") == 2, pause=1)
 
@@ -162,7 +176,7 @@ def bad_day():
     kubectl("-n young create deployment app --image app:1")
     kubectl("-n young create -f -", claim("data"))
     kubectl("wait --for=delete namespace/shop namespace/office --timeout=120s")
-    until(lambda: uids("-n young pods"), pause=1)
+    until(lambda: uids("-n young pods") and is_collected("outside"), pause=1)
 
 
 good_day()

@@ -34,7 +34,8 @@ os.chdir(harness.dir)
 
 
 def command(member, *words):
-    return [harness.ctl, f"--endpoints={member.url}", "--command-timeout=60s", *map(str, words)]
+    limits = ["--command-timeout=60s", "--dial-timeout=60s"]
+    return [harness.ctl, f"--endpoints={member.url}", *limits, *map(str, words)]
 
 
 def run(words):
@@ -252,18 +253,24 @@ def directory():
     member = Member("--backup-dir=backups", "--backup-interval=1s", "--backup-count=500")
 
     def backed_up():
-        until(lambda: list(Path("backups").glob(f"*-r{revision(member)}-*.db")))
-        time.sleep(1.1)
+        """Waits for a backup that begins in a later second."""
+        now = time.time()
+        names = f"*-r{revision(member)}-*.db"
+        until(lambda: any(int(it.name.split("-")[3]) > now for it in Path("backups").glob(names)))
 
     member.put("/app/key", "good")
     member.put("/app/other", "good")
     backed_up()
-    good = time.strftime("--at=%FT%TZ", time.gmtime())
     time.sleep(1)
+    good = time.strftime("--at=%FT%TZ", time.gmtime())
+    backed_up()
     ctl(member, "del", "/app/key")
     member.put("/app/other", "bad")
     compact(member)
     backed_up()
+    # Keep only the last backup of the bad day, because an earlier one may precede the compaction.
+    for file in sorted(Path("backups").glob("*-r[45]-*.db"))[:-1]:
+        file.unlink()
 
     backups = "--backup=backups"
     like(
