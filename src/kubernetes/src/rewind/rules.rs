@@ -203,9 +203,13 @@ pub(super) fn skip_needless_creations(entries: &mut [Entry]) {
         for entry in entries.iter_mut().filter(|it| it.is_creation()) {
             let Some(key) = entry.key().filter(|key| key.resource == resource) else { continue };
             let home = namespace_key(key.root, key.namespace.unwrap_or_default());
+            if keys.contains(&home) {
+                // No controller can have replaced it in a missing namespace.
+                continue;
+            }
             if entry.owners().iter().any(stays_behind) {
                 entry.action = Action::Skip("its controller decides whether it exists".to_owned());
-            } else if entry.is_encrypted() && !keys.contains(&home) {
+            } else if entry.is_encrypted() {
                 let reason = "it is encrypted, and its controller may have replaced it";
                 entry.action = Action::Skip(reason.to_owned());
             }

@@ -269,6 +269,8 @@ fn encryption_hides_owners_only_where_an_object_has_changed() {
 fn what_a_controller_has_dropped_stays_deleted() {
     let old = "pods/n/p<rs a.b/addresses/n/a<p jobs/n/j<rs pods/n/q<j pods/n/bare pods/n/hidden?";
     assert_eq!(writes("sets/n/rs", old, ""), "+bare");
+    // An interrupted rewind has written the owner, which can do nothing without its namespace.
+    assert_eq!(writes("sets/m/rs", "pods/m/p<rs namespaces/m", ""), "+p | +m");
 }
 
 #[test]
