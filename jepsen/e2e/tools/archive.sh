@@ -235,7 +235,7 @@ key_history() {
         c compaction 8
         c lease revoke "$lease"
     } >/dev/null
-    soon "compacted history" 'add --archive' c undelete /a/1 --at 5
+    soon "compacted history" 'add --backup=PATH or --archive' c undelete /a/1 --at 5
     soon "one command puts keys back" 'put back +key +/a/1.*skip +key +/a/2' c undelete \
         --prefix /a/ --archive "$archive"
     c undelete --prefix / --at "$before" --archive "$archive" --without-lease >/dev/null 2>&1
