@@ -49,6 +49,16 @@ def halt_in_a_backup(process, folder):
     process.send_signal(signal.SIGCONT)
 
 
+def halt_between_backups(process, folder):
+    """Stops `process` while it has nothing open in `folder`. Returns whether it is stopped."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
+    files = map(os.readlink, Path(f"/proc/{process.pid}/fd").iterdir())
+    if not any(file.startswith(os.path.realpath(folder)) for file in files):
+        return True
+    process.send_signal(signal.SIGCONT)
+
+
 def damaged_file():
     member = start("damaged")
     part = until(lambda: halt_in_a_backup(member.process, "damaged"), pause=0.003)
@@ -86,7 +96,12 @@ def hanging_server():
     until(lambda: os.path.ismount("remote"))
     member = start("remote")
     until(lambda: saved("real"))
+    # The kernel lets no process exit while a FUSE server owes it a response that it has begun, or
+    # the flush of an open file.
+    until(lambda: halt_between_backups(member.process, "remote"), pause=0.03)
     server.send_signal(signal.SIGSTOP)
+    os.waitpid(server.pid, os.WUNTRACED)
+    member.process.send_signal(signal.SIGCONT)
     # The member looks at the directory every second.
     time.sleep(3)
     check("the member serves while the directory hangs", member.put("k"))
