@@ -5,7 +5,7 @@ use clap::Command;
 /// The headings of the overview, each with its commands.
 const GROUPS: [(&str, &str); 8] = [
     ("Keys", "get put del txn watch lease lock elect"),
-    ("History", "history diff undelete du"),
+    ("History", "history diff undelete rewind du"),
     ("Health", "doctor recover top endpoint alarm check"),
     ("Cluster", "setup member move-leader upgrade downgrade compaction defrag reconcile"),
     ("Backup", "snapshot archive make-mirror"),
@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 8] = [
 ];
 
 /// The examples, without the program's name. The overview shows the first six.
-const EXAMPLES: [&str; 24] = [
+const EXAMPLES: [&str; 26] = [
     "put /app/greeting hello",
     "get --prefix /app/",
     "doctor",
@@ -32,6 +32,8 @@ const EXAMPLES: [&str; 24] = [
     "lock nightly ./job",
     "diff -n shop --from 1752 --decode",
     "undelete deploy/web -n shop --dry-run",
+    "rewind --backup backup.db --dry-run",
+    "rewind -n shop --backup /var/lib/mainstay.backups --at 2026-01-31T03:00:00Z",
     "du --by namespace",
     "endpoint status --cluster -w table",
     "member list -w table",
