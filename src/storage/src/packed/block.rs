@@ -754,7 +754,7 @@ impl Builder {
 
     /// Compresses `row` into `self.frame`. The dictionary is the earlier row whose user key is
     /// closest to `key`. Returns the row's `base` field and its head, or `None` if compression is
-    /// skipped or saves less than an eighth.
+    /// skipped or saves less than 30 %. Each read pays for it, and base64 saves only a quarter.
     fn compress(&mut self, name: &RowKey, row: &[u8], key: &[u8]) -> Option<(u16, NewHead)> {
         let nearest = nearest(&self.bases, key).map(|(_, at)| at);
         let is_hopeless = self.misses >= 2
@@ -788,7 +788,7 @@ impl Builder {
                 base = ALONE;
             }
         }
-        if self.frame.len() > data.len() - data.len() / 8 {
+        if self.frame.len() > data.len() / 10 * 7 {
             return None;
         }
 
