@@ -41,7 +41,8 @@ mod rows;
 mod runs;
 mod tree;
 
-use std::ops::Bound;
+use std::collections::VecDeque;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -830,17 +831,8 @@ impl<'e> WriteTxn<'e> {
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
         let is_thorough = is_thorough || self.sizes.space.is_near_quota(self.sizes.used_bytes);
         self.attempt(|txn| {
-            let Survey { blocks, next } = txn.survey(from, is_thorough)?;
-            // Rewrite adjacent candidates together. Skip a single block unless it has space to
-            // free, because it has no neighbour to merge with.
-            let are_candidates = |a: &Appraisal, b: &Appraisal| {
-                a.worth != Worth::Nothing && b.worth != Worth::Nothing
-            };
-            for adjacent in blocks.chunk_by(are_candidates) {
-                if adjacent.len() > 1 || adjacent[0].worth == Worth::Rewriting {
-                    txn.rewrite_blocks(adjacent)?;
-                }
-            }
+            let Survey { blocks, next, .. } = txn.survey(from, None, is_thorough)?;
+            txn.rewrite_candidates(&blocks)?;
 
             if is_thorough && next.is_none() && !txn.sizes.space.is_disk_tight {
                 txn.write_pending();
@@ -848,6 +840,58 @@ impl<'e> WriteTxn<'e> {
             }
             Ok(next)
         })
+    }
+
+    /// Returns `true` near the quota, where a repack should look at all blocks.
+    pub fn is_short_of_space(&self) -> bool {
+        self.sizes.space.is_near_quota(self.sizes.used_bytes)
+    }
+
+    /// Like a step of [`WriteTxn::repack`], but looks only at the blocks with `rows` and at their
+    /// neighbours. `rows` must ascend, and loses those that are done.
+    pub fn repack_around(&mut self, rows: &mut VecDeque<RangeInclusive<RowKey>>) {
+        self.attempt(|txn| {
+            let mut work_bytes = 0;
+            while work_bytes < txn.step_bytes()
+                && let Some(range) = rows.pop_front()
+            {
+                let from = txn.block_before(range.start())?.unwrap_or(*range.start());
+                let survey = txn.survey(&from, Some(&range), /* is_thorough */ false)?;
+                txn.rewrite_candidates(&survey.blocks)?;
+                work_bytes += survey.work_bytes.max(1);
+
+                if let Some(next) = survey.next {
+                    rows.push_front(next..=next.max(*range.end()));
+                    break;
+                }
+                let Some(done) = survey.blocks.last() else { continue };
+                while rows.front().is_some_and(|next| *next.end() <= done.name) {
+                    rows.pop_front();
+                }
+            }
+            Ok(())
+        });
+    }
+
+    /// Returns the name of the last block that ends before `row`.
+    fn block_before(&self, row: &RowKey) -> Result<Option<RowKey>, StorageError> {
+        let end = physical(BLOCKS, row);
+        let mut blocks =
+            self.raw.physical().blocks(&[], Bound::Excluded(&end), Order::Descending)?;
+        blocks.next()?.map(|(key, _)| row_key(&key[1..])).transpose()
+    }
+
+    /// Rewrites adjacent candidates together. Skips a single block unless it has space to free,
+    /// because it has no neighbour to merge with.
+    fn rewrite_candidates(&mut self, blocks: &[Appraisal]) -> Result<(), StorageError> {
+        let are_candidates =
+            |a: &Appraisal, b: &Appraisal| a.worth != Worth::Nothing && b.worth != Worth::Nothing;
+        for adjacent in blocks.chunk_by(are_candidates) {
+            if adjacent.len() > 1 || adjacent[0].worth == Worth::Rewriting {
+                self.rewrite_blocks(adjacent)?;
+            }
+        }
+        Ok(())
     }
 
     /// Replaces adjacent blocks with new ones that have only their live rows.
@@ -864,11 +908,21 @@ impl<'e> WriteTxn<'e> {
         Ok(())
     }
 
-    /// Plans one step of `repack`, starting at `from`.
-    fn survey(&self, from: &RowKey, is_thorough: bool) -> Result<Survey, StorageError> {
-        let Sizes { block_bytes, cache_bytes, space, .. } = self.sizes;
-        let step_blocks = if space.is_disk_tight { SMALL_STEP_BLOCKS } else { STEP_BLOCKS };
-        let work_bytes_max = step_blocks * block_bytes;
+    /// Returns how much work one step of a repack does, in bytes of I/O.
+    fn step_bytes(&self) -> usize {
+        let blocks = if self.sizes.space.is_disk_tight { SMALL_STEP_BLOCKS } else { STEP_BLOCKS };
+        blocks * self.sizes.block_bytes
+    }
+
+    /// Plans one step of a repack, starting at `from`. With `wanted`, it includes the first of
+    /// those rows in any case, and ends with the block after the last one.
+    fn survey(
+        &self,
+        from: &RowKey,
+        wanted: Option<&RangeInclusive<RowKey>>,
+        is_thorough: bool,
+    ) -> Result<Survey, StorageError> {
+        let Sizes { block_bytes, cache_bytes, .. } = self.sizes;
         // A step holds the live rows of adjacent blocks in memory, without compression.
         let live_bytes_max = cache_bytes as u64 / 2 + 16 * block_bytes as u64;
 
@@ -878,9 +932,12 @@ impl<'e> WriteTxn<'e> {
         let mut live_bytes = 0;
         while let Some((key, stored)) = cursor.next()? {
             let name = row_key(&key[1..])?;
-            if work_bytes >= work_bytes_max || live_bytes > live_bytes_max {
-                return Ok(Survey { blocks, next: Some(name) });
+            let has_enough = work_bytes >= self.step_bytes() || live_bytes > live_bytes_max;
+            let has_begun = wanted.is_none_or(|it| has_reached(&blocks, it.start()));
+            if has_enough && has_begun {
+                return Ok(Survey { blocks, next: Some(name), work_bytes });
             }
+            let is_last = wanted.is_some_and(|it| has_reached(&blocks, it.end()));
 
             let block = Block::parse(stored)?;
             let appraisal = self.appraise(name, &block, is_thorough)?;
@@ -895,8 +952,11 @@ impl<'e> WriteTxn<'e> {
                 live_bytes += appraisal.live_bytes;
             }
             blocks.push(appraisal);
+            if is_last {
+                break;
+            }
         }
-        Ok(Survey { blocks, next: None })
+        Ok(Survey { blocks, next: None, work_bytes })
     }
 
     /// Decides what a repack should do with `block`, which is stored under `name`.
@@ -946,6 +1006,12 @@ struct Survey {
     blocks: Vec<Appraisal>,
     /// Where the next step begins, or `None` after the last block.
     next: Option<RowKey>,
+    /// The estimated cost, in bytes of I/O.
+    work_bytes: usize,
+}
+
+fn has_reached(blocks: &[Appraisal], row: &RowKey) -> bool {
+    blocks.last().is_some_and(|block| block.name >= *row)
 }
 
 /// What a repack has found out about one block.

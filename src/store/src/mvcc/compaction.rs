@@ -6,12 +6,13 @@
 //! steps on the storage worker. Each compaction has three phases:
 //!
 //! 1. *Hash*: compute and store the hash that etcd would remember for this compaction, while all
-//!    rows still exist (see `hash.rs`).
+//!    rows still exist (see `hash.rs`). It reads only the old rows near those that were replaced.
 //! 2. *Delete*: read the rows between the previous compaction and this one once. Each row names the
 //!    row that it replaces, which is deleted. A tombstone is deleted too, together with its entry
 //!    in `Keys`, unless the key was written again. So the work depends on the number of rows
 //!    between the two compactions, not on the size of the store.
-//! 3. *Repack*: rewrite the blocks that have lost many rows.
+//! 3. *Repack*: look at the new blocks and at those that have just lost rows, and rewrite the ones
+//!    that are worth it. Near the quota or after a restart, it looks at all blocks.
 //!
 //! Invariants
 //! - Only durable compactions are carried out physically. The compaction is read from LMDB itself,
@@ -29,7 +30,7 @@
 //!   While a [`HistoryGuard`] exists, all rows from its revision on stay.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -42,6 +43,7 @@ use mainstay_types::Revision;
 use super::codec::{self, Body};
 use super::hash::{HashKv, Present, Remembered, Rows, head_weight};
 use super::read_view::{Corruption, decode_head, decode_state};
+use super::spans::Spans;
 use super::store::{Inner, Store};
 
 /// In `Meta`, followed by the revision of a compaction that is not physically complete. The value
@@ -172,6 +174,12 @@ pub(super) struct PhysicalCompaction {
     removed: u64,
     /// The number of rows that were removed for the current compaction.
     removed_now: u64,
+    /// The rows from before the previous compaction that the current one has removed.
+    removed_old: Vec<RowId>,
+    /// The newest compaction that was pending at the start. It may have removed other rows before.
+    resumed: Option<Revision>,
+    /// What the last hash has left for the next one.
+    spans: Option<Arc<Spans>>,
 }
 
 /// The phase of the current compaction, with the position at which it resumes.
@@ -179,7 +187,9 @@ pub(super) struct PhysicalCompaction {
 enum Work {
     Hash(Box<Rows>),
     Delete(RowId),
-    Repack(RowKey),
+    RepackAll(RowKey),
+    /// The rows whose blocks are left, in ascending order.
+    Repack(VecDeque<RangeInclusive<RowKey>>),
 }
 
 impl PhysicalCompaction {
@@ -202,6 +212,7 @@ impl PhysicalCompaction {
             let hash = hash.ok_or(Corruption::Meta("compaction hash"))?;
             loaded.hashes.insert(revision, hash_kv(revision, previous, hash));
         }
+        loaded.resumed = loaded.pending.back().map(|it| it.revision);
         if loaded.newest() != compact {
             return Err(Corruption::Meta("compact revision"));
         }
@@ -262,6 +273,17 @@ impl PhysicalCompaction {
         Some(Remembered::Computable(*compaction))
     }
 
+    fn plan_repack(&mut self, txn: &WriteTxn<'_>, compaction: Compaction) -> Work {
+        if txn.is_short_of_space() || Some(compaction.revision) <= self.resumed {
+            return Work::RepackAll(RowKey::default());
+        }
+        self.removed_old.sort_unstable();
+        let old = self.removed_old.iter().map(|row| codec::row_key(*row)..=codec::row_key(*row));
+        let last = RowId::new(compaction.revision, u32::MAX);
+        let new = codec::row_key(compaction.first_row())..=codec::row_key(last);
+        Work::Repack(old.chain([new]).collect())
+    }
+
     /// Takes the work at which `compaction`, the oldest pending one, begins or continues.
     fn take_work(&mut self, txn: &WriteTxn<'_>, compaction: Compaction, present: Present) -> Work {
         let unfinished = self.work.take();
@@ -279,7 +301,7 @@ impl PhysicalCompaction {
         if is_forgotten || self.hashes.contains_key(&compaction.revision) {
             Work::Delete(compaction.first_row())
         } else {
-            Work::Hash(Box::new(Rows::of_compaction(compaction, present)))
+            Work::Hash(Box::new(Rows::with_spans(compaction, present, self.spans.clone())))
         }
     }
 }
@@ -403,8 +425,8 @@ impl Store {
 
         let stepped = match work {
             Work::Hash(rows) => self.step_hash(txn, rows, compaction, rows_max),
-            Work::Delete(next) => self.step_delete(txn, target, next, rows_max),
-            Work::Repack(from) => Ok(self.step_repack(txn, target, &from)),
+            Work::Delete(next) => self.step_delete(txn, compaction, next, rows_max),
+            repack => Ok(self.step_repack(txn, target, repack)),
         };
         stepped.inspect_err(|damage| {
             self.damaged(damage.clone());
@@ -431,6 +453,7 @@ impl Store {
         let key = meta_key(META_HASH, revision);
         txn.put(Table::Meta, &key, &value(&key, compaction.previous, Some(hash.hash)));
         physical_compaction.hashes.insert(revision, hash);
+        physical_compaction.spans = rows.into_spans().map(Arc::new);
         while physical_compaction.hashes.len() > HASHES_MAX {
             let (old, _) = physical_compaction.hashes.pop_first().expect("there are more than ten");
             txn.delete(Table::Meta, &meta_key(META_HASH, old));
@@ -446,15 +469,16 @@ impl Store {
         Ok(CompactionProgress::More)
     }
 
-    /// Does one step of the delete phase for the compaction at `target`, scanning about `rows_max`
+    /// Does one step of the delete phase for `compaction`, scanning about `rows_max`
     /// rows from `next` on. At the end of the scan, it starts the repack phase.
     fn step_delete(
         &self,
         txn: &mut WriteTxn<'_>,
-        target: Revision,
+        compaction: Compaction,
         next: RowId,
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
+        let target = compaction.revision;
         let mut physical_compaction = self.inner.physical_compaction();
         if self.is_held(target) || buggify!("compaction_is_held") {
             physical_compaction.work = Some(Work::Delete(next));
@@ -469,7 +493,7 @@ impl Store {
         rows.sort_unstable();
         // `removed` can be less than `rows.len()`, because a tombstone can be listed twice: for
         // itself and as a later row's `prev`.
-        let removed = txn.remove_rows(&Vec::from_iter(rows.into_iter().map(codec::row_key)));
+        let removed = txn.remove_rows(&Vec::from_iter(rows.iter().copied().map(codec::row_key)));
         for (key, tombstone) in deleted_keys {
             remove_from_index(txn, &key, tombstone)?;
         }
@@ -477,12 +501,15 @@ impl Store {
         let mut physical_compaction = self.inner.physical_compaction();
         physical_compaction.removed += removed;
         physical_compaction.removed_now += removed;
+        rows.retain(|row| *row < compaction.first_row());
+        physical_compaction.removed_old.append(&mut rows);
         if let Some(next) = resume_at {
             physical_compaction.work = Some(Work::Delete(next));
             return Ok(CompactionProgress::More);
         }
+        let repack = physical_compaction.plan_repack(txn, compaction);
         drop(physical_compaction);
-        Ok(self.step_repack(txn, target, &RowKey::default()))
+        Ok(self.step_repack(txn, target, repack))
     }
 
     /// Rewrites the next blocks that have lost many rows. After the last one, records the
@@ -491,16 +518,25 @@ impl Store {
         &self,
         txn: &mut WriteTxn<'_>,
         target: Revision,
-        from: &RowKey,
+        work: Work,
     ) -> CompactionProgress {
-        let next = txn.repack(from, /* is_thorough */ false);
+        let next = match work {
+            Work::RepackAll(from) => {
+                txn.repack(&from, /* is_thorough */ false).map(Work::RepackAll)
+            }
+            Work::Repack(mut rows) => {
+                txn.repack_around(&mut rows);
+                (!rows.is_empty()).then_some(Work::Repack(rows))
+            }
+            Work::Hash(_) | Work::Delete(_) => unreachable!("this is no repack"),
+        };
         if txn.has_failed() {
             // The transaction won't be committed, so the compaction must not count as finished.
             return CompactionProgress::More;
         }
         let mut physical_compaction = self.inner.physical_compaction();
         if let Some(next) = next {
-            physical_compaction.work = Some(Work::Repack(next));
+            physical_compaction.work = Some(next);
             return CompactionProgress::More;
         }
 
@@ -511,6 +547,7 @@ impl Store {
         assert!(front.is_some_and(|it| it.revision == target), "compactions out of order");
         physical_compaction.finished_compaction = Some(target);
         physical_compaction.sweep = true;
+        physical_compaction.removed_old = Vec::new();
         let is_last = physical_compaction.pending.is_empty();
         let removed = std::mem::take(&mut physical_compaction.removed_now);
         drop(physical_compaction);

@@ -70,6 +70,11 @@ fn shift(crc: u32, len: usize) -> u32 {
     bytes.fold(crc, |crc, (byte, factors)| multiply(crc, factors[usize::from(byte)]))
 }
 
+/// Returns the CRC of two strings from the CRC of each, and the length of the second one.
+pub(super) fn concatenate(first: u32, second: u32, second_bytes: u64) -> u32 {
+    shift(first, usize::try_from(second_bytes).expect("the rows were in memory")) ^ second
+}
+
 /// Returns what `crc32c_append` would return for the whole body of the row `id`.
 pub(super) fn append_body(crc: u32, id: RowId, head: &Head<'_>) -> u32 {
     let len = head.row.body.len() + head.omitted;

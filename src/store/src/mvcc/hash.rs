@@ -28,7 +28,9 @@
 //! that has not restarted since and whose compactions did not overlap.
 //!
 //! No value is decompressed, because the checksum of its row stands in for it (`crc.rs`). The scan
-//! verifies the checksum of each block, so it still finds damage on the disk.
+//! verifies the checksum of each block, so it still finds damage on the disk. The hash of a
+//! compaction skips the rows that have not changed since the previous one (`spans.rs`), so only the
+//! scrub finds damage in those.
 //!
 //! A hash also finds missing rows. The scan continues to the newest revision, and the number of
 //! keys that exist according to the rows must be equal to the counted number (see `counts`).
@@ -42,8 +44,9 @@ use mainstay_types::Revision;
 
 use super::codec::{self, Body, Head};
 use super::compaction::{Compaction, CompactionGuard, finished_compaction_in};
-use super::crc::append_body;
+use super::crc::{append_body, concatenate};
 use super::read_view::{Corruption, GapCheck, decode_head};
+use super::spans::{Span, Spans};
 use super::store::{Inner, Published, Store};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -271,6 +274,22 @@ pub(super) struct Rows {
     keeping: u32,
     /// The running hash with the `superseded` rows. See `hash` for when it is used.
     keeping_all: u32,
+    /// Only the compaction itself has this, and not a request for its hash.
+    shortcut: Option<Shortcut>,
+}
+
+/// The state with which a compaction's hash uses the spans of the previous compaction, and builds
+/// those for the next one.
+#[derive(Debug)]
+struct Shortcut {
+    old: Option<Arc<Spans>>,
+    /// The number of the next span of `old`.
+    at: usize,
+    /// The end of the span that is being read, because it has lost a row.
+    reads_until: Option<RowId>,
+    /// Rows above the previous compact revision that were replaced up to the new one.
+    replaced: Vec<RowId>,
+    new: Spans,
 }
 
 impl Rows {
@@ -294,12 +313,38 @@ impl Rows {
             keeps_other: false,
             keeping: seed(),
             keeping_all: seed(),
+            shortcut: None,
         }
     }
 
     /// Prepares the hash that is saved for `compaction`.
     pub(super) fn of_compaction(compaction: Compaction, present: Present) -> Self {
         Self { compaction: true, ..Self::new(compaction.previous, compaction.revision, present) }
+    }
+
+    /// Like [`Rows::of_compaction`], but skips what `old` knows, and builds [`Rows::into_spans`].
+    pub(super) fn with_spans(
+        compaction: Compaction,
+        present: Present,
+        old: Option<Arc<Spans>>,
+    ) -> Self {
+        let shortcut = Shortcut {
+            old: old.filter(|old| Some(old.revision) == compaction.previous),
+            at: 0,
+            reads_until: None,
+            replaced: Vec::new(),
+            new: Spans::new(compaction.revision),
+        };
+        Self {
+            learning: true,
+            shortcut: Some(shortcut),
+            ..Self::of_compaction(compaction, present)
+        }
+    }
+
+    /// Returns the spans for the next compaction, after a complete scan.
+    pub(super) fn into_spans(self) -> Option<Spans> {
+        self.shortcut.map(|shortcut| shortcut.new)
     }
 
     /// Returns the result of a complete scan.
@@ -335,36 +380,84 @@ impl Rows {
             None => RowId::new(Revision(0), 0),
         };
 
-        let from = codec::row_key(next);
         // The second pass continues beyond the hashed revision, to count the keys for `end_pass`.
         let upto = if self.learning { self.revision } else { self.present.revision };
-        let to = codec::row_key(RowId::new(upto.next(), 0));
-        let mut rows = entered.view.try_scan_heads(Bound::Included(&from), Bound::Excluded(&to));
         let mut weight = 0;
         while weight < weight_max {
-            let Some(entry) = rows.next() else {
-                self.next = Some(next);
-                self.gap_check.end(upto)?;
-                self.pass_keyless(inner, next, None);
-                return self.end_pass(inner);
+            let span_end = match self.next_stretch(inner, &mut next) {
+                Stretch::Skipped => {
+                    weight += 1;
+                    continue;
+                }
+                Stretch::Until(end) => Some(end),
+                Stretch::Rest => None,
             };
-            let (key, stored) = entry?;
-            let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
-            let head = decode_head(id, &stored)?;
-            self.gap_check.see(id)?;
-            self.pass_keyless(inner, next, Some(id));
-            if self.learning {
-                self.learn(id, &head.row);
-            } else if id.main > self.revision {
-                self.gained += change_of(id, &head.row)?;
-            } else {
-                self.feed(id, &head)?;
+            let from = codec::row_key(next);
+            let to = codec::row_key(span_end.unwrap_or(RowId::new(upto.next(), 0)));
+            let mut rows =
+                entered.view.try_scan_heads(Bound::Included(&from), Bound::Excluded(&to));
+            while weight < weight_max {
+                let Some(entry) = rows.next() else {
+                    self.pass_keyless(inner, next, span_end);
+                    let Some(span_end) = span_end else {
+                        self.next = Some(next);
+                        self.gap_check.end(upto)?;
+                        return self.end_pass(inner);
+                    };
+                    next = span_end;
+                    break;
+                };
+                let (key, stored) = entry?;
+                let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
+                let head = decode_head(id, &stored)?;
+                self.pass_keyless(inner, next, Some(id));
+                self.see(id, &head)?;
+                next = RowId::new(id.main, id.sub + 1);
+                weight += head_weight(&head);
             }
-            next = RowId::new(id.main, id.sub + 1);
-            weight += head_weight(&head);
         }
         self.next = Some(next);
         Ok(false)
+    }
+
+    fn see(&mut self, id: RowId, head: &Head<'_>) -> Result<(), Corruption> {
+        self.gap_check.see(id)?;
+        if self.learning {
+            self.learn(id, &head.row);
+        } else if id.main > self.revision {
+            self.gained += change_of(id, &head.row)?;
+        } else {
+            self.feed(id, head)?;
+        }
+        Ok(())
+    }
+
+    /// Says how far to read from the row `next` on. If that is in an old span which has lost no
+    /// row, hashes the span instead, and moves `next` to its end.
+    fn next_stretch(&mut self, inner: &Inner, next: &mut RowId) -> Stretch {
+        if self.learning {
+            return Stretch::Rest;
+        }
+        let Some(shortcut) = &mut self.shortcut else { return Stretch::Rest };
+        if let Some(end) = shortcut.reads_until.filter(|end| *next < *end) {
+            return Stretch::Until(end);
+        }
+        let Some(old) = &shortcut.old else { return Stretch::Rest };
+        let Some(span) = old.get(shortcut.at) else { return Stretch::Rest };
+        let end = old.end_of(shortcut.at);
+        shortcut.at += 1;
+        if self.superseded.last().is_some_and(|row| *row < end) {
+            shortcut.reads_until = Some(end);
+            return Stretch::Until(end);
+        }
+
+        shortcut.new.push(span);
+        self.keeping = concatenate(self.keeping, span.crc, span.bytes);
+        self.keeping_all = concatenate(self.keeping_all, span.crc, span.bytes);
+        self.alive += i64::from(span.keys);
+        self.keeps_other |= inner.keyless.is_some_and(|keyless| RowId::new(keyless, 0) < end);
+        *next = end;
+        Stretch::Skipped
     }
 
     /// Begins the second pass after the first. After the second, verifies that the rows add up to
@@ -391,6 +484,9 @@ impl Rows {
         self.gap_check = self.new_gap_check(inner);
         self.gone.sort_unstable_by(|a, b| b.cmp(a));
         self.superseded.sort_unstable_by(|a, b| b.cmp(a));
+        if let Some(shortcut) = &mut self.shortcut {
+            shortcut.replaced.sort_unstable_by(|a, b| b.cmp(a));
+        }
         self.learning = false;
         self.next = Some(RowId::new(Revision(0), 0));
     }
@@ -399,11 +495,12 @@ impl Rows {
     /// of the hash. This applies only to previous rows at or below the compact revision.
     fn learn(&mut self, id: RowId, row: &codec::Row<'_>) {
         let Some(prev) = row.prev else { return };
-        let compact = self.compact.expect("without a compaction there is nothing to learn");
-        if id.main <= compact {
+        if Some(id.main) <= self.compact {
             self.gone.push(prev);
-        } else if prev.main <= compact {
+        } else if Some(prev.main) <= self.compact {
             self.superseded.push(prev);
+        } else if let Some(shortcut) = &mut self.shortcut {
+            shortcut.replaced.push(prev);
         }
     }
 
@@ -426,6 +523,16 @@ impl Rows {
             self.keeps_other |= self.compaction && row.tombstone && id.main == self.revision;
         }
         self.add(id, row.tombstone, |crc| append_body(crc, id, head), keep);
+
+        if let Some(shortcut) = &mut self.shortcut {
+            let is_replaced = take_row(&mut shortcut.replaced, id);
+            if keep && !row.tombstone && !is_replaced {
+                let empty = keyless_span(id);
+                let crc = append_body(empty.crc, id, head);
+                let bytes = empty.bytes + (row.body.len() + head.omitted) as u64;
+                shortcut.new.push(Span { first: id, crc, bytes, keys: 1 });
+            }
+        }
         Ok(())
     }
 
@@ -437,6 +544,9 @@ impl Rows {
         if is_passed && !self.learning && id.main <= self.revision {
             self.keeps_other = true;
             self.add(id, /* tombstone */ false, |crc| crc, /* keep */ true);
+            if let Some(shortcut) = &mut self.shortcut {
+                shortcut.new.push(keyless_span(id));
+            }
         }
     }
 
@@ -457,6 +567,21 @@ impl Rows {
             self.keeping_all = if same && keep { self.keeping } else { add(self.keeping_all) };
         }
     }
+}
+
+/// What the scan does next.
+enum Stretch {
+    Skipped,
+    /// It reads the rows before this one.
+    Until(RowId),
+    /// It reads all further rows.
+    Rest,
+}
+
+/// Returns the span of a row without a body.
+fn keyless_span(id: RowId) -> Span {
+    let key = &etcd_row_key(id, /* tombstone */ false)[..17];
+    Span { first: id, crc: crc32c::crc32c(key), bytes: key.len() as u64, keys: 0 }
 }
 
 /// Removes the rows up to `id` from the descending `rows`. Returns `true` if `id` was among them.

@@ -78,6 +78,7 @@ mod read;
 mod read_view;
 mod scan;
 mod sorting;
+mod spans;
 mod store;
 mod txn;
 pub(crate) mod verify;

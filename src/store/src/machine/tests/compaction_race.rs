@@ -44,8 +44,10 @@ fn world() -> World {
 fn race<R: FnOnce(&dyn Fn()) -> T + Send, T: Send>(begin: impl FnOnce(&mut World) -> R) -> T {
     let mut world = world();
     let store = world.machine().reader().store();
-    let hashed = store.storage().maintenance(|txn| store.compaction_step(txn, usize::MAX));
-    assert_eq!(hashed.unwrap().unwrap(), CompactionProgress::More);
+    while store.compaction_hashes().is_empty() {
+        let hashed = store.storage().maintenance(|txn| store.compaction_step(txn, usize::MAX));
+        assert_eq!(hashed.unwrap().unwrap(), CompactionProgress::More);
+    }
     let (has_read, read) = mpsc::channel();
     let (has_committed, committed) = mpsc::channel::<()>();
     std::thread::scope(|scope| {

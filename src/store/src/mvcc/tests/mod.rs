@@ -6,6 +6,7 @@ mod model;
 mod props;
 mod scripts;
 mod size;
+mod spans;
 mod together;
 
 use std::collections::BTreeSet;
