@@ -20,9 +20,18 @@ use std::cell::RefCell;
 use std::fs::File;
 use std::path::Path;
 
-/// How many bytes of the file one `sync_file_range` call covers.
+/// How many bytes of the file one `sync_file_range` call covers at least.
 #[cfg(target_os = "linux")]
-const STEP_BYTES: u32 = 1 << 20;
+const STEP_BYTES: i64 = 1 << 20;
+
+/// Each call takes time even without dirty pages, so larger files get larger steps. Otherwise, each
+/// commit to a file of 30 GB would make 30,000 calls.
+#[cfg(target_os = "linux")]
+const STEPS_MAX: i64 = 1024;
+
+/// The end of the file gets the smallest steps in any case, because new pages are dense there.
+#[cfg(target_os = "linux")]
+const TAIL_BYTES: i64 = 128 << 20;
 
 thread_local! {
     /// The data file of the large commit that this thread is making, if any.
@@ -60,14 +69,26 @@ pub(super) fn writeback(file: &File) {
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     let Ok(len) = file.metadata().map(|data| data.len()) else { return };
     let end = i64::try_from(len).unwrap_or(i64::MAX);
-    for from in (0..end).step_by(STEP_BYTES as usize) {
+    for (from, bytes) in steps(end) {
         // SAFETY: The call gets no pointers, and the file is open.
-        let status =
-            unsafe { libc::sync_file_range(file.as_raw_fd(), from, STEP_BYTES.into(), FLAGS) };
+        let status = unsafe { libc::sync_file_range(file.as_raw_fd(), from, bytes, FLAGS) };
         if status != 0 {
             return;
         }
     }
+}
+
+/// Returns the offset and the length of each step for a file of `len` bytes.
+#[cfg(target_os = "linux")]
+fn steps(len: i64) -> impl Iterator<Item = (i64, i64)> {
+    let tail = (len - TAIL_BYTES).max(0) / STEP_BYTES * STEP_BYTES;
+    let wide = (tail / STEP_BYTES / STEPS_MAX + 1) * STEP_BYTES;
+    let mut next = 0;
+    std::iter::from_fn(move || {
+        let from = next;
+        next = if from < tail { (from + wide).min(tail) } else { from + STEP_BYTES };
+        (from < len).then_some((from, next - from))
+    })
 }
 
 /// Waits for the writeback that the previous call started, and starts writing the pages dirtied
@@ -86,3 +107,18 @@ pub(super) use writeback as begin_writeback;
 
 #[cfg(not(target_os = "linux"))]
 pub(super) fn writeback(_: &File) {}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bounded_number_of_steps_covers_any_file() {
+        for len in [1, STEP_BYTES, 500_000_001, 30_000_000_000] {
+            let steps = Vec::from_iter(steps(len));
+            assert!(steps.len() < 1200, "{len} bytes take {} steps", steps.len());
+            assert!(steps.iter().map(|(_, bytes)| bytes).sum::<i64>() >= len);
+            assert_eq!(steps.last().map(|(_, bytes)| *bytes), Some(STEP_BYTES));
+        }
+    }
+}
