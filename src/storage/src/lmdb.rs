@@ -154,7 +154,7 @@ impl Map {
 
     /// Prefetches the pages of `value`, covering at least `bytes_min` from its start. Returns the
     /// prefetched address range.
-    fn read_ahead(self, value: &[u8], bytes_min: usize) -> Range<usize> {
+    pub(super) fn read_ahead(self, value: &[u8], bytes_min: usize) -> Range<usize> {
         let start = value.as_ptr().addr();
         let page_start = start - start % machine_page_bytes();
         let end = start + value.len().max(bytes_min);
@@ -513,6 +513,10 @@ impl Lmdb {
     /// Returns the size of the index trees, as of the last call of `used_bytes`.
     pub(super) fn index_bytes(&self) -> usize {
         self.index_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_random(&self) -> bool {
+        self.is_random.load(Ordering::Relaxed)
     }
 
     /// Turns the kernel's read-ahead for the map off (`is_random`) or on.

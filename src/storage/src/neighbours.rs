@@ -163,6 +163,8 @@ impl<'t> Tree<'t> {
         let fingerprint = u64::from(crc32c::crc32c(key)) << 32 | u64::from(ends);
         let slot = &self.known.0[ends as usize % self.known.0.len()];
         if slot.load(Relaxed) != fingerprint {
+            // If the kernel's read-ahead is off, each page would be a read of its own.
+            self.map.read_ahead(stored, 0);
             self.check_row(key, stored)?;
             slot.store(fingerprint, Relaxed);
         }

@@ -54,6 +54,11 @@ impl Storage {
         state.lmdb.advise(state.used_bytes > cache_bytes as u64);
     }
 
+    /// Returns `true` if the data did not fit at the last call of [`Storage::fit_read_ahead`].
+    pub fn exceeds_page_cache(&self) -> bool {
+        self.shared.read().lmdb.is_random()
+    }
+
     /// Returns the bytes that count for the quota. Data counts with its compressed size, but with
     /// at least a fiftieth of its full size. So the quota also bounds backups, restores and hashes.
     pub fn quota_bytes(&self) -> u64 {

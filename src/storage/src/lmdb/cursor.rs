@@ -29,6 +29,7 @@ pub(crate) struct Cursor<'t> {
     /// The address range that was last prefetched, or `None` if this scan does not prefetch. It
     /// pays off for `Table::Rows`, which is mostly sequential in the file.
     ahead: Option<Range<usize>>,
+    prefetches: usize,
     open: Option<OpenList<'t>>,
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
@@ -109,6 +110,7 @@ impl<'t> Cursor<'t> {
             layers_db: lmdb.layers,
             map: lmdb.map,
             ahead: reads_ahead.then_some(0..0),
+            prefetches: 0,
             open: None,
             from,
             to,
@@ -147,11 +149,14 @@ impl<'t> Cursor<'t> {
             let Some((key, stored)) = self.top.next(self.order)? else {
                 return Ok(None);
             };
-            // Prefetch again once the scan leaves the range that was last prefetched.
+            // Prefetch again once the scan leaves the range that was last prefetched. Many scans
+            // end within two blocks, so only a longer one reads beyond its current entry.
             if let Some(ahead) = &mut self.ahead
                 && !covers(ahead, stored)
             {
-                *ahead = self.map.read_ahead(stored, super::READ_AHEAD_BYTES);
+                self.prefetches += 1;
+                let bytes_min = if self.prefetches > 2 { super::READ_AHEAD_BYTES } else { 0 };
+                *ahead = self.map.read_ahead(stored, bytes_min);
             }
 
             if key.len() > PLAIN_KEY_MAX {

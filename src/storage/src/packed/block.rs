@@ -9,7 +9,8 @@
 //!
 //! Each row is compressed on its own, so a lookup decompresses only what it needs. Its dictionary
 //! is its *base*: the earlier row of the block with the most similar user key. That is the key's
-//! previous version if the block has one, and otherwise usually an object of the same kind. A row
+//! previous version if the block has one, and otherwise usually an object of the same kind. A long
+//! value gets no base that it does not resemble. A row
 //! that does not shrink stays *raw*, and readers borrow it from LMDB's map. If it is short, it may
 //! be *spliced* instead: it lacks the part of its user key that a raw base has too.
 //!
@@ -99,9 +100,16 @@ pub(super) const PAGE_HEADER_BYTES: usize = 16;
 const FAST_LEVEL: i32 = -1;
 const HUFFMAN_LEVEL: i32 = 1;
 
-/// If a row compresses to less than this with a dictionary, Huffman coding is skipped. Building the
-/// Huffman table would dominate each write and read.
-const HUFFMAN_BYTES_MIN: usize = 512;
+/// If a row compresses to less than this, Huffman coding is skipped. Building the Huffman table
+/// would dominate each write and read.
+const HUFFMAN_BYTES_MIN: usize = 1024;
+
+/// [`resembles`] looks for this many samples of a value, each of this length.
+const SAMPLES: usize = 8;
+const SAMPLE_BYTES: usize = 32;
+
+/// A shorter value always tries its base, because that is cheap and samples would say little.
+const SAMPLED_BYTES_MIN: usize = 1024;
 
 thread_local! {
     static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
@@ -159,6 +167,16 @@ fn decompress_between(
 /// checksum, which could equal zstd's dictionary magic number. The flags that follow cannot.
 fn dictionary_of(row: &[u8]) -> &[u8] {
     row.get(4..).unwrap_or_default()
+}
+
+/// Returns `true` if `base` is probably a useful dictionary for `value`. A useless one would be
+/// indexed for the write, and decompressed for each read.
+fn resembles(value: &[u8], base: &[u8]) -> bool {
+    if value.len() < SAMPLED_BYTES_MIN {
+        return true;
+    }
+    let mut parts = value.chunks_exact(value.len() / SAMPLES);
+    parts.any(|part| memchr::memmem::find(base, &part[..SAMPLE_BYTES]).is_some())
 }
 
 #[inline]
@@ -292,6 +310,17 @@ impl Entry<'_> {
     }
 }
 
+/// The payload of a compressed row. A rewrite of its block keeps it if its base survives too.
+pub(super) struct Compressed {
+    payload: Vec<u8>,
+    base: Option<RowKey>,
+    /// Whether a part of the row's head is stored only in the head of its base.
+    shares_head: bool,
+}
+
+/// The compressed rows of the blocks that are being rewritten.
+pub(super) type Reusable = BTreeMap<RowKey, Compressed>;
+
 /// The sizes of one row, in bytes.
 pub(super) struct RowSize {
     /// The space that it takes in its block.
@@ -321,6 +350,11 @@ impl<'t> Splice<'t> {
             stored,
         })
     }
+}
+
+/// Returns the size from which no block [is small](Block::is_small).
+pub(super) fn small_bytes(block_bytes: usize) -> usize {
+    block_bytes * 3 / 8
 }
 
 /// Returns `true` if the `base` field has the flag `HEADED`.
@@ -508,6 +542,21 @@ impl<'t> Block<'t> {
         })
     }
 
+    /// Returns the payloads of the compressed rows. The caller must have verified the block.
+    pub(super) fn reusable(&self) -> Reusable {
+        let compressed = |at| {
+            let entry = self.entry(at)?;
+            let base = usize::from(entry.base);
+            let row = Compressed {
+                shares_head: entry.head?.is_shared(),
+                payload: self.payload(at)?.to_vec(),
+                base: (base < at).then(|| self.key(base)),
+            };
+            Some((self.key(at), row))
+        };
+        (0..self.rows()).filter_map(compressed).collect()
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         HEADER_BYTES - 8 + self.entries.len() + self.payloads.len()
     }
@@ -515,7 +564,7 @@ impl<'t> Block<'t> {
     /// Tells whether this block is worth merging with a neighbour. It must be below 3/8 of each
     /// limit, so that two such blocks fit into one. `block_bytes` is the target size.
     pub(crate) fn is_small(&self, block_bytes: usize) -> bool {
-        let small = block_bytes * 3 / 8;
+        let small = small_bytes(block_bytes);
         self.bytes() < small
             && self.row_bytes < (small * GROWTH_MAX) as u64
             && self.rows() < ROWS_MAX * 3 / 8
@@ -755,24 +804,48 @@ impl Builder {
     /// Compresses `row` into `self.frame`. The dictionary is the earlier row whose user key is
     /// closest to `key`. Returns the row's `base` field and its head, or `None` if compression is
     /// skipped or saves less than 30 %. Each read pays for it, and base64 saves only a quarter.
-    fn compress(&mut self, name: &RowKey, row: &[u8], key: &[u8]) -> Option<(u16, NewHead)> {
+    fn compress(
+        &mut self,
+        name: &RowKey,
+        row: &[u8],
+        key: &[u8],
+        old: Option<&Compressed>,
+    ) -> Option<(u16, NewHead)> {
         let nearest = nearest(&self.bases, key).map(|(_, at)| at);
         let is_hopeless = self.misses >= 2
+            && old.is_none()
             && nearest.is_none_or(|at| !is_compressed(self.rows[usize::from(at)].base));
         self.misses += 1;
         if is_hopeless && !self.misses.is_multiple_of(RETRY_ROWS) {
             return None;
         }
 
-        let mut base = nearest.map_or(ALONE, |at| self.base_within_depth(at));
-        let base_row = self.rows.get(usize::from(base));
         let head = match self.format {
             Some(format) => NewHead::of(format, name, row)?,
             None => NewHead::default(),
         };
         let data = if self.format.is_some() { &row[head.value.clone()] } else { row };
-        let dictionary = [base_row.map_or(&[][..], |it| &it.row), head.rest()].concat();
-        let expects_small = base_row.is_some_and(|it| !it.is_distinct);
+        let mut base = nearest
+            .map(|at| self.base_within_depth(at))
+            .filter(|at| resembles(data, &self.rows[usize::from(*at)].row))
+            .unwrap_or(ALONE);
+        if let Some(old) = old
+            && let Some(base) = self.base_for_reuse(old, base)
+        {
+            self.frame.clone_from(&old.payload);
+            self.misses = 0;
+            return Some((base, head));
+        }
+
+        let base_row = self.rows.get(usize::from(base));
+        let dictionary = match base_row {
+            Some(base_row) => [&base_row.row, head.rest()].concat(),
+            // zstd is faster without a dictionary, and the head adds little to a long value.
+            None if data.len() >= SAMPLED_BYTES_MIN => Vec::new(),
+            None => head.rest().to_vec(),
+        };
+        let is_short = data.len() < 3 * HUFFMAN_BYTES_MIN;
+        let expects_small = base_row.map_or(is_short, |it| !it.is_distinct);
         compress(data, dictionary_of(&dictionary), expects_small, &mut self.frame);
 
         // Poor compression suggests a new kind of object. So compress the row without a dictionary,
@@ -781,7 +854,7 @@ impl Builder {
         if base_row.is_some_and(|it| it.depth > 0) && self.frame.len() > row.len() / 4 {
             let with_base = self.frame.clone();
             let own_dictionary = dictionary_of(head.rest());
-            compress(data, own_dictionary, /* expects_small */ false, &mut self.frame);
+            compress(data, own_dictionary, /* expects_small */ is_short, &mut self.frame);
             if self.frame.len() > with_base.len() * 3 / 2 {
                 self.frame = with_base;
             } else {
@@ -798,6 +871,22 @@ impl Builder {
         }
         self.misses = 0;
         Some((base, head))
+    }
+
+    /// Returns the `base` field with which the payload `old` is valid in the open block, if any. A
+    /// row that had no base is compressed again if it can have the base `offered` now.
+    fn base_for_reuse(&self, old: &Compressed, offered: u16) -> Option<u16> {
+        self.format?;
+        let Some(name) = old.base else {
+            return (offered == ALONE).then_some(ALONE);
+        };
+        let at = self.rows.binary_search_by_key(&name, |it| it.key).ok()?;
+        let base = &self.rows[at];
+        let lacks_head = old.shares_head && base.head.bytes.is_empty();
+        if lacks_head || base.depth == DEPTH_MAX {
+            return None;
+        }
+        u16::try_from(at).ok()
     }
 
     /// Returns `at`, or that row's own base if its dictionary chain is at its limit.
@@ -828,12 +917,13 @@ impl Builder {
         u16::try_from(self.rows.len()).expect("a block has few rows")
     }
 
-    /// Appends a row in compressed, spliced or raw form, and closes the block if it is full.
-    pub(crate) fn add(&mut self, key: &RowKey, row: Bytes) {
+    /// Appends a row in compressed, spliced or raw form, and closes the block if it is full. `old`
+    /// is the form that the row had in its previous block.
+    pub(crate) fn add(&mut self, key: &RowKey, row: Bytes, old: Option<&Compressed>) {
         let user_key = self.user_key(&row);
         let has_value = row.len() >= user_key.len() + COMPRESSED_BYTES_MIN / 2;
         let is_tried = row.len() >= COMPRESSED_BYTES_MIN && (has_value || self.format.is_none());
-        let compressed = if is_tried { self.compress(key, &row, user_key) } else { None };
+        let compressed = if is_tried { self.compress(key, &row, user_key, old) } else { None };
         let (base, head) = match compressed {
             Some(compressed) => compressed,
             None => (self.prepare_uncompressed(key, &row, user_key), NewHead::default()),
@@ -853,7 +943,7 @@ impl Builder {
         assert!(depth <= DEPTH_MAX, "row {place} needs {depth} others");
         assert!(base >= LABELLED || base % SPLICED < place, "row {place} has the base {base}");
         // Without a base, only a very large frame says anything about the next row.
-        let distinct_bytes = if depth > 0 { HUFFMAN_BYTES_MIN } else { 16 * HUFFMAN_BYTES_MIN };
+        let distinct_bytes = if depth > 0 { HUFFMAN_BYTES_MIN } else { 8 * HUFFMAN_BYTES_MIN };
         let is_distinct = payload_bytes >= head.bytes.len() + distinct_bytes;
         let end = self.payloads.len();
         self.rows.push(Added { key: *key, row, head, is_distinct, end, base, depth });

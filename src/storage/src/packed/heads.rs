@@ -227,6 +227,10 @@ impl<'t> StoredHead<'t> {
         (shared <= shared_max).then_some(Self { before, shared, after })
     }
 
+    pub(super) fn is_shared(self) -> bool {
+        self.shared > 0
+    }
+
     pub(super) fn len(self) -> usize {
         self.before.len() + self.shared + self.after.len()
     }

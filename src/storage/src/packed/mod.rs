@@ -48,7 +48,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_runtime::{buggify, machine_page_bytes, parallel};
 
-use self::block::{Block, Builder};
+use self::block::{Block, Builder, Reusable, small_bytes};
 use self::change_buffer::{Change, Journal, Pace};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
 pub use self::heads::{Detail, HEAD, RowFormat, head_of};
@@ -330,9 +330,9 @@ struct Part<'r> {
 }
 
 impl Part<'_> {
-    fn compress(&mut self) {
+    fn compress(&mut self, reusable: &Reusable) {
         for (key, row) in self.rows {
-            self.builder.add(key, row.clone());
+            self.builder.add(key, row.clone(), reusable.get(key));
         }
     }
 }
@@ -342,6 +342,7 @@ struct LiveRows {
     /// The key under which the block is stored, which is that of its last row.
     name: RowKey,
     rows: Vec<(RowKey, Bytes)>,
+    reusable: Reusable,
 }
 
 /// The limits of a store's size. Near them, a store changes how it repacks its rows.
@@ -679,21 +680,18 @@ impl<'e> WriteTxn<'e> {
         }
         rows.extend(new);
         self.packed.row_bytes += BACKUP_ROW_BYTES * rows.len() as u64 + total_bytes(&rows) as u64;
-        self.replace_blocks(&[], &rows);
+        self.write_blocks(&rows, &Reusable::new());
         Ok(())
     }
 
-    /// Deletes the `old` blocks with their deletion bitmaps, and packs `rows` into new ones.
-    fn replace_blocks(&mut self, old: &[RowKey], rows: &[(RowKey, Bytes)]) {
-        for name in old {
-            self.raw.delete(Table::Rows, &physical(BLOCKS, name));
-            self.raw.delete(Table::Rows, &physical(DELETED, name));
-        }
-        self.write_blocks(rows);
+    /// Deletes a block with its bitmap of deleted rows.
+    fn delete_block(&mut self, name: &RowKey) {
+        self.raw.delete(Table::Rows, &physical(BLOCKS, name));
+        self.raw.delete(Table::Rows, &physical(DELETED, name));
     }
 
     /// Packs `rows` into new blocks. Many rows are compressed in parallel parts.
-    fn write_blocks(&mut self, mut rows: &[(RowKey, Bytes)]) {
+    fn write_blocks(&mut self, mut rows: &[(RowKey, Bytes)], reusable: &Reusable) {
         let Sizes { block_bytes, cache_bytes, .. } = self.sizes;
         let bytes = total_bytes(rows);
         let part_bytes_max = STEP_BLOCKS * block_bytes;
@@ -716,7 +714,7 @@ impl<'e> WriteTxn<'e> {
                 let builder = self.builder();
                 parts.push(Part { builder, rows: take_rows(&mut rows, part_bytes) });
             }
-            parallel::for_each(&mut parts, |part| part.compress());
+            parallel::for_each(&mut parts, |part| part.compress(reusable));
 
             open = parts.pop().expect("there is a part").builder;
             for part in parts {
@@ -737,28 +735,31 @@ impl<'e> WriteTxn<'e> {
     fn read_block(&self, from: &RowKey) -> Result<Option<LiveRows>, StorageError> {
         let physical = self.raw.physical();
         let Some((key, stored)) = physical.block_from(from)? else { return Ok(None) };
+        physical.tree.read_ahead(stored);
         unseal(key, stored)?;
         let block = Block::parse(stored)?;
         let mut rows = Vec::new();
-        let mut open = OpenBlock::new(block, physical.deleted(&block)?);
+        let mut open = OpenBlock::new(block, physical.deleted(&block.name())?);
         while let Some((key, row)) = open.next(Order::Ascending, Detail::Whole)? {
             rows.push((key, row.to_bytes()));
         }
-        Ok(Some(LiveRows { name: block.name(), rows }))
+        Ok(Some(LiveRows { name: block.name(), rows, reusable: block.reusable() }))
     }
 
     /// Writes one row. If it belongs in an existing block, that block is rewritten.
     fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
         self.delete_rows(&[*key])?;
         self.packed.cache.forget(key);
-        let Some(LiveRows { name, mut rows }) = self.read_block(key)? else {
+        let Some(LiveRows { name, mut rows, .. }) = self.read_block(key)? else {
             self.raw.put(Table::Rows, key, row);
             return Ok(());
         };
 
         let at = rows.partition_point(|(other, _)| other < key);
         rows.insert(at, (*key, Bytes::copy_from_slice(row)));
-        self.replace_blocks(&[name], &rows);
+        self.delete_block(&name);
+        // NB: Reuse no payload, because the row may have been a dictionary with other bytes.
+        self.write_blocks(&rows, &Reusable::new());
         self.packed.row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
         Ok(())
     }
@@ -783,7 +784,7 @@ impl<'e> WriteTxn<'e> {
                 continue;
             };
 
-            let mut deleted = rows.deleted(&block)?.to_vec();
+            let mut deleted = rows.deleted(&block.name())?.to_vec();
             deleted.resize(block.rows().div_ceil(8), 0);
 
             // Also take the following keys in this block, so that its bitmap is written once.
@@ -855,6 +856,10 @@ impl<'e> WriteTxn<'e> {
             while work_bytes < txn.step_bytes()
                 && let Some(range) = rows.pop_front()
             {
+                if txn.is_settled(&range)? {
+                    work_bytes += txn.appraisal_bytes();
+                    continue;
+                }
                 let from = txn.block_before(range.start())?.unwrap_or(*range.start());
                 let survey = txn.survey(&from, Some(&range), /* is_thorough */ false)?;
                 txn.rewrite_candidates(&survey.blocks)?;
@@ -871,6 +876,22 @@ impl<'e> WriteTxn<'e> {
             }
             Ok(())
         });
+    }
+
+    /// Returns `true` if `rows` end in their first block, and that needs no work. This saves a
+    /// survey, which would read the neighbouring blocks to verify them.
+    fn is_settled(&self, rows: &RangeInclusive<RowKey>) -> Result<bool, StorageError> {
+        let Some((key, stored)) = self.raw.physical().block_from(rows.start())? else {
+            return Ok(true);
+        };
+        let name = row_key(&key[1..])?;
+        let appraisal = self.appraise(name, stored, /* is_thorough */ false)?;
+        Ok(name >= *rows.end() && appraisal.worth == Worth::Nothing)
+    }
+
+    /// Returns the estimated cost of looking at a block, in bytes of I/O.
+    fn appraisal_bytes(&self) -> usize {
+        self.sizes.block_bytes / 16
     }
 
     /// Returns the name of the last block that ends before `row`.
@@ -896,15 +917,20 @@ impl<'e> WriteTxn<'e> {
 
     /// Replaces adjacent blocks with new ones that have only their live rows.
     fn rewrite_blocks(&mut self, blocks: &[Appraisal]) -> Result<(), StorageError> {
-        let names = Vec::from_iter(blocks.iter().map(|block| block.name));
         let mut rows = Vec::new();
-        for name in &names {
-            match self.read_block(name)? {
-                Some(live) if live.name == *name => rows.extend(live.rows),
-                _ => return Err(StorageError::Corruption("table rows is out of order".into())),
-            }
+        let mut reusable = Reusable::new();
+        for block in blocks {
+            let Some(live) = self.read_block(&block.name)?.filter(|it| it.name == block.name)
+            else {
+                return Err(StorageError::Corruption("table rows is out of order".into()));
+            };
+            rows.extend(live.rows);
+            reusable.extend(live.reusable);
         }
-        self.replace_blocks(&names, &rows);
+        for block in blocks {
+            self.delete_block(&block.name);
+        }
+        self.write_blocks(&rows, &reusable);
         Ok(())
     }
 
@@ -926,7 +952,8 @@ impl<'e> WriteTxn<'e> {
         // A step holds the live rows of adjacent blocks in memory, without compression.
         let live_bytes_max = cache_bytes as u64 / 2 + 16 * block_bytes as u64;
 
-        let mut cursor = self.raw.physical().blocks(from, Bound::Unbounded, Order::Ascending)?;
+        let cursor = self.raw.physical().blocks(from, Bound::Unbounded, Order::Ascending)?;
+        let mut cursor = cursor.without_read_ahead();
         let mut blocks = Vec::new();
         let mut work_bytes = 0;
         let mut live_bytes = 0;
@@ -939,16 +966,15 @@ impl<'e> WriteTxn<'e> {
             }
             let is_last = wanted.is_some_and(|it| has_reached(&blocks, it.end()));
 
-            let block = Block::parse(stored)?;
-            let appraisal = self.appraise(name, &block, is_thorough)?;
+            let appraisal = self.appraise(name, stored, is_thorough)?;
             if appraisal.worth == Worth::Nothing {
-                work_bytes += block_bytes / 16;
+                work_bytes += self.appraisal_bytes();
                 live_bytes = 0;
             } else {
                 // Estimate the cost of a rewrite in bytes of I/O. Compressing four bytes takes
                 // about as long as writing one.
                 let compression = usize::try_from(appraisal.live_bytes / 4).unwrap_or(0);
-                work_bytes += compression.max(block.bytes());
+                work_bytes += compression.max(stored.len());
                 live_bytes += appraisal.live_bytes;
             }
             blocks.push(appraisal);
@@ -959,11 +985,11 @@ impl<'e> WriteTxn<'e> {
         Ok(Survey { blocks, next: None, work_bytes })
     }
 
-    /// Decides what a repack should do with `block`, which is stored under `name`.
+    /// Decides what a repack should do with the block `stored`, which is stored under `name`.
     fn appraise(
         &self,
         name: RowKey,
-        block: &Block<'_>,
+        stored: &[u8],
         is_thorough: bool,
     ) -> Result<Appraisal, StorageError> {
         let Sizes { block_bytes, used_bytes, space, .. } = self.sizes;
@@ -974,7 +1000,13 @@ impl<'e> WriteTxn<'e> {
             FREED_ROW_BYTES_MIN
         };
 
-        let deleted = self.raw.physical().deleted(block)?;
+        let deleted = self.raw.physical().deleted(&name)?;
+        if deleted.is_empty() && stored.len() >= small_bytes(block_bytes) {
+            // LMDB's leaf has the length, so none of the block's own pages was read.
+            return Ok(Appraisal { name, worth: Worth::Nothing, live_bytes: 0 });
+        }
+
+        let block = Block::parse(stored)?;
         let mut is_urgent = false;
         let mut dead_bytes = 0;
         let mut live_bytes = block.row_bytes;
@@ -1018,7 +1050,7 @@ fn has_reached(blocks: &[Appraisal], row: &RowKey) -> bool {
 struct Appraisal {
     name: RowKey,
     worth: Worth,
-    /// The uncompressed size of the rows that are not deleted.
+    /// The uncompressed size of the rows that are not deleted. It is 0 if it was not needed.
     live_bytes: u64,
 }
 

@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::{Bound, Range};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
@@ -17,6 +18,9 @@ use super::{BLOCKS, DELETED, PhysicalRows, RowKey, physical, unseal};
 /// The memory of a cached row in addition to its bytes.
 const CACHED_ROW_BYTES: u64 = 160;
 
+/// A full cache takes one in this many rows. It is a prime, so that it follows no pattern of reads.
+const OFFERS_PER_ADMISSION: u32 = 13;
+
 #[derive(Clone)]
 struct RowWeight;
 
@@ -27,7 +31,13 @@ impl Weighter<RowKey, Bytes> for RowWeight {
 }
 
 /// A cache of decompressed rows for point lookups. Scans bypass it.
-pub(crate) struct RowCache(Cache<RowKey, Bytes, RowWeight, BuildHasherDefault<DefaultHasher>>);
+pub(crate) struct RowCache {
+    rows: Cache<RowKey, Bytes, RowWeight, BuildHasherDefault<DefaultHasher>>,
+    /// Whether the cache was nearly full after the last insertion.
+    is_full: AtomicBool,
+    /// The number of rows that were offered while the cache was full.
+    offers: AtomicU32,
+}
 
 impl Default for RowCache {
     fn default() -> Self {
@@ -35,29 +45,40 @@ impl Default for RowCache {
         let mut options = OptionsBuilder::new();
         let options = options.shards(8).estimated_items_capacity(16_384).weight_capacity(0).build();
         let options = options.expect("the options are complete");
-        Self(Cache::with_options(
-            options,
-            RowWeight,
-            Default::default(),
-            DefaultLifecycle::default(),
-        ))
+        let lifecycle = DefaultLifecycle::default();
+        let rows = Cache::with_options(options, RowWeight, Default::default(), lifecycle);
+        Self { rows, is_full: AtomicBool::new(false), offers: AtomicU32::new(0) }
     }
 }
 
 impl RowCache {
     /// Sets the capacity to `bytes`. A change of at most 1 KiB is ignored.
     pub(crate) fn resize(&self, bytes: usize) {
-        if self.0.capacity().abs_diff(bytes as u64) > 1024 {
-            self.0.set_capacity(bytes as u64);
+        if self.rows.capacity().abs_diff(bytes as u64) > 1024 {
+            self.rows.set_capacity(bytes as u64);
         }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.weight()
+        self.rows.weight()
+    }
+
+    /// Keeps `row` if there is room, and otherwise only sometimes. A list that exceeds the cache
+    /// would evict each row before its next use, while a hot row still gets in after a few reads.
+    fn offer(&self, key: RowKey, row: &Bytes) {
+        if self.is_full.load(Ordering::Relaxed) {
+            let offers = self.offers.fetch_add(1, Ordering::Relaxed);
+            if !offers.is_multiple_of(OFFERS_PER_ADMISSION) {
+                return;
+            }
+        }
+        self.rows.insert(key, row.clone());
+        let is_full = self.rows.weight() > self.rows.capacity() / 8 * 7;
+        self.is_full.store(is_full, Ordering::Relaxed);
     }
 
     pub(super) fn forget(&self, key: &RowKey) {
-        self.0.remove(key);
+        self.rows.remove(key);
     }
 }
 
@@ -71,11 +92,11 @@ impl Memo for CacheMemo<'_> {
     const KEEPS_LINKS: bool = false;
 
     fn get(&self, at: usize) -> Option<Bytes> {
-        self.cache.0.get(&self.block.key(at))
+        self.cache.rows.get(&self.block.key(at))
     }
 
     fn keep(&mut self, at: usize, row: &Bytes) {
-        self.cache.0.insert(self.block.key(at), row.clone());
+        self.cache.offer(self.block.key(at), row);
     }
 }
 
@@ -128,7 +149,7 @@ impl<'t> PhysicalRows<'t> {
         let mut located = self.known_block(key).and_then(|block| block.locate(key));
         if located.is_none() {
             if detail == Detail::Whole
-                && let Some(row) = cache.0.get(key)
+                && let Some(row) = cache.rows.get(key)
             {
                 return Ok(Some(Data::Owned(row)));
             }
@@ -146,9 +167,9 @@ impl<'t> PhysicalRows<'t> {
         }
     }
 
-    /// Returns the bitmap of a block's deleted rows. It is empty if there are none.
-    pub(super) fn deleted(self, block: &Block<'_>) -> Result<&'t [u8], StorageError> {
-        let key = physical(DELETED, &block.name());
+    /// Returns the bitmap of the deleted rows of the block `name`. It is empty if there are none.
+    pub(super) fn deleted(self, name: &RowKey) -> Result<&'t [u8], StorageError> {
+        let key = physical(DELETED, name);
         self.tree.get(&key)?.map_or(Ok(&[]), |stored| unseal(&key, stored))
     }
 
@@ -309,7 +330,7 @@ impl<'t> RowScan<'t> {
             self.blocks = None;
         }
 
-        let mut open = OpenBlock::new(block, self.physical.deleted(&block)?);
+        let mut open = OpenBlock::new(block, self.physical.deleted(&block.name())?);
         open.left = first..end;
         self.open = Some(open);
         Ok(())
@@ -353,7 +374,7 @@ impl<'t> PhysicalRows<'t> {
         {
             blocks.check_current()?;
             let block = Block::parse(stored)?;
-            let deleted = self.deleted(&block)?;
+            let deleted = self.deleted(&block.name())?;
             let first = block.place(after, /* includes_key */ true);
             for at in first..block.rows() {
                 if !is_marked(deleted, at) {
@@ -383,17 +404,18 @@ impl<'t> PhysicalRows<'t> {
         if block.key(0)[..] <= *after || block.name()[..] > *last {
             return Ok(Some(ExportedBlock::only_key(key)));
         }
-        let deleted = self.deleted(&block)?;
+        let deleted = self.deleted(&block.name())?;
         if deleted.is_empty() {
             return Ok(Some(ExportedBlock::whole(key, stored)));
         }
 
         // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
         // not reach another member. The huge size limit keeps the remaining rows in one block.
+        let reusable = block.reusable();
         let mut rows = OpenBlock::new(block, deleted);
         let mut builder = Builder::new(usize::MAX >> 5, format);
         while let Some((key, row)) = rows.next(Order::Ascending, Detail::Whole)? {
-            builder.add(&key, row.to_bytes());
+            builder.add(&key, row.to_bytes(), reusable.get(&key));
         }
         let rebuilt = builder.finish();
         Ok(Some(match rebuilt.first() {

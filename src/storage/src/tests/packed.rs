@@ -1,5 +1,7 @@
 //! Tests of the packed format. Small blocks let few rows reach every rule.
 
+use std::ops::RangeInclusive;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -69,6 +71,8 @@ enum Step {
     Delete(usize, usize, Vec<u16>),
     Overwrite(usize),
     Repack(bool),
+    /// Repacks around some rows, and around a range of rows from the last of them on.
+    RepackAround(Vec<u64>),
     /// Makes the caches tiny or not, and the disk nearly full or not.
     Limit(bool, bool),
     Defragment,
@@ -89,6 +93,7 @@ fn step() -> impl Strategy<Value = Step> {
             0..8)).prop_map(|(at, n, keys)| Step::Delete(at, n, keys)),
         1 => (0..200usize).prop_map(Step::Overwrite),
         2 => any::<bool>().prop_map(Step::Repack),
+        2 => prop::collection::vec(0..300u64, 1..20).prop_map(Step::RepackAround),
         2 => any::<(bool, bool)>().prop_map(|(memory, disk)| Step::Limit(memory, disk)),
         1 => Just(Step::Defragment),
         4 => (0..300u64, 0..300u64, 0..900u16,
@@ -134,6 +139,17 @@ fn repack(storage: &Storage, is_thorough: bool) {
     let mut from = Some(RowKey::default());
     while let Some(at) = from {
         from = storage.maintenance(|txn| txn.repack(&at, is_thorough)).expect("written");
+    }
+}
+
+fn repack_around(storage: &Storage, rows: impl IntoIterator<Item = RangeInclusive<u64>>) {
+    let key = |number: &u64| RowKey::try_from(&row_key(*number)[..]).expect("12 bytes");
+    let mut left = rows.into_iter().map(|it| key(it.start())..=key(it.end())).collect();
+    loop {
+        storage.maintenance(|txn| txn.repack_around(&mut left)).expect("written");
+        if left.is_empty() {
+            return;
+        }
     }
 }
 
@@ -231,6 +247,12 @@ fn run(steps: Vec<Step>) {
                 }
             }
             Step::Repack(is_thorough) => repack(&storage, is_thorough),
+            Step::RepackAround(mut numbers) => {
+                numbers.sort_unstable();
+                let last = numbers.pop().expect("there is one");
+                let single = numbers.into_iter().map(|it| it..=it);
+                repack_around(&storage, single.chain([last..=last + 100]));
+            }
             Step::Limit(is_memory_tight, is_disk_tight) => {
                 storage.fit_caches(if is_memory_tight { 4096 } else { 1 << 20 });
                 storage.fit_space(Space { quota_bytes: None, is_disk_tight });
@@ -306,6 +328,27 @@ fn rows_take_little_space_and_give_it_back() {
             storage.used_bytes()
         );
     }
+}
+
+#[test]
+fn a_repack_around_rows_frees_their_blocks_and_no_others() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = packed(dir.path());
+    let put = |at| Write::put(Table::Rows, row_key(at), row(at, 3));
+    apply(&storage, (1..=40_000).map(put).collect());
+    flush(&storage);
+    let deleted = || (1..=40_000).filter(|at| at % 10 > 0);
+    let delete =
+        |txn: &mut WriteTxn<'_>| deleted().for_each(|at| txn.delete(Table::Rows, &row_key(at)));
+    storage.maintenance(delete).expect("written");
+    let full = storage.used_bytes();
+
+    repack_around(&storage, deleted().take_while(|at| *at < 20_000).map(|at| at..=at));
+    let percent = storage.used_bytes() * 100 / full;
+    assert!((50..62).contains(&percent), "{percent} % are left");
+    repack_around(&storage, [20_000..=50_000]);
+    let percent = storage.used_bytes() * 100 / full;
+    assert!(percent < 15, "{percent} % are left");
 }
 
 #[test]
