@@ -181,7 +181,8 @@ impl Driver {
             let _ = reports.send(Event::Wal(report));
         });
 
-        let store_writer = StoreWriter::new(runtime, stores.clone(), events.clone(), &settings);
+        let store_writer =
+            StoreWriter::new(runtime, stores.clone(), &machine.reader(), events.clone(), &settings);
         let pending_requests = PendingRequests::new(runtime, &settings);
         let reading = runtime.worker("read snapshot");
         Ok(Self {

@@ -24,7 +24,10 @@ use super::identity::{self, DirectoryId};
 use super::{BootError, LOG_MARK, RESTORED_MARK, findings, io, is_unused, quarantine, salvage};
 
 /// The small files that describe the member's data, and must never be applied to other data.
-pub(super) const RECORDS: [&str; 3] = [findings::FILE, "rebuild", "scrub"];
+pub(super) const RECORDS: [&str; 4] = [findings::FILE, "rebuild", "scrub", SPANS_FILE];
+
+/// The file in `snap` for [`Store::take_spans_file`](crate::mvcc::Store::take_spans_file).
+const SPANS_FILE: &str = "spans";
 
 /// The paths of a data directory.
 #[derive(Clone, Debug)]
@@ -48,6 +51,11 @@ impl DataDirPaths {
     /// Returns the folder of the store, the store id and the small files about the data.
     pub fn snap(&self) -> PathBuf {
         self.member.join("snap")
+    }
+
+    /// Returns the file that summarises the rows for the next compaction.
+    pub fn spans(&self) -> PathBuf {
+        self.snap().join(SPANS_FILE)
     }
 
     /// Returns the file with the store id.

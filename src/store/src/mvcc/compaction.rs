@@ -12,7 +12,8 @@
 //!    in `Keys`, unless the key was written again. So the work depends on the number of rows
 //!    between the two compactions, not on the size of the store.
 //! 3. *Repack*: look at the new blocks and at those that have just lost rows, and rewrite the ones
-//!    that are worth it. Near the quota or after a restart, it looks at all blocks.
+//!    that are worth it. It looks at all blocks near the quota, after very many deletions, and if
+//!    a restart has interrupted the compaction.
 //!
 //! Invariants
 //! - Only durable compactions are carried out physically. The compaction is read from LMDB itself,
@@ -43,7 +44,7 @@ use mainstay_types::Revision;
 use super::codec::{self, Body};
 use super::hash::{HashKv, Present, Remembered, Rows, head_weight};
 use super::read_view::{Corruption, decode_head, decode_state};
-use super::spans::Spans;
+use super::spans::{Spans, Tag};
 use super::store::{Inner, Store};
 
 /// In `Meta`, followed by the revision of a compaction that is not physically complete. The value
@@ -60,6 +61,9 @@ const META_FINISHED_COMPACTION: &[u8] = b"mvcc/scrubbed";
 
 /// The number of compactions whose hashes are remembered. It is the same as in etcd.
 const HASHES_MAX: usize = 10;
+
+/// With this many removed old rows, a repack looks at all blocks instead of remembering more.
+const REMOVED_OLD_MAX: usize = 200_000;
 
 /// A step ends when it has copied this many bytes of deleted keys.
 const KEY_BYTES_MAX: usize = 1 << 20;
@@ -180,6 +184,8 @@ pub(super) struct PhysicalCompaction {
     resumed: Option<Revision>,
     /// What the last hash has left for the next one.
     spans: Option<Arc<Spans>>,
+    /// Whether `spans` have changed since the last call of [`Store::take_spans_file`].
+    has_new_spans: bool,
 }
 
 /// The phase of the current compaction, with the position at which it resumes.
@@ -273,8 +279,15 @@ impl PhysicalCompaction {
         Some(Remembered::Computable(*compaction))
     }
 
+    /// Returns the spans, unless a later compaction may have deleted some of their rows.
+    pub(super) fn intact_spans(&self) -> Option<Arc<Spans>> {
+        self.spans.clone().filter(|spans| self.deleting <= Some(spans.revision))
+    }
+
     fn plan_repack(&mut self, txn: &WriteTxn<'_>, compaction: Compaction) -> Work {
-        if txn.is_short_of_space() || Some(compaction.revision) <= self.resumed {
+        let knows_removed =
+            Some(compaction.revision) > self.resumed && self.removed_old.len() < REMOVED_OLD_MAX;
+        if txn.is_short_of_space() || !knows_removed {
             return Work::RepackAll(RowKey::default());
         }
         self.removed_old.sort_unstable();
@@ -363,6 +376,37 @@ impl Store {
     /// Returns the hashes of the latest compactions that have been computed so far, newest first.
     pub fn compaction_hashes(&self) -> Vec<HashKv> {
         self.inner.physical_compaction().hashes.values().rev().copied().collect()
+    }
+
+    /// Returns a summary of the rows, once after each compaction's hash of a store that is not
+    /// small. With [`Store::load_spans_file`], it spares the next start from reading all rows.
+    pub fn take_spans_file(&self) -> Option<Vec<u8>> {
+        let mut physical_compaction = self.inner.physical_compaction();
+        if !physical_compaction.has_new_spans {
+            return None;
+        }
+        physical_compaction.has_new_spans = false;
+        let spans = physical_compaction.spans.clone()?;
+        drop(physical_compaction);
+        spans.encode(self.spans_tag()?)
+    }
+
+    /// Uses a result of [`Store::take_spans_file`], if it is intact and belongs to this store's
+    /// newest hash. Call it on the storage worker.
+    pub fn load_spans_file(&self, file: &[u8]) {
+        if let Some(spans) = self.spans_tag().and_then(|tag| Spans::decode(file, tag)) {
+            self.inner.physical_compaction().spans = Some(Arc::new(spans));
+        }
+    }
+
+    fn spans_tag(&self) -> Option<Tag> {
+        let newest = *self.compaction_hashes().first()?;
+        Some(Tag {
+            revision: Revision(newest.hash_revision),
+            hash: newest.hash,
+            keyless: self.inner.keyless,
+            loaded: self.storage().loaded().map_or(0, |it| it.index.0),
+        })
     }
 
     /// Tells whether there is a compaction whose rows are not all removed.
@@ -454,6 +498,7 @@ impl Store {
         txn.put(Table::Meta, &key, &value(&key, compaction.previous, Some(hash.hash)));
         physical_compaction.hashes.insert(revision, hash);
         physical_compaction.spans = rows.into_spans().map(Arc::new);
+        physical_compaction.has_new_spans = true;
         while physical_compaction.hashes.len() > HASHES_MAX {
             let (old, _) = physical_compaction.hashes.pop_first().expect("there are more than ten");
             txn.delete(Table::Meta, &meta_key(META_HASH, old));
@@ -501,8 +546,10 @@ impl Store {
         let mut physical_compaction = self.inner.physical_compaction();
         physical_compaction.removed += removed;
         physical_compaction.removed_now += removed;
-        rows.retain(|row| *row < compaction.first_row());
-        physical_compaction.removed_old.append(&mut rows);
+        if physical_compaction.removed_old.len() < REMOVED_OLD_MAX {
+            rows.retain(|row| *row < compaction.first_row());
+            physical_compaction.removed_old.append(&mut rows);
+        }
         if let Some(next) = resume_at {
             physical_compaction.work = Some(Work::Delete(next));
             return Ok(CompactionProgress::More);

@@ -28,9 +28,9 @@
 //! that has not restarted since and whose compactions did not overlap.
 //!
 //! No value is decompressed, because the checksum of its row stands in for it (`crc.rs`). The scan
-//! verifies the checksum of each block, so it still finds damage on the disk. The hash of a
-//! compaction skips the rows that have not changed since the previous one (`spans.rs`), so only the
-//! scrub finds damage in those.
+//! verifies the checksum of each block, so it still finds damage on the disk. A compaction skips
+//! the rows that have not changed since the previous one (`spans.rs`). If the store does not fit
+//! into the page cache, all hashes do, so only the scrub finds damage in those rows.
 //!
 //! A hash also finds missing rows. The scan continues to the newest revision, and the number of
 //! keys that exist according to the rows must be equal to the counted number (see `counts`).
@@ -46,7 +46,7 @@ use super::codec::{self, Body, Head};
 use super::compaction::{Compaction, CompactionGuard, finished_compaction_in};
 use super::crc::{append_body, concatenate};
 use super::read_view::{Corruption, GapCheck, decode_head};
-use super::spans::{Span, Spans};
+use super::spans::{RowSet, Span, Spans};
 use super::store::{Inner, Published, Store};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,7 +166,12 @@ impl Store {
         Ok(self.rows_job(Rows::new(compact, revision, present), hold))
     }
 
-    fn rows_job(&self, rows: Rows, hold: CompactionGuard) -> HashJob {
+    fn rows_job(&self, mut rows: Rows, hold: CompactionGuard) -> HashJob {
+        // Members and archivers ask every few minutes, which would keep the disk busy for good.
+        if self.storage().exceeds_page_cache() {
+            let spans = self.inner.physical_compaction().intact_spans();
+            rows.old = spans.filter(|it| Some(it.revision) <= rows.compact).map(OldSpans::new);
+        }
         HashJob {
             state: State::Rows { rows: Box::new(rows), inner: self.inner.clone(), _hold: hold },
         }
@@ -274,22 +279,33 @@ pub(super) struct Rows {
     keeping: u32,
     /// The running hash with the `superseded` rows. See `hash` for when it is used.
     keeping_all: u32,
+    old: Option<OldSpans>,
     /// Only the compaction itself has this, and not a request for its hash.
-    shortcut: Option<Shortcut>,
+    new: Option<NewSpans>,
 }
 
-/// The state with which a compaction's hash uses the spans of the previous compaction, and builds
-/// those for the next one.
+/// The spans of a compaction at or below `Rows::compact`, which stand in for their rows.
 #[derive(Debug)]
-struct Shortcut {
-    old: Option<Arc<Spans>>,
-    /// The number of the next span of `old`.
+struct OldSpans {
+    spans: Arc<Spans>,
+    /// The number of the next span.
     at: usize,
     /// The end of the span that is being read, because it has lost a row.
     reads_until: Option<RowId>,
+}
+
+impl OldSpans {
+    fn new(spans: Arc<Spans>) -> Self {
+        Self { spans, at: 0, reads_until: None }
+    }
+}
+
+/// The spans that a compaction builds for later hashes.
+#[derive(Debug)]
+struct NewSpans {
+    spans: Spans,
     /// Rows above the previous compact revision that were replaced up to the new one.
-    replaced: Vec<RowId>,
-    new: Spans,
+    replaced: RowSet,
 }
 
 impl Rows {
@@ -313,7 +329,8 @@ impl Rows {
             keeps_other: false,
             keeping: seed(),
             keeping_all: seed(),
-            shortcut: None,
+            old: None,
+            new: None,
         }
     }
 
@@ -328,23 +345,20 @@ impl Rows {
         present: Present,
         old: Option<Arc<Spans>>,
     ) -> Self {
-        let shortcut = Shortcut {
-            old: old.filter(|old| Some(old.revision) == compaction.previous),
-            at: 0,
-            reads_until: None,
-            replaced: Vec::new(),
-            new: Spans::new(compaction.revision),
-        };
         Self {
             learning: true,
-            shortcut: Some(shortcut),
+            old: old.filter(|it| Some(it.revision) == compaction.previous).map(OldSpans::new),
+            new: Some(NewSpans {
+                spans: Spans::new(compaction.revision),
+                replaced: RowSet::default(),
+            }),
             ..Self::of_compaction(compaction, present)
         }
     }
 
     /// Returns the spans for the next compaction, after a complete scan.
     pub(super) fn into_spans(self) -> Option<Spans> {
-        self.shortcut.map(|shortcut| shortcut.new)
+        self.new.map(|new| new.spans)
     }
 
     /// Returns the result of a complete scan.
@@ -438,20 +452,22 @@ impl Rows {
         if self.learning {
             return Stretch::Rest;
         }
-        let Some(shortcut) = &mut self.shortcut else { return Stretch::Rest };
-        if let Some(end) = shortcut.reads_until.filter(|end| *next < *end) {
+        let Some(old) = &mut self.old else { return Stretch::Rest };
+        if let Some(end) = old.reads_until.filter(|end| *next < *end) {
             return Stretch::Until(end);
         }
-        let Some(old) = &shortcut.old else { return Stretch::Rest };
-        let Some(span) = old.get(shortcut.at) else { return Stretch::Rest };
-        let end = old.end_of(shortcut.at);
-        shortcut.at += 1;
-        if self.superseded.last().is_some_and(|row| *row < end) {
-            shortcut.reads_until = Some(end);
+        let Some(span) = old.spans.get(old.at) else { return Stretch::Rest };
+        let end = old.spans.end_of(old.at);
+        old.at += 1;
+        let has_one = |rows: &[RowId]| rows.last().is_some_and(|row| *row < end);
+        if has_one(&self.superseded) || has_one(&self.gone) {
+            old.reads_until = Some(end);
             return Stretch::Until(end);
         }
 
-        shortcut.new.push(span);
+        if let Some(new) = &mut self.new {
+            new.spans.push(span);
+        }
         self.keeping = concatenate(self.keeping, span.crc, span.bytes);
         self.keeping_all = concatenate(self.keeping_all, span.crc, span.bytes);
         self.alive += i64::from(span.keys);
@@ -484,9 +500,6 @@ impl Rows {
         self.gap_check = self.new_gap_check(inner);
         self.gone.sort_unstable_by(|a, b| b.cmp(a));
         self.superseded.sort_unstable_by(|a, b| b.cmp(a));
-        if let Some(shortcut) = &mut self.shortcut {
-            shortcut.replaced.sort_unstable_by(|a, b| b.cmp(a));
-        }
         self.learning = false;
         self.next = Some(RowId::new(Revision(0), 0));
     }
@@ -499,8 +512,8 @@ impl Rows {
             self.gone.push(prev);
         } else if Some(prev.main) <= self.compact {
             self.superseded.push(prev);
-        } else if let Some(shortcut) = &mut self.shortcut {
-            shortcut.replaced.push(prev);
+        } else if let Some(new) = &mut self.new {
+            new.replaced.insert(prev);
         }
     }
 
@@ -524,14 +537,15 @@ impl Rows {
         }
         self.add(id, row.tombstone, |crc| append_body(crc, id, head), keep);
 
-        if let Some(shortcut) = &mut self.shortcut {
-            let is_replaced = take_row(&mut shortcut.replaced, id);
-            if keep && !row.tombstone && !is_replaced {
-                let empty = keyless_span(id);
-                let crc = append_body(empty.crc, id, head);
-                let bytes = empty.bytes + (row.body.len() + head.omitted) as u64;
-                shortcut.new.push(Span { first: id, crc, bytes, keys: 1 });
-            }
+        if let Some(new) = &mut self.new
+            && keep
+            && !row.tombstone
+            && !new.replaced.contains(id)
+        {
+            let empty = keyless_span(id);
+            let crc = append_body(empty.crc, id, head);
+            let bytes = empty.bytes + (row.body.len() + head.omitted) as u64;
+            new.spans.push(Span { first: id, crc, bytes, keys: 1 });
         }
         Ok(())
     }
@@ -544,8 +558,8 @@ impl Rows {
         if is_passed && !self.learning && id.main <= self.revision {
             self.keeps_other = true;
             self.add(id, /* tombstone */ false, |crc| crc, /* keep */ true);
-            if let Some(shortcut) = &mut self.shortcut {
-                shortcut.new.push(keyless_span(id));
+            if let Some(new) = &mut self.new {
+                new.spans.push(keyless_span(id));
             }
         }
     }

@@ -37,7 +37,7 @@ impl Inventory {
                 ["lock" | "db" | "db.new" | "db.replaced"]
                 | ["wal", "lock" | "OWNER"]
                 | ["store", "CURRENT" | "OWNER"] => {}
-                ["repair" | "scrub"] | [_, "quarantine", ..] => {}
+                ["repair" | "scrub" | "spans"] | [_, "quarantine", ..] => {}
                 // After an import, etcd's files remain.
                 ["switch", "ballot" | "objection"] => {}
                 ["before-switch", _] | ["wal", "before-switch", _] => {}

@@ -19,13 +19,14 @@
 //! - While the disk is full, nothing is written, because a failed write would stop the member. Only
 //!   if too much is in memory does the member try nevertheless.
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_budget::{Budget, Pool};
 use mainstay_metrics::Metrics;
-use mainstay_runtime::{Instant, Runtime, Worker, buggify};
+use mainstay_runtime::{Disk, Instant, OpenMode, Runtime, Worker, buggify};
 use mainstay_storage::{FlushJob, Space, Storage, StorageError, Unwritten};
 use mainstay_store::machine::{Machine, Reader};
 use mainstay_store::mvcc::{CompactionProgress, Corruption};
@@ -74,6 +75,7 @@ pub(crate) struct StoreWriter {
     is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
     /// Tells a store how much space it has. Only the worker may call it.
     fit_space: Arc<dyn Fn(&Storage) + Send + Sync>,
+    spans: SpansFile,
     /// The batch that waits until the WAL has its entries, or until the disk has space.
     waiting_batch: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
@@ -113,6 +115,29 @@ pub(crate) struct StoreWriter {
     entry_bytes: u64,
 }
 
+/// Keeps the store's summary of its rows for the next start (`mvcc/spans.rs`).
+#[derive(Clone)]
+struct SpansFile {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+}
+
+impl SpansFile {
+    fn read(&self) -> io::Result<Vec<u8>> {
+        let file = self.disk.open(&self.path, OpenMode::Read)?;
+        let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+        file.read_at(&mut bytes, 0)?;
+        Ok(bytes)
+    }
+
+    fn write(&self, bytes: &[u8]) -> io::Result<()> {
+        let mode = if self.disk.exists(&self.path) { OpenMode::Write } else { OpenMode::Create };
+        let file = self.disk.open(&self.path, mode)?;
+        file.write_at(bytes, 0)?;
+        file.set_len(bytes.len() as u64)
+    }
+}
+
 /// A successful compaction step.
 #[derive(Debug)]
 pub struct CompactionStepDone {
@@ -146,6 +171,7 @@ impl StoreWriter {
     pub(crate) fn new(
         runtime: &Runtime,
         stores: PathBuf,
+        reader: &Reader,
         events: mpsc::UnboundedSender<Event>,
         settings: &Settings,
     ) -> Self {
@@ -164,9 +190,16 @@ impl StoreWriter {
             storage.fit_space(Space { quota_bytes, is_disk_tight });
         });
 
+        let worker = runtime.worker("store");
+        let spans = SpansFile { disk: runtime.disk(), path: settings.repairs.paths.spans() };
+        let saved = spans.clone();
+        let store = reader.store();
+        worker.run(move || store.load_spans_file(&saved.read().unwrap_or_default()));
+
         let runtime = runtime.clone();
         Self {
-            worker: runtime.worker("store"),
+            worker,
+            spans,
             events,
             is_full,
             fit_space,
@@ -444,6 +477,7 @@ impl StoreWriter {
         let clock = self.clock.clone();
         let is_full = self.is_full.clone();
         let metrics = self.metrics.clone();
+        let spans = self.spans.clone();
         self.worker.run(move || {
             if is_full(0) {
                 let _ = events.send(Event::DiskFull(None));
@@ -455,6 +489,10 @@ impl StoreWriter {
             fit_space(storage);
             let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
             let done = metrics.store_waits.during(|| clock().0, step);
+            if let Some(file) = store.take_spans_file().filter(|file| !is_full(file.len())) {
+                // After an error or a crash, a start only has to read all rows once.
+                let _ = spans.write(&file);
+            }
             let done = compaction_outcome(done).map(|progress| CompactionStepDone {
                 progress,
                 took: clock() - began,
