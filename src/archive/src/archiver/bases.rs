@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mainstay_etcdfile::rows::MetaBucket;
 use mainstay_etcdfile::{self as etcdfile, Image};
+use mainstay_proto::etcdserverpb::StatusRequest;
 use mainstay_runtime::{DiskFile, Instant};
 use tracing::{error, info};
 
@@ -35,6 +36,10 @@ const EARLIER_MAX: usize = 64;
 
 /// The longest wait for the next byte of a backup.
 const STALL_LIMIT: Duration = Duration::from_secs(120);
+
+/// Mainstay reads its whole store before the first byte, to lay the file out. We allow for a disk
+/// this slow, which gives a store of 30 GB another 100 minutes.
+const LAYOUT_BYTES_PER_SECOND: u64 = 5_000_000;
 
 impl WriterEpoch<'_> {
     /// Makes a base (a full backup) whenever one is needed. It starts once this writer has stored
@@ -335,13 +340,15 @@ impl WriterEpoch<'_> {
         let stalled = |_| Error::Cluster("the backup has stalled".into());
         let file = scratch()?;
         let mut time_ms = None;
-        let mut snapshot = client
-            .unless_silent(STALL_LIMIT, client.snapshot(CALL_LIMIT))
-            .await
-            .map_err(stalled)??;
+        let store_bytes = client.status(StatusRequest {}, Some(CALL_LIMIT)).await?.db_size;
+        let layout_seconds = store_bytes.unsigned_abs() / LAYOUT_BYTES_PER_SECOND;
+        let mut limit = STALL_LIMIT + Duration::from_secs(layout_seconds);
+        let mut snapshot =
+            client.unless_silent(limit, client.snapshot(CALL_LIMIT)).await.map_err(stalled)??;
         while let Some(piece) =
-            client.unless_silent(STALL_LIMIT, snapshot.next()).await.map_err(stalled)??
+            client.unless_silent(limit, snapshot.next()).await.map_err(stalled)??
         {
+            limit = STALL_LIMIT;
             time_ms.get_or_insert(self.archiver.wall_ms());
             let file = file.clone();
             offload(base_worker, move || file.append(&piece.blob)).await?;
