@@ -2,7 +2,8 @@
 //!
 //! Each member gets its own file system in an image file, which requires permission to mount. The
 //! `FIFREEZE` ioctl blocks all writes to a file system until `FITHAW`: freezing it repeatedly
-//! emulates a slow disk, and leaving it frozen emulates a hung one.
+//! emulates a slow disk, and leaving it frozen emulates a hung one. The images are in memory by
+//! default, because images on one real disk wait for each other's syncs.
 //!
 //! The probe client (see `neighbours.rs`) always connects to a member with a healthy disk.
 
@@ -36,10 +37,12 @@ impl Bench {
                     [self.options.server.clone(), self.options.reference.clone()].iter().zip(NAMES)
                 {
                     let own = directory.join(format!("{case} {who}").replace(' ', "-"));
+                    let images = tempfile::tempdir_in(&self.options.disk_images)?;
                     let mut disks = Vec::new();
                     for member in 0..3 {
                         let at = own.join(format!("m{member}/data"));
-                        let disk = Disk::create(&own.join(format!("{member}.img")), &at, 2 << 30);
+                        let image = images.path().join(format!("{member}.img"));
+                        let disk = Disk::create(&image, &at, 2 << 30);
                         match disk {
                             Ok(disk) => disks.push(disk),
                             Err(error) => {

@@ -167,7 +167,7 @@ fn up_to(bytes: u64, writes: impl Iterator<Item = Write>) -> impl Iterator<Item 
     })
 }
 
-fn free_bytes(directory: &Path) -> Result<u64> {
+pub(super) fn free_bytes(directory: &Path) -> Result<u64> {
     let output = Command::new("df").args(["-B1", "--output=avail"]).arg(directory).output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let number = text.split_whitespace().last().and_then(|it| it.parse().ok());

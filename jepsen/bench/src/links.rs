@@ -79,7 +79,7 @@ impl Bench {
 
 /// Starts a relay in front of the member's peer port, and makes the member advertise the relay's
 /// address.
-fn put_behind_relay(plan: &mut Plan, link: &Link) -> Result<Relay> {
+pub(super) fn put_behind_relay(plan: &mut Plan, link: &Link) -> Result<Relay> {
     let relay = Relay::start(plan.peer_url.trim_start_matches("http://"), link)?;
     plan.peer_url = format!("http://{}", relay.address);
     plan.arguments.retain(|flag| !flag.starts_with("--initial-advertise-peer-urls"));
@@ -87,7 +87,7 @@ fn put_behind_relay(plan: &mut Plan, link: &Link) -> Result<Relay> {
     Ok(relay)
 }
 
-async fn status(plan: &Plan) -> Result<pb::StatusResponse> {
+pub(super) async fn status(plan: &Plan) -> Result<pb::StatusResponse> {
     let mut client = MaintenanceClient::new(plan.endpoint.connect(Duration::from_secs(1)).await?);
     Ok(tokio::time::timeout(Duration::from_secs(1), client.status(pb::StatusRequest {}))
         .await??

@@ -10,6 +10,7 @@
 //! limited by their combined CPU use. The server's CPU time per operation is the figure that
 //! carries over to other machines.
 
+mod arbiter;
 mod cases;
 mod corpus;
 mod disks;
@@ -21,6 +22,7 @@ mod pauses;
 mod production;
 mod relay;
 mod repair_timing;
+mod sizing;
 mod space;
 mod store;
 mod subject;
@@ -34,6 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use arbiter::ARBITER_CASE;
 use clap::Parser;
 use corpus::Corpus;
 use disks::DISK_CASE;
@@ -44,6 +47,7 @@ use neighbours::NEIGHBOUR_CASE;
 use pauses::PAUSE_CASE;
 use production::PRODUCTION_CASE;
 use repair_timing::{REPAIR_CASE, SCRUB_CASE};
+use sizing::SIZING_CASE;
 use space::SPACE_CASE;
 use subject::Subject;
 use volumes::{Profile, VOLUME_CASE, Values};
@@ -81,6 +85,9 @@ struct Options {
     /// How long a member's disk stays slow or hung in the disk cases, in seconds.
     #[arg(long, default_value_t = 60)]
     disk_seconds: u64,
+    /// Where the disk cases keep the images of the members' disks.
+    #[arg(long, default_value = "/dev/shm")]
+    disk_images: PathBuf,
     /// Store size in MB for the pause cases (writes during a backup or a defragmentation).
     #[arg(long, default_value_t = 1_000)]
     pause_megabytes: u64,
@@ -115,6 +122,13 @@ struct Options {
     /// Memory limit in MB for each Mainstay member in the large case.
     #[arg(long, default_value_t = 1_000)]
     large_memory_megabytes: u64,
+    /// Number of members in the sizing case, 1 or 3. That case runs only with --only, and takes its
+    /// sizes from the two flags above.
+    #[arg(long, default_value_t = 1)]
+    sizing_members: usize,
+    /// Time limit for each step of the sizing case, in seconds.
+    #[arg(long, default_value_t = 1800)]
+    sizing_step_seconds: u64,
     /// Where the large case puts its new member if --directory has too little free space.
     #[arg(long)]
     spare_directory: Option<PathBuf>,
@@ -243,6 +257,8 @@ impl Bench {
             LINK_CASE,
             REPAIR_CASE,
             SCRUB_CASE,
+            SIZING_CASE,
+            ARBITER_CASE,
         ];
         if !self.only_filter_mentions(&others) {
             let ours =
@@ -269,6 +285,8 @@ impl Bench {
         self.links(directory).await?;
         self.repairs(directory).await?;
         self.scrub(directory).await?;
+        self.arbiter(directory).await?;
+        self.sizing(directory).await?;
         let only = self.options.only.as_deref().unwrap_or_default();
         ensure!(!self.rows.is_empty(), "no case whose name contains {only:?} was measured");
         Ok(())

@@ -32,7 +32,7 @@ const SLICE: Duration = Duration::from_secs(2);
 impl Bench {
     /// Creates the cgroup for `case`. Returns `None` if the case is not selected, or (with a
     /// SKIPPED note) if the cgroup cannot be created.
-    fn group_for(&mut self, case: &str, make: fn() -> Result<Cgroup>) -> Option<Cgroup> {
+    pub(super) fn group_for(&mut self, case: &str, make: fn() -> Result<Cgroup>) -> Option<Cgroup> {
         let group = self.wants(case).then(make)?;
         group.map_err(|error| self.notes.push(format!("SKIPPED: {case}, because {error:#}"))).ok()
     }

@@ -272,7 +272,7 @@ impl Bench {
 
 /// Compacts periodically for `time`, each time up to the revision seen one period earlier. Returns
 /// the number of failed compactions.
-async fn compact_meanwhile(subject: &Subject, time: Duration) -> Result<u64> {
+pub(super) async fn compact_meanwhile(subject: &Subject, time: Duration) -> Result<u64> {
     let period = COMPACTION_PERIOD.min(time / 4);
     let end = Instant::now() + time;
     let mut compacted = 0;
