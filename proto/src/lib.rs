@@ -117,5 +117,8 @@ pub mod grpc {
 pub use grpc::health::v1 as health;
 pub use mainstay::{admin, internal};
 
+/// The metadata with which a `MemberList` request asks for the client URLs of arbiters too.
+pub const ALL_URLS_HEADER: &str = "mainstay-all-urls";
+
 // prost derives this only for messages without a list of other messages.
 impl Eq for internal::RevocationChange {}

@@ -3,6 +3,7 @@
 //! A scenario runs like a seed (on a fresh thread, in its own simulation, with its history
 //! checked), but follows a script instead of the nemesis and the random workload.
 
+mod arbiter;
 pub mod archive;
 mod changed_password;
 mod changing_lease;
@@ -166,6 +167,9 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("fence", fence::run),
     ("one-round-trip", forwarded_reads::one_round_trip),
     ("read-replica", forwarded_reads::read_replica),
+    ("arbiter", arbiter::run),
+    ("arbiter-in-the-middle", arbiter::in_the_middle),
+    ("arbiter-alone", arbiter::alone),
     ("upgrade", upgrade::run),
     ("lost-writes", lost_writes::run),
     ("disk-full-of-free-pages", disks::full_disk::free_pages),

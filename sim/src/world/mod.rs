@@ -162,6 +162,11 @@ pub const COMPARING_SEED: u64 = 1;
 
 /// Members run with `--read-replica` when the seed is a multiple of this number.
 pub const READ_REPLICA_SEED: u64 = 2;
+
+/// The member `m3` runs with `--arbiter` when `seed % ARBITERS` has this value.
+pub const ARBITER_SEED: u64 = 4;
+const ARBITERS: u64 = 5;
+
 /// In runs with a foreign cluster, the number of its members that we start. Its `--initial-cluster`
 /// names one of our members as the third, so they keep dialling that member.
 pub(crate) const FOREIGN_MEMBERS: usize = 2;
@@ -307,6 +312,12 @@ impl World {
     /// Returns `true` if the learners of this run serve clients (`--read-replica`).
     pub fn has_read_replicas(&self) -> bool {
         self.plan.seed % READ_REPLICA_SEED == 0
+    }
+
+    /// Returns `true` if the member called `name` runs with `--arbiter`. Runs with limits have
+    /// none, because they fail on any second election, and an arbiter may win the first one.
+    pub fn is_arbiter(&self, name: &str) -> bool {
+        name == "m3" && self.plan.seed % ARBITERS == ARBITER_SEED && self.plan.limits.is_none()
     }
 
     /// Returns the value of `--initial-cluster-token`.

@@ -180,6 +180,9 @@ impl World {
         let mut args = vec!["mainstay".to_owned()];
         args.extend(flags.map(|(flag, value)| format!("--{flag}={value}")));
         args.push(format!("--auto-repair={}", lock(&slot.state).auto_repair));
+        if self.is_arbiter(name) {
+            args.push("--arbiter".to_owned());
+        }
         if let Some((mode, retention)) = &tuning.auto_compaction {
             args.push(format!("--auto-compaction-mode={mode}"));
             args.push(format!("--auto-compaction-retention={retention}"));

@@ -71,8 +71,6 @@ calls! {
     lease_time_to_live = LeaseClient(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse, Reads;
     /// Lists the leases.
     lease_leases = LeaseClient(LeaseLeasesRequest) -> LeaseLeasesResponse, Reads;
-    /// Lists the members.
-    member_list = ClusterClient(MemberListRequest) -> MemberListResponse, Reads;
     /// Adds a member.
     member_add = ClusterClient(MemberAddRequest) -> MemberAddResponse, Writes;
     /// Removes a member.
@@ -142,6 +140,27 @@ calls! {
 }
 
 impl Client {
+    /// Lists the members. Unlike other clients, this one also gets the client URLs of arbiters,
+    /// because the tools must reach every member.
+    ///
+    /// # Errors
+    /// When the server rejects the request, there is no response, or `limit` has passed.
+    pub async fn member_list(
+        &self,
+        request: MemberListRequest,
+        limit: Option<Duration>,
+    ) -> Result<MemberListResponse, Error> {
+        self.check_size(&request)?;
+        self.run(Effect::Reads, limit, |channel: Channel, token| {
+            let mut client = ClusterClient::new(channel)
+                .max_decoding_message_size(self.shared.receive_bytes_max);
+            let mut request = signed(self.bounded(request, limit), token);
+            request.metadata_mut().insert(mainstay_proto::ALL_URLS_HEADER, 1_u64.into());
+            async move { client.member_list(request).await }
+        })
+        .await
+    }
+
     /// Builds a request with `limit` as its `grpc-timeout`, so that the server stops when the
     /// caller gives up. A `patient` client sends no timeout, because its `limit` only bounds idle
     /// time.

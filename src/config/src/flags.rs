@@ -141,7 +141,7 @@ impl Slot {
 }
 
 /// Our own flags, for choices that etcd does not offer.
-pub(super) const OURS: &str = "at audit-ignore audit-log audit-reads audit-strict \
+pub(super) const OURS: &str = "arbiter at audit-ignore audit-log audit-reads audit-strict \
     auto-defrag auto-disarm-nospace auto-repair backup-count backup-dir backup-interval \
     enable-status-page failure-domain from-snapshot \
     etcd-programs format-level-max founder from-archive join memory-budget-bytes read-replica \
@@ -345,6 +345,9 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("read-replica", MEMBER, Bool(|r| &mut r.read_replica), Fills("read_replica"),
         "While this member is a learner, serve watches and linearizable reads, forward writes, \
          and report ready."),
+    flag("arbiter", MEMBER, Bool(|r| &mut r.arbiter), Fills("arbiter"),
+        "Vote and store all data, but lead only until another voter can, and keep this member's \
+         client URLs from clients."),
     flag("auto-repair", MEMBER, Bool(|r| &mut r.auto_repair), Fills("auto_repair"),
         "Repair a damaged, lost or diverged data directory without an operator, whenever that is \
          safe."),

@@ -99,6 +99,7 @@ raw! {
     auto_defrag: bool = true,
     auto_repair: bool = true,
     read_replica: bool = false,
+    arbiter: bool = false,
     join: bool = false,
     founder: String = "",
     auto_disarm_nospace: bool = true,

@@ -341,6 +341,7 @@ fn assemble(
         auto_defrag: raw.auto_defrag,
         auto_repair: raw.auto_repair,
         read_replica: raw.read_replica,
+        arbiter: raw.arbiter,
         join: raw.join && !is_founder,
         is_founder,
         drops_v2_keys: raw.v2_deprecation.iter().any(|it| it == DROP_V2_KEYS),

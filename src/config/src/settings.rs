@@ -128,6 +128,8 @@ pub struct Config {
     pub auto_repair: bool,
     /// Whether this member serves all requests while it is a learner.
     pub read_replica: bool,
+    /// Whether this member gives up the leadership as soon as it can, and is hidden from clients.
+    pub arbiter: bool,
     /// Whether a member without data always waits to join a running cluster, and never bootstraps
     /// one, regardless of the other settings.
     pub join: bool,

@@ -45,6 +45,20 @@ impl Api {
     fn cluster_header(&self) -> Option<pb::ResponseHeader> {
         self.header(Revision(0))
     }
+
+    /// Returns the members as clients see them. Arbiters have no client URLs there, because etcd's
+    /// clients can take their endpoints from this list. The exception is a list without any other
+    /// voter's URL, as after a recovery from the arbiter: such a client would never connect again.
+    fn listed(&self, mut members: Vec<Member>) -> Vec<pb::Member> {
+        let is_arbiter = |member: &Member| self.handle.is_arbiter(member.id);
+        let serves = |it: &Member| !it.learner && !it.client_urls.is_empty() && !is_arbiter(it);
+        if members.iter().any(serves) {
+            for member in members.iter_mut().filter(|it| is_arbiter(it)) {
+                member.client_urls.clear();
+            }
+        }
+        convert_all(members)
+    }
 }
 
 #[tonic::async_trait]
@@ -63,7 +77,7 @@ impl Cluster for Api {
         Ok(Response::new(pb::MemberAddResponse {
             header: self.cluster_header(),
             member: Some(convert(member)),
-            members: convert_all(members),
+            members: self.listed(members),
         }))
     }
 
@@ -76,7 +90,7 @@ impl Cluster for Api {
         let members = self.admin(&caller).await?.member_remove(id).await.map_err(fail)?;
         Ok(Response::new(pb::MemberRemoveResponse {
             header: self.cluster_header(),
-            members: convert_all(members),
+            members: self.listed(members),
         }))
     }
 
@@ -96,7 +110,7 @@ impl Cluster for Api {
             self.admin(&caller).await?.member_update(id, request.peer_urls).await.map_err(fail)?;
         Ok(Response::new(pb::MemberUpdateResponse {
             header: self.cluster_header(),
-            members: convert_all(members),
+            members: self.listed(members),
         }))
     }
 
@@ -105,12 +119,14 @@ impl Cluster for Api {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
+        let wants_all_urls = request.metadata().contains_key(mainstay_proto::ALL_URLS_HEADER);
         if request.into_inner().linearizable {
             self.handle.read_barrier(&caller).await.map_err(fail)?;
         }
+        let members = self.handle.members(&caller).map_err(fail)?;
         Ok(Response::new(pb::MemberListResponse {
             header: self.cluster_header(),
-            members: convert_all(self.handle.members(&caller).map_err(fail)?),
+            members: if wants_all_urls { convert_all(members) } else { self.listed(members) },
         }))
     }
 
@@ -123,7 +139,7 @@ impl Cluster for Api {
         let members = self.admin(&caller).await?.member_promote(id).await.map_err(fail)?;
         Ok(Response::new(pb::MemberPromoteResponse {
             header: self.cluster_header(),
-            members: convert_all(members),
+            members: self.listed(members),
         }))
     }
 }

@@ -234,4 +234,8 @@ impl PeerCalls for Forward {
     fn connected(&self) -> BTreeMap<NodeId, Instant> {
         self.transport.connected()
     }
+
+    fn is_arbiter(&self, member: NodeId) -> bool {
+        self.transport.is_arbiter(member)
+    }
 }

@@ -145,7 +145,11 @@ impl Peer for PeerApi {
         let membership = reader.members();
         let levels = Levels::of(&self.local);
         let settings = self.local.agreement().own().into_iter();
+        let connected = self.local.cluster().connected();
+        let is_reached = |id: &NodeId| *id == self.local.id() || connected.contains_key(id);
+        let reached = membership.voters().filter(is_reached).count();
         Ok(Response::new(wire::DescribeResponse {
+            lacks_quorum: reached <= membership.voters().count() / 2,
             cluster_id: self.local.cluster_id().0,
             member_id: self.local.id().0,
             leader_id: state.leader.map_or(0, |leader| leader.0),

@@ -120,6 +120,10 @@ impl Seen {
         self.scrape()?.label("mainstay_flag_info", Some(("flag", &[name])), "value")
     }
 
+    pub(crate) fn is_arbiter(&self) -> bool {
+        self.flag("arbiter").is_some()
+    }
+
     /// Tells whether the member is a learner that is meant to stay one.
     pub(crate) fn is_read_replica(&self) -> bool {
         self.member.is_learner && self.flag("read-replica").is_some()

@@ -106,6 +106,8 @@ pub trait PeerCalls: Send + Sync {
     ) -> BoxFuture<'static, Result<(), ServeError>>;
     /// Returns the connected peers, each with the time when its connection was established.
     fn connected(&self) -> BTreeMap<NodeId, Instant>;
+    /// Returns `true` if `member` is known to run with `--arbiter`.
+    fn is_arbiter(&self, member: NodeId) -> bool;
 }
 
 /// The link from one serving thread to the leader and the other members.
@@ -131,6 +133,11 @@ impl ClusterLink {
     /// Returns the connected peers, each with the time when its connection was established.
     pub fn connected(&self) -> BTreeMap<NodeId, Instant> {
         self.peers.connected()
+    }
+
+    /// Returns `true` if `member` is known to run with `--arbiter`.
+    pub fn is_arbiter(&self, member: NodeId) -> bool {
+        self.peers.is_arbiter(member)
     }
 
     /// Asks the other members to report `revision` as progress to their watchers under the prefix

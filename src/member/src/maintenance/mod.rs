@@ -1,6 +1,7 @@
 //! The periodic tasks of a member.
 //!
 //! - [`auto_compaction`] and [`auto_defrag`] keep the store small.
+//! - [`arbiter`] passes an arbiter's leadership on.
 //! - [`auto_backup`] saves backups in a directory.
 //! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
 //! - [`corruption`] compares the keys of the members.
@@ -12,6 +13,7 @@
 //! - [`scrub`] finds and repairs damage on the disk.
 //! - [`health_monitor`] logs why the member cannot do its work.
 
+pub mod arbiter;
 pub mod auto_backup;
 pub mod auto_compaction;
 pub mod auto_defrag;

@@ -129,7 +129,7 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
 }
 
 /// Asks a member about itself, at each of its URLs until it responds.
-async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
+pub(super) async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
     for url in &member.peer_urls {
         let described = describe(local.runtime(), url, local.repairs().tls.as_ref()).await;
         if let Ok(found) = described {

@@ -91,6 +91,8 @@ pub struct Hello {
     /// `Report::origin` of the sender.
     pub origin: Option<HistoryName>,
     pub history: Option<History>,
+    /// Whether the sender runs with `--arbiter`.
+    pub is_arbiter: bool,
 }
 
 /// The receiver of messages and events from a transport.

@@ -84,6 +84,7 @@ pub(super) fn assemble(
         boot,
         origin: None,
         history: None,
+        is_arbiter: config.arbiter,
     };
     let inbox: Arc<dyn Inbox> = Arc::new(PeerInbox::new(
         runtime,
@@ -360,6 +361,9 @@ fn reported_flags(config: &Config) -> Vec<(&'static str, String)> {
 
     let urls = texts(&config.initial_advertise_peer_urls).join(",");
     flags.push(("initial-advertise-peer-urls", urls));
+    if config.arbiter {
+        flags.push(("arbiter", "true".to_owned()));
+    }
     if config.read_replica {
         flags.push(("read-replica", "true".to_owned()));
     }

@@ -8,8 +8,8 @@ use mainstay_member::maintenance::auto_compaction::{self, Retention};
 use mainstay_member::maintenance::corruption::{self, Check};
 use mainstay_member::maintenance::scrub::Scrubber;
 use mainstay_member::maintenance::{
-    Periodic, auto_backup, auto_defrag, disk_monitor, erasure, first_level, health_monitor,
-    identity, old_files, repair_triggers, settings,
+    Periodic, arbiter, auto_backup, auto_defrag, disk_monitor, erasure, first_level,
+    health_monitor, identity, old_files, repair_triggers, settings,
 };
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::datadir::DataDirPaths;
@@ -53,6 +53,9 @@ pub(super) fn start_maintenance(
     if let Some(backups) = config.backups.clone() {
         let task = auto_backup::run(Periodic::new(local), backups, config.name.clone());
         detach(runtime, "auto-backup", task);
+    }
+    if config.arbiter {
+        detach(runtime, "arbiter", arbiter::give_way(Periodic::new(local)));
     }
     if config.auto_defrag {
         detach(runtime, "auto-defrag", auto_defrag::run(Periodic::new(local)));

@@ -173,7 +173,8 @@ impl Transfers {
 }
 
 /// Returns the voter to which this member hands over before it stops, and logs the decision.
-/// Connected voters are preferred, and then the longest log.
+/// Connected voters are preferred, then one that is no arbiter and has all committed entries, and
+/// then the longest log.
 fn choose_transferee(consensus: &Consensus) -> Option<NodeId> {
     let node = consensus.node();
     if node.role() != Role::Leader {
@@ -187,8 +188,10 @@ fn choose_transferee(consensus: &Consensus) -> Option<NodeId> {
 
     let connected = consensus.transport().connected();
     let voters = node.matched().filter(|(id, _)| node.conf_state().is_voter(*id));
-    let best =
-        voters.max_by_key(|&(id, matched)| (connected.contains_key(&id), matched, Reverse(id)));
+    let best = voters.max_by_key(|&(id, matched)| {
+        let would_stay = matched >= node.commit() && !consensus.transport().is_arbiter(id);
+        (connected.contains_key(&id), would_stay, matched, Reverse(id))
+    });
     let Some((transferee, _)) = best else {
         info!(
             local_member_id = hex(node.id()),

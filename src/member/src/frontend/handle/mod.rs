@@ -267,6 +267,11 @@ impl Handle {
         WatchStream::open(self.clone(), caller, due)
     }
 
+    /// Returns `true` if `member` is known to run with `--arbiter`.
+    pub fn is_arbiter(&self, member: NodeId) -> bool {
+        self.local.cluster().is_arbiter(member)
+    }
+
     /// Returns all members of the cluster.
     ///
     /// # Errors

@@ -33,7 +33,7 @@
 mod exchange;
 mod reports;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -128,6 +128,8 @@ struct Inner {
     /// The response streams of the connections that peers have opened. They carry this member's
     /// messages while it cannot dial the peer.
     backs: Mutex<BTreeMap<(NodeId, Lane), BackLink>>,
+    /// The peers whose last handshake had `is_arbiter`.
+    arbiters: Mutex<BTreeSet<NodeId>>,
 }
 
 /// The response stream of a connection that a peer has opened. It is the fallback for sending to
@@ -168,6 +170,7 @@ impl Inner {
             min_version: protocol::version_min(self.inbox.cluster_level()),
             store_id: own.store_id,
             boot: own.boot,
+            is_arbiter: own.is_arbiter,
             release: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
@@ -193,6 +196,11 @@ impl Inner {
         }
 
         self.metrics.peer(hello.member_id).set_release(&wire.release);
+        if hello.is_arbiter {
+            lock(&self.arbiters).insert(hello.member_id);
+        } else {
+            lock(&self.arbiters).remove(&hello.member_id);
+        }
         let committed = hello.history.map(|it| it.position(it.committed)).unwrap_or_default();
         let has_changed = self.repairs.lineage.note_commit(hello.member_id, committed);
         if has_changed {
@@ -300,6 +308,7 @@ fn read_hello(hello: &wire::PeerHello) -> Hello {
         peer_urls: hello.peer_urls.clone(),
         store_id: hello.store_id,
         boot: hello.boot,
+        is_arbiter: hello.is_arbiter,
         origin: HistoryName::new(hello.origin),
         history: hello.history.as_ref().map(Into::into),
     }
@@ -376,6 +385,7 @@ impl Transport {
                 peers: Mutex::default(),
                 introduced: Mutex::default(),
                 backs: Mutex::default(),
+                arbiters: Mutex::default(),
             }),
         }
     }
@@ -615,6 +625,16 @@ impl Transport {
         for (id, address) in addresses {
             peers.entry(id).or_insert_with(|| self.start_peer(id, address));
         }
+    }
+
+    /// Returns `true` if `member` is known to run with `--arbiter`. A peer says so when it
+    /// connects.
+    pub fn is_arbiter(&self, member: NodeId) -> bool {
+        let own = &self.inner.own;
+        if member == own.member_id {
+            return own.is_arbiter;
+        }
+        lock(&self.inner.arbiters).contains(&member)
     }
 
     /// Returns the connected peers, each with the start of its connection.

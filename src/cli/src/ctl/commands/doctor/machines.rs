@@ -348,7 +348,7 @@ fn move_leader(facts: &Facts, finding: &mut Finding, slow: &Seen) {
         status.leader == slow.member.id && status.leader != seen.member.id && !status.is_learner
     });
     if let Some((transferee, _)) =
-        followers.find(|(seen, _)| is_fast(seen) && !facts.is_wrong(seen))
+        followers.find(|(seen, _)| is_fast(seen) && !facts.is_wrong(seen) && !seen.is_arbiter())
     {
         let command = facts.command_at(&slow.endpoint, &format!("move-leader {}", transferee.id()));
         finding.step(format!("Let {} lead", transferee.name()), command);

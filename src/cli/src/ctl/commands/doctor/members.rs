@@ -7,7 +7,7 @@ use mainstay_identity::{CASES, Step, Wait};
 use mainstay_metrics::stats::{Scrape, Stats, units};
 
 use super::Severity::{Error, Note, Warning};
-use super::{Check, Facts, Finding, Gap, peer_ports, quoted, runbook, variable};
+use super::{Check, Facts, Finding, Gap, arbiters, peer_ports, quoted, runbook, variable};
 use crate::ctl::NAME;
 use crate::ctl::probe::{Probe, Seen, Silence};
 use crate::ctl::supervisor::{Action, Supervisor, as_peer_in_pod};
@@ -583,6 +583,7 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     two_histories(facts, check);
     facts.listed()?;
     placement(facts, check);
+    arbiters::sizes(facts, check);
     for seen in &facts.now.members {
         unfinished_change(facts, check, seen);
     }

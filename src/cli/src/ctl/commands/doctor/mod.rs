@@ -18,6 +18,7 @@
 //!   network. The runbook explains that decision.
 //! - No command restarts a working member while another voter is missing.
 
+mod arbiters;
 mod backups;
 mod data;
 mod facts;

@@ -39,6 +39,7 @@ runbooks! {
     MEMORY = "setup.md#clients-are-rejected-for-lack-of-memory",
     NETWORK = "unstable.md#members-cannot-reach-each-other",
     NOSPACE = "nospace.md",
+    ARBITER = "setup.md#an-arbiter-is-too-small",
     PLACEMENT = "setup.md#a-majority-runs-in-one-place",
     REPAIR = "damaged-member.md#a-repair-runs-or-has-ended",
     REPAIR_WAITS = "damaged-member.md#a-repair-waits",

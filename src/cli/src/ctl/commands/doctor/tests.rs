@@ -250,3 +250,22 @@ fn a_recent_rejection_for_lack_of_memory_is_a_finding() {
     });
     assert_eq!(found, ["m2 has rejected clients for lack of memory in the last 5 min."]);
 }
+
+#[test]
+fn an_arbiter_needs_room_only_for_what_the_others_admit() {
+    let with_arbiter = |free: f64, tables: f64| {
+        problems(|at, _, it| {
+            let own = "mainstay_flag_info{flag=\"arbiter\",value=\"true\"} 1";
+            let (flag, free, budget) = if at == 2 { (own, free, 2e8) } else { ("", 1e12, 4e9) };
+            it.scrape = Scrape::parse(&format!(
+                "{flag}\nmainstay_disk_free_bytes {free}\nmainstay_memory_budget_bytes {budget}\n\
+                 etcd_mvcc_db_total_size_in_bytes 0\netcd_server_quota_backend_bytes 2e9\n\
+                 mainstay_memory_used_bytes{{pool=\"tables\"}} {tables}"
+            ));
+        })
+    };
+    assert!(with_arbiter(5e9, 1e7).is_empty());
+    let disk = "The arbiter m3 has 3.0 GB of disk for its store, and needs 4.0 GB.";
+    assert_eq!(with_arbiter(3e9, 1e7), [disk]);
+    assert!(with_arbiter(5e9, 1.5e8)[0].starts_with("The arbiter m3 has a memory budget of"));
+}

@@ -61,6 +61,7 @@ pub(super) fn definition() -> Command {
             "revoke this client's or member's certificates; root and members get new ones",
         ))
         .arg(switch("read-replica", "the named members are read replicas, and never vote"))
+        .arg(list("arbiter", "this member only adds a vote, and gets no clients"))
         .arg(switch("require-auth", "serve only root until it has enabled authentication"))
         .arg(switch("renew", "issue all certificates again, with their old keys"))
         .arg(
@@ -77,6 +78,9 @@ struct Cluster {
     /// The names of the read replicas. They are left out of `initial-cluster`, because a restore
     /// would turn every member listed there into a voter.
     replicas: BTreeSet<String>,
+    /// The names of the voters that are left out of the clients' endpoints.
+    #[serde(default)]
+    arbiters: BTreeSet<String>,
     clients: BTreeSet<String>,
     alternative_names: BTreeSet<String>,
     #[serde(default)]
@@ -321,6 +325,10 @@ impl MemberFolders<'_> {
         let has_new_peer_list =
             add_revocation_list(&mut lines, "peer", &folder.join("peer-ca.crl"));
         add_missing(&mut lines, self.added);
+        // Only an arbiter gets this line, because neither etcd nor release 0.4.0 knows it.
+        if self.new.arbiters.contains(name) {
+            add_missing(&mut lines, &["arbiter: true"]);
+        }
         let config = lines.join("\n") + "\n";
 
         if (has_new_client_list || has_new_peer_list) && !is_new {
@@ -457,6 +465,7 @@ impl Cluster {
         new.change_members(matches).map_err(Failure::bad_args)?;
         new.check_names().map_err(Failure::bad_args)?;
         new.check_addresses().map_err(Failure::bad_args)?;
+        new.check_arbiters().map_err(Failure::bad_args)?;
         Ok(new)
     }
 
@@ -483,7 +492,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Applies `--remove`, the arguments and `--read-replica`.
+    /// Applies `--remove`, the arguments, `--read-replica` and `--arbiter`.
     fn change_members(&mut self, matches: &ArgMatches) -> Result<(), String> {
         for name in matches.get_many::<String>("remove").unwrap_or_default() {
             let [_client, of_member @ ..] = certificate_files(name);
@@ -510,6 +519,8 @@ impl Cluster {
         if matches.flag("read-replica") {
             self.replicas.extend(given);
         }
+        self.arbiters.retain(|name| self.members.contains_key(name));
+        self.arbiters.extend(matches.get_many::<String>("arbiter").unwrap_or_default().cloned());
         if self.voters().next().is_none() {
             return Err(
                 "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned()
@@ -544,6 +555,20 @@ impl Cluster {
                     return Err(format!("only one of {other} and {name} has a loopback address"));
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn check_arbiters(&self) -> Result<(), String> {
+        for arbiter in &self.arbiters {
+            if !self.voters().any(|(name, _)| name == arbiter) {
+                return Err(format!(
+                    "--arbiter takes the name of a voter, and {arbiter:?} is none"
+                ));
+            }
+        }
+        if self.arbiters.len() == self.voters().count() {
+            return Err("at least one voter must not be an arbiter".to_owned());
         }
         Ok(())
     }
@@ -613,7 +638,8 @@ impl Cluster {
 
     /// Returns the `ETCDCTL_*` variables for the client `name`.
     fn client_variables(&self, dir: &Path, name: &str) -> BTreeMap<String, String> {
-        let endpoints = self.voters().map(|(_, at)| at.url(Port::Client));
+        let serving = self.voters().filter(|(name, _)| !self.arbiters.contains(*name));
+        let endpoints = serving.map(|(_, at)| at.url(Port::Client));
         let dir = dir.display();
         let variables = [
             ("ENDPOINTS", Vec::from_iter(endpoints).join(",")),
@@ -655,6 +681,11 @@ impl Cluster {
             });
         }
 
+        for name in self.arbiters.difference(&old.arbiters) {
+            if old.members.contains_key(name) {
+                lines.push(format!("Restart {name} with its new file, and update the clients."));
+            }
+        }
         for name in old.members.keys().filter(|it| !self.members.contains_key(*it)) {
             lines.push(format!(
                 "This cuts {name} off. If it is still a member: mainstayctl member remove {name}"

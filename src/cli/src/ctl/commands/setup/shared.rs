@@ -17,8 +17,9 @@ pub(super) const HEADER: &str =
 
 /// Returns `true` for a setting that belongs to one member, or that must act only once.
 pub(super) fn is_own(key: &str) -> bool {
-    const OWN: [&str; 8] = [
+    const OWN: [&str; 9] = [
         "name",
+        "arbiter",
         "at",
         "join",
         "founder",
