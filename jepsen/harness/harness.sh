@@ -23,9 +23,9 @@ like() {
     [[ $3 =~ $2 ]] || fail "$1" "~ $2" "$3"
 }
 # soon WHAT REGEX COMMAND…: retries the command for up to 30 s until its output matches. Leaves the
-# last output in $got.
+# last output in $got. $soon_seconds sets another limit.
 soon() {
-    local what=$1 regex=$2 end=$((SECONDS + 30))
+    local what=$1 regex=$2 end=$((SECONDS + ${soon_seconds:-30}))
     shift 2
     until
         got=$("$@" 2>&1)

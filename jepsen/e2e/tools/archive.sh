@@ -141,7 +141,8 @@ old_losses() {
     cluster 1
     archiver 1 --interval 100ms --base-interval 1s --verify-interval 2s \
         --listen-metrics "$net.1:$spare_port"
-    soon "several bases" 'Bases +[4-9],' eval 'c put key x; status --quick'
+    # While all tests start on a busy machine, each base can take ten seconds.
+    soon_seconds=120 soon "several bases" 'Bases +[4-9],' eval 'c put key x; status --quick'
     level
     rm "$dir/archive/log/00000000/000000000003"
     soon "the metrics show a loss before the newest base" '^2$' metrics status
