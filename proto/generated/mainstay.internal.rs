@@ -4,13 +4,11 @@
 pub struct Extension {
     #[prost(message, optional, tag = "1")]
     pub origin: ::core::option::Option<RequestOrigin>,
-    /// The number of the field that is set in `command`, or 0 for none. A member stops at a number
-    /// that it does not know, as it does at any unknown field, because other members may know the
-    /// command.
+    /// The number of the field that is set in `command`, or 0 for none. A member stops at a number that it does not know,
+    /// as it does at any unknown field, because other members may know the command.
     #[prost(uint32, tag = "2")]
     pub command_number: u32,
-    /// Belongs to a request that activates an alarm. The named member raises the alarm itself, so
-    /// it may also clear it.
+    /// Belongs to a request that activates an alarm. The named member raises the alarm itself, so it may also clear it.
     #[prost(bool, tag = "9")]
     pub automatic_alarm: bool,
     /// The proposer. Entries of etcd and of earlier releases have neither field.
@@ -27,8 +25,7 @@ pub mod extension {
         /// A member proposed the command for its own purposes. The value is always true.
         #[prost(bool, tag = "3")]
         Own(bool),
-        /// A client sent the command. The value identifies the password of its user, and is 0 if
-        /// there is none.
+        /// A client sent the command. The value identifies the password of its user, and is 0 if there is none.
         #[prost(uint32, tag = "4")]
         ClientCredential(u32),
     }
@@ -49,8 +46,7 @@ pub mod extension {
         HistoryNamed(super::HistoryNamed),
         #[prost(message, tag = "20")]
         MemberPlaceSet(super::MemberPlaceSet),
-        /// The revision to which a recovery jumps. The member trims this entry before it runs, so
-        /// no peer gets it.
+        /// The revision to which a recovery jumps. The member trims this entry before it runs, so no peer gets it.
         #[prost(int64, tag = "21")]
         RevisionJump(i64),
         /// From format level 5 on.
@@ -58,8 +54,8 @@ pub mod extension {
         RevocationChange(super::RevocationChange),
     }
 }
-/// Identifies a proposal of a member, even after restarts. Without the number of the start, an
-/// entry that is replayed after a restart could complete the request of a new caller.
+/// Identifies a proposal of a member, even after restarts. Without the number of the start, an entry that is
+/// replayed after a restart could complete the request of a new caller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestOrigin {
     #[prost(uint64, tag = "1")]
@@ -70,14 +66,13 @@ pub struct RequestOrigin {
     /// The number of the proposal since that start.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
-    /// The proposer knows every enum value in the entry, so a member stops at a value that it does
-    /// not know. Without this flag, a client has sent a value that nobody had defined, and the
-    /// value keeps the meaning "undefined" in all releases.
+    /// The proposer knows every enum value in the entry, so a member stops at a value that it does not know. Without this
+    /// flag, a client has sent a value that nobody had defined, and the value keeps the meaning "undefined" in all releases.
     #[prost(bool, tag = "15")]
     pub knows_enums: bool,
 }
-/// Ends leases whose time is over according to the leader's clock. It takes effect only in an entry
-/// of the same term. So a leader that was paused or replaced cannot end leases.
+/// Ends leases whose time is over according to the leader's clock. It takes effect only in an entry of the same
+/// term. So a leader that was paused or replaced cannot end leases.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseRevokeIf {
     #[prost(uint64, tag = "1")]
@@ -85,8 +80,7 @@ pub struct LeaseRevokeIf {
     #[prost(message, repeated, tag = "2")]
     pub leases: ::prost::alloc::vec::Vec<LeaseMark>,
 }
-/// A lease and its grant. If a lease is revoked and granted again with the same id, it has another
-/// mark.
+/// A lease and its grant. If a lease is revoked and granted again with the same id, it has another mark.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseMark {
     #[prost(int64, tag = "1")]
@@ -95,8 +89,8 @@ pub struct LeaseMark {
     #[prost(uint64, tag = "2")]
     pub granted_index: u64,
 }
-/// The lease time and the remaining time of some leases, so that a new leader does not change their
-/// ends. It takes effect only in an entry of the same term.
+/// The lease time and the remaining time of some leases, so that a new leader does not change their ends. It
+/// takes effect only in an entry of the same term.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LeaseCheckpointIf {
     #[prost(uint64, tag = "1")]
@@ -117,8 +111,8 @@ pub struct LeaseRemaining {
     #[prost(uint64, tag = "3")]
     pub remaining_millis: u64,
 }
-/// Connects the id of a member with its data directory. If a voter comes back with an empty
-/// directory, it has another store id. It has lost its votes and is rejected.
+/// Connects the id of a member with its data directory. If a voter comes back with an empty directory, it has
+/// another store id. It has lost its votes and is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberStoreSet {
     #[prost(uint64, tag = "1")]
@@ -126,15 +120,13 @@ pub struct MemberStoreSet {
     #[prost(uint64, tag = "2")]
     pub store_id: u64,
 }
-/// A leader's first entry. The random name tells its log from that of another leader with the same
-/// term.
+/// A leader's first entry. The random name tells its log from that of another leader with the same term.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryNamed {
     #[prost(fixed64, tag = "1")]
     pub name: u64,
 }
-/// Records the paths and the volumes of a member's data, so that a missing volume is not taken for
-/// a lost one.
+/// Records the paths and the volumes of a member's data, so that a missing volume is not taken for a lost one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberPlaceSet {
     #[prost(uint64, tag = "1")]
@@ -169,8 +161,7 @@ pub struct Fence {
     #[prost(bool, tag = "3")]
     pub is_released: bool,
 }
-/// Changes the set of client certificates that no member accepts. A certificate in both lists is
-/// revoked.
+/// Changes the set of client certificates that no member accepts. A certificate in both lists is revoked.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RevocationChange {
     #[prost(message, repeated, tag = "1")]
@@ -181,8 +172,7 @@ pub struct RevocationChange {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Certificate {
-    /// `ISSUER:SERIAL` in lower-case hex. ISSUER is the first half of the SHA-256 of the issuer's
-    /// name in DER.
+    /// `ISSUER:SERIAL` in lower-case hex. ISSUER is the first half of the SHA-256 of the issuer's name in DER.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// The common name, for people. It may be empty.
@@ -487,8 +477,7 @@ pub mod identity_server {
         clippy::let_unit_value,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with
-    /// IdentityServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with IdentityServer.
     #[async_trait]
     pub trait Identity: std::marker::Send + std::marker::Sync + 'static {
         async fn report(
@@ -694,8 +683,8 @@ pub mod identity_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// All messages that waited for the same peer. They are written to the socket together. The hello
-/// is repeated whenever the sender's log has begun a new term.
+/// All messages that waited for the same peer. They are written to the socket together. The hello is
+/// repeated whenever the sender's log has begun a new term.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PeerBatch {
     #[prost(message, optional, tag = "1")]
@@ -705,8 +694,7 @@ pub struct PeerBatch {
     /// The sender's WAL is durable and committed up to this index, so it can never become shorter.
     #[prost(uint64, tag = "3")]
     pub durable_index: u64,
-    /// The highest `durable_index` that the sender knows of each member. It is sent only after a
-    /// change.
+    /// The highest `durable_index` that the sender knows of each member. It is sent only after a change.
     #[prost(message, repeated, tag = "4")]
     pub watermarks: ::prost::alloc::vec::Vec<Watermark>,
 }
@@ -724,9 +712,8 @@ pub struct PeerHello {
     pub name: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "5")]
     pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The version of the sender's protocol, and the oldest version with which it can communicate.
-    /// A member rejects a peer unless each of the two has at least the version that the other one
-    /// needs.
+    /// The version of the sender's protocol, and the oldest version with which it can communicate. A member rejects a
+    /// peer unless each of the two has at least the version that the other one needs.
     #[prost(string, tag = "6")]
     pub version: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
@@ -790,8 +777,7 @@ pub mod raft_envelope {
         Heartbeat(super::Heartbeat),
         #[prost(message, tag = "17")]
         HeartbeatResponse(super::HeartbeatResponse),
-        /// Only occurs in a SnapshotHeader, because the receiver needs the content before this
-        /// message.
+        /// Only occurs in a SnapshotHeader, because the receiver needs the content before this message.
         #[prost(message, tag = "18")]
         InstallSnapshot(super::InstallSnapshot),
         #[prost(message, tag = "19")]
@@ -843,8 +829,8 @@ pub struct PreVoteResponse {
 pub struct Vote {
     #[prost(message, optional, tag = "1")]
     pub last: ::core::option::Option<Position>,
-    /// Whether the old leader asked for this election. Then the receiver votes even if it has heard
-    /// that leader recently.
+    /// Whether the old leader asked for this election. Then the receiver votes even if it has heard that leader
+    /// recently.
     #[prost(bool, tag = "2")]
     pub transfer: bool,
     /// A position that the sender knows to be committed.
@@ -913,8 +899,8 @@ pub struct InstallSnapshot {
     #[prost(message, optional, tag = "2")]
     pub conf_state: ::core::option::Option<super::super::raftpb::ConfState>,
 }
-/// Proposals that the leader should append in order. NB: A transport must never repeat this
-/// message, because repeated proposals are appended twice.
+/// Proposals that the leader should append in order. NB: A transport must never repeat this message, because
+/// repeated proposals are appended twice.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Propose {
     #[prost(message, repeated, tag = "1")]
@@ -1013,8 +999,7 @@ pub mod snapshot_chunk {
 pub struct SnapshotHeader {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
-    /// An InstallSnapshot message. The receiver steps it when everything after the header has
-    /// arrived.
+    /// An InstallSnapshot message. The receiver steps it when everything after the header has arrived.
     #[prost(message, optional, tag = "2")]
     pub envelope: ::core::option::Option<RaftEnvelope>,
     #[prost(int64, tag = "3")]
@@ -1100,8 +1085,7 @@ pub struct DescribeResponse {
     pub version: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub cluster_version: ::prost::alloc::string::String,
-    /// The format level of the cluster, the highest one that this member supports, and that of its
-    /// store. 0 means 1.
+    /// The format level of the cluster, the highest one that this member supports, and that of its store. 0 means 1.
     #[prost(uint32, tag = "8")]
     pub cluster_level: u32,
     #[prost(uint32, tag = "9")]
@@ -1117,8 +1101,7 @@ pub struct DescribeResponse {
     /// The settings that must be equal on all members. Release 0.4.0 sends none.
     #[prost(message, repeated, tag = "17")]
     pub settings: ::prost::alloc::vec::Vec<Setting>,
-    /// Whether this member is connected to too few voters to win an election. Release 0.4.0 never
-    /// says so.
+    /// Whether this member is connected to too few voters to win an election. Release 0.4.0 never says so.
     #[prost(bool, tag = "18")]
     pub lacks_quorum: bool,
 }
@@ -1135,8 +1118,8 @@ pub struct KeyspaceHashRequest {
     pub cluster_id: u64,
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// Asks for the hash that belongs to the compaction at this revision. Otherwise, the hash
-    /// covers the keys at the revision with the current compact revision.
+    /// Asks for the hash that belongs to the compaction at this revision. Otherwise, the hash covers the keys at the
+    /// revision with the current compact revision.
     #[prost(bool, tag = "3")]
     pub of_compaction: bool,
 }
@@ -1147,8 +1130,7 @@ pub struct KeyspaceHashResponse {
     pub hash: u32,
     #[prost(int64, tag = "2")]
     pub compact_revision: i64,
-    /// The member has applied everything that was committed, and its store has never reached this
-    /// revision.
+    /// The member has applied everything that was committed, and its store has never reached this revision.
     #[prost(bool, tag = "4")]
     pub behind: bool,
     /// The member has received no copy of the state since all voters last agreed with it.
@@ -1184,8 +1166,7 @@ pub struct RejoinRequest {
     /// Asks for a promotion if the sender takes the place of a learner that has never started.
     #[prost(bool, tag = "6")]
     pub wants_vote: bool,
-    /// Whether `mainstayctl recover` has sent the member. The leader then adds it if it is not
-    /// listed.
+    /// Whether `mainstayctl recover` has sent the member. The leader then adds it if it is not listed.
     #[prost(bool, tag = "7")]
     pub is_ordered: bool,
 }
@@ -1322,9 +1303,9 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Transports Raft's messages in both directions until the connection ends. The first batch
-        /// in each direction begins with a hello. Nothing else is read before the hello was
-        /// checked. The header `mainstay-lane` is `control` or `bulk`.
+        /// Transports Raft's messages in both directions until the connection ends. The first batch in each direction
+        /// begins with a hello. Nothing else is read before the hello was checked. The header `mainstay-lane` is `control`
+        /// or `bulk`.
         pub async fn exchange(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PeerBatch>,
@@ -1349,9 +1330,9 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "Exchange"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Brings a member to the state of the leader. The parts are a header, rows in the order of
-        /// revisions, and a trailer. A later call with the same header `mainstay-transfer`
-        /// continues an interrupted one. The first response says where.
+        /// Brings a member to the state of the leader. The parts are a header, rows in the order of revisions, and a
+        /// trailer. A later call with the same header `mainstay-transfer` continues an interrupted one.
+        /// The first response says where.
         pub async fn transfer_snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
@@ -1401,8 +1382,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "Describe"));
             self.inner.unary(req, path, codec).await
         }
-        /// Hashes the keys at a revision. A member compares this with its own hash before it serves
-        /// clients.
+        /// Hashes the keys at a revision. A member compares this with its own hash before it serves clients.
         pub async fn keyspace_hash(
             &mut self,
             request: impl tonic::IntoRequest<super::KeyspaceHashRequest>,
@@ -1452,8 +1432,8 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "CopyState"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Asks the leader to replace a member that has lost its WAL with a learner.
-        /// FAILED_PRECONDITION means that asking again will not help.
+        /// Asks the leader to replace a member that has lost its WAL with a learner. FAILED_PRECONDITION
+        /// means that asking again will not help.
         pub async fn rejoin(
             &mut self,
             request: impl tonic::IntoRequest<super::RejoinRequest>,
@@ -1475,8 +1455,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "Rejoin"));
             self.inner.unary(req, path, codec).await
         }
-        /// Renews leases on the leader. A renewal that waits for an entry does not delay the
-        /// others.
+        /// Renews leases on the leader. A renewal that waits for an entry does not delay the others.
         pub async fn renew_leases(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewLeasesRequest>,
@@ -1555,8 +1534,8 @@ pub mod peer_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Says that a client has read the current revision, and will wait until its watcher
-        /// reports it. That watcher may be on any member.
+        /// Says that a client has read the current revision, and will wait until its watcher reports it. That watcher may be on any
+        /// member.
         pub async fn push_progress(
             &mut self,
             request: impl tonic::IntoRequest<super::PushProgressRequest>,
@@ -1602,9 +1581,9 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Transports Raft's messages in both directions until the connection ends. The first batch
-        /// in each direction begins with a hello. Nothing else is read before the hello was
-        /// checked. The header `mainstay-lane` is `control` or `bulk`.
+        /// Transports Raft's messages in both directions until the connection ends. The first batch in each direction
+        /// begins with a hello. Nothing else is read before the hello was checked. The header `mainstay-lane` is `control`
+        /// or `bulk`.
         async fn exchange(
             &self,
             request: tonic::Request<tonic::Streaming<super::PeerBatch>>,
@@ -1615,9 +1594,9 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Brings a member to the state of the leader. The parts are a header, rows in the order of
-        /// revisions, and a trailer. A later call with the same header `mainstay-transfer`
-        /// continues an interrupted one. The first response says where.
+        /// Brings a member to the state of the leader. The parts are a header, rows in the order of revisions, and a
+        /// trailer. A later call with the same header `mainstay-transfer` continues an interrupted one.
+        /// The first response says where.
         async fn transfer_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
@@ -1633,8 +1612,7 @@ pub mod peer_server {
             tonic::Response<super::DescribeResponse>,
             tonic::Status,
         >;
-        /// Hashes the keys at a revision. A member compares this with its own hash before it serves
-        /// clients.
+        /// Hashes the keys at a revision. A member compares this with its own hash before it serves clients.
         async fn keyspace_hash(
             &self,
             request: tonic::Request<super::KeyspaceHashRequest>,
@@ -1653,8 +1631,8 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::CopyStateRequest>,
         ) -> std::result::Result<tonic::Response<Self::CopyStateStream>, tonic::Status>;
-        /// Asks the leader to replace a member that has lost its WAL with a learner.
-        /// FAILED_PRECONDITION means that asking again will not help.
+        /// Asks the leader to replace a member that has lost its WAL with a learner. FAILED_PRECONDITION
+        /// means that asking again will not help.
         async fn rejoin(
             &self,
             request: tonic::Request<super::RejoinRequest>,
@@ -1665,8 +1643,7 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Renews leases on the leader. A renewal that waits for an entry does not delay the
-        /// others.
+        /// Renews leases on the leader. A renewal that waits for an entry does not delay the others.
         async fn renew_leases(
             &self,
             request: tonic::Request<super::RenewLeasesRequest>,
@@ -1690,8 +1667,8 @@ pub mod peer_server {
             tonic::Response<super::ForwardMemberPromoteResponse>,
             tonic::Status,
         >;
-        /// Says that a client has read the current revision, and will wait until its watcher
-        /// reports it. That watcher may be on any member.
+        /// Says that a client has read the current revision, and will wait until its watcher reports it. That watcher may be on any
+        /// member.
         async fn push_progress(
             &self,
             request: tonic::Request<super::PushProgressRequest>,
