@@ -36,8 +36,8 @@ pub enum Table {
     Auth = 10,
     AuthUsers = 11,
     AuthRoles = 12,
-    /// Small values about the store, such as revisions and the progress of compaction. Keys that
-    /// begin with [`RESERVED`] belong to storage itself.
+    /// Small values about the store, such as revisions, the progress of compaction and the revoked
+    /// certificates. Keys that begin with [`RESERVED`] belong to storage itself.
     Meta = 13,
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use mainstay_raft::ConfState;
 use mainstay_storage::{Storage, StorageOptions, Table, generations};
 use mainstay_store::cluster::Membership;
+use mainstay_store::cluster::revocations::Revocations;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::lease::{self, Leases};
 use mainstay_store::machine::{Machine, MachineOptions};
@@ -52,7 +53,7 @@ pub struct Tables {
     /// Which keys are attached to which lease.
     pub lease_keys: Vec<(LeaseId, Bytes)>,
     pub membership: Membership,
-    /// The raw rows of the `REPLICATED` tables.
+    /// The raw rows of the `REPLICATED` tables, and those of the revocations.
     pub replicated: BTreeMap<Table, Vec<(Bytes, Bytes)>>,
     /// One message for each table or row that couldn't be read or decoded.
     pub read_errors: Vec<String>,
@@ -84,14 +85,14 @@ impl Tables {
                 if let Err(error) = tables.decode_row(table, &key, &value) {
                     tables.read_errors.push(error);
                 }
-                if REPLICATED.contains(&table) {
+                if REPLICATED.contains(&table) || Revocations::is_row(table, &key) {
                     tables.replicated.entry(table).or_default().push((key, value));
                 }
             }
         }
         let rows = |table| tables.replicated.get(&table).into_iter().flatten().cloned();
         let leases = Leases::load(rows(Table::Leases));
-        let members = [Table::Members, Table::MembersRemoved, Table::Cluster].into_iter();
+        let members = Membership::TABLES.into_iter();
         let members = members.flat_map(|table| rows(table).map(move |(k, v)| (table, k, v)));
         let membership = Membership::load(members);
         match leases {

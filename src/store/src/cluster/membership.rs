@@ -20,7 +20,7 @@ use prost::Message as _;
 use super::change::Change;
 use super::identity;
 use super::member::{Member, unknown_field};
-use super::revocations::{self, Revocations};
+use super::revocations::Revocations;
 use super::version::{self, DowngradeError, Version};
 
 /// The maximum number of learners if the proposer does not specify it. It is etcd's default.
@@ -29,7 +29,7 @@ pub const LEARNERS_MAX_DEFAULT: u32 = 1;
 const ROW_CLUSTER_ID: &[u8] = b"clusterID";
 const ROW_VERSION: &[u8] = b"clusterVersion";
 const ROW_DOWNGRADE: &[u8] = b"downgrade";
-const ROW_LEVEL: &[u8] = b"formatLevel";
+pub(crate) const ROW_LEVEL: &[u8] = b"formatLevel";
 const ROW_FENCE: &[u8] = b"fence";
 const ROW_STORE: &[u8] = b"store/";
 const ROW_REJOINING: &[u8] = b"rejoining/";
@@ -91,12 +91,15 @@ pub struct RowError {
 }
 
 impl Membership {
+    pub const TABLES: [Table; 4] =
+        [Table::Members, Table::MembersRemoved, Table::Cluster, Table::Meta];
+
     /// Makes the membership of a cluster without members.
     pub fn new(cluster_id: ClusterId) -> Self {
         Self { cluster_id, ..Self::default() }
     }
 
-    /// Reads the membership from the rows of tables `Members`, `MembersRemoved` and `Cluster`.
+    /// Reads the membership from the rows of [`Self::TABLES`].
     pub fn load(rows: impl Iterator<Item = (Table, Bytes, Bytes)>) -> Result<Self, RowError> {
         let mut membership = Self::default();
         for (table, key, value) in rows {
@@ -142,15 +145,16 @@ impl Membership {
                 let place = std::str::from_utf8(value).ok()?.to_owned();
                 self.places.insert(read_hex(&key[ROW_PLACE.len()..])?, place);
             }
-            Table::Cluster if key.starts_with(revocations::ROW) => {
-                self.revocations.load_row(key, value)?;
-            }
             Table::Cluster if key == ROW_FENCE => self.fence = Some(Fence::decode(value).ok()?),
             // These rows belong to the state machine, which loads them itself.
             Table::Cluster if matches!(key, b"confState" | b"imported" | b"placeholder") => {}
             Table::Cluster if matches!(key, b"terms" | b"names") => {}
-            // An unknown row may come from a newer release, and other members may act on it. So
-            // fail instead of ignoring it.
+            Table::Meta if Revocations::is_row(table, key) => {
+                self.revocations.load_row(key, value)?;
+            }
+            Table::Meta => {}
+            // Fail on an unknown row, because it may come from a newer release, and other members
+            // may act on it.
             _ => return None,
         }
         Some(())
@@ -184,6 +188,11 @@ impl Membership {
 
     pub fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members().filter(|m| !m.learner).map(|m| m.id)
+    }
+
+    /// Returns `true` if `counts` holds for a majority of the voters.
+    pub fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        self.voters().filter(|id| counts(*id)).count() > self.voters().count() / 2
     }
 
     pub fn learners(&self) -> impl Iterator<Item = NodeId> + '_ {

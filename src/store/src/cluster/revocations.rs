@@ -2,6 +2,10 @@
 //!
 //! Only the members' own stores have this set. A backup lacks it, because etcd's format has no
 //! place for it.
+//!
+//! NB: The rows must stay in [`Table::Meta`], where release 0.4.0 ignores them. It reads the table
+//! `Cluster` before it checks the format level, and takes an unknown row there for damage. Started
+//! by mistake after the upgrade is finalized, it would begin a repair instead of exiting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +15,7 @@ use mainstay_command::{Certificate, RevocationChange};
 use mainstay_storage::{Table, Write};
 
 /// Begins the key of a row, which ends with the certificate's id. The value is its name.
-pub(super) const ROW: &[u8] = b"revoked/";
+const ROW: &[u8] = b"revoked/";
 
 /// The name of each revoked certificate, by its id. It is cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +34,11 @@ impl Revocations {
         self.0.iter().map(|(id, name)| Certificate { id: id.clone(), name: name.clone() }).collect()
     }
 
+    /// Returns `true` if the row `key` of `table` stores a revocation.
+    pub fn is_row(table: Table, key: &[u8]) -> bool {
+        table == Table::Meta && key.starts_with(ROW)
+    }
+
     /// Loads one stored row. Returns `None` if it is malformed.
     pub(super) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let id = std::str::from_utf8(key.strip_prefix(ROW)?).ok()?;
@@ -44,11 +53,11 @@ impl Revocations {
         let key = |id: &str| Bytes::from([ROW, id.as_bytes()].concat());
         for id in &change.reinstated {
             names.remove(id);
-            writes.push(Write::delete(Table::Cluster, key(id)));
+            writes.push(Write::delete(Table::Meta, key(id)));
         }
         for Certificate { id, name } in &change.revoked {
             names.insert(id.clone(), name.clone());
-            writes.push(Write::put(Table::Cluster, key(id), name.clone()));
+            writes.push(Write::put(Table::Meta, key(id), name.clone()));
         }
     }
 }

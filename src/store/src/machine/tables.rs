@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MachineError;
 use crate::auth::Auth;
-use crate::cluster::membership::RowError;
+use crate::cluster::membership::{ROW_LEVEL, RowError};
 use crate::cluster::{Alarms, Membership, level};
 use crate::lease::Leases;
 use crate::mvcc::Store;
@@ -58,15 +58,18 @@ impl LockedState {
 impl State {
     /// Reads the small tables of a store.
     pub(crate) fn load(storage: Storage) -> Result<Self, MachineError> {
+        // NB: Check the level first. We would take the rows of a newer release for damage, and
+        // start a repair.
+        level::check(stored_level(&storage)?, FormatLevel::NEWEST)?;
+
         let store = Store::open(storage)?;
         let view = store.storage().view();
         let leases = Leases::load(view.read_table(Table::Leases)?.into_iter())
             .map_err(damaged(Table::Leases))?;
         let alarms = Alarms::load(view.read_table(Table::Alarms)?.into_iter())
             .map_err(damaged(Table::Alarms))?;
-        let tables = [Table::Members, Table::MembersRemoved, Table::Cluster];
-        let membership = Membership::load(rows(&view, tables)?)?;
-        let auth = Auth::load(rows(&view, Table::AUTH)?)
+        let membership = Membership::load(rows(&view, &Membership::TABLES)?)?;
+        let auth = Auth::load(rows(&view, &Table::AUTH)?)
             .map_err(|(table, key)| RowError { table, key })?;
         let conf_state = match view.try_get(Table::Cluster, ROW_CONF_STATE)? {
             None => ConfState::default(),
@@ -76,7 +79,6 @@ impl State {
             }
         };
         drop(view);
-        level::check(membership.level(), FormatLevel::NEWEST)?;
         let membership = Arc::new(membership);
         let auth = Arc::new(auth);
         Ok(Self { store, leases, membership, alarms, auth_bytes: auth.bytes(), auth, conf_state })
@@ -162,12 +164,20 @@ struct ConfStateRecord {
     learners: Vec<u64>,
 }
 
+fn stored_level(storage: &Storage) -> Result<FormatLevel, MachineError> {
+    let view = storage.view();
+    let value = view.try_get(Table::Cluster, ROW_LEVEL)?;
+    let key = Bytes::from_static(ROW_LEVEL);
+    let row = value.map(|it| (Table::Cluster, key, Bytes::copy_from_slice(&it)));
+    Ok(Membership::load(row.into_iter())?.level())
+}
+
 fn rows(
     view: &View<'_>,
-    tables: [Table; 3],
+    tables: &[Table],
 ) -> Result<std::vec::IntoIter<(Table, Bytes, Bytes)>, Damage> {
     let mut rows = Vec::new();
-    for table in tables {
+    for &table in tables {
         rows.extend(view.read_table(table)?.into_iter().map(|(key, value)| (table, key, value)));
     }
     Ok(rows.into_iter())

@@ -136,6 +136,9 @@ fn a_store_of_a_newer_format_level_does_not_open() {
     let newer = FormatLevel::new(6);
     world.machine().support_only(newer).unwrap();
     world.apply_op(Op::FormatLevelSet { level: newer });
+    world.flush();
+    let storage = world.machine().storage();
+    storage.maintenance(|txn| txn.put(Table::Cluster, b"of-the-newer-level", b"")).unwrap();
     let limited = world.machine().support_only(FormatLevel::NEWEST);
     let opened = Machine::open(world.machine().storage(), MachineOptions::default()).map(drop);
     for error in [limited, opened].map(|it| it.unwrap_err().to_string()) {
