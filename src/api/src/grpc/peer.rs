@@ -69,7 +69,8 @@ impl PeerApi {
         Self { is_on_trial, ..self }
     }
 
-    /// Rejects a request whose certificate does not name the member `id`, or any member for `None`.
+    /// Rejects a request unless its certificate names the member `id`. For `None`, any member will
+    /// do.
     fn check_speaker<T>(&self, request: &Request<T>, id: Option<u64>) -> Result<(), Status> {
         let speaker = Speaker::of(request);
         let members = self.local.reader().members();
@@ -146,10 +147,9 @@ impl Peer for PeerApi {
         let levels = Levels::of(&self.local);
         let settings = self.local.agreement().own().into_iter();
         let connected = self.local.cluster().connected();
-        let is_reached = |id: &NodeId| *id == self.local.id() || connected.contains_key(id);
-        let reached = membership.voters().filter(is_reached).count();
+        let is_reached = |id: NodeId| id == self.local.id() || connected.contains_key(&id);
         Ok(Response::new(wire::DescribeResponse {
-            lacks_quorum: reached <= membership.voters().count() / 2,
+            lacks_quorum: !membership.is_quorum(is_reached),
             cluster_id: self.local.cluster_id().0,
             member_id: self.local.id().0,
             leader_id: state.leader.map_or(0, |leader| leader.0),

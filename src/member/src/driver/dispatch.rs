@@ -66,7 +66,7 @@ impl Driver {
                 self.consensus.peer_unreachable(peer);
             }
             Event::ToldRemoved(peer) => self.told_removed(peer, now),
-            Event::Unreadable(what) => self.fail(&format!(
+            Event::NotUnderstood(what) => self.fail(&format!(
                 "{what}. If another member runs a newer release, upgrade this member to that \
                  release"
             )),

@@ -149,7 +149,7 @@ impl Driver {
                         self.consensus.written(tickets, was_reset);
                     }
                     Some(
-                        Event::Unreadable(_)
+                        Event::NotUnderstood(_)
                         | Event::ApplyFailed(_)
                         | Event::Wal(WalReport::Failed(_)),
                     )

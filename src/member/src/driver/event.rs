@@ -100,7 +100,7 @@ pub enum Event {
     ToldRemoved(NodeId),
     /// This member cannot follow the cluster, because it does not understand an entry or a
     /// snapshot. The message says which.
-    Unreadable(String),
+    NotUnderstood(String),
     /// A fault was found in this member's data, so the member must stop. The string describes the
     /// fault.
     Found(Finding, String),

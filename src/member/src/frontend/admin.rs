@@ -70,9 +70,7 @@ impl<'a> Admin<'a> {
         self.handle.permit_local_admin(self.caller).await?;
         let local = self.local;
         let reader = local.reader().clone();
-        let damaged = |_| {
-            ServeError::Rejected(local.reader().store().read_failure(), local.reader().revision())
-        };
+        let damaged = |_| local.read_failure();
         let began = local.runtime().now();
         let background = local.resources().background();
         let begun = background.chunk(self.of, move || FullHash::begin(&reader)).await?;

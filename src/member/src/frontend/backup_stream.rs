@@ -127,5 +127,5 @@ fn failed(local: &LocalMember, why: &BackupError) -> ServeError {
         return ServeError::NoBackup(why.to_string());
     }
     error!(error = %why, "a backup could not read the store");
-    ServeError::Rejected(local.reader().store().read_failure(), local.reader().revision())
+    local.read_failure()
 }

@@ -12,7 +12,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mainstay_budget::Budget;
-use mainstay_command::Rejection;
 use mainstay_command::{Op, Outcome};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, latest};
@@ -167,6 +166,11 @@ impl LocalMember {
         self.reader().is_corrupt(self.id()) || self.reader().store().storage().damage().is_some()
     }
 
+    /// Returns the error for a client whose request has met a failed read of the store.
+    pub(super) fn read_failure(&self) -> ServeError {
+        ServeError::Rejected(self.reader().store().read_failure(), self.reader().revision())
+    }
+
     pub fn runtime(&self) -> &Runtime {
         &self.0.runtime
     }
@@ -227,7 +231,7 @@ impl LocalMember {
                 return Err(ServeError::Stopped);
             }
             if self.reader().store().storage().damage().is_some() {
-                return Err(ServeError::Rejected(Rejection::Damaged, self.reader().revision()));
+                return Err(self.read_failure());
             }
             if held >= COMPACTION_HELD_MAX {
                 info!(

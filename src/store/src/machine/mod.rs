@@ -122,6 +122,9 @@ pub enum ApplyError {
     /// Applying the entry would read damaged data. The storage is now poisoned (unusable).
     #[error("the store is damaged: {0}")]
     Damaged(Damage),
+    /// LMDB refuses all reads after the given error, which says nothing about the stored data.
+    #[error("the store cannot be read: {0}")]
+    Unreadable(String),
 }
 
 /// This program does not fully understand a committed entry.

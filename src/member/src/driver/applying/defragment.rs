@@ -95,7 +95,7 @@ impl Defragmentation {
         self.begin(reader);
     }
 
-    /// Responds to the callers, and begins the next defragmentation if somebody waits for it.
+    /// Responds to the callers, and begins the next defragmentation if a caller waits for it.
     /// Returns an error if the run has left the store in an unknown state.
     pub(in crate::driver) fn ended(
         &mut self,

@@ -155,8 +155,8 @@ fn apply_front(machine: &mut Machine, entries: &[Entry]) -> Result<(Applied, usi
 /// Returns the event that stops the member after an entry could not be applied.
 fn failure_event(error: &ApplyError) -> Event {
     match error {
-        ApplyError::Damaged(_) => Event::ApplyFailed(error.to_string()),
-        _ => Event::Unreadable(error.to_string()),
+        ApplyError::Damaged(_) | ApplyError::Unreadable(_) => Event::ApplyFailed(error.to_string()),
+        ApplyError::Unknown(_) => Event::NotUnderstood(error.to_string()),
     }
 }
 

@@ -156,7 +156,7 @@ impl Inbox for PeerInbox {
     }
 
     fn unreadable(&self, what: String) {
-        let _ = self.events.send(Event::Unreadable(what));
+        let _ = self.events.send(Event::NotUnderstood(what));
     }
 
     fn store_of(&self, member: NodeId) -> Option<u64> {

@@ -103,8 +103,14 @@ impl Machine {
 
         if let Some(damage) = store.halted() {
             self.applied = store.storage().applied();
-            let error = Some(ApplyError::Damaged(damage.clone()));
-            return Progress { applied: Applied::default(), done: 0, error };
+            let error = match store.read_failure() {
+                Rejection::Unreadable => {
+                    let reason = store.storage().poisoned().expect("a halt poisons the storage");
+                    ApplyError::Unreadable(reason.to_owned())
+                }
+                _ => ApplyError::Damaged(damage.clone()),
+            };
+            return Progress { applied: Applied::default(), done: 0, error: Some(error) };
         }
         applied.position = self.applied;
         applied.revision = store.revision();
@@ -364,7 +370,7 @@ impl Step<'_> {
             return self.rejected(rejection);
         }
         if self.is_halted() {
-            return self.rejected(Rejection::Damaged);
+            return self.rejected(self.store.read_failure());
         }
         if let Some(rejection) = self.gate(&command.op) {
             return self.reject_gated(&command.op, rejection);

@@ -283,8 +283,19 @@ fn a_store_that_lmdb_refuses_to_read_is_not_called_corrupt() {
     let member = harmed(Table::Rows, 1, |_| {});
     let store = member.store();
     let storage = member.store().storage();
+    let mut machine = Machine::open(storage.clone(), MachineOptions::default()).expect("it opens");
     let views = std::iter::repeat_with(|| storage.view()).take(100_000);
     let _open = Vec::from_iter(views.take_while(|_| storage.poisoned().is_none()));
     assert_eq!(store.range(&everything()), Err(Rejection::Unreadable));
     assert_eq!(store.hash_kv(0), Err(Rejection::Unreadable));
+
+    let command = Command::unmarked(RequestId::anonymous(1), put("a", "5"));
+    let entry = Entry {
+        term: Term(9),
+        index: Index(machine.applied().index.0 + 1),
+        payload: Payload::Command(command.encode()),
+    };
+    let error = machine.try_apply(&entry).expect_err("the put must read its key").to_string();
+    assert!(error.starts_with("the store cannot be read"), "{error}");
+    assert_eq!(storage.damage(), None);
 }
