@@ -6,6 +6,7 @@ use mainstay_member::driver::log_changes;
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_storage::Storage;
 use mainstay_store::cluster::Membership;
+use mainstay_store::datadir::findings::Finding;
 use mainstay_store::datadir::force_new_cluster::stand_alone;
 use mainstay_store::datadir::{Booted, DataDirPaths};
 use tracing::{info, warn};
@@ -27,6 +28,12 @@ pub(super) async fn boot(recovery: Recovery<'_>) -> Result<Opened, StartError> {
     log_members(&booted, settings.is_new);
     if !settings.is_new && config.force_new_cluster {
         force_new_cluster(&mut booted, runtime, repairs).await?;
+    }
+    // Only `--force-new-cluster` runs in spite of such a finding. NB: Clear it only now. If the
+    // step above fails, the directory still belongs to its old cluster, where it must not vote.
+    if repairs.finding() > Some(Finding::Unusable) {
+        // Ignore a write error: the next start then just decides again.
+        let _ = repairs.update(|record| record.finding = None).await;
     }
     check_not_removed(config, &booted)?;
 

@@ -167,7 +167,7 @@ impl<'a> Recovery<'a> {
             let step = round.decision.case.step;
             if step == Step::Open {
                 let booted = found.booted.expect("the table opens only an intact directory");
-                return Ok(self.leave(booted, &round).await);
+                return Ok(self.leave(booted, &round));
             }
             match self.carry_out(&round, &mut found).await {
                 Ok(()) => waits = 0,
@@ -297,12 +297,7 @@ impl<'a> Recovery<'a> {
     }
 
     /// Prepares the state that the running member takes over from its start.
-    async fn leave(self, booted: Booted, round: &Round<'_>) -> Opened {
-        // Only `--force-new-cluster` runs in spite of such a finding.
-        if self.repairs.finding() > Some(Finding::Unusable) {
-            // Ignore a write error: the next start then just decides again.
-            let _ = self.repairs.update(|record| record.finding = None).await;
-        }
+    fn leave(self, booted: Booted, round: &Round<'_>) -> Opened {
         for Commit { peer, position } in &round.decision.commits {
             self.repairs.lineage.note_commit(peer.member, *position);
         }
