@@ -53,6 +53,8 @@ pub enum Rejection {
     UnhealthyCluster,
     /// The cluster already has as many learners as it allows.
     TooManyLearners,
+    /// The member to promote is a voter already.
+    NotLearner,
 }
 
 impl Rejection {
@@ -77,6 +79,7 @@ impl Rejection {
             "root user does not have root role" => Self::RootLacksRole,
             "unhealthy cluster" => Self::UnhealthyCluster,
             "too many learner members in cluster" => Self::TooManyLearners,
+            "can only promote a learner member" => Self::NotLearner,
             _ => return None,
         })
     }

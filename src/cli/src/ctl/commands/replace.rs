@@ -14,8 +14,8 @@
 //! quorum. Before the command removes anything, it checks that the remaining voters respond and are
 //! a quorum without the old member, and that the successor's URLs are free.
 //!
-//! The successor may have the name of the old member. So a learner that does not respond is
-//! replaced only by its id. By its name, it could be a successor that starts at this moment.
+//! A learner that does not respond is replaced only by its id. The successor may have the name of
+//! the old member, so a name could select a successor that is just starting.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -259,12 +259,15 @@ async fn execute(shell: &Shell, step: Step, members: &[Member], wanted: Wanted) 
         }
         Step::Promote { id } => {
             let request = MemberPromoteRequest { id };
-            shell.client()?.member_promote(request, shell.limit()).await.map_err(|error| {
-                Failure::from(error).with_context(
+            // With `--join`, the member may have been promoted since we listed it.
+            if let Err(error) = shell.client()?.member_promote(request, shell.limit()).await
+                && error.rejection() != Some(Rejection::NotLearner)
+            {
+                return Err(Failure::from(error).with_context(
                     &format!("member {id:x} cannot vote yet: "),
                     ". Run this command again when it has caught up",
-                )
-            })?;
+                ));
+            }
             format!("Member {id:x} is now a voting member. The replacement is complete.\n")
         }
         Step::Done { id } => {
@@ -306,9 +309,12 @@ pub(super) async fn liveness(shell: &Shell, members: &[Member]) -> Outcome<Liven
         {
             alive.insert(member.id);
             // Read replicas serve MemberList and ordinary learners reject it, which tells them
-            // apart.
+            // apart. A learner that was promoted after its status serves it too.
             let request = MemberListRequest { linearizable: false };
-            if status.is_learner && client.member_list(request, shell.limit()).await.is_ok() {
+            if status.is_learner
+                && let Ok(listed) = client.member_list(request, shell.limit()).await
+                && listed.members.iter().any(|it| it.id == member.id && it.is_learner)
+            {
                 replicas.insert(member.id);
             }
         }
@@ -326,7 +332,7 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
     let old = id.map_or_else(|| wanted.old.clone(), |id| format!("{id:x}"));
     let again =
         format!("mainstayctl member replace {old} --name={} --peer-urls={urls}", wanted.name);
-    // NB: A request that got no response may still have been executed. So advise running the
+    // NB: A request that got no response may still have been executed, so advise running the
     // command again, which re-examines the cluster.
     let failed = |error| {
         let after = format!(". To continue, run: {again}");
@@ -437,7 +443,7 @@ mod tests {
         let unknown = step(&members, &[1, 2], "m3", &[]).expect_err("the URLs are not known");
         assert!(unknown.contains("--peer-urls of its successor"), "{unknown}");
         assert!(step(&members, &[1, 2], "3", &urls).is_err(), "the name is not known");
-        // The successor is added, but nobody has seen the response.
+        // The successor is added, but the response was lost.
         members.push(Member { name: String::new(), ..member(9, true) });
         assert_eq!(step(&members, &[1, 2], "m3", &[]), Ok(Step::Start { id: 9 }));
         assert!(step(&members, &[1, 2], "m3", &["http://other:1"]).is_err(), "the URLs differ");
