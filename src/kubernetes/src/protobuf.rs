@@ -9,7 +9,7 @@
 //! - A type that begins with `[]` is a list, and one with `{}` is a map. With `!`, JSON also shows
 //!   a zero. A leading dot stands for the package of the message.
 //!
-//! A field that the table lacks is shown as `#NUMBER`. So the objects of a newer Kubernetes lose
+//! A field that the table lacks is shown as `#NUMBER`, so the objects of a newer Kubernetes lose
 //! only some names.
 
 use std::collections::BTreeMap;

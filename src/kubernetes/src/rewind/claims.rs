@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use mainstay_proto::mvccpb::KeyValue;
 
-use crate::undelete::{Action, Cluster, Entry, OwnerReference};
-use crate::{ObjectKey, string};
+use crate::ObjectKey;
+use crate::undelete::{Action, Cluster, Entry, Owners};
 
 /// Compares the puts of `entries` with the claims that `cluster` has now.
 pub(super) async fn cancel_risky_puts<C: Cluster>(
@@ -33,8 +33,7 @@ pub(super) async fn cancel_risky_puts<C: Cluster>(
 struct Claims {
     /// Their names, by namespace.
     names: BTreeMap<String, Vec<String>>,
-    /// Their owners, by name.
-    owners: BTreeMap<String, BTreeSet<OwnerReference>>,
+    owners: Owners,
 }
 
 impl Claims {
@@ -43,10 +42,7 @@ impl Claims {
         let Some(ObjectKey { namespace, name, .. }) = claim.key() else { return };
         let names = self.names.entry(namespace.unwrap_or_default().to_owned()).or_default();
         names.push(name.to_owned());
-        for owner in claim.owners() {
-            let references = self.owners.entry(string(&owner["name"]).to_owned()).or_default();
-            references.insert(OwnerReference::new(owner, namespace));
-        }
+        self.owners.add_all_of(&claim);
     }
 
     fn risk_of(&self, entry: &Entry) -> Option<&'static str> {
@@ -57,7 +53,7 @@ impl Claims {
             return loses_a_claim
                 .then_some("it may delete the claims of pods that it did not have");
         }
-        let is_owner = self.owners.get(key.name)?.iter().any(|reference| reference.fits(&key));
+        let is_owner = self.owners.may_contain(&key);
         // The garbage collector would delete it with its claim.
         (is_owner && entry.is_encrypted() && !entry.is_creation())
             .then_some("it owns a claim, and its encrypted old version may name a missing owner")

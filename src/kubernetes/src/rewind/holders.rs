@@ -12,7 +12,7 @@ use mainstay_proto::mvccpb::KeyValue;
 use serde_json::Value;
 
 use super::rules::{CURRENT, DERIVED, LEAVES, entry_of};
-use crate::undelete::{Cluster, Entry, OwnerReference, namespace_key};
+use crate::undelete::{Cluster, Entry, Owners, namespace_key};
 use crate::{DEFINITIONS, ObjectKey, decode, items, string};
 
 /// The keys that must not be deleted, each with the reason.
@@ -87,12 +87,11 @@ struct Holders {
     deleted: BTreeSet<Bytes>,
     /// The keys of their namespaces and CustomResourceDefinitions.
     places: BTreeSet<Bytes>,
-    /// Their owners, by name.
-    owners: BTreeMap<String, Vec<OwnerReference>>,
+    owners: Owners,
     /// The namespaces in which encryption hides an owner. `None` stands for cluster-wide objects,
     /// which may own objects anywhere.
     hidden: BTreeSet<Option<String>>,
-    /// Those that are encrypted [`LEAVES`].
+    /// The keys of the encrypted [`LEAVES`] that stay.
     leaves: Vec<Bytes>,
     /// The keys of the objects that their pods use.
     used: BTreeSet<Bytes>,
@@ -115,13 +114,8 @@ impl Holders {
 
     fn add(&mut self, entry: &Entry) {
         let Some(key) = entry.key() else { return };
-        for owner in entry.owners() {
-            let references = self.owners.entry(string(&owner["name"]).to_owned()).or_default();
-            let reference = OwnerReference::new(owner, key.namespace);
-            if !references.contains(&reference) {
-                references.push(reference);
-            }
-        }
+        self.owners.add_all_of(entry);
+        // `entry.content` has only an outline of the pod, without its volumes and containers.
         if key.resource == "pods"
             && let Some(pod) = decode(&entry.kv.value).object()
         {
@@ -143,8 +137,7 @@ impl Holders {
 
     fn hide_owners_of_owners(&mut self) {
         for key in self.leaves.iter().filter_map(|key| ObjectKey::parse(key)) {
-            let references = self.owners.get(key.name).map_or(&[][..], Vec::as_slice);
-            if references.iter().any(|reference| reference.fits(&key)) {
+            if self.owners.may_contain(&key) {
                 self.hidden.extend([key.namespace.map(str::to_owned), None]);
             }
         }
@@ -166,11 +159,10 @@ impl Holders {
 
     fn is_owner(&self, entry: &Entry) -> bool {
         let Some(key) = entry.key() else { return false };
-        let is_meant = |reference: &OwnerReference| match entry.content.object() {
-            Some(object) => reference.uid == object.uid(),
-            None => reference.fits(&key),
-        };
-        self.owners.get(key.name).is_some_and(|references| references.iter().any(is_meant))
+        match entry.content.object() {
+            Some(object) => self.owners.contains(key.name, object.uid()),
+            None => self.owners.may_contain(&key),
+        }
     }
 
     /// Returns `None` if `entry` may be deleted, or is kept already.

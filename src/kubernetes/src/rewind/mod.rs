@@ -105,7 +105,7 @@ impl Plan {
             } else if entry.is_interchangeable() {
                 Action::Skip("it was created anew".to_owned())
             } else if entry.is_encrypted() {
-                Action::Skip(rules::MAYBE_REPLACED.to_owned())
+                Action::MaybeReplaced
             } else {
                 let reason = "a new object has its name and stays; delete that with kubectl first";
                 Action::LeaveOut(reason.to_owned())
@@ -146,7 +146,7 @@ impl Plan {
         let options =
             undelete::Options { overwrites: true, has_chosen_point: false, leases: Leases::Skip };
         let found = undelete::decide_objects(&remaining, &mut puts, &present, options).await?;
-        puts.retain(|it| it.action != Action::Skip(String::new()));
+        puts.retain(|it| it.action != Action::Keep);
 
         self.entries.append(&mut puts);
         self.terminating = found.terminating;

@@ -19,7 +19,8 @@ pub fn steps(entries: &[Entry]) -> Vec<Step<'_>> {
         deletions.partition(|it| created.contains(&it.kv.key));
     add_dependents(&mut early, &mut late);
 
-    // Others, such as a Secret, go only just before the old one comes, so that they are not missed.
+    // An object without owners or dependents, such as a Secret, is deleted only just before the old
+    // one is written, so that pods find its name missing as briefly as possible.
     let owners: BTreeSet<&str> = early.iter().flat_map(|it| it.owner_uids()).collect();
     let stands_alone = |entry: &mut &Entry| {
         let is_place = entry.key().is_some_and(|key| key.is_namespace() || key.is_definition());

@@ -28,9 +28,6 @@ pub(super) const CURRENT: [&str; 7] = [
 
 const KEPT_CURRENT: &str = "Kubernetes keeps it up to date";
 
-/// This is no failure, because an earlier rewind may have created the object, with its old UID.
-pub(super) const MAYBE_REPLACED: &str = "it is encrypted, was created again, and stays";
-
 /// These stand for a process, a machine, a disk or a device.
 const LIVING: [&str; 6] =
     ["pods", "nodes", "csinodes", "persistentvolumeclaims", "persistentvolumes", "resourceclaims"];
@@ -46,7 +43,8 @@ pub(super) const DERIVED: [&str; 2] = ["endpoints", "endpointslices"];
 /// only count if they are known to own something.
 pub(super) const LEAVES: [&str; 2] = ["secrets", "configmaps"];
 
-/// If its controller exists, it has replaced the old object or finished with it. Owners come first.
+/// If such an object is missing while its controller exists, the controller has replaced it or has
+/// finished with it. The order matters: owners come before their dependents.
 const REPLACEABLE: [&str; 3] = ["jobs", "pods", "endpointslices"];
 
 /// Returns no entry if the key needs no write, and two if a deletion must precede the put.
@@ -148,7 +146,7 @@ fn reason_to_skip(
     }
 }
 
-/// Returns `true` in an undo if the undone rewind has created `now`, and not somebody else since.
+/// Returns `true` in an undo if the undone rewind has created `now`, and not another client since.
 /// A restored object keeps its `creationTimestamp`. Of an encrypted one, we know only the key.
 fn was_restored(now: &Entry, options: Options) -> bool {
     let Some(undone_at) = options.undone_at else { return false };
@@ -245,10 +243,7 @@ pub(super) fn skip_risky_overwrites(entries: &mut [Entry], differences: &[Versio
     let mut incomplete = BTreeSet::new();
     for entry in entries.iter().filter(|it| !it.is_write()) {
         let Some(key) = entry.key() else { continue };
-        let is_missing = match &entry.action {
-            Action::Skip(reason) => reason == MAYBE_REPLACED,
-            _ => true,
-        };
+        let is_missing = matches!(entry.action, Action::MaybeReplaced | Action::LeaveOut(_));
         if is_missing && !LEAVES.contains(&&*key.resource) {
             incomplete.insert(key.namespace.map(str::to_owned));
         }
@@ -287,7 +282,8 @@ fn has_new_stored_version(differences: &[Versions], key: &Bytes) -> bool {
     }
 }
 
-/// A claim is rescued only if it is known to be terminating.
+/// Warns of changed claims that are encrypted, because `reason_to_skip` rescues a claim only if it
+/// can read that the claim is terminating.
 pub(super) fn warning_of_encrypted_claims(differences: &[Versions]) -> Option<String> {
     let existed = differences.iter().filter(|it| it.old.is_some()).filter_map(|it| it.new.as_ref());
     let is_claim = |kv: &&KeyValue| {

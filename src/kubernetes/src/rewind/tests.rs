@@ -282,6 +282,13 @@ fn a_volume_comes_back_only_after_its_claim() {
 }
 
 #[test]
+fn an_encrypted_volume_does_not_come_back_without_any_claim() {
+    let old = "persistentvolumes/v=c? persistentvolumeclaims/n/c";
+    assert_eq!(writes("", old, ""), "+c | +v");
+    assert_eq!(writes("", old, "persistentvolumeclaims/n/c#2"), "");
+}
+
+#[test]
 fn a_terminating_claim_is_rescued() {
     assert_eq!(writes("", "persistentvolumeclaims/n/c", "persistentvolumeclaims/n/c!"), "~c");
 }

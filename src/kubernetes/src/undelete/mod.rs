@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
 
 pub use self::plan::{Action, Entry, Step, steps_of_puts};
-pub(crate) use self::plan::{OwnerReference, deletion_steps, infer_uids};
+pub(crate) use self::plan::{Owners, deletion_steps, infer_uids};
 pub use self::rules::{
     Cluster, LEASE_FLAGS, Leases, Options, Surroundings, decide_keys, decide_objects,
 };

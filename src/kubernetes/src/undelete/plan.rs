@@ -1,19 +1,19 @@
 //! The plan: what happens to each key, and in which order objects of Kubernetes come back. It does
 //! no I/O.
 //!
-//! Controllers see each write at once, so the order has these rules:
-//! - The garbage collector deletes a dependent whose owner is missing. So an owner comes first.
-//! - A controller creates the dependents that its object lacks, with new UIDs. So an object and its
-//!   direct dependents share a transaction. Objects with neither owners nor dependents come even
-//!   earlier, because a StatefulSet does not always own its volume claims.
-//! - The garbage collector remembers deleted owners. If it learns of a pod before its ReplicaSet,
-//!   it examines the ReplicaSet, assumes that the Deployment is still deleted, and deletes both. So
-//!   each further generation is a *wave* of its own, which follows after a pause.
-//! - Nothing can be created in a missing namespace. So the Namespace object comes last, and keeps
-//!   controllers out until then.
-//! - To the garbage collector, an owner is missing until the API server serves its resource. So
-//!   CustomResourceDefinitions come first.
-//! - Kubernetes reclaims a volume whose claim is missing. So volumes come last too.
+//! Controllers see each write immediately, so the order has these rules:
+//! - An owner comes first, because the garbage collector deletes a dependent without one.
+//! - An object and its direct dependents share a transaction. Otherwise, its controller would
+//!   create the missing dependents with new UIDs. Objects with neither owners nor dependents come
+//!   even earlier, because a StatefulSet does not always own its volume claims.
+//! - Each further generation is a *wave* of its own, which follows after a pause, because the
+//!   garbage collector remembers deleted owners. If it learns of a pod before its ReplicaSet, it
+//!   examines the ReplicaSet, assumes that the Deployment is still deleted, and deletes both.
+//! - The Namespace object comes last. That keeps controllers out until then, because nothing can be
+//!   created in a missing namespace.
+//! - CustomResourceDefinitions come first, because the garbage collector takes an owner for missing
+//!   until the API server serves its resource.
+//! - Volumes come last too, because Kubernetes reclaims a volume whose claim is missing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,11 +65,27 @@ pub enum Action {
     Put(i64),
     /// Delete the key if it still has this `mod_revision`.
     Delete(i64),
-    /// The key exists, or need not be restored. The printed plan shows the reason, if it is not
-    /// empty.
+    /// The key exists, and needs no write. The printed plan only counts these.
+    Keep,
+    /// A rewind leaves an encrypted object alone that was created again, and that others need. We
+    /// cannot tell whether it is another object, or the old one that an earlier rewind has put
+    /// back, so this is no failure.
+    MaybeReplaced,
+    /// The key is not written, for this reason.
     Skip(String),
     /// The key cannot be restored, for this reason. That makes the command fail.
     LeaveOut(String),
+}
+
+impl Action {
+    /// Returns why the key is not written, or an empty string if there is nothing to explain.
+    pub fn reason(&self) -> &str {
+        match self {
+            Self::Put(_) | Self::Delete(_) | Self::Keep => "",
+            Self::MaybeReplaced => "it is encrypted, was created again, and stays",
+            Self::Skip(reason) | Self::LeaveOut(reason) => reason,
+        }
+    }
 }
 
 impl Entry {
@@ -165,7 +181,6 @@ impl Entry {
         })
     }
 
-    /// Tells whether the object is encrypted at rest.
     pub fn is_encrypted(&self) -> bool {
         matches!(self.content, Content::Encrypted(_))
     }
@@ -188,47 +203,72 @@ fn outline(tree: &Value) -> Value {
 /// only matched with deletions.
 pub(crate) fn infer_uids(entries: &mut [Entry]) {
     for is_deletion in [false, true] {
-        let mut by_name = BTreeMap::<String, Vec<OwnerReference>>::new();
+        let mut owners = Owners::default();
         for entry in entries.iter().filter(|it| it.is_deletion() == is_deletion) {
-            let namespace = entry.key().and_then(|key| key.namespace);
-            for owner in entry.owners() {
-                let references = by_name.entry(string(&owner["name"]).to_owned()).or_default();
-                references.push(OwnerReference::new(owner, namespace));
-            }
+            owners.add_all_of(entry);
         }
         let is_wanted = |it: &&mut Entry| it.is_encrypted() && it.is_deletion() == is_deletion;
         for entry in entries.iter_mut().filter(is_wanted) {
-            entry.uid = entry.key().and_then(|key| {
-                let reference = by_name.get(key.name)?.iter().find(|it| it.fits(&key))?;
-                Some(reference.uid.clone())
-            });
+            entry.uid = entry.key().and_then(|key| owners.uids_at(&key).next().map(str::to_owned));
         }
+    }
+}
+
+/// The `ownerReferences` of some objects, by the name of the owner.
+#[derive(Default)]
+pub(crate) struct Owners(BTreeMap<String, BTreeSet<OwnerReference>>);
+
+impl Owners {
+    /// Adds one item of the `ownerReferences` of `dependent`.
+    pub(crate) fn add(&mut self, owner: &Value, dependent: &Entry) {
+        let reference = OwnerReference {
+            namespace: dependent.key().and_then(|key| key.namespace).map(str::to_owned),
+            resource_stem: string(&owner["kind"]).to_lowercase().trim_end_matches('y').to_owned(),
+            uid: string(&owner["uid"]).to_owned(),
+        };
+        self.0.entry(string(&owner["name"]).to_owned()).or_default().insert(reference);
+    }
+
+    pub(crate) fn add_all_of(&mut self, dependent: &Entry) {
+        for owner in dependent.owners() {
+            self.add(owner, dependent);
+        }
+    }
+
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    pub(crate) fn contains(&self, name: &str, uid: &str) -> bool {
+        self.0.get(name).into_iter().flatten().any(|it| it.uid == uid)
+    }
+
+    /// Returns the UIDs of the owners whose name, kind and namespace fit `key`. That is all we can
+    /// compare for an encrypted object.
+    pub(crate) fn uids_at(&self, key: &ObjectKey<'_>) -> impl Iterator<Item = &str> {
+        let references = self.0.get(key.name).into_iter().flatten();
+        references.filter(move |it| it.fits(key)).map(|it| it.uid.as_str())
+    }
+
+    pub(crate) fn may_contain(&self, key: &ObjectKey<'_>) -> bool {
+        self.uids_at(key).next().is_some()
     }
 }
 
 /// An item of `ownerReferences`, without the owner's name.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct OwnerReference {
+struct OwnerReference {
     /// The namespace of the dependent.
     namespace: Option<String>,
     /// How the name of the owner's resource begins. That name is usually the plural of the kind. A
     /// final "y" is dropped, so that "policy" matches "policies".
     resource_stem: String,
-    pub uid: String,
+    uid: String,
 }
 
 impl OwnerReference {
-    /// Reads the reference `owner` of a dependent in `namespace`.
-    pub(crate) fn new(owner: &Value, namespace: Option<&str>) -> Self {
-        Self {
-            namespace: namespace.map(str::to_owned),
-            resource_stem: string(&owner["kind"]).to_lowercase().trim_end_matches('y').to_owned(),
-            uid: string(&owner["uid"]).to_owned(),
-        }
-    }
-
     /// Returns `true` if the object at `key` can be the owner, provided that it has its name.
-    pub(crate) fn fits(&self, key: &ObjectKey<'_>) -> bool {
+    fn fits(&self, key: &ObjectKey<'_>) -> bool {
         key.resource.starts_with(&self.resource_stem)
             && (key.namespace.is_none() || key.namespace == self.namespace.as_deref())
     }

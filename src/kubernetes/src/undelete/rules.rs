@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::Value;
 
-use super::{Action, Entry, OwnerReference, find, namespace_key, plan};
+use super::{Action, Entry, Owners, find, namespace_key, plan};
 use crate::{Content, DEFINITIONS, ObjectKey, decode, items, root_of, string};
 
 /// The hint that is shown when a key is skipped because of a lease.
@@ -65,9 +65,7 @@ pub fn decide_keys(entries: &mut [Entry], present: &[KeyValue], options: Options
     for entry in entries.iter_mut() {
         entry.action = match find(present, &entry.kv.key) {
             None => Action::Put(0),
-            Some(now) if !options.overwrites || now.value == entry.kv.value => {
-                Action::Skip(String::new())
-            }
+            Some(now) if !options.overwrites || now.value == entry.kv.value => Action::Keep,
             Some(now) if now.lease != 0 && options.leases == Leases::Skip => {
                 Action::Skip(format!("it has a lease now; {LEASE_FLAGS}"))
             }
@@ -208,7 +206,8 @@ fn skip_replaced_pods(entries: &mut [Entry], namespaces: &Namespaces, existing: 
 }
 
 /// Skips the old volumes whose claim neither exists nor comes back. Kubernetes would reclaim
-/// them immediately, although a newer volume may use the same disk.
+/// them immediately, although a newer volume may use the same disk. An encrypted volume hides its
+/// claim, so it comes back only if any claim does.
 async fn skip_unclaimed_volumes<C: Cluster>(
     cluster: &C,
     entries: &mut [Entry],
@@ -216,6 +215,10 @@ async fn skip_unclaimed_volumes<C: Cluster>(
     let claims = entries.iter().filter(|it| it.is_put_of("persistentvolumeclaims"));
     let returning: BTreeSet<Bytes> = claims.map(|it| it.kv.key.clone()).collect();
     for entry in entries.iter_mut().filter(|it| it.is_put_of("persistentvolumes")) {
+        if entry.is_encrypted() && entry.is_creation() && returning.is_empty() {
+            let reason = "it is encrypted, and if its claim is gone, Kubernetes deletes its data";
+            entry.action = Action::Skip(reason.to_owned());
+        }
         let Some(key) = entry.key() else { continue };
         let Some(volume) = entry.content.object() else { continue };
         let spec = &volume.tree["spec"];
@@ -269,13 +272,11 @@ async fn existing_owners<C: Cluster>(
         .filter(|it| it.action == Action::Put(0))
         .filter_map(|it| it.uid.as_deref())
         .collect();
-    // The owners to look for, by name.
-    let mut wanted = BTreeMap::<&str, BTreeSet<OwnerReference>>::new();
+    let mut wanted = Owners::default();
     let mut roots = BTreeSet::new();
     for entry in puts() {
         for owner in entry.owners().iter().filter(|it| !returning.contains(string(&it["uid"]))) {
-            let reference = OwnerReference::new(owner, entry.key().and_then(|key| key.namespace));
-            wanted.entry(string(&owner["name"])).or_default().insert(reference);
+            wanted.add(owner, entry);
             roots.extend(root_of(&entry.kv.key));
         }
     }
@@ -284,18 +285,18 @@ async fn existing_owners<C: Cluster>(
         // An owner reference gives the kind, but keys contain the resource name, so the owner's key
         // cannot be derived. List all keys, and match by object name.
         let note = |kv: KeyValue| {
-            let references = ObjectKey::parse(&kv.key).and_then(|it| wanted.get(it.name));
-            candidates.extend(references.map(|it| (Bytes::copy_from_slice(&kv.key), it)));
+            if ObjectKey::parse(&kv.key).is_some_and(|it| wanted.has_name(it.name)) {
+                candidates.push(Bytes::copy_from_slice(&kv.key));
+            }
         };
         cluster.list(root, /* keys_only */ true, note).await?;
     }
     let mut existing = BTreeSet::new();
-    for (key, references) in candidates {
+    for key in candidates {
         match content_of(cluster, key.clone()).await? {
             Some(Content::Encrypted(_)) => {
                 let key = ObjectKey::parse(&key).expect("a candidate has a name");
-                existing
-                    .extend(references.iter().filter(|it| it.fits(&key)).map(|it| it.uid.clone()));
+                existing.extend(wanted.uids_at(&key).map(str::to_owned));
             }
             Some(content) if !content.is_terminating() => {
                 existing.extend(content.object().map(|it| it.uid().to_owned()))
@@ -406,7 +407,7 @@ fn action_for(entry: &Entry, now: Option<&KeyValue>, overwrites: bool) -> Action
             "it has changed, and is encrypted; if it is being deleted, use --overwrite".to_owned(),
         )
     } else {
-        Action::Skip(String::new())
+        Action::Keep
     }
 }
 

@@ -124,7 +124,7 @@ pub fn add_dependents(entries: &mut Vec<Entry>, candidates: Vec<KeyValue>) -> bo
     let Some(Scope { root, .. }) = scope_of_dependents(entries) else { return false };
     let owners = || entries.iter().filter(|it| it.is_put());
     let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
-    // Deleting a CustomResourceDefinition also deletes its custom resources. So treat them as
+    // Deleting a CustomResourceDefinition also deletes its custom resources, so treat them as
     // dependents, although they have no owner reference to it.
     let definitions = format!("{root}{DEFINITIONS}/");
     let resources: BTreeSet<Vec<u8>> = owners()

@@ -18,7 +18,6 @@ mod writer;
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint, date};
 use mainstay_command::KeyRange;
@@ -262,11 +261,7 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
         named::check_exists(shell, &source, &selection).await?;
     }
 
-    let lines = found.differences.into_iter().map(|Versions { key, old, new }| Difference {
-        key,
-        old,
-        new,
-    });
+    let lines = found.differences.into_iter().map(Difference);
     let text = if wants_json {
         format!("{}\n", Value::from_iter(lines.map(|line| line.json(decoder))))
     } else {
@@ -275,29 +270,26 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(text.as_bytes())
 }
 
-/// One line of `diff`. `None` means that the key did not exist then.
-struct Difference {
-    key: Bytes,
-    old: Option<KeyValue>,
-    new: Option<KeyValue>,
-}
+/// One line of `diff`.
+struct Difference(Versions);
 
 impl Difference {
     fn kind(&self) -> &'static str {
-        match (&self.old, &self.new) {
-            (None, _) => "created",
-            (_, None) => "deleted",
+        match &self.0 {
+            Versions { old: None, .. } => "created",
+            Versions { new: None, .. } => "deleted",
             _ => "changed",
         }
     }
 
     fn step(&self, decoder: Decoder) -> Step {
-        let old_value = self.old.as_ref().map(|kv| &kv.value[..]);
-        let new_value = self.new.as_ref().map(|kv| &kv.value[..]);
-        let mut step = decoder.step(&self.key, old_value, new_value);
+        let Versions { key, old, new } = &self.0;
+        let old_value = old.as_ref().map(|kv| &kv.value[..]);
+        let new_value = new.as_ref().map(|kv| &kv.value[..]);
+        let mut step = decoder.step(key, old_value, new_value);
 
-        let old_version = self.old.as_ref().map_or(0, |kv| kv.version);
-        let new_version = self.new.as_ref().map_or(0, |kv| kv.version);
+        let old_version = old.as_ref().map_or(0, |kv| kv.version);
+        let new_version = new.as_ref().map_or(0, |kv| kv.version);
         let is_one_write = new_version == old_version + 1;
         if !is_one_write && (old_version == 0 || step.author.is_partial) {
             // The object may name only some of the authors. Show none rather than a misleading
@@ -308,13 +300,14 @@ impl Difference {
     }
 
     fn json(&self, decoder: Option<Decoder>) -> Value {
+        let Versions { key, old, new } = &self.0;
         let facts =
             |kv: &KeyValue| json!({"mod_revision": kv.mod_revision, "value_bytes": kv.value.len()});
         let mut entry = json!({
             "change": self.kind(),
-            "key": base64(&self.key),
-            "from": self.old.as_ref().map(facts),
-            "to": self.new.as_ref().map(facts),
+            "key": base64(key),
+            "from": old.as_ref().map(facts),
+            "to": new.as_ref().map(facts),
         });
         if let Some(decoder) = decoder {
             self.step(decoder).add_to(&mut entry);
@@ -323,7 +316,7 @@ impl Difference {
     }
 
     fn text(&self, decoder: Option<Decoder>) -> String {
-        let key = &self.key;
+        let Versions { key, old, new } = &self.0;
         let kind = self.kind();
         if let Some(decoder) = decoder {
             return format!("{kind}  {}", self.step(decoder).text(key, /* indent */ 4));
@@ -332,7 +325,7 @@ impl Difference {
             Some(kv) => size(kv.value.len() as u64),
             None => UNKNOWN.to_owned(),
         };
-        format!("{kind}  {:>7} → {:7}  {}\n", size_of(&self.old), size_of(&self.new), shown(key))
+        format!("{kind}  {:>7} → {:7}  {}\n", size_of(old), size_of(new), shown(key))
     }
 }
 

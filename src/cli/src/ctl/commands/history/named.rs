@@ -15,8 +15,9 @@ use crate::ctl::failure::{Outcome, failed};
 /// If the command's argument names a Kubernetes object as `TYPE/NAME`, returns that object's key.
 /// Returns `None` if the argument is an ordinary key.
 ///
-/// An ordinary key can have the same form. So without `--namespace`, the argument names an object
-/// only if the store belongs to Kubernetes, the type is known, and no key begins with `TYPE/`.
+/// An ordinary key can have the same form. Without `--namespace`, the argument therefore names an
+/// object only if the store belongs to Kubernetes, the type is known, and no key begins with
+/// `TYPE/`.
 pub(in crate::ctl) async fn object_key(
     shell: &Shell,
     matches: &ArgMatches,

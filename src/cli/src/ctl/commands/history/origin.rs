@@ -1,4 +1,4 @@
-//! Checks that an old state is from the cluster that it shall be written to.
+//! Checks that an old state comes from the cluster that it is about to be written to.
 
 use std::collections::BTreeSet;
 
@@ -50,8 +50,8 @@ pub(super) async fn check(
 
 /// Returns why `old` seems not to be an earlier state of the cluster that has `now`.
 ///
-/// Ids cannot decide that: equal flags give two clusters equal ids, and a restore gives the same
-/// data new ones. So they count only if the keys prove nothing.
+/// Cluster and member ids count only if the keys prove nothing, because equal flags give two
+/// clusters equal ids, and a restore gives the same data new ones.
 async fn doubt(
     target: &Target<'_>,
     old: &State,

@@ -2,7 +2,7 @@
 //! from an archive, or from the undo file of a rewind. Only an archive and a directory of backups
 //! know times.
 //!
-//! The archiver may have died. So a command whose result depends on the end of an archive first
+//! Since the archiver may have died, a command whose result depends on the end of an archive first
 //! calls [`Source::check_end`].
 
 use std::io::IsTerminal;

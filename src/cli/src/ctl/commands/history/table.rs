@@ -14,7 +14,7 @@ pub(super) fn counted(count: usize, noun: &str) -> String {
 /// Formats the plan for restoring `entries` from `revision` as a table. `noun` is "key" or
 /// "object".
 pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
-    let unchanged = entries.iter().filter(|it| it.action == Action::Skip(String::new())).count();
+    let unchanged = entries.iter().filter(|it| it.action == Action::Keep).count();
     let mut text = if unchanged == entries.len() {
         format!("No {noun} of revision {revision} is missing.\n")
     } else {
@@ -45,13 +45,14 @@ impl Row {
     /// Returns `None` for an existing key that stays as it is.
     fn of(entry: &Entry) -> Option<Self> {
         let is_cluster_wide = entry.key().is_some_and(|key| key.home().is_none());
+        let reason = entry.action.reason();
         let (attention, action, remark) = match &entry.action {
-            Action::Skip(reason) if reason.is_empty() => return None,
+            Action::Keep => return None,
             Action::Put(0) => (0, "put back", remarks(entry, is_cluster_wide)),
             Action::Put(_) => (0, "overwrite", remarks(entry, is_cluster_wide)),
             Action::Delete(_) => (0, "delete", remarks(entry, is_cluster_wide)),
-            Action::Skip(reason) => (1, "skip", printable(reason)),
-            Action::LeaveOut(reason) => (2, "leave out", printable(reason)),
+            Action::MaybeReplaced | Action::Skip(_) => (1, "skip", printable(reason)),
+            Action::LeaveOut(_) => (2, "leave out", printable(reason)),
         };
         let Title { kind, name } = entry.title();
         Some(Self {

@@ -3,8 +3,8 @@
 //!
 //! The file has `MAGIC`, a [`Header`] and any number of [`Record`]s, each framed by `write_record`.
 //! Records are appended and synced before the header counts them, and a key is written only after
-//! that. So the bytes beyond `Header::file_bytes` are from a killed process and mean nothing, but a
-//! shorter file is damaged.
+//! that. Any bytes beyond `Header::file_bytes` are therefore from a killed process and mean
+//! nothing, but a shorter file is damaged.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -171,7 +171,7 @@ fn lock(file: &File) -> io::Result<()> {
 pub(super) struct Undo {
     pub path: PathBuf,
     header: Header,
-    /// Oldest first. A key has several if the rewind was repeated after somebody had changed it.
+    /// Oldest first. A key has several if the rewind was repeated after a client had changed it.
     versions: BTreeMap<Bytes, Vec<KeyValue>>,
 }
 
@@ -240,7 +240,7 @@ impl Undo {
     }
 }
 
-/// Chooses the version that an undo writes, which is the last one that somebody else wrote. For a
+/// Chooses the version that an undo writes, which is the last one that another client wrote. For a
 /// Kubernetes object, it is the first one instead, because a later one is usually a controller's
 /// reaction to the rewound object.
 fn to_restore(versions: &[KeyValue]) -> Option<&KeyValue> {

@@ -1,9 +1,9 @@
 //! Writes the keys of a plan in batches. Each key is written only if it is still as the plan has
 //! found it.
 //!
-//! A server does not report its limits for transactions. So the writer begins below the defaults,
-//! and halves a limit when the server rejects a batch. A batch that fails because of individual
-//! keys is bisected until those keys are isolated.
+//! Since a server does not report its limits for transactions, the writer begins below the
+//! defaults, and halves a limit when the server rejects a batch. A batch that fails because of
+//! individual keys is bisected until those keys are isolated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -255,7 +255,7 @@ fn write_if(batch: &[&Entry]) -> TxnRequest {
                 txn.compare.push(unchanged(&key, revision));
                 txn.success.push(deletion(&key));
             }
-            Action::Skip(_) | Action::LeaveOut(_) => unreachable!("a step has only writes"),
+            _ => unreachable!("a step has only writes"),
         }
     }
     if let [entry] = batch {
@@ -265,7 +265,7 @@ fn write_if(batch: &[&Entry]) -> TxnRequest {
     txn
 }
 
-/// Returns `true` if the `response` of a failed [`write_if`] shows that somebody else has made the
+/// Returns `true` if the `response` of a failed [`write_if`] shows that another client has made the
 /// same change, such as the garbage collector or an interrupted run of this command.
 fn is_as_planned(batch: &[&Entry], response: &TxnResponse) -> bool {
     let read = response.responses.first().and_then(|it| it.response.as_ref());

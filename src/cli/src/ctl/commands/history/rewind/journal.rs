@@ -15,6 +15,7 @@ use super::super::undo::{Header, UndoWriter, read_header};
 use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::pasted::{access_flags, quoted};
+use crate::ctl::text::hex_digits;
 use crate::ctl::{NAME, Shell, print};
 
 /// For this long after an unfinished run has begun, the same command continues it. A later one is
@@ -142,7 +143,7 @@ impl<'a> Journal<'a> {
 fn hash_of(matches: &ArgMatches, cluster_id: u64) -> String {
     let flags = ["at", "archive", "backup", "namespace"].map(|flag| matches.string(flag));
     let text = format!("{cluster_id} {flags:?} {:?} {}", matches.arguments(), matches.flag("raw"));
-    digest(&SHA256, text.as_bytes()).as_ref()[..4].iter().map(|it| format!("{it:02x}")).collect()
+    hex_digits(&digest(&SHA256, text.as_bytes()).as_ref()[..4])
 }
 
 fn not_saved(path: &Path, error: &io::Error) -> Failure {

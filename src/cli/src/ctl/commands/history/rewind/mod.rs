@@ -216,7 +216,7 @@ impl Job<'_> {
     }
 
     /// Stops Kubernetes from emptying the namespaces that come back, and plans their objects again,
-    /// because it has gone on meanwhile.
+    /// because it has deleted more of them meanwhile.
     async fn stop_deletions(
         &self,
         planned: &mut Planned,

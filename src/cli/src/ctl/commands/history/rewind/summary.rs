@@ -21,12 +21,15 @@ pub(super) fn text(entries: &[Entry], revision: i64) -> String {
     let mut left_out = BTreeMap::new();
     for entry in entries {
         let group = group_of(entry);
+        let reason = entry.action.reason();
         let keys = match &entry.action {
             Action::Put(0) => &mut writes.entry(group).or_default().created,
             Action::Put(_) => &mut writes.entry(group).or_default().changed,
             Action::Delete(_) => &mut writes.entry(group).or_default().deleted,
-            Action::Skip(reason) => skipped.entry(Cause { group, reason }).or_default(),
-            Action::LeaveOut(reason) => left_out.entry(Cause { group, reason }).or_default(),
+            Action::Keep | Action::MaybeReplaced | Action::Skip(_) => {
+                skipped.entry(Cause { group, reason }).or_default()
+            }
+            Action::LeaveOut(_) => left_out.entry(Cause { group, reason }).or_default(),
         };
         keys.add(entry);
     }

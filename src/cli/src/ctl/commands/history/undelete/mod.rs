@@ -1,10 +1,11 @@
 //! `undelete`: puts deleted keys back. It shows a plan, asks, and writes.
 //!
-//! Each write does nothing if its key has changed since the command looked at it. So the command
-//! overwrites nothing unless the user asks for that, and it can be repeated after an interruption.
+//! Each write does nothing if its key has changed since the command looked at it. The command
+//! therefore overwrites nothing unless the user asks for that, and it can be repeated after an
+//! interruption.
 //!
-//! A key with a lease usually says that a process is alive or holds a lock. So it comes back only
-//! with a flag.
+//! A key with a lease comes back only with a flag, because it usually says that a process is alive
+//! or holds a lock.
 //!
 //! Controllers delete an object of Kubernetes again if it comes back in the wrong version or order.
 //! `objects.rs` handles those.

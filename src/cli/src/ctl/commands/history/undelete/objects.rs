@@ -1,7 +1,7 @@
 //! Puts back objects of Kubernetes: it chooses their versions, shows a plan, asks, writes, and
 //! checks that they stay.
 //!
-//! Values are written byte for byte. So the objects keep their UIDs, and encrypted ones stay valid.
+//! Values are written byte for byte, so the objects keep their UIDs, and encrypted ones stay valid.
 
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_command::KeyRange;
@@ -234,8 +234,7 @@ impl Job<'_> {
 /// or terminating in `present`.
 fn report_lost_survivors(entries: &[Entry], present: &[KeyValue]) -> usize {
     let mut count = 0;
-    // `Skip` with an empty reason marks an object that existed.
-    for entry in entries.iter().filter(|it| it.action == Action::Skip(String::new())) {
+    for entry in entries.iter().filter(|it| it.action == Action::Keep) {
         if find(present, &entry.kv.key).is_none_or(|now| decode(&now.value).is_terminating()) {
             eprintln!(
                 "{NOT_PUT_BACK}: {}: the deletion went on; restart kube-controller-manager, and \
