@@ -319,7 +319,7 @@ impl Lmdb {
     /// all tables' long keys.
     fn tree<'t>(&'t self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Tree<'t> {
         let db = table.map_or(self.layers, |table| self.db(table));
-        Tree::new(db, txn, table, self.map, &self.known)
+        Tree::new(db, txn, table, self.map, &self.known, self.is_random())
     }
 
     fn db(&self, table: Table) -> Db {

@@ -40,6 +40,8 @@ pub(super) struct Tree<'t> {
     table: Option<Table>,
     map: Map,
     pub known: &'t KnownKeys,
+    /// Whether the kernel's read-ahead is off, so that each page would be a read of its own.
+    pub is_random: bool,
     /// The number of the page that was verified last.
     verified: Cell<u64>,
 }
@@ -51,8 +53,9 @@ impl<'t> Tree<'t> {
         table: Option<Table>,
         map: Map,
         known: &'t KnownKeys,
+        is_random: bool,
     ) -> Self {
-        Self { db, txn, table, map, known, verified: Cell::new(0) }
+        Self { db, txn, table, map, known, is_random, verified: Cell::new(0) }
     }
 
     /// Verifies the row of `key` if it exists. Otherwise, it verifies the rows on both sides, which
@@ -163,8 +166,9 @@ impl<'t> Tree<'t> {
         let fingerprint = u64::from(crc32c::crc32c(key)) << 32 | u64::from(ends);
         let slot = &self.known.0[ends as usize % self.known.0.len()];
         if slot.load(Relaxed) != fingerprint {
-            // If the kernel's read-ahead is off, each page would be a read of its own.
-            self.map.read_ahead(stored, 0);
+            if self.is_random {
+                self.map.read_ahead(stored, 0);
+            }
             self.check_row(key, stored)?;
             slot.store(fingerprint, Relaxed);
         }

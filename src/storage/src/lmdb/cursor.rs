@@ -216,7 +216,8 @@ impl<'t> Cursor<'t> {
         let is_whole_layer = ends.from.is_none() && ends.to.is_none();
         let missing = is_whole_layer.then_some(layer.rows);
 
-        let tree = Tree::new(self.layers_db, self.txn, None, self.map, self.top.tree.known);
+        let Tree { known, is_random, .. } = self.top.tree;
+        let tree = Tree::new(self.layers_db, self.txn, None, self.map, known, is_random);
         let mut level = Level::new(tree, from, to, self.order, missing)?;
         level.ends = ends;
         self.layers.push(level);

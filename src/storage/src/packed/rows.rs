@@ -63,8 +63,9 @@ impl RowCache {
         self.rows.weight()
     }
 
-    /// Keeps `row` if there is room, and otherwise only sometimes. A list that exceeds the cache
-    /// would evict each row before its next use, while a hot row still gets in after a few reads.
+    /// Keeps `row` if there is room, and otherwise only sometimes. If we kept every row, a list
+    /// that exceeds the cache would evict each one before its next use. A hot row still gets in
+    /// after a few reads.
     fn offer(&self, key: RowKey, row: &Bytes) {
         if self.is_full.load(Ordering::Relaxed) {
             let offers = self.offers.fetch_add(1, Ordering::Relaxed);
@@ -411,7 +412,7 @@ impl<'t> PhysicalRows<'t> {
 
         // Rebuild the block without its deleted rows: a compacted value may be a secret, and must
         // not reach another member. The huge size limit keeps the remaining rows in one block.
-        let reusable = block.reusable();
+        let reusable = block.reusable(deleted);
         let mut rows = OpenBlock::new(block, deleted);
         let mut builder = Builder::new(usize::MAX >> 5, format);
         while let Some((key, row)) = rows.next(Order::Ascending, Detail::Whole)? {
