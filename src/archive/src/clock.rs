@@ -1,8 +1,8 @@
 //! Maps wall-clock times to segments of the log, allowing for archivers with wrong clocks.
 //!
 //! The log is divided into *spans*: stretches in which the clock did not jump. A time can be
-//! restored if it falls into exactly one span. So a wrong clock only prevents restores to the false
-//! times that it reported, and to the real times during which it was wrong.
+//! restored if it falls into exactly one span. A wrong clock therefore only prevents restores to
+//! the false times that it reported, and to the real times during which it was wrong.
 
 use std::ops::Range;
 

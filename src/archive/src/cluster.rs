@@ -127,7 +127,7 @@ async fn compact_revision_within(
 ) -> Result<i64, Error> {
     let revision = known.max(1);
     // To learn the compact revision, watch a compacted revision: the cancellation reports it. But
-    // if the watch were accepted, the server would read its whole history. So first check with a
+    // if the watch were accepted, the server would read its whole history, so first check with a
     // cheap range that `revision` is compacted.
     let request =
         RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };

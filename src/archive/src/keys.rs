@@ -1,9 +1,9 @@
 //! Encrypts and authenticates objects on the client.
 //!
 //! Each object is an [age](https://age-encryption.org/v1) file with all keys as recipients, so any
-//! one key decrypts it. But anybody who knows a public key can make such a file. So the plaintext
-//! of a *record* (a segment, the description of a base, or a waiver) also proves that its author
-//! had the secret:
+//! one key decrypts it. Since a public key is enough to make such a file, the plaintext of a
+//! *record* (a segment, the description of a base, or a waiver) also proves that its author had the
+//! secret:
 //!
 //! ```text
 //!   number of tags (1 byte) │ a tag of 32 bytes for each key │ the record
@@ -11,7 +11,7 @@
 //! ```
 //!
 //! The parts of a base need no tags, because the base's authenticated description has their hashes.
-//! So plain `age -d` recovers them.
+//! Plain `age -d` recovers them.
 
 use std::io::{Read, Write};
 use std::sync::Arc;

@@ -36,8 +36,7 @@
 //! - Every key keeps its lease, and each lease starts again with its whole TTL. A lease without
 //!   keys can be missing if it is less than ten seconds old. One that has ended can come back, and
 //!   then expires again.
-//! - The API does not show the hashes of passwords. So a change of users or roles causes a new
-//!   base.
+//! - A change of users or roles causes a new base, because the API does not show password hashes.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -125,8 +125,8 @@ impl Archive {
         let listed_bases: BTreeSet<Label> = bases.iter().map(|base| base.label).collect();
         bases.retain(is_old);
 
-        // Parts are deleted last. So old parts without a base mean that an expiry was interrupted,
-        // and may have left segments too.
+        // Since parts are deleted last, old parts without a base mean that an expiry was
+        // interrupted, and may have left segments too.
         let has_old_history = !bases.is_empty() || parts.iter().any(is_old);
         let mut sequences = Vec::new();
         let mut has_waiver = false;
@@ -191,6 +191,6 @@ impl Archive {
         !listed_bases.contains(&label)
             && !is_named
             && has_later_base
-            && label.time_ms + millis(ORPHAN_AGE) < millis(now)
+            && label.time_ms.saturating_add(millis(ORPHAN_AGE)) < millis(now)
     }
 }

@@ -152,11 +152,18 @@ impl Client {
     {
         loop {
             let (channel, token) = self.authenticated().await?;
-            match self.unless_frozen(&channel, open(channel.clone(), token)).await {
-                Err(status) if self.renews_token(status.message(), logins) => {}
-                Err(status) if was_not_sent(&status) => self.move_on(),
-                result => return Ok((result.map_err(Error::of)?, channel)),
+            let status = match self.unless_frozen(&channel, open(channel.clone(), token)).await {
+                Ok(stream) => return Ok((stream, channel)),
+                Err(status) => status,
+            };
+            let has_new_login = self.renews_token(status.message(), logins);
+            if has_new_login {
+                continue;
             }
+            if !was_not_sent(&status) {
+                return Err(Error::of(status));
+            }
+            self.move_on();
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mainstay_net::Channel;
+use mainstay_proto::ALL_URLS_HEADER;
 use mainstay_proto::admin::certificates_client::CertificatesClient;
 use mainstay_proto::admin::upgrade_client::UpgradeClient;
 use mainstay_proto::admin::{
@@ -27,7 +28,7 @@ use super::{Client, Effect, Error};
 
 macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident = $service:ident($request:ty) -> $response:ty,
-        $effect:ident;)*) => {
+        $effect:ident $(, $header:expr)?;)*) => {
         impl Client {$(
             $(#[$doc])*
             ///
@@ -44,12 +45,19 @@ macro_rules! calls {
                         .max_encoding_message_size(usize::MAX)
                         .max_decoding_message_size(self.shared.receive_bytes_max);
                     let request = signed(self.bounded(request.clone(), limit), token);
+                    $(let request = with_header(request, $header);)?
                     async move { client.$name(request).await }
                 })
                 .await
             }
         )*}
     };
+}
+
+/// Adds a header of which the server only checks the presence.
+fn with_header<T>(mut request: Request<T>, name: &'static str) -> Request<T> {
+    request.metadata_mut().insert(name, 1_u64.into());
+    request
 }
 
 calls! {
@@ -71,6 +79,9 @@ calls! {
     lease_time_to_live = LeaseClient(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse, Reads;
     /// Lists the leases.
     lease_leases = LeaseClient(LeaseLeasesRequest) -> LeaseLeasesResponse, Reads;
+    /// Lists the members. Unlike other clients, this one also gets the client URLs of arbiters,
+    /// because the tools must reach every member.
+    member_list = ClusterClient(MemberListRequest) -> MemberListResponse, Reads, ALL_URLS_HEADER;
     /// Adds a member.
     member_add = ClusterClient(MemberAddRequest) -> MemberAddResponse, Writes;
     /// Removes a member.
@@ -140,27 +151,6 @@ calls! {
 }
 
 impl Client {
-    /// Lists the members. Unlike other clients, this one also gets the client URLs of arbiters,
-    /// because the tools must reach every member.
-    ///
-    /// # Errors
-    /// When the server rejects the request, there is no response, or `limit` has passed.
-    pub async fn member_list(
-        &self,
-        request: MemberListRequest,
-        limit: Option<Duration>,
-    ) -> Result<MemberListResponse, Error> {
-        self.check_size(&request)?;
-        self.run(Effect::Reads, limit, |channel: Channel, token| {
-            let mut client = ClusterClient::new(channel)
-                .max_decoding_message_size(self.shared.receive_bytes_max);
-            let mut request = signed(self.bounded(request, limit), token);
-            request.metadata_mut().insert(mainstay_proto::ALL_URLS_HEADER, 1_u64.into());
-            async move { client.member_list(request).await }
-        })
-        .await
-    }
-
     /// Builds a request with `limit` as its `grpc-timeout`, so that the server stops when the
     /// caller gives up. A `patient` client sends no timeout, because its `limit` only bounds idle
     /// time.

@@ -104,16 +104,18 @@ impl KeepAlive {
         let client = self.client.clone();
         let mut logins = 0;
         loop {
-            match self.renew(&mut logins).await {
-                Err(Error::Status(status))
-                    if client.renews_token(status.message(), &mut logins) => {}
-                Err(Error::Status(status))
-                    if client.needs_voter(&status)
-                        || matches!(status.code(), Code::Unavailable | Code::ResourceExhausted) =>
-                {
-                    client.move_on()
-                }
+            let status = match self.renew(&mut logins).await {
+                Err(Error::Status(status)) => status,
                 result => return result,
+            };
+            let has_new_login = client.renews_token(status.message(), &mut logins);
+            if !has_new_login {
+                let is_temporary =
+                    matches!(status.code(), Code::Unavailable | Code::ResourceExhausted);
+                if !is_temporary && !client.needs_voter(&status) {
+                    return Err(Error::Status(status));
+                }
+                client.move_on();
             }
             self.stream = None;
             client.runtime().sleep(RETRY_PAUSE).await;

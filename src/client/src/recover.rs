@@ -143,7 +143,8 @@ impl Members {
     pub async fn survey(&self, urls: &[String]) -> Survey {
         let began = self.runtime.now();
         loop {
-            // A silent machine delays the survey, and the other reports are from its beginning.
+            // Read the clock first: a silent machine can delay the survey by `CALL_TIMEOUT`, and
+            // the other members' reports are that much older.
             let now = self.runtime.now();
             let survey = self.survey_once(urls).await;
             let is_starting = |it: &Report| !it.holds.is_known() && it.process != 0;
@@ -185,7 +186,7 @@ impl Members {
         let mut members = Vec::from_iter(first.followers.iter().copied().cloned());
         let mut unable = Vec::new();
         let mut chosen = first.chosen.clone();
-        // The URL stays unambiguous if a name does not.
+        // Identify the member to keep by its URL, because its name may be ambiguous.
         let keep = choice.keep.as_ref().map(|_| chosen.url.clone());
         let choice = Choice { keep, ..choice.clone() };
 
@@ -278,7 +279,7 @@ impl Members {
         members: &mut [Report],
         unable: &mut Vec<Silent>,
     ) {
-        // The chosen member comes first, because nobody else could cancel the recovery.
+        // The chosen member comes first, because no other member could cancel the recovery.
         let order = Instruction::Store(Order::stop_for(name, /* is_chosen */ true));
         let mut failures = Vec::from_iter(self.send(chosen, scope, order).await.err());
         if failures.is_empty() {
@@ -307,10 +308,10 @@ impl Members {
     }
 
     /// Cancels the recovery that has stopped the members in `survey`. Returns when the chosen one
-    /// has durably refused to go on. The others then continue as soon as they reach it.
+    /// has durably refused to lead. The others then continue as soon as they reach it.
     ///
     /// # Errors
-    /// If the chosen member does not respond, or has already gone on.
+    /// If the chosen member does not respond, or already has its order to lead.
     pub async fn cancel(&self, survey: &Survey) -> Result<Ordered, RecoverError> {
         let members =
             Vec::from_iter(survey.reports.iter().filter(|it| it.order.is_some()).cloned());

@@ -136,10 +136,13 @@ impl Watcher {
                 }
                 // The stream ended without an error, because the server is stopping.
                 Ok(None) => {}
-                Err(status) if is_final(&status) && !self.seeks_voter(&status) => {
-                    // Switch endpoints, so that the caller's next watch goes to another member.
-                    self.client.move_on();
-                    return Err(Error::of(status));
+                Err(status) if is_final(&status) => {
+                    let seeks_voter = self.seeks_voter(&status);
+                    if !seeks_voter {
+                        // Switch endpoints, so that the caller's next watch goes to another member.
+                        self.client.move_on();
+                        return Err(Error::of(status));
+                    }
                 }
                 Err(_) => {}
             }

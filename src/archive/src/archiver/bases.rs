@@ -1,7 +1,7 @@
 //! Makes bases (full backups), and notices if the archive loses objects.
 //!
-//! A backup goes to a temporary file first. So a slow bucket does not keep the member's snapshot
-//! open, and the archiver checks the whole backup before it stores any of it.
+//! A backup goes to a temporary file first, so that a slow bucket does not keep the member's
+//! snapshot open, and so that the archiver can check the whole backup before it stores any of it.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -106,8 +106,8 @@ impl WriterEpoch<'_> {
             self.collected().upkeep.base_failure.clear();
             runtime.sleep(CHECK_INTERVAL.min(options.base_interval / 4)).await;
             // Check the archive again early if the bases or waivers have changed, to keep the
-            // metrics current. That happens if somebody empties the bucket or acknowledges a loss,
-            // or if an earlier writer's base arrives late.
+            // metrics current. That happens if an operator empties the bucket or acknowledges a
+            // loss, or if an earlier writer's base arrives late.
             let has_losses = self.collected().has_losses;
             if bases.is_empty()
                 || from_newest().await? != bases

@@ -95,8 +95,8 @@ impl WriterEpoch<'_> {
         let mut next = runtime.now();
         let mut waivers = Vec::new();
         let mut list = async || {
-            // An operator acknowledges a loss by writing a waiver. So while there is a loss, list
-            // again as soon as the waivers change, to update the metrics quickly.
+            // While there is a loss, list again as soon as the waivers change. An operator has then
+            // probably acknowledged it, and the metrics should show that quickly.
             let is_open = has_old_losses.load(Ordering::Relaxed);
             if runtime.now() < next {
                 if !is_open {

@@ -1,7 +1,7 @@
 //! Collects the cluster's revisions, with their times.
 //!
-//! The watch starts just after the log's last HashKV checkpoint. So it first replays events that
-//! are already archived, and their digest must match the log's. A broken watch is never resumed
+//! The watch starts just after the log's last HashKV checkpoint, so it first replays events that
+//! are already archived. Their digest must match the log's. A broken watch is never resumed
 //! automatically, because it could reconnect to a restored cluster. See `proof.rs`.
 //!
 //! **Events have no timestamps.** So the archiver *probes* the cluster's revision four times a
@@ -75,7 +75,7 @@ pub(super) struct Collected {
     pub is_surveyed: bool,
     /// The newest base, if the latest state can be restored from it.
     pub base: Option<Base>,
-    /// Whether the archive has a loss that nobody has acknowledged.
+    /// Whether the archive has an unacknowledged loss.
     pub has_losses: bool,
     /// Whether the cluster has confirmed the creation of the watch.
     pub has_watch: bool,

@@ -3,7 +3,8 @@
 //!
 //! **Conditional writes elect the writer.** The archiver that creates the next segment is the
 //! writer. An archiver that finds the segment's number taken stands by until the log stops growing.
-//! So wrongly assuming that the writer is dead costs one request, and never mixes two histories.
+//! Wrongly assuming that the writer is dead therefore costs one request, and never mixes two
+//! histories.
 //!
 //! One uninterrupted period as the writer is an *epoch*. It starts from the last segment, and it
 //! ends when the watch breaks. During an epoch, these loops run side by side, so a slow one does
@@ -106,7 +107,7 @@ pub struct Archiver {
     options: Options,
     /// Forces a new base. It is set by `Options::new_base`, or if the cluster was restored.
     owes_base: AtomicBool,
-    /// Whether the last listing of the whole archive has shown a loss that nobody has acknowledged.
+    /// Whether the last listing of the whole archive has shown an unacknowledged loss.
     has_old_losses: AtomicBool,
     /// Wall time minus monotonic time, in milliseconds, sampled when this archiver last tried to
     /// become the writer.
@@ -494,8 +495,8 @@ impl Archiver {
         millis(self.runtime.wall()).wrapping_sub(millis(self.runtime.now().0))
     }
 
-    /// Returns the wall time, derived from the monotonic clock and `clock_offset`. So it never
-    /// jumps within one writer epoch, even if the system clock is set.
+    /// Returns the wall time, derived from the monotonic clock and `clock_offset`. It never jumps
+    /// within one writer epoch, even if the system clock is set.
     fn wall_ms(&self) -> u64 {
         millis(self.runtime.now().0).wrapping_add(self.clock_offset.load(Ordering::Relaxed))
     }

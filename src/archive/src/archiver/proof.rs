@@ -1,8 +1,8 @@
 //! Proves that the cluster has the same history as the archive, before the log is extended.
 //!
-//! A restored cluster can have the same id and the same revisions with other content. So an epoch
-//! stores nothing before it has compared the whole history: up to a checkpoint by HashKV, and from
-//! there on by the digest of the events.
+//! Since a restored cluster can have the same id and the same revisions with other content, an
+//! epoch stores nothing before it has compared the whole history: up to a checkpoint by HashKV, and
+//! from there on by the digest of the events.
 //!
 //! Each compaction changes all hashes. If the log's checkpoint is from before one, the archiver
 //! rebuilds the archive's last revision and hashes that. If the cluster has compacted that revision

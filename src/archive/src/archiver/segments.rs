@@ -14,8 +14,8 @@ use crate::health::{is_base_overdue, upkeep_problems};
 use crate::reader::Head;
 use crate::{Problem, millis, offload};
 
-/// A segment takes no further revision once it has this size. A full segment is written at once,
-/// without waiting for the interval.
+/// A segment takes no further revision once it has this size. A full segment is written without
+/// waiting for the interval.
 const SEGMENT_BYTES: usize = 16 << 20;
 
 /// How often the archiver checks whether a segment is due.
@@ -121,8 +121,8 @@ impl Collected {
             || self.checkpoint != stored.checkpoint
             || Some(&self.upkeep) != stored.upkeep.as_ref();
         // Write an empty heartbeat segment only if `complete_ms` has advanced, which requires a
-        // response from the cluster. So an archiver that is cut off from the cluster goes silent,
-        // and a standby takes over.
+        // response from the cluster. Otherwise, an archiver that is cut off from the cluster would
+        // keep a standby from taking over.
         let is_idle = waited >= IDLE_INTERVAL && self.complete_ms != stored.complete_ms;
         let is_urgent = !self.has_written || self.is_closed || self.bytes >= SEGMENT_BYTES;
         let is_ready = self.is_verified() && (self.has_asked_leases || self.is_closed);

@@ -1,6 +1,6 @@
 //! Writes a state as a backup in etcd's format.
 //!
-//! The cluster's last compaction is applied to the backup. So the backup is no larger than the
+//! The cluster's last compaction is applied to the backup, so that it is no larger than the
 //! cluster's store was, and HashKV gives the same result for both. Memory use depends on the number
 //! of keys, not on the size of their values.
 
@@ -109,8 +109,8 @@ impl State {
     pub(super) fn update_leases(&self, leases: &mut Rows, with_keys: BTreeSet<i64>) -> usize {
         let key = |id: i64| Bytes::copy_from_slice(&id.to_be_bytes());
         let row = |id, ttl| Bytes::from(Lease { id, ttl, remaining_ttl: 0 }.encode_to_vec());
-        // A client may grant an id again. So once a lease has ended after the restore point, all
-        // further notes with its id are about another lease.
+        // Once a lease has ended after the restore point, any further notes with its id are about
+        // another lease, because a client may grant an id again.
         let mut ended_later = BTreeSet::new();
         for note in &self.leases {
             let has_keys = with_keys.contains(&note.id);

@@ -30,8 +30,8 @@ use crate::format::{
 };
 use crate::{Bucket, Defect, Error, Keys, Object, Scratch};
 
-/// How often the fetch of an object is attempted. A restore fetches thousands of objects, and one
-/// broken connection must not fail it.
+/// How many times the fetch of an object is attempted. A restore fetches thousands of objects, and
+/// one broken connection must not fail it.
 const ATTEMPTS: usize = 3;
 
 /// The number of objects that are fetched at the same time.

@@ -79,8 +79,8 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
     }
     let mut compactions_before = Vec::new();
     // NB: If the requested revision is the compact revision, etcd rejects HashKV, or responds from
-    // a cache that a restart clears. So the second attempt asks for the current revision (0), which
-    // is the same on all members of an idle cluster.
+    // a cache that a restart clears. That is why the second attempt asks for the current revision
+    // (0), which is the same on all members of an idle cluster.
     for asks_for_current in [false, true, false] {
         let newest = newest_revision(&mut voters, limit).await;
         let asked = if asks_for_current { 0 } else { newest };

@@ -263,7 +263,7 @@ struct Security {
     domain: Option<String>,
 }
 
-/// Writes to stdout and flushes at once, because the reader of a pipe may be waiting for the
+/// Writes to stdout and flushes immediately, because the reader of a pipe may be waiting for the
 /// output.
 fn print(bytes: &[u8]) -> Outcome {
     let mut stdout = std::io::stdout().lock();

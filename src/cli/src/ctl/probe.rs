@@ -1,9 +1,9 @@
 //! Asks all members of a cluster for their state, for `top` and `doctor`. One endpoint is enough to
 //! find the others.
 //!
-//! No request needs a quorum, and all members are asked at once. A response counts for the member
-//! whose id it carries. So a load balancer or an advertised `localhost` cannot make one member pass
-//! for another. Only a member under repair, which may have no id, is known by its URL.
+//! No request needs a quorum, and all members are asked concurrently. A response counts for the
+//! member whose id it carries, so that a load balancer or an advertised `localhost` cannot make one
+//! member pass for another. Only a member under repair, which may have no id, is known by its URL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -136,7 +136,11 @@ impl Restore {
         let wal_dir = config.wal_dir.as_deref();
         let replaces = matches.flag("replace");
         let paths = DataDirPaths::new(&config.data_dir, wal_dir);
-        datadir::check_format(disk, &paths).map_err(failed)?;
+        if let Err(error) = datadir::check_format(disk, &paths) {
+            // Without `--replace`, an upgrade of the old data would not remove the obstacle.
+            let failure = not_empty(&config.data_dir).with_context("", &format!(": {error}"));
+            return Err(if replaces { failed(error) } else { failure });
+        }
         check_room(disk, &paths, &config.data_dir, wal_dir, replaces).map_err(|failure| {
             if is_configured && !replaces {
                 failure.with_context("", ". With --replace, the old data is moved aside")
@@ -357,7 +361,6 @@ fn check_room(
     wal_dir: Option<&Path>,
     replaces: bool,
 ) -> Outcome {
-    let shown = |dir: &Path| quote(dir.display().to_string().as_bytes());
     if let Some(dir) = wal_dir.filter(|dir| !datadir::is_unused(disk, dir, is_without_data)) {
         return Err(failed(format!("wal-dir {} exists and is not empty", shown(dir))));
     }
@@ -371,10 +374,17 @@ fn check_room(
     if !datadir::is_unused(disk, data_dir, expected)
         || !(replaces || datadir::is_restorable(disk, paths).map_err(failed)?)
     {
-        let text = format!("data-dir {} not empty or could not be read", shown(data_dir));
-        return Err(failed(text));
+        return Err(not_empty(data_dir));
     }
     Ok(())
+}
+
+fn not_empty(data_dir: &Path) -> Failure {
+    failed(format!("data-dir {} not empty or could not be read", shown(data_dir)))
+}
+
+fn shown(dir: &Path) -> String {
+    quote(dir.display().to_string().as_bytes())
 }
 
 /// Locks the member that `--replace` replaces, if there is one.

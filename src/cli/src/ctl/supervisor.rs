@@ -1,9 +1,9 @@
 //! The shell commands that control a member. They depend on what runs it: systemd, a static pod or
 //! the chart.
 //!
-//! kubeadm names each member after its node, and the store itself holds those nodes and their pods.
-//! So the keys tell which supervisor a cluster has. If no member can be read, the advice has the
-//! commands for both systemd and a static pod.
+//! The keys tell which supervisor a cluster has, because kubeadm names each member after its node,
+//! and the store itself holds those nodes and their pods. If no member can be read, the advice has
+//! the commands for both systemd and a static pod.
 
 use std::time::Duration;
 
@@ -122,8 +122,9 @@ impl Supervisor {
         };
         let is_kubeadm = has("/registry/configmaps/kube-system/kubeadm-config".to_owned()).await?;
         for name in members {
-            // The pod's key is missing while the member is stopped by moving its manifest away. So
-            // in a kubeadm cluster, also accept a Node (under `minions`) with the member's name.
+            // The pod's key is missing while the member is stopped by moving its manifest away. In
+            // a kubeadm cluster, we therefore also accept a Node (under `minions`) with the
+            // member's name.
             if has(format!("/registry/pods/kube-system/etcd-{name}")).await?
                 || is_kubeadm && has(format!("/registry/minions/{name}")).await?
             {

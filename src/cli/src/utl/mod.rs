@@ -18,7 +18,7 @@
 //! Like etcdutl, it reports its steps on standard error, and scripts wait for these lines. Results
 //! go to standard output.
 //!
-//! The tool takes the same lock on a data directory as the server. So it rejects the directory of a
+//! The tool takes the same lock on a data directory as the server, so it rejects the directory of a
 //! running member. NB: If a member was killed, some acknowledged writes may only be in its log,
 //! because the store is behind the log. `hashkv` includes them after the member has started again.
 //! A member that was stopped has stored everything.

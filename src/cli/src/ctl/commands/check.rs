@@ -1,8 +1,8 @@
 //! `check perf` and `check datascale`: write many keys, judge the performance of the cluster, and
 //! delete them again.
 //!
-//! At the end, and after a signal, both delete all keys with their prefix. So they reject a prefix
-//! that already has keys.
+//! At the end, and after a signal, both delete all keys with their prefix. That is why they reject
+//! a prefix that already has keys.
 //!
 //! ```text
 //!   tickets (a counter) ──→ client 1 … client n, one connection each ──→ latencies ──→ verdict

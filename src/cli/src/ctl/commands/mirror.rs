@@ -1,8 +1,8 @@
 //! `make-mirror`: copies keys to another cluster, and then every change.
 //!
 //! The mirror writes one thing after the other, and each revision of the source in transactions of
-//! its own. So the destination goes through the same states as the source, only later. It keeps
-//! leases and revisions of its own.
+//! its own. The destination therefore goes through the same states as the source, only later. It
+//! keeps leases and revisions of its own.
 //!
 //! When a connection breaks or one of the clusters has no leader, the mirror waits and resumes. It
 //! retries a write that got no response, which is safe because its writes are idempotent. etcdctl

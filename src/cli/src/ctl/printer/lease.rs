@@ -1,4 +1,4 @@
-//! The results of lease commands. In etcd's client, these are structs that embed the header. So in
+//! The results of lease commands. In etcd's client, these are structs that embed the header, so in
 //! JSON, the fields of the header are beside the others, and zeros are printed. The protobuf format
 //! only contains the header.
 

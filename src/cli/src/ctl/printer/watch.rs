@@ -51,7 +51,7 @@ impl Printable for WatchResponse {
         };
         let events: Vec<Value> = self.events.iter().map(event).collect();
         let header = self.header.unwrap_or_default();
-        // NB: etcdctl prints its client's Go struct, not the protobuf message. So the fields have
+        // NB: etcdctl prints its client's Go struct, not the protobuf message, so the fields have
         // Go's names, and zeros are included.
         Object::default()
             .always("Header", Object::default().flat_header(&header).done())

@@ -1,8 +1,8 @@
 //! `archive restore`: makes data directories or a backup file from a restore point of an archive.
 //!
 //! Operators often restore each member on its own machine, and "the latest state" may change in
-//! between. Members with different data must never form a cluster. So the hash of the data is part
-//! of the new cluster's token, and thus of its id.
+//! between. Since members with different data must never form a cluster, the hash of the data is
+//! part of the new cluster's token, and thus of its id.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,7 +17,7 @@ use crate::ctl::archives::{self, RESTORE_POINT_HELP};
 use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::restore::{Overrides, Restore, with_flags};
-use crate::ctl::text::hex;
+use crate::ctl::text::hex_digits;
 use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
 
@@ -132,7 +132,7 @@ fn summary(
 
 /// Abbreviates a hash to its first 16 hex digits.
 fn digits(hash: &[u8; 32]) -> String {
-    hex(&hash[..8]).replace("\\x", "")
+    hex_digits(&hash[..8])
 }
 
 /// Validates `--format` and `--output`. Returns the path of the backup file to write, or `None` if

@@ -133,7 +133,7 @@ fn by_metrics(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
 
 /// Returns a lower bound for the time since a member last sent a backup. Metrics reset at a
 /// restart, so the result is at most the uptime. etcd reports only the number of its backups, not
-/// their times. So for etcd, the result is the uptime if that number is 0, and 0 otherwise.
+/// their times, so its result is the uptime if that number is 0, and 0 otherwise.
 fn seconds_without_backup(facts: &Facts, seen: &Seen) -> f64 {
     let now = seen.metric("mainstay_time_seconds").unwrap_or(facts.time.as_secs_f64());
     let uptime = seen.metric("process_start_time_seconds").map_or(0.0, |start| now - start);

@@ -44,8 +44,8 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
         finding.step("It repairs itself. Watch the progress", facts.command("top"));
         return;
     }
-    // A repaired member copies the leader's keys. So if the leader's keys are wrong, move the
-    // leadership to a healthy voter first.
+    // If the leader's keys are wrong, move the leadership to a healthy voter first, because a
+    // repaired member copies them.
     if let Some(leader) = facts.now.leader()
         && facts.is_wrong(leader)
         && let Some(sound) = facts.sound_voter()

@@ -66,7 +66,8 @@ pub(super) struct Facts {
     pub backup_age_max: Duration,
     /// The election timeout of members that do not report theirs.
     pub election_timeout: Duration,
-    pub command_line: CommandLine,
+    /// This invocation's flags for TLS and authentication, each with a space before it.
+    pub access_flags: String,
     /// What starts and stops the members, such as systemd. `None` if it could not be detected.
     pub supervisor: Option<Supervisor>,
 }
@@ -134,7 +135,7 @@ impl Facts {
             backups: None,
             backup_age_max: duration("max-backup-age"),
             election_timeout: duration("election-timeout"),
-            command_line: CommandLine::new(matches, environment),
+            access_flags: access_flags(matches),
             supervisor,
         };
         if let Some(place) = matches.get_one::<String>("backups")
@@ -242,7 +243,7 @@ impl Facts {
     /// Returns a `mainstayctl` command line that the user can paste to run `command` against
     /// `endpoint`.
     pub(crate) fn command_at(&self, endpoint: &str, command: &str) -> String {
-        self.command_line.at(endpoint, command)
+        format!("{NAME} --endpoints={}{} {command}", quoted(endpoint), self.access_flags)
     }
 
     /// Like `command_at`, but picks the endpoint itself, preferring a healthy voter.
@@ -255,34 +256,6 @@ impl Facts {
     pub(crate) fn service(&self) -> &'static str {
         let mut scrapes = self.now.members.iter().filter_map(Seen::scrape);
         if scrapes.any(|scrape| !scrape.is_mainstay()) { "etcd" } else { "mainstay" }
-    }
-}
-
-/// Builds `mainstayctl` command lines for the user to paste, with the same TLS and user flags as
-/// the current invocation.
-#[derive(Default)]
-pub(crate) struct CommandLine {
-    /// The flags for TLS and authentication, each with a space before it.
-    pub access_flags: String,
-    /// Whether `ETCDCTL_ENDPOINTS` is set, in which case passing `--endpoints` is an error.
-    pub endpoints_in_environment: bool,
-}
-
-impl CommandLine {
-    pub(crate) fn new(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Self {
-        let endpoints = environment.get("ETCDCTL_ENDPOINTS").filter(|it| !it.is_empty());
-        Self { access_flags: access_flags(matches), endpoints_in_environment: endpoints.is_some() }
-    }
-
-    /// Returns the full command line that runs the subcommand `command` against `endpoints`.
-    pub(crate) fn at(&self, endpoints: &str, command: &str) -> String {
-        let endpoints = quoted(endpoints);
-        let flags = &self.access_flags;
-        if self.endpoints_in_environment {
-            format!("ETCDCTL_ENDPOINTS={endpoints} {NAME}{flags} {command}")
-        } else {
-            format!("{NAME} --endpoints={endpoints}{flags} {command}")
-        }
     }
 }
 

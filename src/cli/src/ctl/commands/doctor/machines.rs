@@ -48,8 +48,7 @@ fn member_certificates(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<
         Certificate { facts, owner, flag, validity }.check(check);
     }
 
-    // A handshake does not reveal the trusted CAs. So if one was needed, mark that part of the
-    // check as skipped.
+    // A handshake does not reveal the trusted CAs, so that part of the check is skipped.
     if !handshakes.is_empty() {
         return Err(Facts::unreported(seen, "the CAs that it trusts"));
     }
@@ -360,7 +359,7 @@ pub(super) fn files(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     check.each_member(facts, |check, seen| {
         let open = Facts::metric(seen, "process_open_fds", "its open files")?;
         let limit = Facts::metric(seen, "process_max_fds", "its file limit")?;
-        // Also warn about a limit of 1024 or less, the default when nobody has configured one.
+        // Also warn about a limit of 1024 or less, which is the usual default.
         if open >= 0.8 * limit || limit <= 1024.0 {
             let problem =
                 format!("{} may open only {limit} files, and has {open} open.", seen.name());

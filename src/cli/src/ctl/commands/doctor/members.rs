@@ -342,7 +342,7 @@ fn stuck(facts: &Facts, check: &mut Check, seen: &Seen) {
 }
 
 fn rejects_user(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
-    let has_user = facts.command_line.access_flags.contains("--user=");
+    let has_user = facts.access_flags.contains("--user=");
     let again = if has_user { "doctor" } else { "doctor --user=root" };
     let problem = format!("{} does not accept this user: {reason}.", seen.name());
     check

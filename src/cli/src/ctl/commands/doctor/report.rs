@@ -16,7 +16,7 @@ pub(super) enum Severity {
     /// Information only: the check still passes. Notes alone do not make the text report appear,
     /// unless it is verbose.
     Note,
-    /// The cluster works, and somebody should act soon.
+    /// The cluster works, and an operator should act soon.
     Warning,
     /// The cluster, a member or a backup does not work.
     Error,

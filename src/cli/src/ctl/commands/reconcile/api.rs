@@ -6,7 +6,7 @@ use base64::prelude::*;
 use reqwest::{Certificate, Client, Method, StatusCode};
 use serde_json::Value;
 
-use crate::ctl::failure::{Outcome, failed};
+use crate::ctl::failure::{Failure, Outcome, failed};
 
 pub(super) struct Api {
     pub client: Client,
@@ -50,7 +50,30 @@ impl Api {
         self.call(Method::PUT, &format!("{kind}/{}", text(&old["metadata"]["name"])), &new).await
     }
 
+    /// Creates `new`. Returns `false` if an object with its name exists already.
+    pub(super) async fn create(&self, kind: &str, new: &Value) -> Outcome<bool> {
+        let (status, object) = self.send(&Method::POST, kind, new).await?;
+        if status.is_success() {
+            Ok(true)
+        } else if object["reason"] == "AlreadyExists" {
+            Ok(false)
+        } else {
+            Err(rejected(&Method::POST, kind, &object))
+        }
+    }
+
     pub(super) async fn call(&self, method: Method, path: &str, body: &Value) -> Outcome<Value> {
+        let (status, object) = self.send(&method, path, body).await?;
+        match status {
+            StatusCode::NOT_FOUND if matches!(method, Method::GET | Method::DELETE) => {
+                Ok(Value::Null)
+            }
+            _ if status.is_success() => Ok(object),
+            _ => Err(rejected(&method, path, &object)),
+        }
+    }
+
+    async fn send(&self, verb: &Method, path: &str, body: &Value) -> Outcome<(StatusCode, Value)> {
         let group = match path.split('/').next() {
             Some("statefulsets") => "apis/apps",
             Some("poddisruptionbudgets") => "apis/policy",
@@ -59,24 +82,21 @@ impl Api {
         let url = format!("{}/{group}/v1/namespaces/{}/{path}", self.server, self.namespace);
         // The kubelet replaces the token regularly.
         let mut request =
-            self.client.request(method.clone(), url).bearer_auth(account_file("token")?);
+            self.client.request(verb.clone(), url).bearer_auth(account_file("token")?);
         if !body.is_null() {
-            let form = if method == Method::PATCH { "merge-patch+json" } else { "json" };
+            let form = if *verb == Method::PATCH { "merge-patch+json" } else { "json" };
             request = request.header("content-type", format!("application/{form}"));
             request = request.body(body.to_string());
         }
         let response = request.send().await.map_err(|error| failed(format!("{error:?}")))?;
         let status = response.status();
         let bytes = response.bytes().await.map_err(failed)?;
-        let object: Value = serde_json::from_slice(&bytes).map_err(failed)?;
-        match status {
-            StatusCode::NOT_FOUND if matches!(method, Method::GET | Method::DELETE) => {
-                Ok(Value::Null)
-            }
-            _ if status.is_success() => Ok(object),
-            _ => Err(failed(format!("{method} {path}: {}", text(&object["message"])))),
-        }
+        Ok((status, serde_json::from_slice(&bytes).map_err(failed)?))
     }
+}
+
+fn rejected(method: &Method, path: &str, response: &Value) -> Failure {
+    failed(format!("{method} {path}: {}", text(&response["message"])))
 }
 
 /// Returns a string field, or "" if it is missing.

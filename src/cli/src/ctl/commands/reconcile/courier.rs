@@ -84,10 +84,9 @@ async fn deliver(api: &Api, release: &str, names: &[&str]) -> Outcome {
     for name in names {
         let Ok(text) = entry(&outbox, "", name) else { continue };
         let content: Content = serde_json::from_str(&text).map_err(failed)?;
-        match api.call(Method::POST, "secrets", &content.to_secret(name)).await {
-            Ok(_) => println!("Created the secret {name}."),
-            Err(failure) if failure.text.ends_with("already exists") => {}
-            Err(failure) => return Err(failure),
+        let is_created = api.create("secrets", &content.to_secret(name)).await?;
+        if is_created {
+            println!("Created the secret {name}.");
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! A certificate authority (CA) whose keys and certificates are PEM files.
 //!
-//! A renewal keeps the key. So it changes only one file, and a running member never reads a
+//! A renewal keeps the key, so it changes only one file, and a running member never reads a
 //! certificate that does not match its key.
 
 use std::collections::BTreeSet;

@@ -652,6 +652,7 @@ impl Cluster {
 
     /// Returns the operator's instructions for getting from the `old` cluster to this one.
     fn next_steps(&self, old: &Self, dir: &Path, edits: &Changes) -> String {
+        let own_edits = old.own_edits(dir).join(", ");
         let dir = dir.display();
         let mut lines =
             vec![format!("Wrote {dir}. Keep it safe, because it has the keys of the CAs.")];
@@ -704,7 +705,6 @@ impl Cluster {
             let keys = Vec::from_iter(edits.keys().map(String::as_str)).join(", ");
             lines.push(format!("Restart one member after the other, to change: {keys}"));
         }
-        let own_edits = old.own_edits(Path::new(&dir.to_string())).join(", ");
         let added = self.members.keys().filter(|name| !old.members.contains_key(*name));
         for name in added.filter(|_| !own_edits.is_empty()) {
             lines.push(format!("Edit {name}/mainstay.yaml as you have the others: {own_edits}"));

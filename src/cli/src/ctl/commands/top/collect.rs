@@ -1,7 +1,7 @@
 //! Collects what `top` shows.
 //!
 //! The busiest prefixes come from a watch. When the sample of an interval is full, the watch ends
-//! until the next interval. So `top` does not double the traffic of a cluster that is already
+//! until the next interval. Otherwise, `top` would double the traffic of a cluster that is already
 //! overloaded.
 //!
 //! The keys of the members are compared in the background: at the start, when a member has
