@@ -163,7 +163,7 @@ pub struct Usage {
     pub held: usize,
     /// The identities with their bytes, the heaviest first.
     pub identities: Vec<(Arc<str>, usize)>,
-    /// How often a request had to wait.
+    /// How many times a request had to wait.
     pub waits: u64,
     /// How many requests or connections were rejected or shed.
     pub rejections: u64,

@@ -374,7 +374,8 @@ impl Ledger {
         if sums.total() > before {
             let pool = self.owner(account).pool;
             // On a large overflow, shed the growing claim itself. Its task is running, so it can
-            // free memory at once. Any other victim would keep its memory until its task is polled.
+            // free memory immediately. Any other victim would keep its memory until its task is
+            // polled.
             if self[pool].sums.transient > self.room(pool) / 8 * 9
                 && sums.transient > 0
                 && !is_leaving
@@ -399,8 +400,8 @@ impl Ledger {
             let is_eligible = |it: &Self, claim: &ClaimRow| !it.is_within_share(claim.account, 0);
             self.shed(pool, |it| it.transient, room / 8 * 7, TOO_MANY_REQUESTS, is_eligible);
         }
-        // The unauthenticated and peer pools accept every new connection, because its client is
-        // still unknown. So they enforce their limit here, by shedding connections.
+        // The unauthenticated and peer pools enforce their limit here, by shedding connections,
+        // because they must accept every new one while its client is still unknown.
         if pool != Pool::Clients && sums.held - leaving.held > held_max {
             self.shed(pool, |it| it.held, held_max / 16 * 15, TOO_MUCH_HELD, |_, _| true);
         }

@@ -128,7 +128,7 @@ impl Config {
     }
 }
 
-/// Tells whether two sorted lists contain the same addresses, without DNS.
+/// Returns `true` if two sorted lists contain the same addresses, without DNS.
 fn same_places(a: &[Url], b: &[Url]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.names_same_place(b))
 }

@@ -69,7 +69,7 @@ pub(super) enum Slot {
 }
 
 impl Slot {
-    /// Tells whether the flag can be given without a value.
+    /// Returns `true` if the flag can be given without a value.
     pub(super) fn is_boolean(self) -> bool {
         matches!(self, Slot::Bool(_) | Slot::Forgotten)
     }
@@ -147,7 +147,9 @@ pub(super) const OURS: &str = "arbiter at audit-ignore audit-log audit-reads aud
     etcd-programs format-level-max founder from-archive join memory-budget-bytes read-replica \
     peer-cert-names-member require-auth scrub-interval serving-threads switch-port-offset";
 
-/// The values that etcd must not get. With the second one, etcd 3.5 refuses to start on v2 keys.
+/// The flags and values that we do not pass on to etcd. It does not know `unanimous` and `text`,
+/// and with `write-only-drop-data`, etcd 3.5 refuses to start on v2 keys. Only arguments and
+/// variables are filtered, not a configuration file.
 pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 3] = [
     ("initial-cluster-state", "unanimous"),
     ("v2-deprecation", "write-only-drop-data"),

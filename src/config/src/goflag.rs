@@ -2,7 +2,7 @@
 //! booleans and durations, and prints them like Go.
 //!
 //! The unit files and scripts of operators contain flags such as `-name x`, `--name=x` and
-//! `ETCD_…=0x10`, and their tools match the messages. So the syntax and the messages must be
+//! `ETCD_…=0x10`, and their tools match the messages, so the syntax and the messages must be
 //! exactly those of Go. This module knows none of the server's flags. The caller provides them as
 //! [`Flags`].
 //!
@@ -13,7 +13,7 @@ use std::fmt;
 
 /// The flags of a program, and their values.
 pub(super) trait Flags {
-    /// Tells whether a flag is a boolean. Returns `None` if there is no such flag.
+    /// Returns whether a flag is a boolean, or `None` if there is no such flag.
     fn is_boolean(&self, name: &str) -> Option<bool>;
     /// Sets the value of a flag. The error message matches Go's.
     fn set(&mut self, name: &str, value: &str) -> Result<(), String>;
@@ -125,7 +125,7 @@ pub(crate) fn parse_uint(text: &str) -> Result<u64, NotANumber> {
     for c in digits.chars().filter(|c| *c != '_') {
         let digit = c.to_digit(radix).ok_or(NotANumber::Syntax)?;
         any = true;
-        // NB: Like Go, report an overflow at once, even if a later character is invalid.
+        // NB: Like Go, report an overflow immediately, even if a later character is invalid.
         value = value
             .checked_mul(u64::from(radix))
             .and_then(|value| value.checked_add(u64::from(digit)))
@@ -294,7 +294,7 @@ fn quote_ascii(text: &str) -> String {
     format!("\"{quoted}\"")
 }
 
-/// Tells whether Go prints a character outside ASCII without an escape. Go escapes control
+/// Returns `true` if Go prints a character outside ASCII without an escape. Go escapes control
 /// characters, spaces and characters without width.
 fn is_printable(c: char) -> bool {
     let invisible = matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}'

@@ -78,7 +78,7 @@ pub(super) fn successor(name: &str) -> Option<&'static Flag> {
     }
 }
 
-/// Tells whether an old flag needs no value. Returns `None` if there was no such flag.
+/// Returns whether an old flag needs no value, or `None` if there was no such flag.
 pub(super) fn is_boolean(name: &str) -> Option<bool> {
     let (_, fate) = find(name)?;
     let is_switch = successor(name).is_some_and(|flag| matches!(flag.slot, Slot::Bool(_)));

@@ -1,6 +1,6 @@
 //! Log lines as values, and the settings of the log.
 //!
-//! The configuration is parsed before logging is set up. So the parser returns its messages as
+//! The configuration is parsed before logging is set up, so the parser returns its messages as
 //! [`LogLine`]s, and the server binary, which owns the clock and the outputs, prints them later.
 
 use std::io::{self, Write};

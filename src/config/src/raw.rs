@@ -16,7 +16,8 @@ const MILLISECOND: Nanoseconds = 1_000_000;
 /// URL: `*` for `--cors`, and the empty string for the others.
 ///
 /// As in etcd, setting the flag to its special word, or to a URL that it already has, keeps the
-/// current URLs. Any other string replaces them. So `--listen-client-urls=` keeps the default.
+/// current URLs. Any other string replaces them. For example, `--listen-client-urls=` keeps the
+/// default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UniqueUrls {
     /// The sorted URLs without the special word.

@@ -13,7 +13,7 @@ const OPEN: [&str; 3] = ["auth-token", "auth-token-ttl", "initial-cluster-token"
 /// The string in the place of a secret.
 const HIDDEN: &str = "…";
 
-/// Tells whether nobody may see the value of a flag or variable.
+/// Returns `true` if the value of a flag or variable must be hidden from the log.
 fn is_secret(name: &str) -> bool {
     let name = name.to_lowercase().replace('_', "-");
     let name = name.strip_prefix("etcd-").unwrap_or(&name);

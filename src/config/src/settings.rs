@@ -2,7 +2,7 @@
 //!
 //! A [`Config`] is plain data with a value in every field. [`super::parse`] makes one from flags.
 //! Tests start from [`Config::default`] and change some fields. Values that follow from other
-//! settings, such as the number of ticks, are methods. So they cannot contradict the settings that
+//! settings, such as the number of ticks, are methods, so they cannot contradict the settings that
 //! they come from.
 //!
 //! Invariant: some code outside this module uses every field. For crate-private fields, the line
@@ -332,17 +332,18 @@ pub struct TlsSettings {
 }
 
 impl TlsSettings {
-    /// Tells whether files with a certificate or a key are given.
+    /// Returns `true` if files with a certificate or a key are given.
     pub fn has_files(&self) -> bool {
         self.cert_file.is_some() || self.key_file.is_some()
     }
 
-    /// Tells whether the server signs its own certificate. Files take precedence over `auto_tls`.
+    /// Returns `true` if the server signs its own certificate. Files take precedence over
+    /// `auto_tls`.
     pub fn makes_certificate(&self) -> bool {
         self.auto_tls && !self.has_files()
     }
 
-    /// Tells whether the server can speak TLS with these settings.
+    /// Returns `true` if the server can speak TLS with these settings.
     pub fn is_enabled(&self) -> bool {
         self.has_files() || self.auto_tls
     }
@@ -389,7 +390,7 @@ impl Config {
         Duration::from_secs(5) + self.effective_election_timeout().saturating_mul(2)
     }
 
-    /// Tells whether a default advertised URL must be replaced with an address of this machine.
+    /// Returns `true` if a default advertised URL must be replaced with an address of this machine.
     ///
     /// That is the case if the matching listener is bound to `0.0.0.0`. The caller then finds the
     /// source address of the default route and passes it to [`Config::use_default_host`].

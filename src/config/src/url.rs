@@ -1,6 +1,6 @@
 //! The URLs in flags and in the membership: `scheme://host:port`, or the path of a Unix socket.
 //!
-//! Code compares, sorts and hashes URLs as strings, and member ids depend on these hashes. So a
+//! Code compares, sorts and hashes URLs as strings, and member ids depend on these hashes, so a
 //! parsed URL has exactly the string that Go would print for it.
 //!
 //! Invariants:
@@ -153,8 +153,8 @@ impl Url {
         &self.text
     }
 
-    /// Tells whether both URLs lead to the same address, without DNS. IP addresses are compared as
-    /// numbers.
+    /// Returns `true` if both URLs lead to the same address, without DNS. IP addresses are compared
+    /// as numbers.
     pub(super) fn names_same_place(&self, other: &Url) -> bool {
         self.scheme == other.scheme
             && normal_address(&self.address) == normal_address(&other.address)

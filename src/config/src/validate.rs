@@ -296,8 +296,8 @@ fn check_advertised(raw: &Raw) -> Result<(), String> {
     check("advertise-client-urls", &raw.advertise_client_urls.urls, form)
 }
 
-/// Tells whether the initial members come from `--initial-cluster`. If discovery is configured, the
-/// flag counts only if it was set explicitly.
+/// Returns `true` if the initial members come from `--initial-cluster`. If discovery is configured,
+/// the flag counts only if it was set explicitly.
 pub(super) fn uses_initial_cluster(raw: &Raw) -> bool {
     let discovers = !raw.discovery_endpoints.is_empty()
         || !raw.discovery_srv.is_empty()
@@ -351,7 +351,7 @@ fn check_timing(raw: &Raw) -> Result<(), String> {
     Ok(())
 }
 
-/// Tells whether the operator chose the client listeners, but not the advertised client URLs.
+/// Returns `true` if the operator chose the client listeners, but not the advertised client URLs.
 fn lacks_advertised_client_urls(raw: &Raw) -> bool {
     raw.given.contains("listen-client-urls") && !raw.given.contains("advertise-client-urls")
 }

@@ -35,7 +35,7 @@ pub(crate) fn mark_crashes(paths: &DataDirPaths) {
 /// The signal handler. Sets the crash byte in the member's repair file, and re-raises the signal to
 /// end the process.
 extern "C" fn on_crash(signal: c_int) {
-    // SAFETY: The path is a C string that lives for ever, and these calls are async-signal-safe. If
+    // SAFETY: The path is a C string that is never freed, and these calls are async-signal-safe. If
     // the file does not exist, the write fails without an effect.
     unsafe {
         if let Some(Some(path)) = RECORD.get() {
@@ -46,8 +46,8 @@ extern "C" fn on_crash(signal: c_int) {
     }
 }
 
-/// Re-executes this program with the same arguments and process id. So a repair does not depend on
-/// a supervisor or its restart backoff. Returns only if the `exec` fails.
+/// Re-executes this program with the same arguments and process id, so that a repair does not
+/// depend on a supervisor or its restart backoff. Returns only if the `exec` fails.
 pub(crate) fn start_again(config_text: Option<String>) -> io::Error {
     // Set close-on-exec on LMDB's data file, which LMDB does not do. An inherited descriptor would
     // keep the file's disk space in use after its deletion.

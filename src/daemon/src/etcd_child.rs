@@ -48,7 +48,7 @@ fn last_error_in(output: &str) -> String {
     let logged = output.lines().rev().find_map(|line| {
         let json: Value = serde_json::from_str(&line[line.find('{')?..]).ok()?;
         let is_final = json["level"] == "fatal" || json["level"] == "panic";
-        let message = json["msg"].as_str().filter(|_| is_final);
+        let message = if is_final { json["msg"].as_str() } else { None };
         json["error"].as_str().or(message).map(str::to_owned)
     });
     let crash =
@@ -370,7 +370,7 @@ impl Launcher for Etcd {
     fn start(&self, minor: u64, is_together: bool) -> io::Result<()> {
         let edit = if is_together { without_initial_check } else { str::to_owned };
         let may_force = self.may_force.swap(false, Relaxed);
-        let overrides = Vec::from_iter(self.without_force().filter(|_| !may_force));
+        let overrides = if may_force { Vec::new() } else { Vec::from_iter(self.without_force()) };
         let mut invocation = self.invocation(minor, edit, &overrides)?;
         let relay = notify::Relay::attach(&mut invocation.command)?;
         invocation.bind_to_parent(None);

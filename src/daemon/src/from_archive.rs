@@ -16,6 +16,8 @@ use mainstay_runtime::files::Files;
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::datadir::{self, DataDirPaths};
 
+/// A founder raises the restored revision by the first multiple of this above the revision of its
+/// newest backup in `--backup-dir`.
 const BUMP: i64 = 1_000_000_000;
 
 /// The archive or the backup file that fills the data directory.

@@ -205,8 +205,8 @@ impl Lines {
         Self { sink, sampler: Sampler::default() }
     }
 
-    /// Tells whether a log statement is enabled. It must reach the configured level, and belong to
-    /// Mainstay rather than a library.
+    /// Returns `true` if a log statement is enabled. It must reach the configured level, and belong
+    /// to Mainstay rather than a library.
     fn prints(&self, meta: &Metadata<'_>) -> bool {
         level(*meta.level()) >= self.sink.level && meta.target().starts_with("mainstay")
     }

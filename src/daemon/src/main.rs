@@ -47,7 +47,7 @@ enum End {
     Signal(&'static str),
     /// etcd has died of the signal with this number.
     Killed(i32),
-    /// The program starts again, to repair its data directory or to run etcd.
+    /// The program executes itself again, for a repair or for the next phase of a switch.
     Restart,
 }
 

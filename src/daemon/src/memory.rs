@@ -2,8 +2,8 @@
 //!
 //! The allocator keeps memory that was freed, and gives it back a second later. By default, the
 //! thread that needs new memory just then has to do this. After a busy time, one such call took 75
-//! ms, and all clients waited for that thread. So mimalloc's purge delay is set too high to expire,
-//! and a worker purges instead.
+//! ms, and all clients waited for that thread. We therefore set mimalloc's purge delay too high to
+//! expire, and a worker purges instead.
 
 #![allow(unsafe_code)]
 
@@ -22,7 +22,7 @@ const MAPPED_BYTES_MIN: usize = 4 << 20;
 const PAGE_BYTES_MIN: usize = 4096;
 
 /// The allocator. Huge blocks bypass mimalloc, so they grow without a copy and return to the kernel
-/// at once. Otherwise, the vectors of one large deletion would take twice the memory.
+/// immediately. Otherwise, the vectors of one large deletion would take twice the memory.
 pub(crate) struct Allocator;
 
 fn is_mapped(layout: Layout) -> bool {

@@ -1,10 +1,11 @@
 //! Notifies the service manager: `READY=1` when clients are served, as etcd does for units with
-//! `Type=notify`, and `STOPPING=1` after a signal. So the manager knows that a slow transfer of
-//! leadership is not a hang.
+//! `Type=notify`, and `STOPPING=1` after a signal, so that the manager knows that a slow transfer
+//! of leadership is not a hang.
 //!
 //! `NOTIFY_SOCKET` contains the datagram socket of the manager. This is a path, or a name in the
-//! abstract name space with `@` instead of the zero byte. Without the variable, there is nobody to
-//! notify. An error is logged but has no other effect, because the server works without a manager.
+//! abstract name space with `@` instead of the zero byte. Without the variable, there is no manager
+//! to notify. An error is logged but has no other effect, because the server works without a
+//! manager.
 //!
 //! NB: The variable stays in the environment, so the process still has it after it executes itself
 //! again for a repair.

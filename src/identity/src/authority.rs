@@ -1,13 +1,14 @@
 //! Whose word counts.
 //!
 //! A member gives up its id or its files only on the word of its own quorum, or on an order of
-//! `recover`. Anybody can call a peer port, and a copy from a drill has our cluster id, a leader
-//! and a true successor of our history. So neither a call nor the contents of a report give a peer
-//! any authority. That comes from the URL at which it has answered.
+//! `recover`. A peer's authority comes only from the URL at which it has answered. Neither a call
+//! nor the contents of a report would do, because any process can call a peer port, and a copy from
+//! a recovery drill has our cluster id, a leader and a true successor of our history.
 
 use crate::{Holds, Report, Settings};
 
-/// The reports of one survey, split by whether this member may act on them.
+/// The reports of one survey, split by whether this member may act on them. It may if its member
+/// list or its flags name the peer (`is_named`), or if such a peer lists it in turn (`vouches`).
 pub(crate) struct Circle<'a> {
     pub(crate) members: Vec<&'a Report>,
     /// These can raise an alert, or keep a blank member from creating a cluster.

@@ -113,7 +113,9 @@ pub enum Files {
 /// Why a start must not even try to run with its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ban {
+    /// The member must never vote under its id again, so it has to rejoin.
     Vote,
+    /// The store must be rebuilt first. The log and the id stay.
     Store,
 }
 
@@ -140,7 +142,7 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Says whether the files are out of the question before they are opened.
+    /// Returns why the member must not run with its files, whatever opening them would show.
     pub fn ban(&self) -> Option<Ban> {
         // A member with recorded damage tries one rebuild, and otherwise serves what it can read.
         let is_damaged = matches!(self.finding, Some(Finding::Damaged | Finding::Unusable));

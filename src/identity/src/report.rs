@@ -146,7 +146,7 @@ impl Report {
         self.name == label || self.url == label
     }
 
-    /// Says that the member's Raft node runs, which it does only with an intact directory.
+    /// Marks the member's Raft node as running, which implies an intact directory.
     pub fn running(self) -> Self {
         Self { holds: Holds::Everything, is_running: true, ..self }
     }

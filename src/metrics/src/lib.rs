@@ -9,7 +9,7 @@
 //! counted separately.
 //!
 //! Left out: numbers that other parts already have, such as positions, sizes and watchers. They are
-//! read when somebody asks for the metrics.
+//! read when the metrics are scraped.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -201,9 +201,9 @@ pub struct Scrubs {
     pub remaining_bytes: Gauge,
     /// The Unix time at which the last complete scrub ended, or 0.
     pub completed: Gauge,
-    /// How often a scrub has found the store damaged.
+    /// How many times a scrub has found the store damaged.
     pub store_findings: Counter,
-    /// How often a scrub has found a segment of the WAL damaged.
+    /// How many times a scrub has found a segment of the WAL damaged.
     pub wal_findings: Counter,
 }
 

@@ -3,7 +3,7 @@
 //!
 //! The generated clients of tonic use a [`Channel`]. It connects at its first use. After a lost
 //! connection, it connects again at the next use, but not before the backoff time has passed. Until
-//! then, requests fail at once with the code `Unavailable`, so that nobody waits for a dead peer.
+//! then, requests fail immediately with `Unavailable`, so that no caller waits for a dead peer.
 //! While a connection is being made, requests wait for it.
 //!
 //! A connection exists when the server has sent its first HTTP/2 settings. Before that, only a

@@ -357,7 +357,7 @@ impl Node {
         }
     }
 
-    /// Queues a message that may be sent at once, without waiting for the disk.
+    /// Queues a message that may be sent immediately, without waiting for the disk.
     fn say(&mut self, to: NodeId, message: Message) {
         let from = self.config.id;
         let term = self.term;

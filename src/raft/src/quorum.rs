@@ -53,7 +53,7 @@ pub enum Tally {
 /// Counts the votes of the voters in `conf`. `of` returns a voter's vote, or `None` if it has not
 /// voted yet.
 ///
-/// In a configuration without voters, nobody can win.
+/// In a configuration without voters, no candidate can win.
 pub fn tally(conf: &ConfState, of: impl Fn(NodeId) -> Option<bool>) -> Tally {
     let voters = &conf.voters;
     if voters.is_empty() {

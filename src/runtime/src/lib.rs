@@ -209,8 +209,8 @@ pub trait System: Resolver + 'static {
     /// Starts a worker for long computations, which does not use the disk. If it is `quiet`, its
     /// thread has a lower priority than all others.
     ///
-    /// NB: A quiet worker hardly runs while other programs of the machine are busy. So nobody may
-    /// wait for its work.
+    /// NB: No request may wait for a quiet worker, because it hardly runs while other programs of
+    /// the machine are busy.
     fn computer(&self, name: &'static str, quiet: bool) -> Worker;
 
     /// Opens a listening socket. With port 0, the kernel chooses a free port. See

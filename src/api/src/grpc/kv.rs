@@ -366,7 +366,8 @@ impl Api {
         };
         let header = self.header(range.revision());
         let mut range = self.chunked(caller, range, Some(charge)).await?;
-        // The last key that was read, and its charge. It waits until we know whether more follow.
+        // The last key that was read, and its charge. We hold it back until we know whether more
+        // follow.
         let mut held = Vec::new();
         let mut held_charge = caller.claim.charge(0);
         loop {

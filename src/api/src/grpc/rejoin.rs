@@ -1,7 +1,7 @@
 //! The leader's side of a rejoin: it replaces a member that has lost its WAL with a learner.
 //!
-//! The replacement must be committed by a quorum that excludes the rejoining member. So no
-//! committed entry is lost, and to Raft, the old member has merely stopped for ever.
+//! The replacement must be committed by a quorum that excludes the rejoining member, so no
+//! committed entry is lost. To Raft, the old member has merely stopped forever.
 
 use mainstay_identity::{Address, Application, Grant, grant};
 use mainstay_member::common::{ServeError, hex};

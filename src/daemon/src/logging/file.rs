@@ -158,7 +158,7 @@ fn remove_old(path: &Path, rotation: &LogRotation, now: Duration) -> io::Result<
     Ok(())
 }
 
-/// Tells whether `text` has the format of `time_text`. This keeps `remove_old` from deleting
+/// Returns `true` if `text` has the format of `time_text`. This keeps `remove_old` from deleting
 /// unrelated files with similar names.
 fn is_time(text: &str) -> bool {
     let pattern = "0000-00-00T00-00-00.000";

@@ -1,8 +1,8 @@
 //! One output of the log: a queue of lines, and a thread that writes them.
 //!
-//! Writing a line may take for ever, because nobody reads the pipe, the disk hangs, or the journal
-//! is busy. So whoever logs only puts the line into the queue, and never waits. Each output has its
-//! own thread, so the outputs do not wait for one another either.
+//! Writing a line may block forever on a full pipe, a hung disk or a busy journal, so the caller
+//! only puts the line into the queue, and never waits. Each output has its own thread, so the
+//! outputs do not wait for one another either.
 //!
 //! Invariants:
 //! - An output writes its lines in the order of the calls to [`Output::push`].

@@ -28,7 +28,8 @@ struct Count {
 }
 
 impl Sampler {
-    /// Tells whether to print a line with this message. `now` is the time since the Unix epoch.
+    /// Returns `true` if a line with this message may be printed. `now` is the time since the Unix
+    /// epoch.
     pub(crate) fn lets_pass(&self, message: &str, now: Duration) -> bool {
         let mut messages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(count) = messages.get_mut(message) else {

@@ -167,7 +167,8 @@ impl Ballot {
         self.abstains = false;
     }
 
-    /// Release 0.4.0 kept up to eight, which leaves no room for a poll in the ballot's sector.
+    /// Keeps only the newest refusals. A ballot from release 0.4.0 may have eight, which would
+    /// leave no room for a poll in its 512-byte sector.
     pub fn forget_old_refusals(&mut self) {
         self.refused.drain(..self.refused.len().saturating_sub(REFUSALS_MAX));
     }

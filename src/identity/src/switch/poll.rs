@@ -77,7 +77,7 @@ pub(super) fn verdict(facts: &Facts<'_>, attempt: Attempt) -> Option<Verdict> {
 /// earlier round may have chosen a verdict already.
 pub(super) fn advance(facts: &Facts<'_>, attempt: Attempt, wish: Option<Verdict>) -> Option<Poll> {
     let member = facts.own.member;
-    // Nobody can have relied on the lost poll of a sole member.
+    // A sole member has no peer that could have relied on its lost poll.
     let may_vote = |it: &Status| !it.ballot.abstains || facts.members == [member];
     if !facts.voters.contains(&member) || !facts.is_original() || !may_vote(facts.own) {
         return None;

@@ -7,8 +7,8 @@
 //!
 //! The ignored test goes deeper. `MODEL_BOUNDS=2,1` gives it two mistakes and one race.
 //!
-//! The model leaves out etcd as a peer, crashes within a step, and a leader that
-//! has not yet noticed the loss of its quorum. The simulator covers those.
+//! The model leaves out etcd as a peer, crashes within a step, and a leader that has not yet
+//! noticed the loss of its quorum. The simulator covers those.
 
 mod log;
 mod member;

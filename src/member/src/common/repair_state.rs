@@ -9,6 +9,7 @@ use std::{fmt, io};
 use mainstay_identity::{Conflict, Instruction, Orders, Permit, Report, Scope, Wait, obey};
 use mainstay_net::tls::ClientTls;
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime};
+use mainstay_storage::Storage;
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
 use mainstay_store::datadir::quarantine::{self, Folder};
@@ -89,7 +90,7 @@ pub struct RecoverCommand {
 #[derive(Clone, Debug)]
 pub struct Progress {
     pub repair: Repair,
-    /// The reason why the repair cannot go on at the moment.
+    /// The reason why the repair cannot continue at the moment.
     pub obstacle: Option<String>,
     /// The bytes of rows that have arrived.
     pub received_bytes: u64,
@@ -172,9 +173,13 @@ impl Repairs {
             .inspect_err(|error| error!(%error, "the repair record cannot be written"))
     }
 
-    /// Clears the recorded fault after the store has proved to be intact. A fault more severe than
-    /// `Finding::Damaged` is kept.
-    pub(crate) async fn clear_store_finding(&self) {
+    /// Clears the recorded fault after `storage` has proved to be intact, unless it has failed
+    /// since. A fault more severe than `Finding::Damaged` is kept.
+    pub(crate) async fn clear_store_finding(&self, storage: &Storage) {
+        // Intact tables do not refute a write that has just failed.
+        if storage.damage().is_some() || storage.poisoned().is_some() {
+            return;
+        }
         let is_remaining = |finding: &Finding| *finding > Finding::Damaged;
         if self.finding().is_some() {
             // Ignore a write error: the next start then just verifies the store again.

@@ -603,8 +603,8 @@ impl Driver {
                 self.member.found(Finding::LostPromises, violation.to_string())
             }
             raft::Violation::TruncatesCommitted { from, index } => {
-                // A deposed leader may lack a later commit, but it steps down within two election
-                // timeouts. So report a fork only if the contradiction lasts longer.
+                // Report a fork only if the contradiction lasts, because a deposed leader may lack
+                // a later commit too. Such a leader steps down within two election timeouts.
                 let limit = self.settings.election_timeout() * 3;
                 let lasted = self.member.contradicted(self.consensus.node().term(), now);
                 if lasted > limit {

@@ -59,6 +59,8 @@ pub struct PeerHash {
 pub struct Levels {
     /// The highest level that the member's release supports.
     pub supported: FormatLevel,
+    /// The level in the member's state. Until that has one, it is the level that the member wants a
+    /// new cluster to get (`Limits::first_level`).
     pub store: FormatLevel,
 }
 

@@ -314,7 +314,7 @@ impl Folder {
         self.disk.open(&self.part, OpenMode::Create)
     }
 
-    /// Sees to it that `bytes` are free. It deletes old backups only if that is enough.
+    /// Deletes old backups until `bytes` are free. If that cannot succeed, fails and deletes none.
     fn make_room(&self, bytes: u64, revision: i64) -> io::Result<()> {
         let mut free = self.disk.free_bytes(&self.settings.dir)?;
         if free >= bytes {

@@ -417,9 +417,9 @@ pub(super) async fn hash_keys(
     Ok(None)
 }
 
-/// If this member has lost the last writes of an idle cluster, all hashes at its revision (`own`)
-/// are still equal. So this asks for the next revision, which no peer should have, and returns the
-/// responses if one does.
+/// Asks the peers for the revision after `own`, which none should have, and returns the responses
+/// if one does. If this member has lost the last writes of an idle cluster, only that reveals it,
+/// because all hashes at its own revision are still equal.
 async fn find_lost_writes(
     local: &LocalMember,
     own: HashKv,

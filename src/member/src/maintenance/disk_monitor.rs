@@ -216,7 +216,7 @@ impl Watched {
         let members = local.reader().members();
         let reachable = local.cluster().reachable();
         let voters: BTreeSet<NodeId> = members.voters().collect();
-        let is_quorum = |peers| voters.intersection(peers).count() > voters.len() / 2;
+        let is_quorum = |peers: &BTreeSet<NodeId>| members.is_quorum(|id| peers.contains(&id));
         let now = local.runtime().now();
         let are_absent = !is_quorum(&reachable.connected) && local.status().leader.is_some();
         self.absent_since = are_absent.then(|| self.absent_since.unwrap_or(now));

@@ -9,7 +9,9 @@
 //!   rejoin.
 //! - [`old_files`] watches the quarantine, and deletes what has expired.
 //! - [`identity`] checks that the member still belongs to its cluster.
-//! - [`first_level`] raises a new cluster to the format level of its stores.
+//! - [`first_level`] gives a new cluster its first format level.
+//! - [`settings`] compares the settings that must be equal on all members.
+//! - [`erasure`] erases compacted values from the member's files.
 //! - [`scrub`] finds and repairs damage on the disk.
 //! - [`health_monitor`] logs why the member cannot do its work.
 

@@ -56,7 +56,8 @@ pub async fn watch_damage(mut member: Periodic) {
             if was_damaged {
                 was_damaged = false;
                 info!("a snapshot has replaced the damaged store");
-                repairs.clear_store_finding().await;
+                let storage = local.reader().store().storage().clone();
+                repairs.clear_store_finding(&storage).await;
                 repairs.show(None);
             }
             continue;
@@ -74,7 +75,7 @@ pub async fn watch_damage(mut member: Periodic) {
             refusal =
                 Some("the last attempt has failed, and the next one follows within ten minutes");
         }
-        // NB: Set the flag before querying the peers. If two members want to leave at once, at
+        // NB: Set the flag before querying the peers. If two members want to leave concurrently, at
         // least one then sees the other's flag.
         repairs.is_leaving.store(refusal.is_none(), Ordering::SeqCst);
         // This runs despite a refusal, so a damaged leader that stays still hands leadership over.
@@ -103,8 +104,8 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
         return Err("no other voter has an undamaged store; if none returns, restore a backup");
     };
 
-    // A peer that responds may still be unable to write. So ask again after a pause, and count only
-    // the peers that have reached this member's applied index.
+    // Since a peer that responds may still be unable to write, ask again after a pause, and count
+    // only the peers that have reached this member's applied index.
     let applied = local.status().applied.index.0;
     let staying_voters = staying.iter().filter_map(|it| members.member(NodeId(it.member_id)));
     local.runtime().sleep(INTERVAL).await;
@@ -122,7 +123,7 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
         let transfer = local.driver().transfer_leader(NodeId(best.member_id)).await;
         transfer.map_err(|_| "no other voter has taken the leadership over")?;
     }
-    if keeping_up.len() <= members.voters().count() / 2 {
+    if !members.is_quorum(|id| keeping_up.contains(&id.0)) {
         return Err("the other voters have no quorum without this member");
     }
     Ok(())
@@ -194,7 +195,9 @@ fn are_all_voters_connected(local: &LocalMember) -> bool {
     members.voters().all(|id| id == local.id() || connected.contains_key(&id))
 }
 
-/// Stops this member for its rebuild if the responses prove its keys wrong. Returns whether it did.
+/// If a majority of voters agree on a keyspace hash that differs from ours, stops this member so
+/// that the next start rebuilds its store. Otherwise (or if `Repairs::refusal` forbids that), only
+/// shows why the repair is waiting. Returns `true` if the member is stopping.
 pub fn leave_if_refuted(local: &LocalMember, responses: &Responses) -> bool {
     let obstacle = match local.repairs().refusal() {
         Some(refusal) => refusal,

@@ -299,11 +299,8 @@ impl Scrubber {
             };
             if is_complete {
                 let repairs = self.member.now()?.repairs().clone();
-                // Intact tables do not refute a write that has just failed.
                 let storage = self.storage()?;
-                if storage.damage().is_none() && storage.poisoned().is_none() {
-                    repairs.clear_store_finding().await;
-                }
+                repairs.clear_store_finding(&storage).await;
                 break;
             }
         }
@@ -440,7 +437,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Tells whether this member's scheduled time has passed since the last scrub. A clock that
+    /// Returns `true` if this member's scheduled time has passed since the last scrub. A clock that
     /// jumps causes at most one more scrub.
     fn is_due(self, now: u64, interval: u64, slot: Slot) -> bool {
         let interval = interval.max(1);

@@ -1,7 +1,7 @@
 //! Reads the messages of a request, and charges each one before it is allocated.
 //!
 //! tonic would allocate a message as soon as it has read its length, and decompress it without
-//! regard to the budget. So it only gets whole, uncompressed messages from here:
+//! regard to the budget, so it only gets whole, uncompressed messages from here:
 //! 1. The length is checked against the limit. A client with a large message must have
 //!    authenticated ([`Intake::authenticate`]).
 //! 2. The memory for the message and for its decoded form is reserved. Meanwhile, the stream's
@@ -9,7 +9,7 @@
 //! 3. The message is collected. A compressed one passes these steps once more, with the length from
 //!    its gzip trailer.
 //!
-//! tonic keeps its buffer until the stream ends. So the request stays charged for its largest
+//! tonic keeps its buffer until the stream ends, so the request stays charged for its largest
 //! message.
 
 use std::future::poll_fn;
@@ -130,7 +130,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         }
 
         let cost = length.saturating_mul(self.intake.expansion);
-        let is_covered = self.try_cover(cost);
+        self.charge_if_small(cost);
+        let is_covered = self.charge.try_cover(cost);
         if !is_covered {
             return None;
         }
@@ -186,23 +187,19 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         // Our copy of the message and tonic's copy briefly coexist, hence a factor of at least 2.
         // Our copy is freed before decoding, so it does not add to `expansion`.
         let cost = length.saturating_mul(self.intake.expansion.max(2)).saturating_add(more);
-        let is_covered = self.try_cover(cost);
-        if is_covered {
-            return Ok(());
-        }
+        self.charge_if_small(cost);
         self.charge.cover(cost).await.map_err(no_memory)
     }
 
-    /// Grows the charge to `cost` bytes, and returns `false` if that needs a wait.
+    /// Grows the charge to `cost` bytes without asking the budget, if `cost` is at most `PREPAID`.
     ///
     /// A message that would not wait as a new request does not wait on a busy stream either, where
     /// the responses have used up the prepaid bytes. Otherwise, a request to create or cancel a
     /// watch could stay in the budget's queue while the stream's events overtake it.
-    fn try_cover(&mut self, cost: usize) -> bool {
+    fn charge_if_small(&mut self, cost: usize) {
         if cost <= PREPAID {
             self.charge.set(cost.max(self.charge.bytes()));
         }
-        self.charge.try_cover(cost)
     }
 
     /// Appends bytes from the body until `message` is `length` bytes long.

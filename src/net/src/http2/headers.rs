@@ -2,16 +2,16 @@
 //!
 //! h2 checks every header against RFC 9113, whereas etcd's gRPC library ignores most of them. For
 //! example, gRPC's C library sends its whole list of addresses as `:authority`, and etcd's Go
-//! client 3.5.0 sends `#initially=[…]`. So a header that no handler needs is left out if h2 could
-//! object to it ([`Kind::judge`]).
+//! client 3.5.0 sends `#initially=[…]`. We leave out each header that h2 could object to, unless a
+//! handler needs it ([`Kind::judge`]).
 //!
 //! A client refers to its earlier headers by their index in HPACK's dynamic table. h2's copy of
 //! that table lacks the headers that we have left out, so [`Filter`] translates the indexes. It
 //! never expands one, and therefore needs neither the names nor the values of old headers.
 //!
-//! Invariant: h2's table has every entry of the client's table that has a `serial`. Both tables
-//! have the same size, and h2 gets a subset of the entries, none of which grows. So it evicts none
-//! earlier than the client does.
+//! Invariant: h2's table has every entry of the client's table that has a `serial`. h2 evicts none
+//! earlier than the client does, because both tables have the same size, and h2 gets a subset of
+//! the entries, none of which grows.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,7 @@
 //! HPACK's Huffman code (RFC 7541, appendix B).
 //!
 //! The code is canonical: codes of the same length are consecutive numbers, and longer ones follow.
-//! So the order of the symbols and the number of codes of each length define it completely.
+//! It is therefore defined by the order of the symbols and the number of codes of each length.
 
 use std::sync::LazyLock;
 

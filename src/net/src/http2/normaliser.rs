@@ -1,7 +1,7 @@
 //! Rewrites the frames of a client before h2 reads them, so that what etcd never looks at does not
 //! decide whether a request gets in.
 //!
-//! h2 has no options for its checks, and it resets a stream before we could see the request. So
+//! Since h2 has no options for its checks, and resets a stream before we could see the request,
 //! this module removes what we do not need and h2 might object to: headers ([`super::headers`]),
 //! some settings, and frames without any effect. All other frames pass unchanged.
 //!

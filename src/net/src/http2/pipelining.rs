@@ -15,11 +15,11 @@ use futures_util::future::{MaybeDone, maybe_done};
 use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The number of extra requests that a connection may run at once, beyond one for each stream.
+/// The number of extra requests that a connection may run concurrently, beyond one for each stream.
 const PERMITS: usize = 64;
 
-/// Limits how many pipelined requests the streams of one connection run at once. Clones share the
-/// limit.
+/// Limits how many pipelined requests the streams of one connection run concurrently. Clones share
+/// the limit.
 #[derive(Clone, Debug)]
 pub struct Pipeline(Arc<Semaphore>);
 

@@ -1,9 +1,9 @@
 //! The body of a request.
 //!
 //! The data of an HTTP/2 stream leaves the library as soon as it arrives, whether or not the
-//! handler reads it. So it is charged to the request, and many tiny frames cost no more than their
-//! bytes. The stream's window opens only when the handler has taken the data. So a handler that
-//! waits for memory slows its client down.
+//! handler reads it. That lets us charge it to the request, and makes many tiny frames cost no more
+//! than their bytes. The stream's window opens only when the handler has taken the data, so a
+//! handler that waits for memory slows its client down.
 //!
 //! A plain HTTP response waits until the client has sent the rest of its body ([`Leftover`]).
 
@@ -47,7 +47,7 @@ const LEFTOVERS_MAX: usize = 128;
 
 pub struct RequestBody {
     source: Source,
-    /// Gets `source` when the body is dropped.
+    /// The slot of a [`Leftover`], to which `source` moves when the body is dropped.
     leftover: Weak<Mutex<Option<Source>>>,
 }
 

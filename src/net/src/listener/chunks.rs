@@ -76,8 +76,8 @@ impl Buf for Chunk {
         &self.piece
     }
 
-    /// NB: hyper puts whatever follows this buffer into the slices that it leaves free. So it must
-    /// leave none while some of its bytes do not exist yet.
+    /// NB: hyper puts whatever follows this buffer into the slices that it leaves free. We must
+    /// leave none while some bytes do not exist yet, or hyper would send its own ahead of them.
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let used = self.piece.chunks_vectored(slices);
         if self.later_bytes == 0 {

@@ -84,7 +84,7 @@ async fn open_and_serve(
 ) -> Result<(), BoxError> {
     let opened = tokio::select! {
         biased;
-        // On shutdown, close the connection at once, because it has no requests yet.
+        // On shutdown, close the connection immediately, because it has no requests yet.
         () = reached(phases, Phase::Drain) => None,
         opened = Box::pin(opened(shared, stream, &mut caller)) => opened,
     };

@@ -16,8 +16,8 @@ pub(super) fn add_date(headers: &mut HeaderMap, since_epoch: Duration) {
 
 /// Takes the percent-encoding off the printable characters in an error's message, except for `%`.
 ///
-/// tonic encodes spaces too, but grpc-go does not. So a client that compares the raw header with
-/// `etcdserver: no leader` works with etcd.
+/// tonic encodes spaces too, but grpc-go does not. Without this, we would break a client that
+/// compares the raw header with `etcdserver: no leader`.
 pub(super) fn unescape_message(headers: &mut HeaderMap) {
     let Some(message) = headers.get_mut(GRPC_MESSAGE) else { return };
     let mut unescaped = Vec::with_capacity(message.len());

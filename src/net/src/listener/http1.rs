@@ -32,11 +32,11 @@ use crate::lock;
 /// hyper's default is 100, whereas etcd only limits the bytes.
 const HEADERS_MAX: usize = 1000;
 
-/// How long a GET may go on after its client has closed the sending side, as `nc` does. hyper would
-/// drop it immediately.
+/// How long a GET may continue after its client has closed the sending side, as `nc` does. hyper
+/// would drop it immediately.
 ///
-/// NB: A client that is really gone looks the same. So other methods get no such time, or that
-/// client could still win a lock.
+/// NB: A client that is really gone looks the same. Methods with side effects must get no such
+/// time, or that client could still win a lock.
 const HALF_CLOSED_TIME: Duration = Duration::from_millis(250);
 
 /// Serves requests until the connection ends or is upgraded.
@@ -53,7 +53,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     // claim, the connection is closed.
     let responding = Arc::new(Mutex::new(Claim::default()));
     let queued = backlog.queued.clone();
-    // Has a further reference while a request without side effects is being served.
+    // Each request without side effects holds a clone, so `strong_count` shows if one is running.
     let safe_requests = Arc::new(());
     let discards = Discards::default();
 

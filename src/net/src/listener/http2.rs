@@ -1,9 +1,9 @@
 //! Serves a connection with HTTP/2. It uses h2 without hyper, because the budget has to control the
 //! windows.
 //!
-//! Each request is a future of the connection's task. It ends at once, and drops its handler, if
-//! the client resets the stream, if its claim is shed, or if its deadline passes while the client
-//! does not read.
+//! Each request is a future of the connection's task. It returns immediately, and drops its
+//! handler, if the client resets the stream, if its claim is shed, or if its deadline passes while
+//! the client does not read.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};

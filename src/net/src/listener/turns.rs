@@ -253,8 +253,8 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
         }
     };
 
-    // Uncork the socket. After a WebSocket upgrade, a handler keeps writing to it, and nobody calls
-    // `end_turn` to flush it.
+    // Uncork the socket. After a WebSocket upgrade, a handler keeps writing to it, and no task
+    // calls `end_turn` to flush it.
     cork.release();
     if let Err(error) = ended {
         // Try once to flush, because the last bytes may tell the client why it was closed. Do not

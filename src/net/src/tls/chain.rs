@@ -12,7 +12,7 @@
 //! - The chain satisfies its constraints on [`names`] and on [`policies`].
 //!
 //! webpki reads only the name, the key and the name constraints of a root, and it ignores the key
-//! usage of all signers, and policies. So [`check_path`] checks the other rules for each path that
+//! usage of all signers, and policies. [`check_path`] applies the missing rules to each path that
 //! webpki finds.
 //!
 //! [`verify`] is a second way to find a path, for chains that webpki rejects but Go accepts. A leaf

@@ -130,14 +130,14 @@ impl RevocationList {
 }
 
 /// Completes when the certificate of a connection's remote side is revoked. `None` if there is no
-/// CRL or no certificate.
+/// certificate, or neither a CRL nor [`RevokedIds`].
 pub(crate) type Revocation = Option<BoxFuture<'static, ()>>;
 
-/// Certificates that are revoked apart from any file.
+/// The certificates that are revoked in the cluster's replicated state, rather than in a CRL.
 pub struct RevokedIds {
     /// Takes the [id](PeerIdentity::id) of a certificate.
     pub contains: Box<dyn Fn(&str) -> bool + Send + Sync>,
-    /// Makes the open connections ask again, so that idle ones need no timer.
+    /// Wakes the open connections to call `contains` again, so that idle ones need no timer.
     pub changes: latest::Receiver<()>,
 }
 

@@ -2,11 +2,11 @@
 //!
 //! A listener has one certificate, so the name decides nothing, and Go accepts almost any. Clients
 //! do send names like `[::1]` or `etcd:2379`. rustls 0.23 fails a handshake unless the name is a
-//! DNS name or an IP address, and it has no option for this. So we hide such a name from it:
+//! DNS name or an IP address, and it has no option for this. We hide any other name from it:
 //! 1. [`Masking`] holds back the ClientHello until it is complete. If rustls would reject the name,
 //!    it changes the extension's type from `server_name` to [`MASKED`], which rustls ignores. It
 //!    does the same to the second ClientHello, which follows a HelloRetryRequest.
-//! 2. Both sides authenticate the handshake by a hash of its messages. So this connection gets the
+//! 2. Both sides authenticate the handshake by a hash of its messages, so this connection gets the
 //!    cipher suites of [`provider`], whose hashes change the type back. In TLS 1.2, a client signs
 //!    the messages themselves, and so its verifier calls [`unmasked`] too.
 //!

@@ -506,7 +506,8 @@ impl Tokio {
         Worker::new(move |job| queue.send(job).expect("the worker's thread outlives its senders"))
     }
 
-    /// Returns a value for whose drop [`Tokio::start`] waits at its end.
+    /// Returns a sender for a worker thread to hold. Before it returns, [`Tokio::start`] waits up
+    /// to `WORKERS_WAIT` until all of these are dropped.
     fn keep_alive(&self) -> Option<mpsc::Sender<()>> {
         lock(&self.shared.worker_alive).clone()
     }

@@ -132,7 +132,7 @@ impl Certificates {
         }));
     }
 
-    /// Tells whether a port with TLS admits only clients with a certificate.
+    /// Returns `true` if a port with TLS admits only clients with a certificate.
     pub(super) fn clients_need_certificates(&self) -> bool {
         self.client.as_ref().is_some_and(|tls| tls.asks_for_certificates())
     }

@@ -6,10 +6,10 @@
 //! there are enough members. The keys with the lowest creation revisions count, so all members find
 //! the same ones. The keys are those of etcd, so members of etcd could read them.
 //!
-//! Several members may have the same name, because the default is the same for all. So the URLs
+//! Several members may have the same name, because the default is the same for all. The URLs
 //! tell them apart, and each member publishes its name later.
 //!
-//! A request that fails is repeated for ever, with growing pauses. A wrong or missing size and a
+//! A request that fails is repeated forever, with a backoff. A wrong or missing size and a
 //! full cluster end the start.
 
 use std::collections::BTreeSet;
@@ -266,7 +266,7 @@ fn members_of(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries
 }
 
-/// Tells whether `size` other members registered before this one.
+/// Returns `true` if `size` other members registered before this one.
 fn is_full(members: &[Entry], size: usize, own_key: &str) -> bool {
     members.len() >= size && !members[..size].iter().any(|member| member.key == own_key)
 }

@@ -75,7 +75,8 @@ impl Recovery<'_> {
         Ok(found)
     }
 
-    /// Like [`Recovery::open`], with the second attempts that can only help.
+    /// Like [`Recovery::open`], but if data seems to be lost, it retries once per process, and
+    /// again after it has replayed the log into a new store.
     async fn open_patiently(&mut self) -> Result<Option<Booted>, StartError> {
         let mut opened = self.open().await;
         if let Err(StartError::Boot(error)) = &opened
@@ -232,7 +233,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Records the origin of data that no leader has changed yet.
+    /// Records the origin of data that no leader has changed yet. We compute it even if one is
+    /// recorded, because the store may have been replaced since.
     async fn record_origin(&mut self, reader: Reader) {
         // A cluster that `recover` has created is empty, but has an origin of its own.
         let recorded = self.repairs.record().origin;

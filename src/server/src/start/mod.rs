@@ -8,8 +8,8 @@
 //! - Read the disk, and [`import`] or repair it if necessary ([`recovery`]).
 //! - Serve peers.
 //! - Publish this member through the log.
-//! - Serve clients. By then, the member has applied everything that a quorum had committed before.
-//!   So a restarted member never serves old data.
+//! - Serve clients. By then, the member has applied everything that a quorum had committed before,
+//!   so a restarted member never serves old data.
 
 use std::sync::Arc;
 
@@ -213,7 +213,8 @@ async fn start_member(
     Ok(Server { local, name, events, stopped: status, peers, clients, tracer, _lock })
 }
 
-/// What the flags name outside the data. It is loaded first, so that a mistake changes nothing.
+/// The certificates, token keys and tracer that the flags ask for. They are loaded before the log
+/// and the store are opened, so that a wrong flag changes no data.
 struct Prepared {
     tls: Certificates,
     tokens: TokenKind,
@@ -288,7 +289,8 @@ async fn unless_stopped<T>(
     }
 }
 
-/// A backup keeps its users, so a fork without TLS may have no way in.
+/// A restored backup keeps its users. If root has logged in only with a certificate, it can't log
+/// in to a copy that runs without `--client-cert-auth`.
 fn warn_if_root_is_locked_out(config: &Config, local: &LocalMember) {
     let auth = local.reader().auth();
     let is_fork = !config.from_snapshot.is_empty() || !config.from_archive.is_empty();

@@ -89,7 +89,7 @@ const SHORT_ATTEMPTS: u32 = 3;
 ///
 /// The first attempts time out early. A starting member may receive its own entry inside a
 /// snapshot, in which case the proposal gets no response, and waiting for the full deadline would
-/// delay the start. So the command may be applied several times.
+/// delay the start. The command may therefore be applied several times.
 async fn until_applied<F>(
     sleep: impl Fn(Duration) -> BoxFuture<'static, ()>,
     is_known: bool,

@@ -1,6 +1,6 @@
 //! Replaces the store with a copy from another member ([`rebuild`]).
 //!
-//! The member prefers the leader. If nobody leads, any member will do, because the cluster may need
+//! The member prefers the leader. Without one, any member will do, because the cluster may need
 //! this one for its quorum. A member whose own data is damaged or wrong sends no copy.
 //! The last source is the member's own store, if only its index is damaged.
 //!

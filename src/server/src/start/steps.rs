@@ -74,8 +74,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// The first failure is just an observation. With it, the next round may find that the member
-    /// can serve what is readable.
+    /// The first failure only sets `has_failed_rebuild` and returns `Ok`, so that the next round
+    /// opens the damaged store and may serve what is readable (see `Notes::ban`).
     async fn try_rebuild(&mut self, round: &Round<'_>, cause: &str) -> Result<(), Obstacle> {
         match self.rebuild(round.own, &round.decision.sources, cause).await {
             Err(Obstacle::Temporary(error) | Obstacle::Permanent(error))

@@ -19,14 +19,14 @@ use super::recovery::Recovery;
 /// The default of `--initial-advertise-peer-urls`.
 pub(super) const DEFAULT_URL: &str = "http://localhost:2380";
 
-/// The limit on peer URLs learned during a start. Anybody who reaches the peer port can add some.
+/// The limit on peer URLs learned during a start. Any caller of the peer port can add some.
 const HEARD_MAX: usize = 128;
 
 /// How long a member with intact data waits for reports. An unreachable peer delays each restart by
 /// this much, unless a leader has responded. The handshakes repeat the important checks.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long to wait for the response of a member of etcd.
+/// How long to wait for the response of an etcd member.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The responses of one round.
@@ -155,7 +155,7 @@ impl Recovery<'_> {
         urls
     }
 
-    /// Asks a member of etcd for the members of its cluster.
+    /// Asks an etcd member for the members of its cluster.
     async fn ask_etcd(&self, url: String) -> Option<Report> {
         let (address, tls) = target(&url, self.repairs.tls.as_ref()).ok()?;
         let (head, body) = fetch(self.runtime, &address, tls.as_ref(), "/members").await.ok()?;

@@ -2,18 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
-use mainstay_config::TlsSettings;
+use mainstay_config::{TlsSettings, Url};
 use mainstay_net::Security;
 use mainstay_net::tls::ServerTlsOptions;
 use mainstay_runtime::tokio::{Settings, Tokio};
 
 use self::authority::Authority;
 use super::client_ports::{ClientPort, client_ports};
-use std::time::Duration;
-
-use mainstay_config::Url;
-
 use super::*;
 
 #[allow(dead_code, reason = "other tests use the rest")]

@@ -1,8 +1,8 @@
 //! Keeps a user authenticated for the duration of a long call, such as a watch.
 //!
-//! An [`Requester`] is valid for one auth revision. But watches and waits for locks go on while
-//! administrators change users and roles, and while tokens expire. So a long call keeps a [`Known`]
-//! user, and gets a new identity from it for each check.
+//! A [`Requester`] is valid for one auth revision, but watches and waits for locks continue while
+//! administrators change users and roles, and while tokens expire. A long call therefore keeps a
+//! [`Known`] user, and gets a new `Requester` from it for each check.
 
 use mainstay_command::{KeyRange, Rejection, Secret};
 

@@ -19,7 +19,7 @@
 //!
 //! - **Every request is checked where it takes effect.** A read is checked against the table that
 //!   the member has when it reads. A write is checked again when its entry is applied.
-//! - **An identity is valid for one auth revision.** An [`Requester`] contains the auth revision at
+//! - **An identity is valid for one auth revision.** A [`Requester`] contains the auth revision at
 //!   which the user was recognised. After a later change of the table, the identity gives no access
 //!   to keys, and the member determines the user again. It cannot do this for a signed token, so
 //!   the client authenticates again.
@@ -71,7 +71,7 @@ pub struct Requester {
 
 /// A user, with a fingerprint of the password that the user had when a request was checked.
 ///
-/// Unlike an [`Requester`], it remains valid while other users and roles change. Every member can
+/// Unlike a [`Requester`], it remains valid while other users and roles change. Every member can
 /// verify it, so log entries contain it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -1,8 +1,8 @@
 //! Simple tokens, which are random letters that stand for a user.
 //!
-//! A token has the form `m.letters.index`. One from etcd lacks the `m.`. The index is
-//! that of the log entry that created the token. Every member learns the token from that entry, so
-//! a client may use it on any member. A member that has not applied the entry yet waits for it.
+//! A token has the form `m.letters.index`. One from etcd lacks the `m.`. The index is that of the
+//! log entry that created the token. Every member learns the token from that entry, so a client may
+//! use it on any member. A member that has not applied the entry yet waits for it.
 //!
 //! Invariants
 //! - Tokens exist only in memory. After a restart, clients authenticate again.
@@ -126,8 +126,8 @@ impl Tokens {
         self.bytes
     }
 
-    /// Ends tokens if they take more than `bytes_max`, and leaves room so that this is rare.
-    /// Returns the user who had the most, if it has ended any.
+    /// If the tokens take more than `bytes_max`, evicts some until they take at most 7/8 of that,
+    /// so that this is rare. In that case, returns the user who had the most tokens.
     pub fn fit(&mut self, bytes_max: usize) -> Option<String> {
         if self.bytes <= bytes_max {
             return None;

@@ -260,7 +260,7 @@ pub fn resume(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
         }
         _ => swap_snap("").and_then(|()| swap_wal()).and_then(|()| save(disk, paths, &next))?,
     }
-    // A trial may have gone on for a moment after the commit.
+    // A trial may have kept running for a moment after the commit.
     discard(disk, paths)?;
     remove(disk, &folder(paths).join(OBJECTION))?;
     remove(disk, &folder(paths).join(format!("{OBJECTION}.tmp")))?;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload, Restored};
 use mainstay_runtime::Disk;
+use mainstay_storage::StorageError;
 use mainstay_types::{NodeId, Revision, StoreId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
@@ -269,6 +270,7 @@ impl From<ApplyError> for BootError {
         match error {
             ApplyError::Unknown(unknown) => unknown.into(),
             ApplyError::Damaged(damage) => Self::Storage(damage.into()),
+            ApplyError::Unreadable(reason) => Self::Storage(StorageError::Poisoned(reason)),
         }
     }
 }

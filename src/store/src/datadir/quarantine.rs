@@ -4,9 +4,9 @@
 //! and the store may be on different volumes. Each such folder is in one of three [`State`]s.
 //!
 //! A proof that the cluster contains a history does not make the files worthless, because the
-//! cluster may have compacted what an operator wants back. So they stay until the member has run
-//! for [`HOURS_KEPT`], or needs their room. We count hours of running instead of reading the wall
-//! clock, which is often wrong just when a machine was rolled back or repaired.
+//! cluster may have compacted what an operator wants back. They therefore stay until the member
+//! has run for [`HOURS_KEPT`], or needs their room. We count hours of running instead of reading
+//! the wall clock, which is often wrong just when a machine was rolled back or repaired.
 //!
 //! Invariant: nothing here deletes a folder without a proof.
 
@@ -215,7 +215,7 @@ fn delete(disk: &dyn Disk, folder: &Folder, reason: &str) -> io::Result<()> {
 }
 
 /// Makes all folders [`State::Unproved`]. A proof only says that the member's current history
-/// contains a folder's, so call this before the member goes on with a state that may lack its
+/// contains a folder's, so call this before the member continues with a state that may lack its
 /// current history.
 pub fn revoke_proofs(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
     let mut folders = list(disk, paths)?;

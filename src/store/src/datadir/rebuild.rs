@@ -1,10 +1,10 @@
 //! Replaces the state of a member with a copy from another member. This repairs a member with wrong
 //! or damaged data.
 //!
-//! A recorded finding or `mainstayutl rebuild` asks for it. At its next start, the member
-//! copies the state of another member into a new generation of its store, and switches to it. The
-//! log stays, and with it the ids, the vote and all entries that the member has acknowledged. So
-//! the cluster loses no promise, and the member needs no new id.
+//! A recorded finding or `mainstayutl rebuild` asks for it. At its next start, the member copies
+//! the state of another member into a new generation of its store, and switches to it. The cluster
+//! loses no promise and the member needs no new id, because the log stays, and with it the ids, the
+//! vote and all entries that the member has acknowledged.
 //!
 //! The copy contains only committed entries, so it fits the log like an installed snapshot:
 //! - If the log contains the last entry of the copy, the member applies the rest of the log.

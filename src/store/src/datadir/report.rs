@@ -177,29 +177,33 @@ pub async fn origin(reader: Reader) -> Option<HistoryName> {
     let is_restored = reader.members().members().all(|it| it.client_urls.is_empty());
     if is_restored {
         let hashed = hash_contents(&reader, &mut hasher).await;
-        if hashed.is_none() {
+        if let Err(error) = hashed {
             // A damaged store gets another origin than its peers, because nothing proves them
             // equal.
-            tracing::warn!("cannot read all of the restored data; restore this member again");
+            tracing::warn!(
+                error,
+                "cannot read all of the restored data; restore this member again"
+            );
         }
     }
     HistoryName::new(hasher.finish())
 }
 
 /// Hashes the users, the roles and all revisions of all keys.
-async fn hash_contents(reader: &Reader, hasher: &mut XxHash3_64) -> Option<()> {
+async fn hash_contents(reader: &Reader, hasher: &mut XxHash3_64) -> Result<(), String> {
     let store = reader.store();
     for table in Table::AUTH {
-        for (key, value) in store.storage().view().read_table(table).ok()? {
+        let rows = store.storage().view().read_table(table).map_err(|it| it.to_string())?;
+        for (key, value) in rows {
             hasher.write(&key);
             hasher.write(&value);
         }
     }
-    let mut job = store.keyspace_hash_job(0).ok()?;
+    let mut job = store.keyspace_hash_job(0).map_err(|it| it.to_string())?;
     loop {
-        if let Some(keys) = job.advance().ok()? {
+        if let Some(keys) = job.advance().map_err(|it| it.to_string())? {
             hasher.write(&keys.hash.to_be_bytes());
-            return Some(());
+            return Ok(());
         }
         mainstay_runtime::yield_now().await;
     }

@@ -205,8 +205,8 @@ fn keys(
         is_missing |= view.try_get(Table::LeaseKeys, &row)?.is_none();
         Ok(())
     })?;
-    // A key imported from etcd may refer to a lease that does not exist, and then has no row in
-    // `LeaseKeys`. So a missing row is damage only if the table's digest is wrong.
+    // A missing row is damage only if the table's digest is wrong, because a key imported from etcd
+    // may refer to a lease that does not exist, and then has no row in `LeaseKeys`.
     if is_missing && !*has_confirmed_leases {
         store.storage().verify_digest(Table::LeaseKeys, u64::MAX)?;
         *has_confirmed_leases = true;

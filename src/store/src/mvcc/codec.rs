@@ -209,10 +209,10 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// Tells whether the key existed before this row. It did if this row deletes the key or writes
-    /// a version above 1. Returns `None` if the row is damaged.
-    pub(super) fn follows_living(&self) -> Option<bool> {
-        Some(self.tombstone || Body::parse(self.body)?.version > 1)
+    /// Returns `true` if the key existed before this row, whose parsed body is `body`. It did if
+    /// this row deletes the key or writes a version above 1.
+    pub(super) fn follows_living(&self, body: &Body<'_>) -> bool {
+        self.tombstone || body.version > 1
     }
 }
 

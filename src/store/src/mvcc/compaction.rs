@@ -182,7 +182,7 @@ pub(super) struct PhysicalCompaction {
     removed_old: Vec<RowId>,
     /// The newest compaction that was pending at the start. It may have removed other rows before.
     resumed: Option<Revision>,
-    /// What the last hash has left for the next one.
+    /// The spans that the last hashed compaction has built.
     spans: Option<Arc<Spans>>,
     /// Whether `spans` have changed since the last call of [`Store::take_spans_file`].
     has_new_spans: bool,
@@ -420,7 +420,7 @@ impl Store {
         self.inner.physical_compaction().finished_compaction
     }
 
-    /// Tells whether somebody still reads rows that the current compaction removes.
+    /// Returns `true` if a reader still needs rows that the current compaction removes.
     pub fn compaction_is_held(&self) -> bool {
         let target = self.inner.physical_compaction().pending.front().map(|it| it.revision);
         target.is_some_and(|target| self.is_held(target))
@@ -514,8 +514,8 @@ impl Store {
         Ok(CompactionProgress::More)
     }
 
-    /// Does one step of the delete phase for `compaction`, scanning about `rows_max`
-    /// rows from `next` on. At the end of the scan, it starts the repack phase.
+    /// Does one step of the delete phase for `compaction`, scanning about `rows_max` rows from
+    /// `next` on. At the end of the scan, it starts the repack phase.
     fn step_delete(
         &self,
         txn: &mut WriteTxn<'_>,

@@ -167,7 +167,8 @@ impl Store {
     }
 
     fn rows_job(&self, mut rows: Rows, hold: CompactionGuard) -> HashJob {
-        // Members and archivers ask every few minutes, which would keep the disk busy for good.
+        // Members and archivers ask for a hash every few minutes. Reading all rows each time would
+        // keep the disk permanently busy if they are not cached.
         if self.storage().exceeds_page_cache() {
             let spans = self.inner.physical_compaction().intact_spans();
             rows.old = spans.filter(|it| Some(it.revision) <= rows.compact).map(OldSpans::new);

@@ -231,7 +231,8 @@ fn previous_in(
             // The same transaction wrote the key before. Watchers get the state before the whole
             // transaction.
             prev = row.prev;
-            lived = row.follows_living().ok_or(Corruption::Row(id))?;
+            let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
+            lived = row.follows_living(&body);
         } else if row.tombstone {
             return Ok(None);
         } else {

@@ -28,7 +28,8 @@
 //! | `read_view` | the keys as they were at one revision |
 //! | `read`, `txn`, `write` | ranges; transactions; the writes of one entry or group |
 //! | `scan`, `sorting`, `long_read` | the walk over the keys of a range; other orders; reads that pause |
-//! | `history`, `hash`, `crc`, `compaction` | the history for watchers; HashKV; the removal of compacted rows |
+//! | `history`, `compaction` | the history for watchers; the removal of compacted rows |
+//! | `hash`, `crc`, `spans` | HashKV, and how it avoids reading values and unchanged rows |
 //! | `counts`, `counting` | the number of keys in a range without a walk, now and at older revisions |
 //! | `count_check` | compares a walk with the counts, so that no key is missed |
 //! | `index_builder`, `etcd_compat` | the index for rows from a peer; rows in etcd's form, for backups |

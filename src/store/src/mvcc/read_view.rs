@@ -276,11 +276,12 @@ impl<'v> ReadView<'v, '_> {
         let data = self.stored_row(here, Detail::Head)?.ok_or(Corruption::MissingRow(here))?;
         let row = decode_head(here, &data)?.row;
         let is_oldest = row.prev.is_none_or(|prev| prev < self.end());
-        let has_arrived = is_oldest && Body::parse(row.body).is_some_and(|body| body.key == key);
+        let body = Body::parse(row.body).ok_or(Corruption::Links(state.id))?;
+        let has_arrived = is_oldest && body.key == key;
         if !has_arrived {
             return Err(Corruption::Links(state.id));
         }
-        let held_value = row.follows_living().ok_or(Corruption::Row(here))?;
+        let held_value = row.follows_living(&body);
         Ok(row.prev.map(|id| LastVisible { id, held_value }))
     }
 

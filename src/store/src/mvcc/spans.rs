@@ -1,8 +1,11 @@
 //! What the rows that have survived a compaction contribute to the hash of the next one.
 //!
-//! That hash covers all of them except those that have been replaced since. So we keep one CRC for
-//! each *span* of consecutive surviving rows, and the next hash reads only the spans that have lost
-//! a row. A store of 30 GB has about 15 MB of spans.
+//! That hash covers all of them except those that have been replaced since. We therefore keep one
+//! CRC for each *span* of consecutive surviving rows, and the next hash reads only the spans that
+//! have lost a row. A store of 30 GB has about 15 MB of spans.
+//!
+//! NB: A span says what its rows were when they were last read. A hash that uses spans does not
+//! prove that those rows are still intact on the disk.
 //!
 //! The member saves them in a file, so that the first compaction after a start needn't read all
 //! rows. The file is only a hint. It has a checksum, and it counts only for a store with the same

@@ -3,7 +3,7 @@
 //! One thread applies entries and writes. Any number of threads read. In addition to the tables,
 //! readers need the current and the compact revision, and the counts. They are in [`Published`]
 //! behind one lock. A writer changes them together with the tables, and a reader takes its view
-//! under the same lock. So both belong to the same moment.
+//! under the same lock, so both belong to the same moment.
 //!
 //! NB: A reader holds this lock only until it has its view, because the writer waits for it.
 
@@ -337,7 +337,9 @@ impl Store {
         self.inner.enter()
     }
 
-    /// Returns what to tell a client whose request has met a failed read.
+    /// Returns what a failed read of this store means, for queries and for entries alike:
+    /// [`Rejection::Unreadable`] if LMDB refuses all reads, and otherwise [`Rejection::Damaged`].
+    /// Only the latter is evidence for a repair.
     pub fn read_failure(&self) -> Rejection {
         self.inner.read_failure()
     }

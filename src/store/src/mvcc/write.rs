@@ -479,7 +479,7 @@ impl Writer<'_> {
             Failure::Rejected(rejection) => Outcome::Rejected(rejection, self.revision()),
             Failure::Damaged(damage) => {
                 self.store.halt(damage);
-                Outcome::Rejected(Rejection::Damaged, self.revision())
+                Outcome::Rejected(self.store.read_failure(), self.revision())
             }
         }
     }

@@ -468,7 +468,7 @@ impl Hub {
     }
 
     /// Removes a watcher. Returns `false` if there was no such watcher. Its queued messages will be
-    /// skipped, so the caller can confirm the cancellation at once.
+    /// skipped, so the caller can confirm the cancellation immediately.
     pub fn cancel(&mut self, id: StreamId, watch_id: i64) -> bool {
         let stream = self.stream(id);
         let Some(key) = stream.watchers.remove(&watch_id) else { return false };

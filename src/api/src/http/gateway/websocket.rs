@@ -204,7 +204,7 @@ fn in_chunks(body: Body) -> ChunkStream {
 }
 
 /// A data frame that is being written. It bypasses the WebSocket library, which would need the
-/// whole payload in memory, and would keep a buffer of that size for good.
+/// whole payload in memory, and would keep a buffer of that size until it is closed.
 #[derive(Clone, Default)]
 struct Unsent(Arc<Mutex<Option<OutgoingFrame>>>);
 
@@ -265,7 +265,7 @@ impl http_body::Body for Messages {
 /// Adapts hyper's I/O traits to tokio's, and accounts for the WebSocket library's read buffers.
 struct Socket {
     stream: Upgraded,
-    /// Is written before any bytes of the library.
+    /// Our own frame, which is written before any further bytes of the library.
     unsent: Unsent,
     /// The bytes read since the last complete message.
     unread: Arc<AtomicUsize>,

@@ -234,8 +234,8 @@ impl Trail {
         }
     }
 
-    /// In strict mode, records that a request is about to run. Call it once the caller has been
-    /// authorised, or anybody could fill the log. Commands announce themselves.
+    /// In strict mode, records that a request is about to run. Call it only after the caller has
+    /// been authorised, or any client could fill the log. For a command, [`announce`] does this.
     ///
     /// # Errors
     /// If the output does not take the line. The request must not run then.

@@ -13,16 +13,16 @@ use crate::common::error::ServeError;
 /// Lines are dropped while this many bytes wait for the output.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 
-/// Outside strict mode, the lines of this long share one write, up to about `BATCH_BYTES`. Each
-/// write wakes two threads, which costs more than formatting dozens of lines.
+/// Outside strict mode, lines are collected for this long, or up to about `BATCH_BYTES`. Each write
+/// wakes two threads, which costs more than formatting dozens of lines.
 const BATCH_TIME: Duration = Duration::from_millis(100);
 const BATCH_BYTES: usize = 96 << 10;
 
 /// How long a request in strict mode, or the end of the process, waits for the output.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// How often a strict log tries an output that has failed. The member is not ready meanwhile, so it
-/// may get no request that would find out.
+/// The pause before a strict log retries an output that has failed. It cannot leave that to the
+/// next request, because the member reports that it is not ready, and so may not get one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes whole lines, and may block. In strict mode, it must also make them durable.
@@ -55,7 +55,7 @@ struct Queue {
 struct Batch {
     text: Vec<u8>,
     lines: u64,
-    /// They get a message if the batch was written.
+    /// Notified if the batch was written, and dropped otherwise.
     waiters: Vec<oneshot::Sender<()>>,
 }
 

@@ -15,8 +15,8 @@
 //!
 //! A leader that removed itself may be the only member that knows that the removal is committed.
 //! After a success message, an operator may delete its disk. In a cluster of two, the other member
-//! would then wait for its vote for ever. So the success message is held back until another member
-//! leads, or for a limited time ([`MembershipChanges::release`]).
+//! would then wait for its vote forever. To prevent that, the success message is held back until
+//! another member leads, or for a limited time ([`MembershipChanges::release`]).
 
 use mainstay_command::{Outcome, RequestId};
 use mainstay_raft::{Payload, Proposal, Rejection as RaftRejection};

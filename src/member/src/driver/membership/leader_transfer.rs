@@ -1,7 +1,7 @@
 //! Transfers of leadership: when an operator wants one, and before a leader stops.
 //!
 //! The core does the work (`raft/node/transfer.rs`). This module decides when a transfer begins and
-//! how long somebody waits for it. Its log lines have etcd's messages and fields.
+//! how long its caller waits for it. Its log lines have etcd's messages and fields.
 //!
 //! Invariant: a leader that stops waits until it knows the next leader, unless that takes too long.
 //! The next leader may need its vote.
@@ -45,7 +45,7 @@ struct LastTransfer {
     deadline: Instant,
 }
 
-/// The transfers that somebody waits for.
+/// The transfers that an operator, a periodic task or a stop waits for.
 #[derive(Default)]
 pub(in crate::driver) struct Transfers {
     requested: Option<Transfer>,

@@ -162,8 +162,7 @@ impl MemberState {
 
     /// Stops this member, because a write or a check of its data has failed.
     pub(in crate::driver) fn fail(&mut self, reason: &str, disk_space: &DiskSpace) {
-        // If the disk is full, LMDB may report only an I/O error. So the message mentions the free
-        // space.
+        // Mention the free space, because LMDB may report a full disk as a plain I/O error.
         let reason = match disk_space.free_bytes() {
             Some(free) if disk_space.is_short() => {
                 format!("{reason} (the disk is full, or nearly: {free} bytes are free)")

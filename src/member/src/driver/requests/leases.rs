@@ -281,9 +281,8 @@ impl LeaderLeases {
         reply: RenewReply,
     ) {
         let renewal = match self.ahead.leases.get(&id) {
-            // A committed entry may fence the cluster for its return to etcd. Another member may
-            // then already be sending the final backup. So reject the renewal, and let the caller
-            // retry.
+            // Let the caller retry, because a committed entry may fence the cluster for its return
+            // to etcd, and another member may then already be sending the final backup.
             _ if self.ahead.fence.is_some() => Renewal::NotLeader,
             None => self.clock.renew(id, arrived.0, now.0),
             Some(prediction) if prediction.is_gone => Renewal::Gone,

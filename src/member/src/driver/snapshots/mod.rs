@@ -498,8 +498,8 @@ impl Incoming {
         let disk = runtime.disk();
         let stores = to.stores.clone();
         let paths = to.repairs.paths.clone();
-        // The snapshot may free space by replacing a larger store. So let it use half of the disk's
-        // reserve, and keep the other half for the log.
+        // The snapshot may use half of the disk's reserve, because it may free space by replacing a
+        // larger store. The other half is kept for the log.
         let kept = to.reserve_bytes / 2;
         let check_space = Arc::new(move |bytes: u64| {
             let needed = bytes.saturating_add(kept);

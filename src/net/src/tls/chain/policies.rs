@@ -1,6 +1,6 @@
 //! Certificate policies (RFC 5280, section 6.1).
 //!
-//! etcd asks for no particular policy. So policies only matter if a CA requires an explicit one,
+//! etcd asks for no particular policy, so policies only matter if a CA requires an explicit one,
 //! and then it is enough that any policy is valid along the whole path. That needs only the deepest
 //! level of the RFC's tree of policies, which is a set.
 

@@ -14,14 +14,14 @@ use tracing::{info, warn};
 use super::etcd_view::Viewer;
 use super::{Board, POLL, REPEAT, locked};
 
-/// Unless somebody waits, the conversion rests this many times as long as it has worked, to leave
-/// etcd its disk and CPU.
+/// Unless it is urgent (see [`Demand`]), the conversion rests this many times as long as it has
+/// worked, to leave etcd its disk and CPU.
 const REST_FACTOR: u32 = 9;
 
-/// The rest when all rows are converted, and nobody waits.
+/// The rest when all rows are converted, and the conversion is not urgent.
 const IDLE: Duration = Duration::from_secs(2);
 
-/// The rest when nothing is to do, and somebody waits. etcd commits at the same rate.
+/// The rest when an urgent conversion has nothing to do. etcd commits at the same rate.
 const GLANCE: Duration = Duration::from_millis(100);
 
 const AFTER_ERROR: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ struct Converter<'a> {
     board: &'a Board,
     viewer: &'a Viewer,
     preparation: &'a Shared,
-    /// A step mostly compresses, so it gets a low priority unless somebody waits.
+    /// A step mostly compresses, so it gets a low priority unless it is urgent.
     quiet: Worker,
     log: LogLimit,
     rest_factor: u32,
@@ -111,7 +111,7 @@ impl Converter<'_> {
                 rest
             }
             Ok((pass, false)) => {
-                self.show_progress(pass, Some(worked).filter(|_| is_urgent));
+                self.show_progress(pass, is_urgent.then_some(worked));
                 if is_urgent { Duration::ZERO } else { worked * self.rest_factor }
             }
             Err(error) => {

@@ -78,7 +78,7 @@ pub trait Launcher: Send + Sync {
 /// its version, that is the oldest one, which upgrades nothing.
 fn fitting_minor(config: &Config, installed: &[u64], wanted: Option<u64>) -> Option<u64> {
     // Only an operator who names a single program may upgrade etcd with it.
-    let wanted = wanted.filter(|_| config.etcd_programs.len() != 1);
+    let wanted = if config.etcd_programs.len() == 1 { None } else { wanted };
     installed.iter().copied().filter(|it| wanted.is_none_or(|wanted| *it == wanted)).min()
 }
 

@@ -57,8 +57,9 @@ impl Board {
         locked(&self.orders.last_request).is_some_and(|it| self.runtime.now() < it + VALIDITY)
     }
 
-    /// Publishes the attempt whose alarm or fence is in the member's state. An order ends with its
-    /// alarm, or if that does not come, so nobody can use it later.
+    /// Publishes the attempt whose alarm or fence is in the member's state. The order is dropped
+    /// when its alarm is lifted, or if none has appeared within `VALIDITY`. Otherwise, any client
+    /// could start the switch later by raising that alarm.
     pub(super) fn show_attempt(&self, attempt: Option<Attempt>) {
         let is_awaited = self.is_awaited();
         let mut status = self.status();

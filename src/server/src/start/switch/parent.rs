@@ -45,7 +45,7 @@ const GLANCE: Duration = Duration::from_millis(100);
 const IDLE: Duration = Duration::from_secs(2);
 
 /// Runs etcd if the directory needs that, or ends a switch that the member has promised. Returns
-/// `Ok` at once if Mainstay may use the directory.
+/// `Ok` immediately if Mainstay may use the directory.
 ///
 /// # Errors
 /// [`StartError::EtcdExited`] if the child has exited, and a request to restart after a verdict.
@@ -65,7 +65,7 @@ pub(in crate::start) async fn run(
     let has_etcd_data = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
     let has_member = datadir::exists(&*disk, &paths);
     let returning = exchange::ballot(&*disk, &paths).ok().and_then(|it| it.returning);
-    let returning = returning.filter(|_| has_member);
+    let returning = if has_member { returning } else { None };
     let is_added = config.initial_cluster_state == ClusterState::Existing && !has_member;
     let may_need_etcd = has_etcd_data || (is_added && !launcher.minors().is_empty());
     if !may_need_etcd && returning.is_none() {
@@ -425,8 +425,8 @@ impl Parent<'_> {
         alarm::lift(&self.board, &etcd, self.minor.unwrap_or_default(), attempt).await;
     }
 
-    /// Deletes Mainstay's old files once etcd has committed an entry since this process `began_at`
-    /// one. That cannot wait, because the next rollout may remove this program.
+    /// Deletes Mainstay's old files once etcd has applied an entry beyond `began_at`, its index
+    /// when this process began. That cannot wait, because the next rollout may remove this program.
     async fn delete_old_files(&self, view: &View, began_at: Index) -> Result<(), StartError> {
         let has_returned = matches!(self.board.status().ballot.stage, Stage::Returned(_));
         if !has_returned || view.applied() <= began_at {

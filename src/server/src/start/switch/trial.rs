@@ -2,8 +2,8 @@
 //!
 //! A trial has passed when a linearizable read has succeeded, which takes a leader and a quorum,
 //! and the program has the promised members and revision. It then keeps running, because the peers
-//! need it for their quorum, and it still fails if its revision changes. Both functions return only
-//! if the trial fails, and then say why.
+//! need it for their quorum. Until the poll begins, it still fails if its revision changes. Both
+//! functions return only if the trial fails, and then say why.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

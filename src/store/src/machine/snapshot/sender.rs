@@ -209,8 +209,8 @@ impl Sender {
         rows
     }
 
-    /// Returns the next chunk of MVCC rows, or an empty list at the end. If the cluster's format
-    /// level allows it, compressed blocks are sent whole instead of row by row.
+    /// Returns the next chunk of MVCC rows, or an empty list at the end. Where possible, it has
+    /// whole compressed blocks instead of single rows.
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         loop {
             let Blocks { pairs, plain_upto } = self.next_blocks()?;

@@ -2,7 +2,7 @@
 //! Clients such as etcd3gw parse each of these as a JSON document.
 //!
 //! A chunk begins with its length. Keeping the whole text would take a copy of each large event for
-//! each watcher, whereas all watchers share the encoded event. So a long message is translated
+//! each watcher, whereas all watchers share the encoded event. Instead, we translate a long message
 //! twice: once to measure its text, and again while the client reads it.
 
 use std::pin::Pin;
