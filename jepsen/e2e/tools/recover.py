@@ -130,7 +130,7 @@ def refuses(what, reason, result):
 run("setup", f"--dir={dir}", *(f"m{it}={net}.{it}:{port}" for it in ALL))
 start(*ALL)
 ready(*ALL)
-until("a level", lambda: "mainstay_format_level_cluster 1" not in page(1, "metrics"))
+until("a level", lambda: re.search("mainstay_format_level_cluster [4-9]", page(1, "metrics")))
 refuses("a healthy cluster is left alone", "nothing to recover", recover())
 
 print("-- a lost majority, and a survivor that lags")
@@ -148,8 +148,8 @@ check("a dry run names the loss", "LOST: any writes" in proposal)
 check("neither gives an order", not any("got an order" in log(it) for it in ALL))
 recovers("the survivor goes on", "old")
 for member in ALL:
-    metric = "mainstay_recovery_last_timestamp_seconds "
-    check(f"m{member} remembers the recovery", f"\n{metric}0" not in page(member, "metrics"))
+    metric = "\nmainstay_recovery_last_timestamp_seconds [1-9]"
+    check(f"m{member} remembers the recovery", re.search(metric, page(member, "metrics")))
 for tool in (["doctor", "--verbose"], ["top", "--once"]):
     report = client(1, *tool)
     check(f"{tool[0]} mentions it", "was recovered" in report and "was repaired" not in report)

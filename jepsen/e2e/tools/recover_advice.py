@@ -95,7 +95,9 @@ def form(members):
     start(*members)
     members[0].put("first")
     must("all members serve", lambda: all(it.serves("first") for it in members))
-    must("a format level", lambda: "has format level" in members[0].call("upgrade", "status"))
+    # A cluster without a level reports level 1.
+    has_level = re.compile("has format level [4-9]").search
+    must("a format level", lambda: has_level(members[0].call("upgrade", "status")))
 
 
 def copy(source, target):

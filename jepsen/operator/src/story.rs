@@ -1,8 +1,7 @@
 //! Short plots in which the operator has a purpose, such as a drill or a rollback.
 //!
 //! Each needs several particular steps in order, which independent draws would hardly ever produce.
-//! We put a story among the random steps, so that those can still
-//! interfere with it.
+//! We put a story among the random steps, so that those can still interfere with it.
 
 use crate::draw::{SplitMix, plain};
 use crate::{Action, Likeness, Part, Rehearsal, Source, Step};

@@ -94,7 +94,7 @@ new_namespace() {
 }
 offer_volumes() {
     local name
-    for name in volume{1..60}; do
+    for name in volume{1..100}; do
         mkdir "$dir/node1/var/lib/$name"
         jq -n --arg name $name \
             '{kind: "PersistentVolume", apiVersion: "v1", metadata: {$name}, spec: {

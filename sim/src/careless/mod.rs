@@ -65,7 +65,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// How long the init system waits before it restarts a process that has failed.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs `sequence` on a fresh cluster. Returns `None` after adding a violation to `found`.
+/// Runs `sequence` on a fresh cluster. Returns `None` after adding a violation to `found`, or if
+/// the ending can't be judged because a member may have joined the copy of a drill.
 pub async fn run(world: Arc<World>, sequence: &Sequence, found: Found) -> Option<Ending> {
     let seed = world.plan.seed;
     let size = sequence.members;

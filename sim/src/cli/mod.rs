@@ -96,8 +96,8 @@ struct Scenario {
     /// The scenario to run. If omitted, all scenarios are listed.
     name: Option<String>,
     /// The first seed (only for `archive`, `from-etcd`, `to-etcd` and `revocation`).
-    #[arg(long, default_value_t = 0)]
-    seed: u64,
+    #[arg(long)]
+    seed: Option<u64>,
     /// The number of seeds (only for `archive`, `from-etcd`, `to-etcd` and `revocation`).
     #[arg(long, default_value_t = 1)]
     seeds: u64,
@@ -293,17 +293,18 @@ fn run_scenario(args: &Scenario) -> bool {
     };
     let mutants = args.mutant.clone();
     let options = run::Options { echo: args.log, mutants, ..run::Options::default() };
+    let first = args.seed.unwrap_or(0);
     if name == "archive" {
         let run = |seed| {
             scenarios::archive::run(seed, &options).inspect_err(|failure| println!("{failure}"))
         };
-        return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
+        return (first..first + args.seeds).all(|seed| run(seed).is_ok());
     }
     if let Some(generator) = scenarios::generator(name)
-        && (args.seed, args.seeds) != (0, 1)
+        && (args.seed.is_some() || args.seeds != 1)
     {
         let run = |seed| generator.run(seed, &options).inspect_err(|failure| println!("{failure}"));
-        return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
+        return (first..first + args.seeds).all(|seed| run(seed).is_ok());
     }
     match scenarios::run(name, &options) {
         Some(Ok(report)) => {

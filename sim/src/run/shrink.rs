@@ -183,9 +183,6 @@ pub fn run(seed: u64, cuts: &Cuts, options: &Options) -> Result<Report, Box<Fail
     let with = Options { max_wait: cuts.max_wait.or(options.max_wait), ..options.clone() };
     run::run_plan(cuts.apply(seed), &with).map_err(|mut failure| {
         failure.replay.push_str(&cuts.to_string());
-        for mutant in &options.mutants {
-            failure.replay.push_str(&format!(" --mutant {mutant}"));
-        }
         failure
     })
 }

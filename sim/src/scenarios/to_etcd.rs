@@ -65,6 +65,9 @@ pub(super) fn go_back(seed: u64, options: &Options) -> Held {
         }
         scene.is_over = true;
         must(run.has_worked.len() > VOTERS / 2, "the members have committed without a trial")?;
+        // `check_etcd` skips an empty database.
+        let has_data = |i| std::fs::metadata(paths(scene, i).db()).is_ok_and(|it| it.len() > 0);
+        must((0..VOTERS).any(has_data), "all of etcd's databases are empty")?;
         (0..VOTERS).try_for_each(|i| run.check_etcd(scene, i))
     })
 }
