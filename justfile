@@ -136,7 +136,12 @@ range-cost *arguments:
 workloads *arguments:
     scripts/long/workloads "$@"
 
-# Measures Mainstay and etcd behind an apiserver with 5,000 nodes and 150,000 pods.
+# Run three members under a control plane for two hours, and plot their resources
+[group("measurements")]
+soak *arguments:
+    scripts/long/soak "$@"
+
+# Measure Mainstay and etcd behind an apiserver with 5,000 nodes and 150,000 pods
 [group("measurements")]
 kubernetes-scale *arguments:
     scripts/long/kubernetes-scale "$@"

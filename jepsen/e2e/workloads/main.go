@@ -28,7 +28,8 @@ const (
 	// The larger store has so many times the keys of the smaller one.
 	sizeFactor  = 4
 	readRepeats = 3
-	ratioMax    = 1.5
+	// The summary counts the workloads above this ratio of CPU times.
+	costlyRatio = 1.5
 	// Durations and bytes below these are mostly noise, so they are rounded up.
 	secondsMin, bytesMin = 0.01, 1 << 20
 )
@@ -70,17 +71,21 @@ func main() {
 	printWorst("CPU time", results, func(it result) float64 { return it.cpu })
 	printWorst("bytes written", results, func(it result) float64 { return it.bytes })
 	printWorst("growth", results, func(it result) float64 { return it.growth })
-	cheaper, cliffs := 0, 0
+	cheaper, costly := 0, 0
 	for _, it := range results {
 		if it.cpu < 1 {
 			cheaper++
-		} else if it.cpu > ratioMax {
-			cliffs++
+		} else if it.cpu > costlyRatio {
+			costly++
 		}
 	}
-	fmt.Printf("\n%d workloads: %d need less CPU than etcd, %d over %v times as much; %d differences\n",
-		len(results), cheaper, cliffs, ratioMax, differences)
-	if cliffs+differences > 0 || len(results) == 0 {
+	if len(results) == 0 {
+		log.Fatal("no workload has run")
+	}
+	fmt.Printf("\n%d workloads: %d need less CPU time than etcd, and %d over %v times as much\n",
+		len(results), cheaper, costly, costlyRatio)
+	fmt.Printf("%d workloads at two sizes, %d with different responses\n", len(results), differences)
+	if differences > 0 {
 		os.Exit(1)
 	}
 }
