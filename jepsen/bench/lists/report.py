@@ -9,20 +9,11 @@ for line in sys.stdin:
     size, server, kind, milliseconds = line.split("\t")
     rows[size, kind][server].append(float(milliseconds))
 
-print(
-    "| members | lists | count | Mainstay, median | p90 | etcd, median | p90 | ratio of the medians |"
-)
+print("| members | lists | count | median ms ours | etcd | × | p90 ms ours | etcd |")
 print("|--:|---|--:|--:|--:|--:|--:|--:|")
 for (size, kind), times in rows.items():
-    ours, theirs = (
-        [statistics.median(it), statistics.quantiles(it, n=10)[-1]]
-        for it in (times["mainstay"], times["etcd"])
-    )
-    cells = [
-        size,
-        kind,
-        len(times["etcd"]),
-        *(f"{it:.1f} ms" for it in ours + theirs),
-        f"{ours[0] / theirs[0]:.2f}",
-    ]
+    both = [times["mainstay"], times["etcd"]]
+    ours, etcd = map(statistics.median, both)
+    cells = [size, kind, len(times["etcd"]), f"{ours:.1f}", f"{etcd:.1f}", f"**{etcd / ours:.2f}**"]
+    cells += [f"{statistics.quantiles(it, n=10)[-1]:.1f}" for it in both]
     print("|", " | ".join(map(str, cells)), "|")

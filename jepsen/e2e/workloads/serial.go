@@ -30,7 +30,7 @@ var serialGoroutines = map[string]string{
 // limits the rate on any number of cores. Puts may come from many connections, so the work of
 // their connection does not count.
 func compareSerialWork() {
-	fmt.Println("| case | Mainstay's busiest thread | etcd's busiest goroutine | ratio |\n|---|--:|--:|--:|")
+	fmt.Println("| case | Mainstay's busiest thread | etcd's busiest goroutine | × |\n|---|--:|--:|--:|")
 	for _, it := range []struct {
 		name              string
 		valueBytes, limit int
@@ -63,8 +63,8 @@ func compareSerialWork() {
 			}
 			s.stop()
 		}
-		fmt.Printf("| %s | %.1f µs (%s) | %.1f µs (%s) | %.2f |\n",
-			it.name, micros[0], parts[0], micros[1], parts[1], micros[0]/micros[1])
+		fmt.Printf("| %s | %.1f µs (%s) | %.1f µs (%s) | **%.2f** |\n",
+			it.name, micros[0], parts[0], micros[1], parts[1], micros[1]/micros[0])
 	}
 }
 
