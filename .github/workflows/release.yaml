@@ -15,7 +15,9 @@ jobs:
       DEBFULLNAME: ${{ vars.DEBFULLNAME }}
       DEBEMAIL: ${{ vars.DEBEMAIL }}
     steps:
+      # The packages' version includes the number of commits.
       - uses: actions/checkout@v4
+        with: {fetch-depth: 0}
       - uses: ./.github/actions/tools
       - run: |
           apt-get install -y binutils buildah
