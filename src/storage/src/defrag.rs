@@ -27,9 +27,8 @@
 //!   its last commit.
 //! - If the copy fails, the store continues without it. Only a failed switch stops the store,
 //!   because nobody knows which generation a restart would find.
-//! - A snapshot that is being installed ends the copy ([`Storage::end_copy`]), and no new one
-//!   begins until the snapshot is in use. Otherwise, the copy of the old store could replace the
-//!   installed one.
+//! - A snapshot that is being installed ends the copy ([`Storage::end_copy`]), and the old store
+//!   begins no new one. Otherwise, its copy could replace the installed store.
 //! - Each row is verified before it is copied.
 //! - The copy has as many rows as the store. This finds rows that a damaged page hides from a scan.
 //!
@@ -284,7 +283,7 @@ impl Storage {
     }
 
     /// Cancels a running defragmentation, because a snapshot is about to replace this store. No new
-    /// one can begin until [`Storage::install`].
+    /// one can begin in this store.
     pub fn end_copy(&self) {
         *self.shared.defrag() = Defrag::Barred;
     }

@@ -40,11 +40,7 @@ impl FlushJob {
         self.shared.check_poison()?;
 
         let state = self.shared.read();
-        if !state.overlay.is_frozen(&self.batch) {
-            // A snapshot has replaced the store since this job was created, so the batch is
-            // obsolete and is not written.
-            return Ok(self.position);
-        }
+        assert!(state.overlay.is_frozen(&self.batch), "only a flush job removes its batch");
         let lmdb = state.lmdb.clone();
         let previous = state.durable;
         drop(state);

@@ -207,7 +207,7 @@ struct State {
     lmdb: Arc<Lmdb>,
     /// See `StorageOptions::keep`. NB: Declared after `lmdb`, so that the environment is closed
     /// before a directory lock held here is released.
-    keep: Option<Box<dyn Any + Send + Sync>>,
+    _keep: Option<Box<dyn Any + Send + Sync>>,
 }
 
 impl State {
@@ -426,33 +426,6 @@ impl Storage {
     ) -> Result<R, StorageError> {
         self.shared.sweep_before(&[])?;
         self.shared.maintenance(f)
-    }
-
-    /// Replaces the whole store by `other`, which was filled from a snapshot. All clones of this
-    /// handle use the new store. Call it on the worker that runs the flush jobs. It drops the
-    /// overlay, and open views keep the old data. A flush job that began earlier does nothing any
-    /// more.
-    ///
-    /// Returns an object to wait until the old environment is closed. Its directory may be deleted
-    /// then.
-    ///
-    /// # Panics
-    /// If `other` has more than one handle, or if its position is before that of this store.
-    pub fn install(&self, other: Self) -> Closing {
-        let other = Arc::into_inner(other.shared).expect("the new store has one handle");
-        let new = other.state.into_inner().expect("nobody panicked while filling it");
-        let mut state = self.shared.write();
-        let from = state.applied;
-        let to = new.applied;
-        assert!(to.index >= from.index, "the snapshot at {to} is older than the store at {from}");
-
-        let closing = state.lmdb.closing();
-        let kept = state.keep.take();
-        let old = std::mem::replace(&mut *state, State { keep: kept, ..new });
-        drop(state);
-        old.lmdb.close();
-        *self.shared.defrag() = Defrag::No;
-        closing
     }
 
     /// Sets the positions and the size of a store at the end of a bulk load.
@@ -687,10 +660,7 @@ impl OpenStore {
     /// that are opened from now on read its changes from LMDB.
     fn batch_is_durable(&self, batch: &Layers, position: LogPosition, committed: Committed) {
         let mut state = self.write();
-        assert!(
-            state.overlay.is_frozen(batch),
-            "{position} was written while another store was installed"
-        );
+        assert!(state.overlay.is_frozen(batch), "{position} is not the frozen batch");
         let durable = state.durable;
         let applied = state.applied;
         assert!(durable < position, "{position} is written after {durable}");

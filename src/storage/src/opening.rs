@@ -137,7 +137,7 @@ impl Storage {
             used_bytes: lmdb.used_bytes()?,
             packed: Arc::new(packed),
             lmdb: Arc::new(lmdb),
-            keep: options.keep,
+            _keep: options.keep,
         };
         let shared = OpenStore {
             state: RwLock::new(state),

@@ -97,10 +97,6 @@ fn an_installed_snapshot_ends_a_copy_and_holds_off_the_next_one() {
     assert!(matches!(storage.finish_copy(prepare, || Ok(())), Err(StorageError::Replaced)));
     let again = storage.begin_copy(&path("again"), options());
     assert!(matches!(again, Err(StorageError::Replaced)));
-    let mut loader = BulkLoader::create(&path("new"), options()).expect("created");
-    loader.put(Table::Keys, "b", "2").expect("added");
-    storage.install(loader.finish(at(9)).expect("finished")).wait();
-    storage.begin_copy(&path("later"), options()).expect("the snapshot can be copied");
 }
 
 #[test]

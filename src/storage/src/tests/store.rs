@@ -1,4 +1,4 @@
-//! Tests of single situations: opening, errors, crashes, loading and replacing a store.
+//! Tests of single situations: opening, errors, crashes, and loading a store.
 
 use std::sync::{Mutex, mpsc};
 
@@ -297,41 +297,6 @@ fn reopen_all(storage: Storage, dir: &Path) -> Storage {
     copy_dir(dir, &copy);
     drop(storage);
     open(&copy)
-}
-
-#[test]
-fn installing_replaces_the_store_under_all_handles_but_not_under_views() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let old_dir = dir.path().join("old");
-    let new_dir = dir.path().join("new");
-    let storage = open(&old_dir);
-    apply(&storage, vec![Write::put(Table::Keys, "old", "1")]);
-    flush(&storage);
-    apply(&storage, vec![Write::put(Table::Keys, "older", "2")]);
-    let stale = storage.begin_flush().expect("something to write");
-
-    let mut loader = BulkLoader::create(&new_dir, options()).expect("created");
-    loader.put(Table::Keys, "new", "9").expect("added");
-    let new = loader.finish(at(50)).expect("finished");
-
-    let view = storage.view();
-    let other_handle = storage.clone();
-    let closing = std::thread::spawn(move || other_handle.install(new)).join().expect("no panic");
-    assert!(view.get(Table::Keys, b"old").is_some() && !closing.is_closed());
-    drop(view);
-    assert_eq!(keys(&storage), ["new=9"]);
-    assert_eq!((storage.applied(), storage.durable()), (at(50), at(50)));
-    assert_eq!(stale.run().expect("nothing happens"), at(2));
-    closing.wait();
-    assert!(closing.is_closed());
-    std::fs::remove_dir_all(&old_dir).expect("nobody uses it");
-
-    apply(&storage, vec![Write::put(Table::Keys, "newer", "10")]);
-    flush(&storage);
-    storage.check();
-    assert_eq!(keys(&storage), ["new=9", "newer=10"]);
-    drop(storage);
-    assert_eq!(keys(&open(&new_dir)), ["new=9", "newer=10"]);
 }
 
 #[test]
