@@ -97,15 +97,17 @@ ETCD_V2_DEPRECATION=not-yet start 1 --etcd-programs "$etcd"
 like "a variable that etcd rejects" 'nothing has changed.*not-yet' "$(go_back)"
 crash
 printf '%s\n' "name: m1" "data-dir: $data" "pre-vote: yes" "etcd-programs: [$etcd]" \
+    "log-format: text" "initial-cluster-state: unanimous" \
     {listen,advertise}"-client-urls: $client" "listen-peer-urls: $peer" >member.yaml
 start 1 --config-file member.yaml
-echo "initial-cluster-state: unanimous" >>member.yaml
+# etcd takes only nanoseconds here.
+echo "watch-progress-notify-interval: 1h" >>member.yaml
 like "an edit of the file has no effect" 'serve with etcd' "$(go_back)"
 same "etcd has the data" "$expected" "$(state)"
 like "the switch with a file" 'serve with Mainstay' "$(c switch 2>&1)"
 crash
 start 1 --config-file member.yaml
-like "a file that etcd rejects" 'nothing has changed.*unanimous.*existing' "$(go_back)"
+like "a file that etcd rejects" 'nothing has changed.*watch-progress-notify-interval' "$(go_back)"
 crash
 start 1 --etcd-programs "$etcd" --quota-backend-bytes 100000
 like "a quota that etcd would exceed" 'nothing has changed.*quota-backend-bytes=' "$(go_back)"

@@ -16,7 +16,7 @@ use std::io;
 
 use saphyr::{LoadableYamlNode, Scalar, Yaml};
 
-use super::flags::{FLAGS, Flag, OURS, Slot};
+use super::flags::{FLAGS, Flag, OURS, Slot, VALUES_NOT_FOR_ETCD, find};
 use super::goflag::{parse_duration, quote};
 use super::legacy;
 use super::raw::{DROP_V2_KEYS, Raw};
@@ -75,6 +75,14 @@ pub fn with_overrides(text: &str, overrides: &[(&str, Option<String>)]) -> Optio
     [as_block, as_json]
         .into_iter()
         .find(|it| top_level_keys(it).is_some_and(|it| it.len() == wanted))
+}
+
+/// Returns the keys of the configuration file `text` that have one of the [`VALUES_NOT_FOR_ETCD`].
+pub fn keys_not_for_etcd(text: &str) -> Vec<&'static str> {
+    let Ok(raw) = parse(text) else { return Vec::new() };
+    let is_set = |key, value| find(key).is_some_and(|flag| flag.slot.print(&raw) == value);
+    let found = VALUES_NOT_FOR_ETCD.into_iter().filter(|(key, value)| is_set(key, *value));
+    found.map(|(key, _)| key).collect()
 }
 
 /// Checks the types of the values in a part of a configuration file.

@@ -148,8 +148,7 @@ pub(super) const OURS: &str = "arbiter at audit-ignore audit-log audit-reads aud
     peer-cert-names-member require-auth scrub-interval serving-threads switch-port-offset";
 
 /// The flags and values that we do not pass on to etcd. It does not know `unanimous` and `text`,
-/// and with `write-only-drop-data`, etcd 3.5 refuses to start on v2 keys. Only arguments and
-/// variables are filtered, not a configuration file.
+/// and with `write-only-drop-data`, etcd 3.5 refuses to start on v2 keys.
 pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 3] = [
     ("initial-cluster-state", "unanimous"),
     ("v2-deprecation", "write-only-drop-data"),

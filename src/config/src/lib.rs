@@ -59,7 +59,9 @@ use std::collections::BTreeMap;
 
 pub use bootstrap::parse_initial_cluster;
 pub use features::{Feature, GateState};
-pub use file::{LOADED_FILE, RESTARTED, check_file, top_level_keys, with_overrides};
+pub use file::{
+    LOADED_FILE, RESTARTED, check_file, keys_not_for_etcd, top_level_keys, with_overrides,
+};
 pub use flags::{VALUES_NOT_FOR_ETCD, described, for_etcd};
 use goflag::{Flags, Stop, quote};
 use logline::Logging;

@@ -283,12 +283,14 @@ impl Etcd {
     ) -> io::Result<Option<String>> {
         let Some(file) = &self.config.file else { return Ok(None) };
         let text = self.config_text.as_deref().map(edit);
+        let as_yaml =
+            |(key, value): &Override| (*key, (!value.is_null()).then(|| value.to_string()));
+        let removed = text.as_deref().map(mainstay_config::keys_not_for_etcd).unwrap_or_default();
+        let removals = removed.into_iter().map(|key| (key, None));
+        let overrides = Vec::from_iter(removals.chain(overrides.iter().map(as_yaml)));
         if overrides.is_empty() {
             return Ok(text.filter(|it| std::fs::read_to_string(file).ok().as_ref() != Some(it)));
         }
-        let as_yaml =
-            |(key, value): &Override| (*key, (!value.is_null()).then(|| value.to_string()));
-        let overrides = Vec::from_iter(overrides.iter().map(as_yaml));
         match text.and_then(|it| mainstay_config::with_overrides(&it, &overrides)) {
             Some(edited) => Ok(Some(edited)),
             None => Err(io::Error::other(format!(

@@ -730,3 +730,12 @@ fn etcd_gets_only_the_log_formats_that_it_knows() {
     let args = ["--log-format=text", "--log-format=console"].map(str::to_owned);
     assert_eq!(crate::for_etcd(&args), ["--log-format=console"]);
 }
+
+#[test]
+fn etcd_gets_only_those_values_of_a_file_that_it_accepts() {
+    for (key, value) in crate::VALUES_NOT_FOR_ETCD {
+        assert_eq!(crate::keys_not_for_etcd(&format!("name: m1\n{key}: {value}")), [key]);
+    }
+    let usual = "name: text\nlog-format: console\ninitial-cluster-state: existing";
+    assert!(crate::keys_not_for_etcd(usual).is_empty());
+}
