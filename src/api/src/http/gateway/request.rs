@@ -108,6 +108,9 @@ pub(super) struct Requests {
     /// Whether no further message will be read from `body`.
     ended: bool,
     has_passed_message: bool,
+    /// Whether the rest of `body` is read only to see its end. A watch outlives invalid text, and
+    /// behind unread bytes, nobody would notice that its client has gone.
+    is_discarding: bool,
     /// Passes a read or parse error to the response side, which reports it to the client.
     failed: Option<oneshot::Sender<Status>>,
     /// The memory for `text`. Twice its length is charged, because it grows by doubling.
@@ -136,6 +139,7 @@ impl Requests {
             scanner: Scanner::default(),
             ended: false,
             has_passed_message: false,
+            is_discarding: false,
             failed: Some(failed),
             charge: Charge::default(),
             offload: None,
@@ -167,6 +171,9 @@ impl Requests {
             if self.ended {
                 return Poll::Ready(Ok(None));
             }
+            if self.is_discarding {
+                return self.poll_discard(cx).map_ok(|()| None);
+            }
 
             if let Some(end) = self.scanner.end(&self.text) {
                 let text = self.text.split_to(end).freeze();
@@ -193,6 +200,14 @@ impl Requests {
                 None => self.parse_rest(),
             }
         }
+    }
+
+    fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        while let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            frame.map_err(|error| Status::cancelled(error.to_string()))?;
+        }
+        self.ended = true;
+        Poll::Ready(Ok(()))
     }
 
     /// Appends `piece` to `text`. If its memory is not available now, starts to wait for it.
@@ -274,6 +289,10 @@ impl http_body::Body for Requests {
                 Some(Ok(Frame::data(message)))
             }
             Err(status) if this.has_passed_message && status.code() == Code::InvalidArgument => {
+                if this.method.name() == "Watch" {
+                    this.is_discarding = true;
+                    return Pin::new(this).poll_frame(cx);
+                }
                 this.ended = true;
                 None
             }
