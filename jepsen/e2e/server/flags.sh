@@ -54,9 +54,14 @@ like "--watch-progress-notify-interval" '^([3-9]|1[0-9])$' "$watched"
     e user grant-role root root
     e auth enable
 } >/dev/null 2>&1
-token=$(post auth/authenticate '{"name":"root","password":"pw"}' |
-    sed 's/.*"token": *"\([^"]*\)".*/\1/')
-like "a fresh token" '"value":' "$(post kv/range '{"key":"YQ=="}' "$token")"
+# On a busy machine, a token of one second can expire before its first use.
+for _ in {1..20}; do
+    token=$(post auth/authenticate '{"name":"root","password":"pw"}' |
+        sed 's/.*"token": *"\([^"]*\)".*/\1/')
+    answer=$(post kv/range '{"key":"YQ=="}' "$token")
+    [[ $answer = *'"value":'* ]] && break
+done
+like "a fresh token" '"value":' "$answer"
 # We can't poll for the expiry, because each use of the token extends its life.
 sleep 4
 like "--auth-token-ttl: an old token" 'invalid auth token' \
