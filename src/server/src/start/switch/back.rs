@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mainstay_command::{Fence, FenceChange, Op};
-use mainstay_config::{ClusterState, Config};
+use mainstay_config::Config;
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{Attempt, Promise, Stage, Status, Step, way_back};
 use mainstay_member::frontend::LocalMember;
@@ -162,15 +162,6 @@ fn usable_minors(
         let advice = "Use the image for migrations, or set --etcd-programs";
         return Err(format!("no etcd is installed. {advice}"));
     }
-    if let Some(file) = &config.file
-        && config.initial_cluster_state == ClusterState::Unanimous
-    {
-        return Err(format!(
-            "etcd rejects `initial-cluster-state: unanimous`. Change it to `existing` in {file}, \
-             and restart this member"
-        ));
-    }
-
     if config.require_auth {
         return Err("etcd ignores --require-auth. Restart this member without it".to_owned());
     }
