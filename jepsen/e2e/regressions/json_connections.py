@@ -143,21 +143,20 @@ def check_websockets():
     check("a large list is one WebSocket message", value == b64("x" * 1_000_000))
 
 
-def check_abandoned_watches():
-    """A watch survives invalid text after its request, but not its client."""
+def check_abandoned_watches(pieces):
+    """A watch survives the `pieces` after its request, but not its client."""
 
     def has_watchers(count):
         page = urllib.request.urlopen(f"{member.url}/metrics").read().decode()
         return f"\netcd_debugging_mvcc_watcher_total {count}\n" in page
 
-    pieces = [WATCH, b'{"create_request":7}', *[b"{}"] * 20]
     chunked = socket.create_connection(("127.0.0.1", member.port), 60)
     chunked.sendall(b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
     upgraded = WebSocket("/v3/watch")
-    for piece in pieces:
+    for piece in [WATCH, *pieces]:
         chunked.sendall(b"%x\r\n%s\r\n" % (len(piece), piece))
         upgraded.send(FINAL_TEXT, piece)
-    check("both watches survive invalid text", until(lambda: has_watchers(2), seconds=20))
+    check("both watches run", until(lambda: has_watchers(2), seconds=20))
 
     # Unread bytes would turn the end of a connection into a reset.
     upgraded.socket.shutdown(socket.SHUT_WR)
@@ -177,7 +176,8 @@ def check_cookie():
 
 
 member = Member(f"--memory-budget-bytes={88 << 20}")
-check_abandoned_watches()
+check_abandoned_watches([])
+check_abandoned_watches([b'{"create_request":7}', *[b"{}"] * 20])
 check_unread_bodies()
 check_abandoned_lock(is_chunked=False)
 check_abandoned_lock(is_chunked=True)

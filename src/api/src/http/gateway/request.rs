@@ -303,7 +303,10 @@ impl http_body::Body for Requests {
                     // An error means that the client is gone.
                     let _ = failed.send(status.clone());
                 }
-                Some(Err(status))
+                // tonic takes `Cancelled` for the regular end of the requests, which a watch
+                // outlives. `Unknown` tells the service that the client is gone.
+                let is_gone = status.code() == Code::Cancelled;
+                Some(Err(if is_gone { Status::unknown(status.message()) } else { status }))
             }
         })
     }
