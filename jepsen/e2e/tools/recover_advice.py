@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 if "HAS_OWN_MOUNTS" not in os.environ:
@@ -51,6 +52,13 @@ class Member:
 
     def put(self, value):
         must(f"{self.name} writes", lambda: self.call("put", "key", value) == "OK")
+
+    def answers_peers(self):
+        try:
+            urllib.request.urlopen(f"{self.peer}/version", timeout=5).close()
+        except OSError:
+            return False
+        return True
 
     def await_log(self, text):
         must(f"{self.name} logs {text!r}", lambda: text in self.log.read_text())
@@ -217,7 +225,10 @@ def a_removed_member():
     m3.start("--force-new-cluster")
     m3.put("forced")
     shutil.rmtree(m2.data)
-    start(m1, m2)
+    # A blank member that reaches only m3 believes its report that it was removed, and exits.
+    m1.start()
+    must("m1 answers its peers", m1.answers_peers)
+    m2.start()
     m2.await_log("mainstayctl recover")
     proposal = run(*recover(members, "--keep=m1", "--dry-run"))
     shows("a member does not return unannounced", "m3 is not a member", proposal)
