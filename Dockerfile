@@ -4,7 +4,7 @@
 #
 # BASE is a Debian with ca-certificates. It also needs Rust, a C compiler and Python, unless
 # `--build-context programs=DIR` supplies the programs and their licenses.
-ARG BASE=rust:1-bookworm
+ARG BASE=rust:1.100-bookworm
 
 FROM $BASE AS build
 ARG MAINSTAY_COMMIT=""

@@ -130,7 +130,8 @@ impl Bench {
         }
         let mut keys: Vec<Bytes> = objects().map(|(key, _)| key).collect();
         keys.sort_unstable();
-        let pages = Vec::from_iter(keys.chunks_exact(PAGE_OBJECTS).map(|page| pb::RangeRequest {
+        let (pages, _) = keys.as_chunks::<PAGE_OBJECTS>();
+        let pages = Vec::from_iter(pages.iter().map(|page| pb::RangeRequest {
             key: page[0].clone(),
             range_end: "/objects0".into(),
             limit: PAGE_OBJECTS as i64,

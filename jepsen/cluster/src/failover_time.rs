@@ -120,7 +120,7 @@ async fn once(members: &mut Members, seen: &mut Report, round: usize) -> Result<
 
 /// Puts new keys in a loop until the task is aborted.
 async fn write(kv: KvClient<harness::Channel>, name: String, acknowledged: Acknowledged) {
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         let key = Bytes::from(format!("{name}/{number}"));
         let put = pb::PutRequest { key: key.clone(), value: "x".into(), ..Default::default() };
         let mut kv = kv.clone();

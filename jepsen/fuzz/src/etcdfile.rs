@@ -333,7 +333,8 @@ fn in_header(random: &mut StdRng, len: usize) -> usize {
 
 /// Recomputes the FNV-1a checksums of bbolt's two meta pages, as an attacker would.
 fn fix_meta_checksums(bytes: &mut [u8]) {
-    for page in bytes.chunks_exact_mut(PAGE_BYTES).take(2) {
+    let (pages, _) = bytes.as_chunks_mut::<PAGE_BYTES>();
+    for page in pages.iter_mut().take(2) {
         let step =
             |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
         let sum = page[16..72].iter().fold(0xcbf2_9ce4_8422_2325, step);

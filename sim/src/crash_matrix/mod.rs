@@ -278,7 +278,8 @@ fn run_trial<T: Trial>(trial: &T, template: &Machine, effort: Effort) -> Row {
                 }
                 row.images += 1;
                 let context = format!("call {call}, {model:?} {draw}");
-                let deeper = effort.deeper_each > 0 && row.images % effort.deeper_each == 0;
+                let deeper =
+                    effort.deeper_each > 0 && row.images.is_multiple_of(effort.deeper_each);
                 let image = deeper.then(|| Machine::new(Some(&machine.root())));
                 record_recovery(&mut row, &context, trial.recover(&machine.host, &promise));
                 if let Some(image) = image {

@@ -79,7 +79,7 @@ impl World<'_> {
             ConfChangeItem::AddVoter(id)
         } else if conf.contains(id) && removes {
             match self.ids.iter().find(|new| !conf.contains(**new)) {
-                Some(&new) if id.0 % 2 == 0 => ConfChangeItem::Replace { old: id, new },
+                Some(&new) if id.0.is_multiple_of(2) => ConfChangeItem::Replace { old: id, new },
                 _ => ConfChangeItem::Remove(id),
             }
         } else if self.rng.chance(400_000) {

@@ -293,7 +293,7 @@ impl<'a> World<'a> {
     /// never fail. A typical seed needs about 10,000 events, and a long, busy one about a million.
     fn check_limits(&self) -> Outcome {
         let events = self.counts.events;
-        if events % 1_024 == 0 && self.options.interrupt.is_raised() {
+        if events.is_multiple_of(1_024) && self.options.interrupt.is_raised() {
             return Err(Broken { name: INTERRUPTED, detail: format!("after {events} events") });
         }
         if events < self.options.events_max.unwrap_or(EVENTS_MAX) {

@@ -45,7 +45,7 @@ pub fn provider() -> CryptoProvider {
     CryptoProvider {
         kx_groups: vec![&XorKeyExchange],
         secure_random: &Seeded,
-        ..rustls::crypto::ring::default_provider()
+        ..mainstay_runtime::ring_provider()
     }
 }
 

@@ -12,6 +12,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use libmimalloc_sys::{mi_option_purge_delay, mi_option_set};
 use mimalloc::MiMalloc;
 
 /// The maximum number of heaps per run.
@@ -131,10 +132,9 @@ fn note(size: usize) {
 /// Stops mimalloc from returning freed memory to the OS. To schedule that, it reads the clock,
 /// which madsim intercepts, so a `free` inside madsim would re-enter madsim.
 pub(crate) fn disable_purging() {
-    const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
     static ONCE: std::sync::Once = std::sync::Once::new();
     // SAFETY: The call stores one word, and each of its values is valid for concurrent readers.
-    ONCE.call_once(|| unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, -1) });
+    ONCE.call_once(|| unsafe { mi_option_set(mi_option_purge_delay, -1) });
 }
 
 struct Counting;

@@ -164,9 +164,9 @@ impl Run {
         let world = &scene.world;
         let begin = self.rng.below(20);
         let faults_ppm = if is_careless { *self.rng.pick(&[30_000, 100_000, 250_000]) } else { 0 };
-        for i in 0..MEMBERS {
+        for slot in &world.slots[..MEMBERS] {
             let fails = is_careless && self.rng.chance(150_000);
-            lock(world.slots[i].etcd.get_or_init(Default::default)).loses_client_port = fails;
+            lock(slot.etcd.get_or_init(Default::default)).loses_client_port = fails;
         }
         let mut attempt = STRANGER;
         for tick in 0..begin + 10 + self.rng.below(100) {

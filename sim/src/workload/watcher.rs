@@ -266,7 +266,7 @@ impl Watcher {
                 let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
                 let _ = send.send(pb::WatchRequest { request_union: Some(union) });
             }
-            if turns % 8 == 0 && !stopping {
+            if turns.is_multiple_of(8) && !stopping {
                 // This read makes the members push a progress notification to the watches whose
                 // range starts at `k`.
                 let get = pb::RangeRequest { key: "k".into(), limit: 1, ..Default::default() };

@@ -311,7 +311,7 @@ impl World {
 
     /// Returns `true` if the learners of this run serve clients (`--read-replica`).
     pub fn has_read_replicas(&self) -> bool {
-        self.plan.seed % READ_REPLICA_SEED == 0
+        self.plan.seed.is_multiple_of(READ_REPLICA_SEED)
     }
 
     /// Returns `true` if the member called `name` runs with `--arbiter`. Runs with limits have

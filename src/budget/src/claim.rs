@@ -153,7 +153,7 @@ impl OpenClaim {
         let within_prepaid =
             |before: usize| before.checked_add(bytes).filter(|sum| *sum <= PREPAID);
         let prepaid =
-            self.signals.charged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, within_prepaid);
+            self.signals.charged.try_update(Ordering::Relaxed, Ordering::Relaxed, within_prepaid);
         if prepaid.is_ok() {
             return true;
         }

@@ -11,7 +11,9 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::c_long;
 use std::time::Duration;
 
-use libmimalloc_sys::{mi_collect, mi_option_get, mi_option_set, mi_option_t};
+use libmimalloc_sys::{
+    mi_collect, mi_option_arena_purge_min_size, mi_option_get, mi_option_purge_delay, mi_option_set,
+};
 use mainstay_runtime::{Executor, Runtime};
 use mimalloc::MiMalloc;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
@@ -85,16 +87,16 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-/// The id of mimalloc's `purge_delay` option, in milliseconds. The bindings have no constant for
-/// it.
-const PURGE_DELAY: mi_option_t = 15;
-
-/// mimalloc's default for `purge_delay`. Any other value means that the operator has set it.
+/// mimalloc's default for `purge_delay`, in milliseconds. Any other value is the operator's.
 const DEFAULT_DELAY: c_long = 1000;
 
 /// A purge delay of one hour. It never expires, because each purge by the worker restarts it. With
 /// 0 or less, mimalloc would not schedule any memory for the worker to purge.
 const NEVER: c_long = 3_600_000;
+
+/// The smallest range that a purge returns, in KiB. mimalloc's default of 2 MiB keeps huge pages
+/// whole, but the server has none.
+const PURGE_KIB_MIN: c_long = 64;
 
 /// The longest pause between two purges. With a shorter one, the server would often release memory
 /// only to fault it in again.
@@ -109,12 +111,13 @@ const BYTES_PER_MILLISECOND: usize = 2 << 20;
 /// Returns `true` if it did, and the caller must then call [`give_back`]. Call this before any
 /// other thread starts.
 pub(crate) fn leave_to_worker() -> bool {
-    // SAFETY: There is no other thread, and the functions only read and write the number of an
-    // option.
+    // SAFETY: There is no other thread, and the functions only read and write the numbers of
+    // options.
     unsafe {
-        let is_default = mi_option_get(PURGE_DELAY) == DEFAULT_DELAY;
+        let is_default = mi_option_get(mi_option_purge_delay) == DEFAULT_DELAY;
         if is_default {
-            mi_option_set(PURGE_DELAY, NEVER);
+            mi_option_set(mi_option_purge_delay, NEVER);
+            mi_option_set(mi_option_arena_purge_min_size, PURGE_KIB_MIN);
         }
         is_default
     }
@@ -158,11 +161,10 @@ mod tests {
         }
     }
 
-    /// The number of the option may change with the library. Then its default is most likely
-    /// different, too.
+    /// A new release of the library may have another default.
     #[test]
-    fn the_option_is_the_one_for_the_delay() {
+    fn the_default_delay_is_that_of_the_library() {
         // SAFETY: The function only reads a number.
-        assert_eq!(unsafe { mi_option_get(PURGE_DELAY) }, DEFAULT_DELAY);
+        assert_eq!(unsafe { mi_option_get(mi_option_purge_delay) }, DEFAULT_DELAY);
     }
 }

@@ -59,7 +59,7 @@ impl Balancer {
             .partition(|i| weight(*i) > 0);
 
         let all: u64 = weighted.iter().map(|i| weight(*i)).sum();
-        if all > 0 && (unweighted.is_empty() || random() % UNWEIGHTED_SHARE > 0) {
+        if all > 0 && (unweighted.is_empty() || !random().is_multiple_of(UNWEIGHTED_SHARE)) {
             let mut left = random() % all;
             for index in weighted {
                 if left < weight(index) {

@@ -222,7 +222,7 @@ pub trait System: Resolver + 'static {
 
     /// Returns the cryptography for TLS. In a simulation, its random numbers depend on the seed.
     fn cryptography(&self) -> CryptoProvider {
-        rustls::crypto::ring::default_provider()
+        ring_provider()
     }
 
     /// Returns the address of this machine for connections to other networks, or `None` if there is
@@ -719,6 +719,13 @@ pub fn yield_now() -> impl Future<Output = ()> {
         cx.waker().wake_by_ref();
         std::task::Poll::Pending
     })
+}
+
+/// Returns ring's cryptography for TLS, with random numbers from the kernel. A member uses
+/// [`System::cryptography`] instead, which a simulation can seed.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, as the manual says")]
+pub fn ring_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub fn added_to(provider: CryptoProvider) -> CryptoProvider {
 /// The signature algorithms of ring, plus P-521. The lists are leaked, because rustls needs
 /// `'static` slices.
 static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
-    let ring = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let ring = crate::ring_provider().signature_verification_algorithms;
     let mut mapping = ring.mapping.to_vec();
     for (scheme, algorithms) in &mut mapping {
         // In TLS 1.2, these schemes fix only the hash, so a peer may use them with a P-521 key.

@@ -184,8 +184,9 @@ impl Meta {
 /// Counts the pages numbered `first` or higher in one value of the free list.
 fn count_pages_from(list: &[u8], first: u64) -> Option<u64> {
     let count = usize::try_from(u64_at(list, 0)?).ok()?;
-    let numbers = list.chunks_exact(8).skip(1).take(count);
-    Some(numbers.filter(|number| u64_at(number, 0) >= Some(first)).count() as u64)
+    let (words, _) = list.as_chunks::<8>();
+    let numbers = words.iter().skip(1).take(count);
+    Some(numbers.filter(|number| u64_at(*number, 0) >= Some(first)).count() as u64)
 }
 
 /// Reads `len` bytes at `offset`. Returns `None` if the file is too short or the read fails.

@@ -72,33 +72,51 @@ macro_rules! counter {
 number!(
     /// The id of a member in its cluster. It is never 0. Use `Option<NodeId>` if there may be no
     /// node.
-    NodeId(u64), "n");
+    NodeId(u64),
+    "n"
+);
 number!(
     /// A Raft term (Ongaro & Ousterhout 2014, §5.1). It is 0 before the first election.
-    Term(u64), "t");
+    Term(u64),
+    "t"
+);
 number!(
     /// An index in the Raft log. The first entry is `i1`, and the end of an empty log is `i0`.
-    Index(u64), "i");
+    Index(u64),
+    "i"
+);
 number!(
     /// The main number of a revision. An empty store has revision `r1`.
-    Revision(i64), "r");
+    Revision(i64),
+    "r"
+);
 number!(
     /// The id of a lease. As in etcd, any number except 0 is valid, including negative ones.
-    LeaseId(i64), "lease");
+    LeaseId(i64),
+    "lease"
+);
 number!(
     /// The id of a cluster. It never changes.
-    ClusterId(u64), "c");
+    ClusterId(u64),
+    "c"
+);
 number!(
     /// The number of a client's connection since the start of the member.
-    ConnectionId(u64), "conn");
+    ConnectionId(u64),
+    "conn"
+);
 
 number!(
     /// The random id of a data directory. It tells a member from one with the same flags and other
     /// data. It is never 0.
-    StoreId(u64), "s");
+    StoreId(u64),
+    "s"
+);
 number!(
     /// A random number that identifies a state and the history that leads to it. It is never 0.
-    HistoryName(u64), "h");
+    HistoryName(u64),
+    "h"
+);
 
 impl StoreId {
     /// Reads a stored or sent id, in which 0 stands for none.

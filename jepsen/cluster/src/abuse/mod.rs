@@ -315,7 +315,7 @@ async fn rounds(
     pause: Duration,
     tally: Arc<attack::Tally>,
 ) {
-    for round in first.. {
+    for round in first..u64::MAX {
         // Jitter, so that different rounds overlap in different ways.
         sleep(pause.mul_f64(rand::random())).await;
         let target = Target {

@@ -163,13 +163,13 @@ impl Run {
             self.ask(request).await;
             if compacts && self.generator.compacted != before {
                 self.compacted().await;
-            } else if self.sent % 1_000 == 0 {
+            } else if self.sent.is_multiple_of(1_000) {
                 // Every 1,000 requests, compare the hashes of the whole store.
                 for request in self.whole_hashes() {
                     self.ask(request).await;
                 }
             }
-            if self.sent % restart_every == 0 {
+            if self.sent.is_multiple_of(restart_every) {
                 self.sync_watches(all.clone()).await;
                 let (ours, theirs) = tokio::join!(self.ours.crash(), self.theirs.crash());
                 ours?;

@@ -59,7 +59,7 @@ impl Schedule {
     fn is_due(&mut self, file_bytes: u64, used_bytes: u64) -> bool {
         let is_mostly_free = file_bytes.saturating_sub(used_bytes) > used_bytes.max(FREE_BYTES_MIN);
         self.checks = if is_mostly_free { self.checks + 1 } else { 0 };
-        is_mostly_free && self.checks % self.checks_needed == 0
+        is_mostly_free && self.checks.is_multiple_of(self.checks_needed)
     }
 }
 

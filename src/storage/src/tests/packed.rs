@@ -58,7 +58,11 @@ const FORMAT: RowFormat = RowFormat { user_key, value };
 fn index_key(number: u16) -> (Table, Bytes) {
     let table =
         [Table::Keys, Table::Keys, Table::LeaseKeys, Table::Counts][usize::from(number % 4)];
-    (table, format!("{}{number:04}", "k".repeat(if number % 50 == 0 { 600 } else { 20 })).into())
+    (
+        table,
+        format!("{}{number:04}", "k".repeat(if number.is_multiple_of(50) { 600 } else { 20 }))
+            .into(),
+    )
 }
 
 #[derive(Clone, Debug)]
@@ -251,7 +255,7 @@ fn run(steps: Vec<Step>) {
                 numbers.sort_unstable();
                 let last = numbers.pop().expect("there is one");
                 let single = numbers.into_iter().map(|it| it..=it);
-                repack_around(&storage, single.chain([last..=last + 100]));
+                repack_around(&storage, single.chain(std::iter::once(last..=last + 100)));
             }
             Step::Limit(is_memory_tight, is_disk_tight) => {
                 storage.fit_caches(if is_memory_tight { 4096 } else { 1 << 20 });
@@ -346,7 +350,7 @@ fn a_repack_around_rows_frees_their_blocks_and_no_others() {
     repack_around(&storage, deleted().take_while(|at| *at < 20_000).map(|at| at..=at));
     let percent = storage.used_bytes() * 100 / full;
     assert!((50..62).contains(&percent), "{percent} % are left");
-    repack_around(&storage, [20_000..=50_000]);
+    repack_around(&storage, std::iter::once(20_000..=50_000));
     let percent = storage.used_bytes() * 100 / full;
     assert!(percent < 15, "{percent} % are left");
 }

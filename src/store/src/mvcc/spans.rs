@@ -127,7 +127,8 @@ impl Spans {
             bytes: saved.get_u64(),
             keys: saved.get_u32(),
         };
-        let spans = body.chunks_exact(SAVED_SPAN_BYTES).map(decode).collect();
+        let (saved_spans, _) = body.as_chunks::<SAVED_SPAN_BYTES>();
+        let spans = saved_spans.iter().map(|saved| decode(saved)).collect();
         Some(Self { revision: tag.revision, spans })
     }
 

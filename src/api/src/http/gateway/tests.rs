@@ -423,7 +423,7 @@ fn message(
             let others = field.containing_oneof();
             others.is_some_and(|oneof| oneof.fields().any(|field| other.has_field(&field)))
         };
-        if depth == 0 || choices.next().unwrap_or(0) % 2 == 0 || full(&message) {
+        if depth == 0 || choices.next().unwrap_or(0).is_multiple_of(2) || full(&message) {
             continue;
         }
         let mut one = || value(&field.kind(), choices, depth - 1);

@@ -101,7 +101,7 @@ fn serve(frames: &[Vec<u8>], piece: usize) -> Outcome {
         normaliser.pass(piece, &mut |bytes| passed.extend_from_slice(bytes));
     }
 
-    let (silence, _open) = tokio::io::simplex(1);
+    let (silence, _open) = tokio::io::duplex(1);
     let socket = tokio::io::join(AsyncReadExt::chain(&passed[..], silence), tokio::io::sink());
     let cx = &mut Context::from_waker(Waker::noop());
     let Poll::Ready(Ok(mut connection)) = pin!(h2::server::handshake(socket)).poll(cx) else {

@@ -18,7 +18,7 @@ const METHODS: [&str; 13] = [
 ];
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(secp521r1::added_to(rustls::crypto::ring::default_provider()))
+    Arc::new(secp521r1::added_to(mainstay_runtime::ring_provider()))
 }
 
 /// Returns the private and the public key, each in a PEM file.

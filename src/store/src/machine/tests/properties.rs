@@ -197,7 +197,7 @@ fn log_of(draft: impl Strategy<Value = Draft>, len: usize) -> impl Strategy<Valu
                 Draft::Op(mut op) => {
                     // In half of the cases, use the entry that granted the lease last.
                     let fit = |id: LeaseId, mark: &mut u64| {
-                        if *mark % 2 == 0 {
+                        if (*mark).is_multiple_of(2) {
                             *mark = grants.get(&id).copied().unwrap_or(*mark);
                         }
                     };

@@ -288,16 +288,18 @@ fn no_leader(facts: &Facts, check: &mut Check) {
     let up = voters().filter(|it| it.status.is_ok()).count();
     let all = voters().count();
     let needed = all / 2 + 1;
-    let problem;
-    let why;
-    if up >= needed {
-        problem = "The cluster has no leader";
-        why = "All writes and consistent reads fail. Fix the network or the disks.";
+    let has_quorum = up >= needed;
+    let problem = if has_quorum {
+        "The cluster has no leader"
     } else {
-        problem = "The members that respond have no leader";
-        why = "Their writes and consistent reads fail. The others are down, or they work behind a \
-               broken network.";
-    }
+        "The members that respond have no leader"
+    };
+    let why = if has_quorum {
+        "All writes and consistent reads fail. Fix the network or the disks."
+    } else {
+        "Their writes and consistent reads fail. The others are down, or they work behind a broken \
+         network."
+    };
     let problem = format!("{problem}. {up} of {all} voters respond, and a quorum is {needed}.");
     let finding = check.add(Error, runbook::LOST_QUORUM, problem).why(why);
     for (seen, _) in facts.now.responding() {

@@ -586,18 +586,14 @@ impl Cluster {
     /// files in `dir`. Any other member uses the paths of the Debian package.
     fn config(&self, dir: &Path, name: &str) -> String {
         let at = &self.members[name];
-        let data_dir;
-        let listen;
-        let metrics;
-        if at.is_loopback() {
-            data_dir = dir.join(format!("{name}.etcd"));
-            listen = at.clone();
-            metrics = at.clone();
-        } else {
+        let mut data_dir = dir.join(format!("{name}.etcd"));
+        let mut listen = at.clone();
+        let mut metrics = at.clone();
+        if !at.is_loopback() {
             let any = if at.host.contains(':') { "::" } else { "0.0.0.0" };
             data_dir = PathBuf::from("/var/lib/mainstay/default");
-            listen = Address { host: any.to_owned(), port: at.port };
-            metrics = Address { host: "127.0.0.1".to_owned(), port: at.port };
+            listen.host = any.to_owned();
+            metrics.host = "127.0.0.1".to_owned();
         }
 
         // Quote paths as JSON strings, which are also valid YAML.
