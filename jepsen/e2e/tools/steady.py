@@ -31,7 +31,7 @@ for number in range(seconds * rate):
     try:
         connection.request("POST", "/v3/kv/put", body, headers)
         revision = json.load(connection.getresponse())["header"]["revision"]
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         break
     except KeyError:  # The server has rejected this put.
         continue

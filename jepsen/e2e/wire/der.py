@@ -200,7 +200,7 @@ class Certificate:
 
 
 def _time(days):
-    time = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days)
+    time = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days)
     if 1950 <= time.year < 2050:
         return element(0x17, time.strftime("%y%m%d%H%M%SZ").encode())
     return element(0x18, time.strftime("%Y%m%d%H%M%SZ").encode())

@@ -206,7 +206,7 @@ def observe(member, context, case):
             client = tls.Socket(tcp, context, case.hello)
             try:
                 observation.visits.append(visit(client, session))
-            except (SSL.Error, ConnectionError):
+            except SSL.Error, ConnectionError:
                 observation.visits.append("rejected")
                 break
             if session is None:

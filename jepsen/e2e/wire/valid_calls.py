@@ -2,7 +2,7 @@
 server that misreads a request gives another result."""
 
 from dataclasses import dataclass
-from typing import Callable
+from collections.abc import Callable
 
 import protobuf
 from harness import b64

@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import dataclass, field
-from typing import Callable
+from collections.abc import Callable
 
 import http2
 import protobuf

@@ -4,7 +4,7 @@ import contextlib
 import socket
 import time
 from dataclasses import dataclass
-from typing import Callable
+from collections.abc import Callable
 
 import http1
 from variations import Group, observe_json, pieces
