@@ -3,6 +3,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -28,12 +29,13 @@ with names["mainstay"]() as first, names["mainstay"]() as second:
     check("each test has its own server", run(ctl, "--endpoints", second, "get", "a") == "")
 
 run("go", "build", "-C", repository / "jepsen/e2e", "-o", f"{dir}/go", f"{dir}/main.go")
-deps = work / "rust/debug/deps"
-crates = [
-    f"--extern={it}={max(deps.glob(f'lib{it}-*.rlib'), key=os.path.getmtime)}"
-    for it in ("etcd_client", "tokio")
-]
-run("rustc", "--edition=2024", "-L", deps, *crates, "-o", "rust", "main.rs")
+# As an example in a copy of the Rust client's package, the program reuses the built libraries.
+shutil.copytree(repository / "jepsen/e2e/clients/rust", "workspace")
+Path("workspace/client/examples").mkdir()
+Path("main.rs").rename("workspace/client/examples/page.rs")
+os.environ["PROTOC"] = f"{work}/rust/debug/protoc"
+paths = ["--manifest-path=workspace/Cargo.toml", f"--target-dir={work}/rust"]
+run("cargo", "build", "--quiet", "--locked", *paths, "--package=interop", "--example=page")
 run(ctl, "setup", "m1=127.0.0.1")
 os.environ.update(re.findall(r"export (\w+)='(.*)'", Path("root.env").read_text()))
 spawn([server, "--config-file", "m1/mainstay.yaml"], stderr=subprocess.DEVNULL)
@@ -45,7 +47,7 @@ for name, command in {
     "Go": ["./go"],
     "Python": ["env", f"PYTHONPATH={work}/python", "python3", "-u", "main.py"],
     "Java": ["java", "-cp", f"{work}/java/*", "Main.java"],
-    "Rust": ["./rust"],
+    "Rust": [work / "rust/debug/examples/page"],
 }.items():
     with open("output", "w") as file:
         program = spawn(command, stdout=file)

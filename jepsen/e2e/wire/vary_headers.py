@@ -114,7 +114,8 @@ def repeated_header(request, rng):
 
 @HEADERS.add("http/headers-many")
 def many_headers(request, rng):
-    request.headers += [(f"x-{number}", "1") for number in range(rng.choice([80, 120, 500]))]
+    # Built with Go 1.27, etcd rejects a request with more than 500 headers in all.
+    request.headers += [(f"x-{number}", "1") for number in range(rng.choice([80, 120, 450]))]
 
 
 @HEADERS.add("http/header-large")

@@ -17,7 +17,8 @@ const until = async (what, condition) => {
 };
 
 const authenticate = password => new Etcd3({
-  hosts: process.env.ENDPOINTS.split(','),
+  // gRPC gives the host as the server's name for TLS, where Node.js rejects an IP address.
+  hosts: process.env.ENDPOINTS.replaceAll('127.0.0.1', 'localhost').split(','),
   credentials: { rootCertificate: readFileSync(CA), certChain: readFileSync(CERT), privateKey: readFileSync(KEY) },
   auth: { username: APP_USER, password },
 });
