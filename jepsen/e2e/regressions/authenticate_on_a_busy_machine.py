@@ -19,6 +19,8 @@ def burn(all_burn):
         pass
 
 
+# With the default method, each burner would run this whole script again.
+multiprocessing.set_start_method("fork")
 member = Member()
 member.require_passwords()
 
