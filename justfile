@@ -86,7 +86,7 @@ upgrade-check *arguments:
 kubeadm-check *arguments:
     scripts/long/kubeadm-check "$@"
 
-# Check the streamed lists and the watches of Kubernetes 1.37's API server library
+# Check the streamed lists and the watches of Kubernetes 1.38's API server library
 [group("long checks")]
 apiserver-check *arguments:
     scripts/long/apiserver-check "$@"
