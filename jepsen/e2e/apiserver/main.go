@@ -9,11 +9,11 @@ import (
 	"os"
 
 	"k8s.io/apiextensions-apiserver/pkg/cmd/server"
-	generic "k8s.io/apiserver/pkg/server"
+	"k8s.io/apiserver/pkg/server/signals"
 	"k8s.io/component-base/cli"
 )
 
 func main() {
-	command := server.NewServerCommand(generic.SetupSignalContext(), os.Stdout, os.Stderr)
+	command := server.NewServerCommand(signals.SetupSignalContext(), os.Stdout, os.Stderr)
 	os.Exit(cli.Run(command))
 }
