@@ -15,6 +15,8 @@ pub struct Leaders {
     round: Vec<(u64, u64)>,
     /// The term in which all members were seen to follow the same leader, if there was one yet.
     settled: Option<u64>,
+    /// The id of the arbiter. It must give the leadership away, so its term is never settled.
+    pub arbiter: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +56,8 @@ impl Leaders {
             return Some(Violation::new("needless-election", text));
         }
         let agree = round.iter().all(|said| *said == round[0]) && round[0].1 != 0;
-        if agree && round.len() == members {
+        let arbiter_leads = self.arbiter == Some(round[0].1);
+        if agree && round.len() == members && !arbiter_leads {
             self.settled = Some(newest);
         }
         None
@@ -95,5 +98,19 @@ mod tests {
         assert_eq!(round(&[(3, 1), (3, 1), (3, 1)]), None);
         assert_eq!(round(&[(3, 1), (3, 1), (3, 1)]), None);
         assert!(round(&[(3, 1), (4, 0), (3, 1)]).is_some());
+    }
+
+    #[test]
+    fn an_arbiter_may_give_the_leadership_away_but_not_take_it() {
+        let mut leaders = Leaders { arbiter: Some(3), ..Leaders::default() };
+        let mut round = |term, leader| {
+            for member in 1..=3 {
+                assert_eq!(leaders.see(member, term, leader), None);
+            }
+            leaders.end_healthy_round(3)
+        };
+        assert_eq!(round(2, 3), None);
+        assert_eq!(round(3, 1), None);
+        assert!(round(4, 3).is_some());
     }
 }

@@ -469,10 +469,12 @@ async fn faults_then_checks(world: Arc<World>, base: Base, plan: Plan) -> Outcom
     let watchers = start_watchers(&world, &plan, &for_watchers, &base.found);
     clients.extend(start_special_clients(&world, &plan, &for_clients, &book, &base.found));
     let leaders = Arc::new(Mutex::new(Leaders::default()));
+    let arbiter = lock(&members).iter().find(|name| world.is_arbiter(name)).cloned();
     world.background(observe(
         Admin::new(world.endpoint("observer"), Duration::from_millis(500)),
         Rng::new(plan.seed, "observer"),
         members.clone(),
+        arbiter,
         leaders.clone(),
         base.found.clone(),
         plan.is_healthy(),

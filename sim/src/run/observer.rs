@@ -19,6 +19,7 @@ pub(super) async fn observe(
     mut admin: Admin,
     mut rng: Rng,
     members: Members,
+    arbiter: Option<String>,
     leaders: Arc<Mutex<Leaders>>,
     found: Found,
     healthy: bool,
@@ -34,6 +35,9 @@ pub(super) async fn observe(
         for name in &names {
             let Ok(status) = admin.status(name).await else { continue };
             let own = status.header.as_ref().map_or(0, |h| h.member_id);
+            if arbiter.as_ref() == Some(name) {
+                lock(&leaders).arbiter = Some(own);
+            }
             let broken = lock(&leaders).see(own, status.raft_term, status.leader);
             if let Some(violation) = broken {
                 found.add(violation);
