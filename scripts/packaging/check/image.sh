@@ -52,6 +52,8 @@ check_compose() {
     local n
     works "Compose accepts the file" docker-compose --file "$repository/compose.yaml" config \
         --format json --output "$dir/compose.json" || return
+    # Compose 1 prints its usage instead, and exits with 0.
+    works "Compose has version 2 or newer" test -s "$dir/compose.json" || return
     create_network switch
     ip_in switch "link add name switch up type bridge"
     for n in 1 2 3; do
