@@ -80,11 +80,15 @@ check_compose() {
 # Adds the last layer of the image for migrations to the container of check_alone.
 check_migration_image() {
     step "the image for migrations"
-    local archive=("$packages"/new/*.migration.tar)
+    local file archive=("$packages"/new/*.migration.tar)
     tar -xOf "${archive[0]}" manifest.json >"$dir/manifest.json"
     like "a name for kubeadm" '/mainstay/migration/etcd:3\.' "$(field manifest '.[0].RepoTags[0]')"
     tar -xOf "${archive[0]}" "$(field manifest '.[0].Layers[-1]')" | tar -xC "$rootfs"
     same "the older servers" "$(lines 3.5 3.6)" "$(cat "$rootfs"/usr/libexec/mainstay/etcd-3.[56])"
+    # The official etcd is linked statically, but the one that stands in for it needs libraries.
+    for file in $(ldd "$rootfs/usr/libexec/mainstay/etcd-3.7" | grep -oP '/\S+(?= \(0x)'); do
+        [ -e "$rootfs$file" ] || install -D "$file" "$rootfs$file"
+    done
     # Every container runtime provides this device, which becomes the standard input of etcd.
     install -D /dev/null "$rootfs/dev/null" && mount --bind /dev/null "$dir/root-alone/dev/null"
     start_container alone
