@@ -1,6 +1,7 @@
 //! Tests of the rules, with 48 MiB for clients, of which requests get 24 MiB.
 
 use std::future::Future;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Waker};
 
 use futures_util::FutureExt as _;
@@ -254,12 +255,16 @@ fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
     let accounts = Vec::from_iter((0..8).map(|n| budget.account(pool(n), &(n % 3).to_string())));
     let mut claims = Vec::new();
     let mut kept = Vec::<Box<dyn std::any::Any>>::new();
+    // The sizes of the reservations that had to wait. One of them can become too large when a
+    // later step shrinks the room.
+    let mut queued = Vec::<Weak<usize>>::new();
     for (second, (action, n, size)) in (0..).zip(steps) {
         let account = &accounts[n % 8];
         let bytes = 1 << size;
         let claim: Claim = claims.get(n / 8 % claims.len().max(1)).cloned().unwrap_or_default();
         let before = budget.usage(Pool::Clients);
-        let used = before.used + budget.used(Pool::Tables);
+        let awaited: usize = queued.iter().filter_map(Weak::upgrade).map(|it| *it).sum();
+        let demand = before.used + budget.used(Pool::Tables) + awaited + bytes;
         match action {
             0 => claims.extend(account.admit(bytes, CALL)),
             1 => claims.extend(account.admit(bytes, STREAM)),
@@ -267,7 +272,12 @@ fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
             3 => kept.push(Box::new(claim.charge(bytes))),
             4 | 5 => {
                 let mut waiting = Box::pin(async move { claim.reserve(bytes).await });
-                kept.push(Box::new(((&mut waiting).now_or_never(), waiting)));
+                let result = (&mut waiting).now_or_never();
+                let size = Rc::new(bytes);
+                if result.is_none() {
+                    queued.push(Rc::downgrade(&size));
+                }
+                kept.push(Box::new((result, waiting, size)));
             }
             6 => claim.transfer(&accounts[n % 6]),
             7 => budget.report(Pool::Tables, bytes),
@@ -278,7 +288,7 @@ fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
         }
         budget.check();
         let has_rejected = budget.usage(Pool::Clients).rejections > before.rejections;
-        assert!(!has_rejected || action > 5 || used + bytes > 17 * MIB, "memory is free");
+        assert!(!has_rejected || action > 5 || demand > 17 * MIB, "memory is free");
     }
     drop((claims, kept, accounts));
     assert_eq!(Pool::SHARED.map(|pool| budget.used(pool)), [0; 3]);
