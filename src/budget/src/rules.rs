@@ -345,25 +345,30 @@ impl Ledger {
         Ok(Place { identity, ticket })
     }
 
-    /// Grants queued reservations in order, in each pool, until one does not fit. Rejects those
-    /// that exceed the limit for a single request.
+    /// Grants queued reservations in order, in each pool, until none fits. Rejects those that
+    /// exceed the limit for a single request.
     pub(crate) fn serve_waiters(&mut self) {
-        for pool in Pool::SHARED {
-            while let Some((place, &Waiter { claim, bytes, .. })) = self.next_waiter(pool) {
-                let result = self.check_size(claim, bytes);
-                if result.is_ok() && !self.fits(claim, bytes) {
-                    break;
-                }
-                let waiter = self.dequeue(place).expect("it is in the queue");
-                match result {
-                    Ok(()) => self.grant(claim, bytes),
-                    Err(_) => self.note_rejection(self.claims[claim].account, TOO_LARGE),
-                }
-                self[pool].clock = self[pool].clock.max(place.ticket.finish);
-                self[pool].has_moved = true;
-                waiter.reply.send(result).expect("a waiter leaves its queue before it ends");
+        // A transferred claim may still wait in its old pool, so a grant in one pool can make a
+        // waiter of another one fit. We therefore look at all pools again after each grant.
+        while let Some(pool) = Pool::SHARED.into_iter().find(|pool| self.can_serve(*pool)) {
+            let (place, &Waiter { claim, bytes, .. }) = self.next_waiter(pool).expect("one waits");
+            let result = self.check_size(claim, bytes);
+            let waiter = self.dequeue(place).expect("it is in the queue");
+            match result {
+                Ok(()) => self.grant(claim, bytes),
+                Err(_) => self.note_rejection(self.claims[claim].account, TOO_LARGE),
             }
+            self[pool].clock = self[pool].clock.max(place.ticket.finish);
+            self[pool].has_moved = true;
+            waiter.reply.send(result).expect("a waiter leaves its queue before it ends");
         }
+    }
+
+    /// Tells whether the first waiter of `pool` can be granted or rejected now.
+    fn can_serve(&self, pool: Pool) -> bool {
+        self.next_waiter(pool).is_some_and(|(_, &Waiter { claim, bytes, .. })| {
+            self.check_size(claim, bytes).is_err() || self.fits(claim, bytes)
+        })
     }
 
     /// Changes a claim unconditionally. If its pool then overflows, the heaviest users are shed.
