@@ -249,6 +249,26 @@ proptest! {
     }
 }
 
+/// A short case of the property above, which its fixed seed does not draw. Requests wait in both
+/// pools, and the last step transfers an unauthenticated one to a known client.
+#[test]
+fn after_a_transfer_no_request_waits_although_it_fits() {
+    let steps = vec![
+        (0, 6, 19),
+        (4, 12, 22),
+        (0, 15, 22),
+        (4, 23, 20),
+        (0, 1, 19),
+        (0, 10, 21),
+        (4, 8, 20),
+        (0, 21, 21),
+        (4, 20, 23),
+        (4, 25, 21),
+        (6, 10, 23),
+    ];
+    run(|_, budget| async move { take_steps(&budget, steps) });
+}
+
 /// Each step has an action, a random number that chooses its object, and the logarithm of a size.
 fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
     let pool = |n| if n < 6 { Pool::Clients } else { Pool::Unauthenticated };
