@@ -123,6 +123,8 @@ struct Shared<S> {
     /// Bytes that were already read to find out the protocol. They are returned first.
     ahead: Bytes,
     read_in_turn: usize,
+    /// Whether reads wait for the next turn.
+    skips_reads: bool,
     /// The number of bytes that were read in earlier turns.
     read_before: usize,
     written_in_turn: usize,
@@ -194,6 +196,7 @@ pub(crate) fn cork_reading<S>(
         read_from,
         ahead,
         read_in_turn: 0,
+        skips_reads: false,
         read_before: 0,
         written_in_turn: 0,
         written: 0,
@@ -241,6 +244,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
             }
         }
         Ok(())
+    }
+
+    /// Reads nothing more in this turn. A read then wakes the task for the next one.
+    pub(crate) fn skip_reads(&self) {
+        lock(&self.0).skips_reads = true;
     }
 
     /// Waits until everything is written.
@@ -335,11 +343,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
     fn reset_turn_limits(&mut self) {
         self.read_before = self.read_before.saturating_add(self.read_in_turn);
         self.read_in_turn = 0;
+        self.skips_reads = false;
         self.written_in_turn = 0;
     }
 
     /// Returns how many more bytes may be read in this turn.
     fn read_allowance(&self) -> usize {
+        if self.skips_reads {
+            return 0;
+        }
         if self.released { usize::MAX } else { TURN_READ_MAX - self.read_in_turn }
     }
 

@@ -96,6 +96,7 @@ impl Streams {
         let turn = TimeSlice {
             ends: AtomicU64::new(0),
             polls_left: AtomicUsize::new(0),
+            unpolled: AtomicUsize::new(0),
             now: Box::new(now),
         };
         Self { starter: Starter::default(), running: FuturesUnordered::new(), turn: Arc::new(turn) }
@@ -107,6 +108,11 @@ impl Streams {
 
     pub(crate) fn count(&self) -> usize {
         self.running.len()
+    }
+
+    /// Tells whether more futures wait for their first poll than one turn can give them.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.turn.unpolled.load(Ordering::Relaxed) > TURN_POLLS_MAX
     }
 
     /// Resets the time and poll limits for a new turn.
@@ -121,7 +127,8 @@ impl Streams {
         let new = std::mem::take(&mut lock(&self.starter.0.new).futures);
         let has_new = !new.is_empty();
         for future in new {
-            self.running.push(Limited { future, turn: self.turn.clone() });
+            self.turn.unpolled.fetch_add(1, Ordering::Relaxed);
+            self.running.push(Limited { future, turn: self.turn.clone(), is_new: true });
         }
         while let Poll::Ready(Some(())) = Pin::new(&mut self.running).poll_next(cx) {}
         has_new
@@ -144,6 +151,8 @@ struct TimeSlice {
     /// The end of the turn in nanoseconds of the runtime's clock.
     ends: AtomicU64,
     polls_left: AtomicUsize,
+    /// The number of futures that no turn has had time for yet.
+    unpolled: AtomicUsize,
     now: Box<dyn Fn() -> Instant + Send + Sync>,
 }
 
@@ -175,6 +184,7 @@ fn nanos(Instant(since): Instant) -> u64 {
 struct Limited {
     future: BoxFuture<'static, ()>,
     turn: Arc<TimeSlice>,
+    is_new: bool,
 }
 
 impl Future for Limited {
@@ -182,6 +192,10 @@ impl Future for Limited {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         if self.turn.permits() {
+            if self.is_new {
+                self.is_new = false;
+                self.turn.unpolled.fetch_sub(1, Ordering::Relaxed);
+            }
             return self.future.as_mut().poll(cx);
         }
         cx.waker().wake_by_ref();
@@ -222,6 +236,20 @@ mod tests {
             })));
         }
         Busy { streams, polls, wakers }
+    }
+
+    #[test]
+    fn a_connection_is_behind_with_many_new_futures_but_not_with_many_busy_ones() {
+        let Busy { mut streams, wakers, .. } = busy(3000, TURN_TIME / 20);
+        let mut is_behind_after_turn = || {
+            streams.begin_turn();
+            streams.poll(&mut Context::from_waker(Waker::noop()));
+            wakers.lock().expect("nobody panicked").drain(..).for_each(Waker::wake);
+            streams.is_behind()
+        };
+        let behind = Vec::from_iter((0..400).map(|_| is_behind_after_turn()));
+        assert!(behind[0]);
+        assert!(!behind[200..].contains(&true));
     }
 
     #[test]

@@ -158,6 +158,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin, H: Handler> Session<'_, T, H> {
         if goes_away {
             self.connection.graceful_shutdown();
         }
+        // A turn can read more tiny requests than it has time to start, so they would pile up.
+        if self.streams.is_behind() {
+            self.cork.skip_reads();
+        }
         let done = self.poll_requests(cx);
         let pinged_too_often = self.cork.pinged_too_often();
         let written = self.cork.end_turn(cx);
