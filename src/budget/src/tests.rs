@@ -1,7 +1,6 @@
 //! Tests of the rules, with 48 MiB for clients, of which requests get 24 MiB.
 
 use std::future::Future;
-use std::rc::{Rc, Weak};
 use std::task::{Context, Waker};
 
 use futures_util::FutureExt as _;
@@ -275,16 +274,13 @@ fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
     let accounts = Vec::from_iter((0..8).map(|n| budget.account(pool(n), &(n % 3).to_string())));
     let mut claims = Vec::new();
     let mut kept = Vec::<Box<dyn std::any::Any>>::new();
-    // The sizes of the reservations that had to wait. One of them can become too large when a
-    // later step shrinks the room.
-    let mut queued = Vec::<Weak<usize>>::new();
     for (second, (action, n, size)) in (0..).zip(steps) {
         let account = &accounts[n % 8];
         let bytes = 1 << size;
         let claim: Claim = claims.get(n / 8 % claims.len().max(1)).cloned().unwrap_or_default();
         let before = budget.usage(Pool::Clients);
-        let awaited: usize = queued.iter().filter_map(Weak::upgrade).map(|it| *it).sum();
-        let demand = before.used + budget.used(Pool::Tables) + awaited + bytes;
+        // A waiting reservation counts, because this step can shrink the room below its size.
+        let demand = before.used + budget.used(Pool::Tables) + awaited_bytes(budget) + bytes;
         match action {
             0 => claims.extend(account.admit(bytes, CALL)),
             1 => claims.extend(account.admit(bytes, STREAM)),
@@ -293,11 +289,7 @@ fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
             4 | 5 => {
                 let mut waiting = Box::pin(async move { claim.reserve(bytes).await });
                 let result = (&mut waiting).now_or_never();
-                let size = Rc::new(bytes);
-                if result.is_none() {
-                    queued.push(Rc::downgrade(&size));
-                }
-                kept.push(Box::new((result, waiting, size)));
+                kept.push(Box::new((result, waiting)));
             }
             6 => claim.transfer(&accounts[n % 6]),
             7 => budget.report(Pool::Tables, bytes),
@@ -313,4 +305,11 @@ fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
     drop((claims, kept, accounts));
     assert_eq!(Pool::SHARED.map(|pool| budget.used(pool)), [0; 3]);
     assert_eq!(budget.ledger().identities.iter().count(), 0);
+}
+
+/// Returns the total size of the reservations that are in a queue.
+fn awaited_bytes(budget: &Budget) -> usize {
+    let ledger = budget.ledger();
+    let waiters = ledger.identities.iter().flat_map(|(_, identity)| identity.queue.values());
+    waiters.map(|it| it.bytes).sum()
 }
