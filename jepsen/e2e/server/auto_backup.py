@@ -96,7 +96,7 @@ for folder, reason in ("backups", str(old[-1])), ("loop", "symbolic links"):
 member = Member(*flags)
 revision = [put("a", "3") for _ in range(5)][-1]
 until(lambda: files(revision)[1:])
-check("an empty cluster spares only the last one", until(lambda: files()[:-2] == old[-1:], 10))
+check("an empty cluster spares the old backups", until(lambda: files()[:-2] == old, 10))
 member.stop()
 
 os.mkdir("unlisted", 0o300)

@@ -3,6 +3,8 @@
 //! Each file has a [`BackupName`]. The names are the only state, and members may share a directory.
 //! Invariants:
 //! - A file gets such a name only after it was read back from the disk.
+//! - A member deletes only the backups of its own data directory, and of those that it has replaced
+//!   by rejoining. The member's name proves nothing, because another cluster may use it too.
 //! - The newest backup of each store id stays, because a new data directory may have another
 //!   history. Each backup of a later revision than the cluster's stays too.
 //! - A backup leaves the store the room to double, or to be copied.
@@ -104,6 +106,22 @@ fn show(local: &LocalMember, last: Duration, due: Duration) {
     metrics.backup_due.set_seconds(due);
 }
 
+/// The facts about the cluster that decide which old backups may be deleted.
+#[derive(Clone)]
+struct Cluster {
+    revision: i64,
+    /// The store ids that its members had before they rejoined.
+    replaced_stores: BTreeSet<u64>,
+}
+
+impl Cluster {
+    fn of(local: &LocalMember) -> Self {
+        let reader = local.reader();
+        let replaced_stores = reader.members().replaced().map(|(_, store)| store).collect();
+        Self { revision: reader.revision().0, replaced_stores }
+    }
+}
+
 /// Uses the directory from a thread of its own, because it may be on a file server that hangs.
 struct Saver {
     worker: Worker,
@@ -117,14 +135,15 @@ impl Saver {
     async fn round(&mut self, local: &LocalMember, may_save: bool) -> io::Result<()> {
         let interval = self.folder.settings.interval;
         let now = local.runtime().wall();
-        let revision = local.reader().revision().0;
-        if revision == 1 {
+        let cluster = Cluster::of(local);
+        if cluster.revision == 1 {
             // Nothing was ever written.
             self.first_due = now + PAUSE.min(interval);
         }
 
         // An unreadable directory fails the backup, which must then show as late.
-        let old = self.ask(move |folder| folder.replaceable(revision)).await.unwrap_or_default();
+        let known = cluster.clone();
+        let old = self.ask(move |folder| folder.replaceable(&known)).await.unwrap_or_default();
         // A file from the future must not put off the backups.
         let own = old.iter().filter(|saved| saved.store == self.folder.store && saved.time <= now);
         let last = own.map(|saved| saved.time).max();
@@ -136,7 +155,7 @@ impl Saver {
         if old.len() > 1 {
             // The store may have grown. If old backups cannot help, the disk monitor warns.
             let spare = self.spare_bytes(local).await?;
-            let _ = self.ask(move |folder| folder.make_room(spare, revision)).await;
+            let _ = self.ask(move |folder| folder.make_room(spare, &cluster)).await;
         }
         if due <= now && may_save {
             let path = self.save(local, now).await?;
@@ -194,12 +213,12 @@ impl Saver {
         let spare = self.spare_bytes(local).await?;
         let backup = BackupStream::open(local.clone(), Origin::Internal).await;
         let mut backup = backup.map_err(Error::other)?;
-        let revision = backup.revision().0;
-        self.write_file(&mut backup, &part, spare).await?;
+        let cluster = Cluster { revision: backup.revision().0, ..Cluster::of(local) };
+        self.write_file(&mut backup, &part, spare, &cluster).await?;
         // Let compaction continue while we verify the file.
         drop(backup);
         drop(part);
-        self.ask(move |folder| folder.finish(revision, time)).await
+        self.ask(move |folder| folder.finish(&cluster, time)).await
     }
 
     /// Writes all pieces of `backup` to `part`, and leaves `spare` bytes of the disk free.
@@ -208,8 +227,8 @@ impl Saver {
         backup: &mut BackupStream,
         part: &OpenPart<'_>,
         spare: u64,
+        cluster: &Cluster,
     ) -> io::Result<()> {
-        let revision = backup.revision().0;
         let stall_check = backup.stall_check();
         let mut at = 0;
         loop {
@@ -224,8 +243,9 @@ impl Saver {
             let unwritten_bytes = total_bytes - at;
 
             let file = part.file.clone().expect("only the drop takes it");
+            let cluster = cluster.clone();
             let write = self.ask(move |folder| {
-                folder.make_room(spare + unwritten_bytes, revision)?;
+                folder.make_room(spare + unwritten_bytes, &cluster)?;
                 write_piece(&*file, &bytes, at, is_last)
             });
             tokio::select! {
@@ -278,14 +298,16 @@ struct Folder {
 }
 
 impl Folder {
-    /// Returns the backups that one of `revision` can replace, oldest first.
-    fn replaceable(&self, revision: i64) -> io::Result<Vec<Saved>> {
+    /// Returns the backups that one of `cluster` can replace, oldest first.
+    fn replaceable(&self, cluster: &Cluster) -> io::Result<Vec<Saved>> {
         let all = saved(&*self.disk, &self.settings.dir, &self.name)?;
         let mut stores = BTreeSet::from([self.store]);
         let mut found = Vec::new();
         for backup in all.into_iter().rev() {
             let is_newest_of_other_store = stores.insert(backup.store);
-            if !is_newest_of_other_store && backup.revision <= revision {
+            let is_ours =
+                backup.store == self.store || cluster.replaced_stores.contains(&backup.store);
+            if is_ours && !is_newest_of_other_store && backup.revision <= cluster.revision {
                 found.push(backup);
             }
         }
@@ -315,12 +337,12 @@ impl Folder {
     }
 
     /// Deletes old backups until `bytes` are free. If that cannot succeed, fails and deletes none.
-    fn make_room(&self, bytes: u64, revision: i64) -> io::Result<()> {
+    fn make_room(&self, bytes: u64, cluster: &Cluster) -> io::Result<()> {
         let mut free = self.disk.free_bytes(&self.settings.dir)?;
         if free >= bytes {
             return Ok(());
         }
-        let mut old = self.replaceable(revision)?;
+        let mut old = self.replaceable(cluster)?;
         // The newest backup stays.
         old.pop();
         for (last, backup) in old.iter().enumerate() {
@@ -333,7 +355,7 @@ impl Folder {
         Err(Error::other(format!("the disk needs {} MB more", (bytes - free).div_ceil(1_000_000))))
     }
 
-    fn finish(&self, revision: i64, time: Duration) -> io::Result<PathBuf> {
+    fn finish(&self, cluster: &Cluster, time: Duration) -> io::Result<PathBuf> {
         let disk = &self.disk;
         let Backups { dir, count, .. } = &self.settings;
         let image = Image::open(disk.open(&self.part, OpenMode::Read)?, "the file");
@@ -344,12 +366,12 @@ impl Folder {
         }
 
         let prefix = BackupName::prefix_of(&self.name);
-        let name = BackupName { time, revision, store: self.store, prefix };
+        let name = BackupName { time, revision: cluster.revision, store: self.store, prefix };
         let path = dir.join(name.to_string());
         disk.rename(&self.part, &path)?;
         disk.sync_dir(dir)?;
 
-        let newest_first = self.replaceable(revision)?.into_iter().rev();
+        let newest_first = self.replaceable(cluster)?.into_iter().rev();
         let others = newest_first.filter(|backup| backup.path != path);
         for backup in others.skip(count - 1) {
             disk.remove_file(&backup.path)?;
