@@ -51,7 +51,7 @@ impl Backups {
             }
         }
         listed.sort();
-        drop_strangers(shell, &mut listed).await?;
+        drop_strangers(shell, path, &mut listed).await?;
         Ok(Self { path: path.to_owned(), listed, last: Mutex::default() })
     }
 
@@ -157,25 +157,54 @@ impl Backups {
     }
 }
 
-/// Several clusters may share a directory. If this one responds and has backups in `listed`,
-/// removes those of all other members.
-async fn drop_strangers(shell: &Shell, listed: &mut Vec<BackupName>) -> Outcome {
-    if listed.iter().all(|name| name.prefix == listed[0].prefix) {
+/// Several clusters may share the directory `dir`. If this one responds and has backups in
+/// `listed`, removes all others.
+async fn drop_strangers(shell: &Shell, dir: &Path, listed: &mut Vec<BackupName>) -> Outcome {
+    if listed.iter().all(|name| name.store == listed[0].store) {
         return Ok(());
     }
     let limit = Some(shell.globals.dial_timeout);
     let response = shell.client()?.member_list(MemberListRequest::default(), limit).await;
     let members = response.unwrap_or_default().members;
+
     let prefixes = Vec::from_iter(members.iter().map(|it| BackupName::prefix_of(&it.name)));
-    let own = listed.iter().filter(|name| prefixes.contains(&name.prefix)).count();
-    if own > 0 && own < listed.len() {
-        eprintln!(
-            "Note: {} backups are ignored, because no member has their name",
-            listed.len() - own
-        );
-        listed.retain(|name| prefixes.contains(&name.prefix));
+    narrow(listed, |name| prefixes.contains(&name.prefix), "no member has their name");
+
+    // An unreadable file stays, so that the command reports the damage if it needs that backup.
+    let may_share_a_member = |name: &BackupName| {
+        let ids = member_ids_in(&dir.join(name.to_string()));
+        ids.is_none_or(|ids| members.iter().any(|member| ids.contains(&member.id)))
+    };
+    if !members.is_empty() {
+        let reason =
+            "their members have other ids. To use one from before a restore, name its file";
+        narrow(listed, may_share_a_member, reason);
     }
     Ok(())
+}
+
+/// Keeps only the backups that pass `is_own`, unless there is none.
+fn narrow(listed: &mut Vec<BackupName>, is_own: impl Fn(&BackupName) -> bool, reason: &str) {
+    let own = Vec::from_iter(listed.iter().filter(|name| is_own(name)).cloned());
+    let ignored = listed.len() - own.len();
+    if !own.is_empty() && ignored > 0 {
+        eprintln!("Note: {ignored} backups are ignored, because {reason}");
+        *listed = own;
+    }
+}
+
+/// Reads the member ids of a backup without verifying its hash. Returns `None` if it is unreadable.
+fn member_ids_in(path: &Path) -> Option<BTreeSet<u64>> {
+    let image = Image::open(Box::new(File::open(path).ok()?), "the backup").ok()?;
+    member_ids(&image).ok()
+}
+
+fn member_ids(image: &Image) -> Result<BTreeSet<u64>, FileError> {
+    let mut ids = BTreeSet::new();
+    for row in image.walk()?.bucket(rows::MEMBERS)? {
+        ids.extend(u64::from_str_radix(&String::from_utf8_lossy(&row?.key), 16));
+    }
+    Ok(ids)
 }
 
 /// Chooses among `listed`, which is sorted by time.
@@ -293,10 +322,7 @@ impl Backup {
         for row in walk.bucket(rows::KEY)? {
             revision = revision.max(RowKey::decode(&row?.key).map_or(0, |row| row.main.0));
         }
-        let mut members = BTreeSet::new();
-        for row in walk.bucket(rows::MEMBERS)? {
-            members.extend(u64::from_str_radix(&String::from_utf8_lossy(&row?.key), 16));
-        }
+        let members = member_ids(&image)?;
         Ok(Self { path: path.to_owned(), oldest, revision, members, image })
     }
 
