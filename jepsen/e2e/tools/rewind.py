@@ -218,6 +218,20 @@ def origins():
         it.stop()
 
 
+def twins():
+    """Only the cluster's own history tells these two apart, because each key began equally."""
+    member, twin = Member(), Member()
+    for it, value in (member, "mine"), (twin, "theirs"):
+        it.put("schema", "1")
+        it.put("address", value)
+    ctl(twin, "snapshot", "save", "twin.db")
+    member.put("address", "wrong")
+    output = ctl(member, "rewind", "--backup=twin.db", "--yes")
+    like("a key that had another value then", "another cluster.*the key address.*exit 1", output)
+    for it in member, twin:
+        it.stop()
+
+
 def tenant():
     member = Member()
     member.put("/shop/key", "good")
@@ -446,6 +460,7 @@ if not sys.argv[2:]:
     basics()
     late_dependent()
     origins()
+    twins()
     tenant()
     quota()
     archive()

@@ -18,7 +18,7 @@ use crate::ctl::cli::{Args, switch};
 use crate::ctl::failure::{Outcome, failed};
 
 /// How many keys of the whole store are compared, because the selected ones may prove nothing.
-const SAMPLE_KEYS: i64 = 200;
+const SAMPLE_KEYS: usize = 200;
 
 #[derive(PartialEq, Eq)]
 pub(super) enum Origin {
@@ -71,10 +71,18 @@ async fn doubt(
     };
 
     let mut compared = found.differences.iter().chain(&sample);
-    if let Some(versions) = compared.find(|versions| contradicts(versions, old.revision)) {
+    let witness = match compared.find(|versions| contradicts(versions, old.revision)) {
+        Some(versions) => Some(versions.key.clone()),
+        None => {
+            let some = found.differences.iter().take(SAMPLE_KEYS).chain(&sample);
+            let changed = Vec::from_iter(some.filter(|it| it.old != it.new));
+            differing_in_the_past(target, &changed, old.revision).await?
+        }
+    };
+    if let Some(key) = witness {
         return Ok(Some(format!(
             "the key {} had another history in the cluster up to revision {}",
-            shown(&versions.key),
+            shown(&key),
             old.revision
         )));
     }
@@ -87,6 +95,27 @@ async fn doubt(
     let members = target.client.member_list(request, target.shell.limit()).await?.members;
     let shares_a_member = members.iter().any(|member| backup.members.contains(&member.id));
     Ok((!shares_a_member).then(|| "they have no member and no unchanged key in common".to_owned()))
+}
+
+/// Returns a key of `compared` whose old version is not what the cluster had at `revision`. Returns
+/// `None` too if the cluster has compacted that revision.
+async fn differing_in_the_past(
+    target: &Target<'_>,
+    compared: &[&Versions],
+    revision: i64,
+) -> Outcome<Option<Bytes>> {
+    let Some(first) = compared.first() else { return Ok(None) };
+    let probe = RangeRequest { key: first.key.clone(), revision, ..RangeRequest::default() };
+    match target.client.range(probe, target.shell.limit()).await {
+        Err(error) if error.rejection() == Some(Rejection::Compacted) => return Ok(None),
+        response => response?,
+    };
+
+    let past = State { revision, cluster_id: 0, data: Data::Server(target.client.clone()) };
+    let keys = compared.iter().map(|it| it.key.clone()).collect();
+    let then = past.values(target.shell, &keys).await?;
+    let differing = compared.iter().find(|it| find(&then, &it.key) != it.old.as_ref());
+    Ok(differing.map(|it| it.key.clone()))
 }
 
 fn other_id(old: &State, now: &State) -> Option<String> {
@@ -106,7 +135,7 @@ async fn sample(target: &Target<'_>, old: &State, now: &State) -> Outcome<Vec<Ve
         key,
         range_end,
         revision: now.revision,
-        limit: SAMPLE_KEYS,
+        limit: i64::try_from(SAMPLE_KEYS).expect("it is small"),
         keys_only: true,
         ..RangeRequest::default()
     };
