@@ -285,7 +285,23 @@ fn a_volume_comes_back_only_after_its_claim() {
 fn an_encrypted_volume_does_not_come_back_without_any_claim() {
     let old = "persistentvolumes/v=c? persistentvolumeclaims/n/c";
     assert_eq!(writes("", old, ""), "+c | +v");
-    assert_eq!(writes("", old, "persistentvolumeclaims/n/c#2"), "");
+    assert_eq!(writes("", old, "persistentvolumeclaims/n/c#2"), "!v");
+}
+
+/// Volumes are written last, so an interrupted run can leave their claims behind.
+#[test]
+fn a_repeated_run_does_not_succeed_without_an_encrypted_volume() {
+    assert_eq!(writes("persistentvolumeclaims/n/c", "persistentvolumes/v=c?", ""), "!v");
+}
+
+#[test]
+fn the_plan_warns_that_an_encrypted_volume_may_lack_its_claim() {
+    let warns = |old| {
+        let plan = plan_with(Options::default(), "", old, "");
+        plan.warnings.iter().any(|it| it.contains("whose claim is missing"))
+    };
+    assert!(warns("persistentvolumes/v=gone? persistentvolumeclaims/n/c"));
+    assert!(!warns("persistentvolumes/v=c persistentvolumeclaims/n/c"));
 }
 
 #[test]

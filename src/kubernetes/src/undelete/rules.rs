@@ -207,7 +207,8 @@ fn skip_replaced_pods(entries: &mut [Entry], namespaces: &Namespaces, existing: 
 
 /// Skips the old volumes whose claim neither exists nor comes back. Kubernetes would reclaim
 /// them immediately, although a newer volume may use the same disk. An encrypted volume hides its
-/// claim, so it comes back only if any claim does.
+/// claim, so it comes back only if any claim does. Otherwise, the command fails instead of skipping
+/// it, because an interrupted run may have brought back the claim already.
 async fn skip_unclaimed_volumes<C: Cluster>(
     cluster: &C,
     entries: &mut [Entry],
@@ -216,8 +217,9 @@ async fn skip_unclaimed_volumes<C: Cluster>(
     let returning: BTreeSet<Bytes> = claims.map(|it| it.kv.key.clone()).collect();
     for entry in entries.iter_mut().filter(|it| it.is_put_of("persistentvolumes")) {
         if entry.is_encrypted() && entry.is_creation() && returning.is_empty() {
-            let reason = "it is encrypted, and if its claim is gone, Kubernetes deletes its data";
-            entry.action = Action::Skip(reason.to_owned());
+            let reason = "it is encrypted, and without its claim, Kubernetes deletes its data. If \
+                          the claim exists, use `undelete --raw` for this key";
+            entry.action = Action::LeaveOut(reason.to_owned());
         }
         let Some(key) = entry.key() else { continue };
         let Some(volume) = entry.content.object() else { continue };
@@ -363,8 +365,14 @@ fn caveats(entries: &[Entry]) -> Vec<String> {
                     them is terminating";
         caveats.push(text.to_owned());
     }
-    if puts().any(|it| it.is_creation() && it.is_put_of("persistentvolumes")) {
+    let volumes = || puts().filter(|it| it.is_creation() && it.is_put_of("persistentvolumes"));
+    if volumes().next().is_some() {
         let text = "the command brings back the records of volumes, but not their data";
+        caveats.push(text.to_owned());
+    }
+    if volumes().any(Entry::is_encrypted) {
+        let text = "the volumes are encrypted, so compare them with the claims in the plan. \
+                    Kubernetes may delete the data of each volume whose claim is missing";
         caveats.push(text.to_owned());
     }
     if puts().flat_map(allocations).any(|it| matches!(it, Allocation::NodePort(_))) {
