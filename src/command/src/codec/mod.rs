@@ -75,6 +75,11 @@ impl Txn {
 }
 
 impl Command {
+    /// The most bytes by which an encoded request is longer than etcd's entry for it, because it
+    /// also names its origin and its sender. They must not count towards `--max-request-bytes`, or
+    /// we would reject the largest values that etcd accepts.
+    pub const EXTRA_BYTES_MAX: usize = 64;
+
     pub fn encode(&self) -> Bytes {
         let RequestId { member, boot, sequence } = self.id;
         let header = pb::RequestHeader {

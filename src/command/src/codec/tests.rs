@@ -203,6 +203,21 @@ proptest! {
     }
 
     #[test]
+    fn the_origin_and_the_sender_add_only_a_few_bytes(put in put()) {
+        let bare = Command {
+            id: RequestId::anonymous(0),
+            sender: Sender::Unmarked,
+            user: String::new(),
+            auth_revision: 0,
+            op: Op::Put(put),
+        };
+        let id = RequestId { member: NodeId(u64::MAX), boot: u64::MAX, sequence: u64::MAX };
+        let sender = Sender::Client { credential: u32::MAX };
+        let marked = Command { id, sender, ..bare.clone() };
+        prop_assert!(marked.encode().len() <= bare.encode().len() + Command::EXTRA_BYTES_MAX);
+    }
+
+    #[test]
     fn hostile_bytes_do_not_panic(junk in vec(any::<u8>(), 0..80)) {
         let _ = Command::decode(&junk.into());
     }

@@ -119,7 +119,7 @@ impl DriverLink {
         charge: Charge,
         audited: Option<Arc<Entry>>,
     ) -> Result<Outcome, ServeError> {
-        if data.len() > self.context.limits.request_bytes_max {
+        if data.len() > self.context.limits.request_bytes_max + Command::EXTRA_BYTES_MAX {
             return Err(ServeError::TooLarge);
         }
 
