@@ -1,8 +1,8 @@
 //! The flags that every command has, and the environment variables for them.
 //!
 //! The name of a variable is `ETCDCTL_` followed by the flag's name in capital letters. Empty or
-//! invalid variables are ignored. If a flag and its variable are both set, this is an error, even
-//! if they are equal. Commands without a connection to a server ignore the environment.
+//! invalid variables are ignored, and so is one whose flag is given. Commands without a connection
+//! to a server ignore the environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
