@@ -2,6 +2,7 @@
 """Clusters share --backup-dir, and their members have the same name. Each must delete and read only
 its own backups. After a rejoin, those of the member's old data directory still count as its own."""
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -20,7 +21,7 @@ def backups():
 
 
 def ctl(url, *words):
-    command = [harness.ctl, f"--endpoints={url}", "--dial-timeout=60s", *words]
+    command = [harness.ctl, f"--endpoints={url}", "--dial-timeout=20s", *words]
     return subprocess.run(command, capture_output=True, text=True)
 
 
@@ -56,6 +57,16 @@ def other_cluster():
     check("a read takes this cluster's backup", output.stdout == "key\nproduction\n", output.stdout)
     check("it mentions the others", "backups are ignored" in output.stderr, output.stderr)
     production.stop()
+
+    def refuses(what, url):
+        output = ctl(url, "get", "key", "--backup=backups", "--at=0s ago")
+        has_refused = output.returncode == 1 and "Name one of the files" in output.stderr
+        check(what, has_refused, output.stdout)
+
+    refuses("a read does not guess while the cluster is down", production.url)
+    restored = Member(f"--from-snapshot={max(theirs)}")
+    refuses("nor after a restore", restored.url)
+    restored.stop()
     shutil.rmtree("backups")
 
 
@@ -75,17 +86,39 @@ def rejoin():
         ]
         return harness.spawn([*command, *FLAGS], stderr=subprocess.DEVNULL)
 
+    def voter_ids():
+        rows = [line.split(", ") for line in ctl(url, "member", "list").stdout.splitlines()]
+        return {row[0] for row in rows if row[-1] == "false"}
+
+    def wipe(name):
+        """Returns the backups of `a` at that time, once the member votes again under a new id."""
+        old_ids = until(voter_ids)
+        members[name].kill()
+        members[name].wait()
+        old = backups()
+        shutil.rmtree(name)
+        start(name)
+        check(f"{name} rejoins", until(lambda: voter_ids() - old_ids))
+        return old
+
     members = {name: start(name) for name in peers}
     check("three members serve", until(lambda: ctl(url, "put", "key", "value").returncode == 0))
     await_backups(4)
-    members["a"].kill()
-    members["a"].wait()
-    old = sorted(backups())
-    shutil.rmtree("a")
-
-    start("a")
+    old = wipe("a")
     await_backups(4)
-    check("only the last old backup stays", until(lambda: backups() & set(old) == {old[-1]}))
+    check("only the last old backup stays", until(lambda: backups() & old == {max(old)}))
+
+    wipe("b")
+    wipe("c")
+    await_backups(2)
+    # The members keep deleting old backups, so the command reads a copy with hard links.
+    os.mkdir("linked")
+    for file in backups():
+        with contextlib.suppress(FileNotFoundError):
+            os.link(file, f"linked/{file.name}")
+    output = ctl(url, "history", "key", "--backup=linked")
+    is_complete = output.returncode == 0 and "ignored" not in output.stderr
+    check("no backup is ignored after all members have rejoined", is_complete, output.stderr)
 
 
 other_cluster()

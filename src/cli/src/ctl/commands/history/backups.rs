@@ -3,7 +3,7 @@
 //! A backup has all revisions from its last compaction up to its end. Its rows are streamed, so its
 //! size does not matter for the memory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -51,8 +51,63 @@ impl Backups {
             }
         }
         listed.sort();
-        drop_strangers(shell, path, &mut listed).await?;
-        Ok(Self { path: path.to_owned(), listed, last: Mutex::default() })
+        let mut backups = Self { path: path.to_owned(), listed, last: Mutex::default() };
+        backups.drop_strangers(shell).await?;
+        Ok(backups)
+    }
+
+    /// Several clusters may share a directory. Keeps only the backups of the one that we are
+    /// connected to, and fails if there are several and we cannot tell which one that is.
+    async fn drop_strangers(&mut self, shell: &Shell) -> Outcome {
+        if self.listed.iter().all(|name| name.store == self.listed[0].store) {
+            return Ok(());
+        }
+        let limit = Some(shell.globals.dial_timeout);
+        let response = shell.client()?.member_list(MemberListRequest::default(), limit).await;
+        let members = response.unwrap_or_default().members;
+
+        let prefixes = Vec::from_iter(members.iter().map(|it| BackupName::prefix_of(&it.name)));
+        let mut unknown = self.listed.clone();
+        unknown.retain(|name| !prefixes.contains(&name.prefix));
+        if unknown.len() < self.listed.len() {
+            self.ignore(&unknown, "no member has their name");
+        }
+
+        // An unreadable file stays, so that the command reports the damage if it needs that backup.
+        let read = |name: &BackupName| Some((name.clone(), self.member_ids_of(name)?));
+        let ids = BTreeMap::from_iter(self.listed.iter().filter_map(read));
+        let own = ids.values().rfind(|ids| members.iter().any(|member| ids.contains(&member.id)));
+        let Some(reference) = own.or(ids.values().last()) else { return Ok(()) };
+        let strangers = ids.iter().filter(|(_, ids)| ids.is_disjoint(reference));
+        let strangers = Vec::from_iter(strangers.map(|(name, _)| name.clone()));
+
+        if own.is_none() && !strangers.is_empty() {
+            let why = if members.is_empty() { "does not respond" } else { "is none of them" };
+            return Err(failed(format!(
+                "{} has backups of several clusters or restores, and this cluster {why}. Name one \
+                 of the files:{}",
+                self.path.display(),
+                self.listing()
+            )));
+        }
+        let reason = "they are of another cluster, or from before a restore. Name a file to use it";
+        self.ignore(&strangers, reason);
+        Ok(())
+    }
+
+    fn ignore(&mut self, names: &[BackupName], reason: &str) {
+        if !names.is_empty() {
+            eprintln!("Note: {} backups are ignored, because {reason}", names.len());
+        }
+        self.listed.retain(|name| !names.contains(name));
+    }
+
+    /// Reads the member ids of a backup without verifying its hash. Returns `None` if it is
+    /// unreadable.
+    fn member_ids_of(&self, name: &BackupName) -> Option<BTreeSet<u64>> {
+        let file = File::open(self.path.join(name.to_string())).ok()?;
+        let image = Image::open(Box::new(file), name.to_string()).ok()?;
+        member_ids(&image).ok()
     }
 
     pub(crate) fn is_directory(&self) -> bool {
@@ -157,52 +212,14 @@ impl Backups {
     }
 }
 
-/// Several clusters may share the directory `dir`. If this one responds and has backups in
-/// `listed`, removes all others.
-async fn drop_strangers(shell: &Shell, dir: &Path, listed: &mut Vec<BackupName>) -> Outcome {
-    if listed.iter().all(|name| name.store == listed[0].store) {
-        return Ok(());
-    }
-    let limit = Some(shell.globals.dial_timeout);
-    let response = shell.client()?.member_list(MemberListRequest::default(), limit).await;
-    let members = response.unwrap_or_default().members;
-
-    let prefixes = Vec::from_iter(members.iter().map(|it| BackupName::prefix_of(&it.name)));
-    narrow(listed, |name| prefixes.contains(&name.prefix), "no member has their name");
-
-    // An unreadable file stays, so that the command reports the damage if it needs that backup.
-    let may_share_a_member = |name: &BackupName| {
-        let ids = member_ids_in(&dir.join(name.to_string()));
-        ids.is_none_or(|ids| members.iter().any(|member| ids.contains(&member.id)))
-    };
-    if !members.is_empty() {
-        let reason =
-            "their members have other ids. To use one from before a restore, name its file";
-        narrow(listed, may_share_a_member, reason);
-    }
-    Ok(())
-}
-
-/// Keeps only the backups that pass `is_own`, unless there is none.
-fn narrow(listed: &mut Vec<BackupName>, is_own: impl Fn(&BackupName) -> bool, reason: &str) {
-    let own = Vec::from_iter(listed.iter().filter(|name| is_own(name)).cloned());
-    let ignored = listed.len() - own.len();
-    if !own.is_empty() && ignored > 0 {
-        eprintln!("Note: {ignored} backups are ignored, because {reason}");
-        *listed = own;
-    }
-}
-
-/// Reads the member ids of a backup without verifying its hash. Returns `None` if it is unreadable.
-fn member_ids_in(path: &Path) -> Option<BTreeSet<u64>> {
-    let image = Image::open(Box::new(File::open(path).ok()?), "the backup").ok()?;
-    member_ids(&image).ok()
-}
-
+/// Returns the ids of the present and the removed members. All backups of a cluster therefore have
+/// the ids of its first members, even after each of those has rejoined.
 fn member_ids(image: &Image) -> Result<BTreeSet<u64>, FileError> {
     let mut ids = BTreeSet::new();
-    for row in image.walk()?.bucket(rows::MEMBERS)? {
-        ids.extend(u64::from_str_radix(&String::from_utf8_lossy(&row?.key), 16));
+    for bucket in [rows::MEMBERS, rows::MEMBERS_REMOVED] {
+        for row in image.walk()?.bucket(bucket)? {
+            ids.extend(u64::from_str_radix(&String::from_utf8_lossy(&row?.key), 16));
+        }
     }
     Ok(ids)
 }
@@ -292,7 +309,7 @@ pub(super) struct Backup {
     /// The first revision that can be read, and the last one.
     oldest: i64,
     pub revision: i64,
-    /// The ids of the members that its cluster had.
+    /// The ids of all members that its cluster had until then.
     pub members: BTreeSet<u64>,
     image: Image,
 }
