@@ -290,9 +290,14 @@ rejects() {
 # cases FUNCTION…: runs the cases concurrently, since they spend most of their time waiting. $ONLY
 # selects a subset. Each case gets its own directory, loopback addresses ($net.N) and $spare_port.
 # Its members serve metrics, and `c` and `e` talk to member 1.
+# At most eight run at a time. With twenty clusters on two cores, requests timed out.
 cases() {
     local name number=0 failed=0 running=() block=$((1 + RANDOM % 250))
     for name in ${ONLY:-$@}; do
+        if [ ${#running[@]} = 8 ]; then
+            wait "${running[0]}" || failed=1
+            running=("${running[@]:1}")
+        fi
         number=$((number + 1))
         (
             dir=$dir/$name net=127.$block.$number spare_port=$(free_port) with_metrics=1 at=1

@@ -6,7 +6,7 @@ set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 
-fetch() { curl -sm 5 --cacert ca.crt --cert client.crt --key client.key "$@"; }
+fetch() { curl -sm 30 --cacert ca.crt --cert client.crt --key client.key "$@"; }
 status() { fetch -o /dev/null -w '%{http_code}' "$1"; }
 metric() { fetch "${clients[$1]}/metrics" | awk -v name="$2" '$1 == name { print $2 }'; }
 repairs() { metric "$1" "mainstay_repairs_total{kind=\"$2\"}"; }
@@ -232,7 +232,8 @@ all_damaged() {
         truncate -s 8192 m$id.etcd/member/snap/store/*/data.mdb
         launch $id
     done
-    soon "the doctor names the restore" 'undamaged store.*#all-stores-are-damaged' \
+    soon_seconds=120 soon "the doctor names the restore" \
+        'undamaged store.*#all-stores-are-damaged' \
         c doctor --endpoints="${clients[2]},${clients[3]}"
     same "no directory is replaced" "" "$(find . -name quarantine)"
 }
