@@ -137,7 +137,10 @@ quarantine_on_a_small_disk() {
 
     soon "it keeps the next old store" 'old files stay for a week' cat m3.log
     folder=$(echo m3.etcd/member/snap/store/quarantine/*)
+    # If the member deleted the file while fallocate has it open, that would free no space.
+    kill -STOP "${pids[3]}"
     fallocate -l $(($(df -B1M --output=avail m3.etcd | tail -1) - 20))M "$folder/large"
+    kill -CONT "${pids[3]}"
     soon "so does a disk that runs short" '^0$' proved
     same "it does not count as short" 0 "$(metric 3 mainstay_disk_short)"
     whole

@@ -66,7 +66,8 @@ one_member() {
     soon "one view of one prefix" 'pods/wild/' c top --once --prefix=/registry/pods/
     same "other prefixes are left out" 0 "$(grep -c configmaps <<<"$got")"
     for _ in {1..100}; do
-        head -c 1000000 /dev/urandom | c put /blobs/b >/dev/null 2>&1 || break
+        # On a busy machine, a put can also time out.
+        [[ $(head -c 1000000 /dev/urandom | c put /blobs/b 2>&1) != *"space exceeded"* ]] || break
     done
     shows alarm 'ALARM +NOSPACE at m1.*QUOTA' 'Alarm NOSPACE at m1'
     t pipe-pane -t w80 "cat >'$dir/drawn'"
