@@ -20,6 +20,11 @@ def backups():
     return set(Path("backups").glob("auto-a-*.db"))
 
 
+def newest(files):
+    """A backup's name ends with the time in seconds and the id of its store."""
+    return max(files, key=lambda file: int(file.stem.split("-")[-2]))
+
+
 def ctl(url, *words):
     command = [harness.ctl, f"--endpoints={url}", "--dial-timeout=20s", *words]
     return subprocess.run(command, capture_output=True, text=True)
@@ -64,7 +69,7 @@ def other_cluster():
         check(what, has_refused, output.stdout)
 
     refuses("a read does not guess while the cluster is down", production.url)
-    restored = Member(f"--from-snapshot={max(theirs)}")
+    restored = Member(f"--from-snapshot={newest(theirs)}")
     refuses("nor after a restore", restored.url)
     restored.stop()
     shutil.rmtree("backups")
@@ -106,7 +111,7 @@ def rejoin():
     await_backups(4)
     old = wipe("a")
     await_backups(4)
-    check("only the last old backup stays", until(lambda: backups() & old == {max(old)}))
+    check("only the last old backup stays", until(lambda: backups() & old == {newest(old)}))
 
     wipe("b")
     wipe("c")
