@@ -95,10 +95,10 @@ struct Run {
 struct Scenario {
     /// The scenario to run. If omitted, all scenarios are listed.
     name: Option<String>,
-    /// The first seed (only for `archive`, `from-etcd`, `to-etcd` and `revocation`).
+    /// The first seed (only for scenarios that generate a story, such as `archive` or `to-etcd`).
     #[arg(long)]
     seed: Option<u64>,
-    /// The number of seeds (only for `archive`, `from-etcd`, `to-etcd` and `revocation`).
+    /// The number of seeds (only for scenarios that generate a story).
     #[arg(long, default_value_t = 1)]
     seeds: u64,
     /// Print the members' logs during the run.

@@ -7,6 +7,7 @@ mod arbiter;
 pub mod archive;
 mod changed_password;
 mod changing_lease;
+mod compare_while_compacting;
 mod consistent_list;
 mod disks;
 mod fence;
@@ -70,6 +71,8 @@ pub struct Generator {
 pub const FROM_ETCD: Generator = Generator { name: "from-etcd", story: from_etcd::replace };
 pub const TO_ETCD: Generator = Generator { name: "to-etcd", story: to_etcd::go_back };
 const REVOCATION: Generator = Generator { name: "revocation", story: revocation::story };
+const COMPARE_WHILE_COMPACTING: Generator =
+    Generator { name: "compare-while-compacting", story: compare_while_compacting::story };
 
 impl Generator {
     /// Runs one seed. A failure has the command that replays it.
@@ -88,7 +91,9 @@ impl Generator {
 
 /// Returns the generator of the scenario `name`, if it has one.
 pub fn generator(name: &str) -> Option<Generator> {
-    [FROM_ETCD, TO_ETCD, REVOCATION].into_iter().find(|it| it.name == name)
+    [FROM_ETCD, TO_ETCD, REVOCATION, COMPARE_WHILE_COMPACTING]
+        .into_iter()
+        .find(|it| it.name == name)
 }
 
 /// The scenarios that `scripts/check` runs, by name.
@@ -159,6 +164,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("lagging-authority", lagging_authority::run),
     ("wrong-value", disks::wrong_value::of_follower),
     ("wrong-value-of-the-leader", disks::wrong_value::of_leader),
+    ("compare-while-compacting", |options| COMPARE_WHILE_COMPACTING.run(1, options)),
     ("hedged-lock", hedged_lock::run),
     ("locks", locks::run),
     ("replaced-while-one-lags", membership::replaced::run),

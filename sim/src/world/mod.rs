@@ -156,6 +156,10 @@ pub struct World {
     _dir: tempfile::TempDir,
 }
 
+/// In one run out of this many, members compare their hashes and scrub their files every few
+/// seconds, so that any divergence raises a corruption alarm.
+pub const COMPARING: u64 = 4;
+
 /// Members run frequent corruption checks when `seed % COMPARING` has this value. A scenario that
 /// needs those checks can use it as its seed.
 pub const COMPARING_SEED: u64 = 1;

@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 
 use super::endpoint::{CLIENT_PORT, PROBE_PORT};
 use super::{
-    COMPARING_SEED, End, InProcess, Phase, Slot, State, World, open_stores, scheme, token,
+    COMPARING, COMPARING_SEED, End, InProcess, Phase, Slot, State, World, open_stores, scheme,
+    token,
 };
 use crate::etcd::child::{Child, SimLauncher};
 use crate::runtime::SimRuntime;
@@ -23,10 +24,6 @@ use crate::runtime::disk::Persistence;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
-
-/// In one run out of this many, members compare their hashes and scrub their files every few
-/// seconds, so that any divergence raises a corruption alarm.
-const COMPARING: u64 = 4;
 
 /// How much simulated time a dead process's LMDB environment may take to close.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);
