@@ -24,6 +24,7 @@ mod long_entry;
 mod lost_writes;
 mod membership;
 mod new_token;
+mod other_cluster;
 mod read_then_watch;
 mod renewal_behind_slow_write;
 mod revocation;
@@ -71,6 +72,7 @@ pub struct Generator {
 pub const FROM_ETCD: Generator = Generator { name: "from-etcd", story: from_etcd::replace };
 pub const TO_ETCD: Generator = Generator { name: "to-etcd", story: to_etcd::go_back };
 const REVOCATION: Generator = Generator { name: "revocation", story: revocation::story };
+const OTHER_CLUSTER: Generator = Generator { name: "other-cluster", story: other_cluster::story };
 const COMPARE_WHILE_COMPACTING: Generator =
     Generator { name: "compare-while-compacting", story: compare_while_compacting::story };
 
@@ -91,7 +93,7 @@ impl Generator {
 
 /// Returns the generator of the scenario `name`, if it has one.
 pub fn generator(name: &str) -> Option<Generator> {
-    [FROM_ETCD, TO_ETCD, REVOCATION, COMPARE_WHILE_COMPACTING]
+    [FROM_ETCD, TO_ETCD, REVOCATION, OTHER_CLUSTER, COMPARE_WHILE_COMPACTING]
         .into_iter()
         .find(|it| it.name == name)
 }
@@ -165,6 +167,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("wrong-value", disks::wrong_value::of_follower),
     ("wrong-value-of-the-leader", disks::wrong_value::of_leader),
     ("compare-while-compacting", |options| COMPARE_WHILE_COMPACTING.run(1, options)),
+    ("other-cluster", |options| OTHER_CLUSTER.run(1, options)),
     ("hedged-lock", hedged_lock::run),
     ("locks", locks::run),
     ("replaced-while-one-lags", membership::replaced::run),

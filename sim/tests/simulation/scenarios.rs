@@ -94,6 +94,7 @@ scenarios! {
     a_member_with_a_wrong_value_is_named_and_rebuilt = "wrong-value",
     a_leader_with_a_wrong_value_is_named_and_rebuilt = "wrong-value-of-the-leader",
     a_compaction_during_a_comparison_raises_no_alarm = "compare-while-compacting",
+    two_clusters_that_list_the_same_member_both_serve = "other-cluster",
     cancelling_the_slower_of_two_calls_keeps_the_lock = "hedged-lock",
     a_lock_has_one_owner_while_leaders_change = "locks",
     a_new_member_takes_no_identity_from_a_member_that_lags = "replaced-while-one-lags",
