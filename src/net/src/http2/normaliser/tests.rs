@@ -295,6 +295,7 @@ impl DrawnRequest {
 
 proptest! {
     #[test]
+    #[ignore = "slow; scripts/check runs it"]
     fn each_request_has_its_own_headers_whatever_was_left_out_of_the_table(
         drawn in prop::collection::vec(any_request(), 1..40),
         piece in 50_usize..5000,
