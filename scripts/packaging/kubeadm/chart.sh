@@ -248,11 +248,13 @@ logged_command() { kn logs "$1" | grep -oP '`\Kkubectl [^`]* recover [^`]*' | ta
 follow_log() {
     until_true 120 logged_command "$1" && on 1 bash -c "$(logged_command "$1") --yes ${*:2}"
 }
+# advised_command: prints the `recover` that the doctor names. A pipe would fail, because the doctor
+# exits with an error when it finds one.
+advised_command() { grep -m1 -oP '\$ \K.* recover --dry-run .*' <<<"$(in_pod doctor 2>&1)"; }
 # follow_doctor: runs the `recover` that the doctor names, without --dry-run.
 follow_doctor() {
     local command
-    until_true 120 eval 'grep -q " recover --dry-run" <<<"$(in_pod doctor 2>&1)"'
-    command=$(in_pod doctor 2>&1 | grep -m1 -oP '\$ \K.* recover .*') &&
+    until_true 120 advised_command && command=$(advised_command) &&
         on 1 env NAMESPACE=$namespace POD=mainstay-0 bash -c "${command/--dry-run/--yes}"
 }
 has_key() { [ "$(in_pod get key --print-value-only)" = "$1" ]; }
