@@ -49,6 +49,16 @@ lose() {
     local n
     kn delete $(for n; do echo {pvc/data-,pod/}mainstay-$n; done) --wait=false
 }
+# replace_pods: deletes all pods, and waits until they are gone. kubectl's own wait can hang if a
+# pod returns under the same name (kubernetes/kubernetes#135562).
+replace_pods() {
+    pod_ids | tr ' ' '\n' >"$dir/old-pods"
+    kn delete pods --all --wait=false && until_true 120 old_pods_are_gone
+}
+old_pods_are_gone() {
+    local pods
+    pods=$(pod_ids) && ! grep -qFf "$dir/old-pods" <<<"$pods"
+}
 
 # write_for_ever: runs on the node. It logs the key, the revision and the time of each
 # acknowledged write.
@@ -187,7 +197,7 @@ everyday() {
     survives "the first pod loses its volume" 3 eval 'lose 0 && sleep 10'
     like "doctor advises kubectl" 'was repaired.*kubectl logs' "$(in_pod doctor -w json 2>&1)"
     like "doctor sees the one node" '3 of 3 voters run on node1' "$(in_pod doctor 2>&1)"
-    survives "all pods restart at once" 3 eval 'kn delete pods --all && settle'
+    survives "all pods restart at once" 3 eval 'replace_pods && settle'
     survives "a rollback with a member down" 3 roll_back_with_member_down
     same "the certificates have stayed" "$before" "$(certificates)"
 }
@@ -199,7 +209,7 @@ restore_a_file() {
     must "three blank pods wait" until_true 120 eval 'admin_log | grep "Blank pods wait" &&
         [ "$(kn get pods mainstay-{0,1,2} | grep -c "0/1 *Running")" = 3 ]'
     must "the controller loses its record" eval 'sleep 5 && kn delete configmap mainstay-members &&
-        kn delete pods --all'
+        replace_pods'
     sleep 30
     same "they form no cluster" 3 "$(kn get pods mainstay-{0,1,2} | grep -c 0/1)"
     must "a new beginning" follow_helm_page "Begin again"
