@@ -258,14 +258,22 @@ logged_command() { kn logs "$1" | grep -oP '`\Kkubectl [^`]* recover [^`]*' | ta
 follow_log() {
     until_true 120 logged_command "$1" && on 1 bash -c "$(logged_command "$1") --yes ${*:2}"
 }
-# advised_command: prints the `recover` that the doctor names. A pipe would fail, because the doctor
-# exits with an error when it finds one.
-advised_command() { grep -m1 -oP '\$ \K.* recover --dry-run .*' <<<"$(in_pod doctor 2>&1)"; }
-# follow_doctor: runs the `recover` that the doctor names, without --dry-run.
+# at_first_pod COMMAND: runs a command that the doctor has printed.
+at_first_pod() { on 1 env NAMESPACE=$namespace POD=mainstay-0 bash -c "$1"; }
+# advice WORDS COMMAND…: runs a doctor, and prints its first command with these words. A pipe would
+# fail, because the doctor exits with an error when it finds one.
+advice() { grep -m1 -oP '\$ \K.* '"$1"' .*' <<<"$("${@:2}" 2>&1)"; }
+# follow_doctor: waits until the Service has no pod left. Then it follows the doctor to a pod, and
+# runs the `recover` that is named there, without --dry-run.
 follow_doctor() {
-    local command
-    until_true 120 advised_command && command=$(advised_command) &&
-        on 1 env NAMESPACE=$namespace POD=mainstay-0 bash -c "${command/--dry-run/--yes}"
+    local examine recover
+    kn wait --for condition=ready=false pod/mainstay-0 --timeout 120s &&
+        until_true 60 advice doctor in_pod doctor &&
+        examine=$(advice doctor in_pod doctor) &&
+        echo "+ $examine" &&
+        recover=$(advice "recover --dry-run" at_first_pod "$examine") &&
+        echo "+ $recover" &&
+        at_first_pod "${recover/--dry-run/--yes}"
 }
 has_key() { [ "$(in_pod get key --print-value-only)" = "$1" ]; }
 # recovers WHAT VALUE COMMAND…: after the command, three voters serve this value.

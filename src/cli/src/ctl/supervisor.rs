@@ -11,7 +11,9 @@ use clap::{Arg, ArgMatches};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::RangeRequest;
 
+use super::NAME;
 use super::cli::text;
+use super::pasted::quoted;
 
 /// The manifest of kubeadm's static pod.
 const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
@@ -83,6 +85,20 @@ pub(super) fn as_peer_in_pod(command: &str) -> String {
         "kubectl exec -it {POD} -- {command} --peer-trusted-ca-file={dir}/ca.crt \
          --peer-cert-file={dir}/tls.crt --peer-key-file={dir}/tls.key"
     )
+}
+
+/// Returns the command with which the chart's admin pod examines a member by the name of its pod.
+/// Returns `None` unless `endpoint` names a Service, as `https://mainstay.store.svc:2379` does.
+pub(super) fn doctor_without_service(endpoint: &str) -> Option<String> {
+    let (scheme, address) = endpoint.split_once("://")?;
+    let (host, _port) = address.split_once(':')?;
+    let labels: Vec<String> = host.strip_suffix(".svc")?.split('.').map(quoted).collect();
+    let [service, namespace] = &labels[..] else { return None };
+    let scheme = quoted(scheme);
+    Some(format!(
+        "kubectl exec -n {namespace} deployment/{service}-admin -- {NAME} doctor \
+         --endpoints={scheme}://${{POD:?}}.{service}-peers.{namespace}.svc:2379"
+    ))
 }
 
 /// Returns the environment variable for a server flag, such as `ETCD_DATA_DIR` for `data-dir`.

@@ -10,7 +10,7 @@ use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, arbiters, peer_ports, quoted, runbook, variable};
 use crate::ctl::NAME;
 use crate::ctl::probe::{Probe, Seen, Silence};
-use crate::ctl::supervisor::{Action, Supervisor, as_peer_in_pod};
+use crate::ctl::supervisor::{Action, Supervisor, as_peer_in_pod, doctor_without_service};
 
 /// A member counts as lagging if it is more than this many entries behind. Its current applied
 /// index is compared with that of the most up-to-date member at the first probe.
@@ -355,9 +355,18 @@ fn rejects_user(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
 
 /// Adds the finding for an endpoint that does not respond, while the member list is unknown.
 fn silent_endpoint(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
+    let problem = format!("{} does not respond: {reason}.", seen.endpoint);
+    let finding = check.add(Error, runbook::ACCESS, problem);
+    if facts.supervisor == Some(Supervisor::Helm)
+        && let Some(command) = doctor_without_service(&seen.endpoint)
+    {
+        finding
+            .why("The Service leads only to ready pods, and without a quorum, none is ready.")
+            .step("Ask a member's pod directly, if possible one that has its data", command);
+        return;
+    }
     let advice = "Check --endpoints, --cacert, --cert and --key. Then look at the member";
-    check
-        .add(Error, runbook::ACCESS, format!("{} does not respond: {reason}.", seen.endpoint))
+    finding
         .why(
             "The member is down or waits for a quorum, or this client has the wrong URL or \
              certificates.",

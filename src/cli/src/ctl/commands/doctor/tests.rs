@@ -108,6 +108,31 @@ fn a_majority_out_of_reach_is_neither_stopped_nor_replaced() {
 }
 
 #[test]
+fn a_service_without_ready_pods_is_bypassed() {
+    let first_command = |supervisor, endpoint: &str| {
+        let mut facts = facts(|_, _, _| {});
+        facts.supervisor = Some(supervisor);
+        facts.now.is_listed = false;
+        facts.now.members.truncate(1);
+        facts.now.members[0].endpoint = endpoint.to_owned();
+        silence(&mut facts.now.members[0]);
+        let Report(checks) = examine(&facts, &[]);
+        let finding = checks.iter().flat_map(|it| &it.findings).next().unwrap();
+        finding.steps[0].command.clone()
+    };
+    let service = "https://db.shop.svc:443";
+    assert_eq!(
+        first_command(Supervisor::Helm, service),
+        "kubectl exec -n shop deployment/db-admin -- mainstayctl doctor \
+         --endpoints=https://${POD:?}.db-peers.shop.svc:2379"
+    );
+
+    let pod = "https://db-0.db-peers.shop.svc:2379";
+    assert!(first_command(Supervisor::Helm, pod).starts_with("kubectl describe "));
+    assert!(first_command(Supervisor::Systemd, service).starts_with("systemctl status "));
+}
+
+#[test]
 fn a_member_where_nobody_can_authenticate_is_only_cut_off_if_the_others_have_a_leader() {
     let mut facts = facts(|_, _, it| it.scrape = Scrape::parse("etcd_server_has_leader 0"));
     facts.now.members[2].status = Err(Silence { reason: String::new(), is_denied: false });
