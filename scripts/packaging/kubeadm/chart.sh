@@ -52,7 +52,7 @@ lose() {
 # replace_pods: deletes all pods, and waits until they are gone. kubectl's own wait can hang if a
 # pod returns under the same name (kubernetes/kubernetes#135562).
 replace_pods() {
-    pod_ids | tr ' ' '\n' >"$dir/old-pods"
+    pod_ids | tr ' ' '\n' | grep . >"$dir/old-pods" || return
     kn delete pods --all --wait=false && until_true 120 old_pods_are_gone
 }
 old_pods_are_gone() {
@@ -259,7 +259,11 @@ follow_log() {
     until_true 120 logged_command "$1" && on 1 bash -c "$(logged_command "$1") --yes ${*:2}"
 }
 # at_first_pod COMMAND: runs a command that the doctor has printed.
-at_first_pod() { on 1 env NAMESPACE=$namespace POD=mainstay-0 bash -c "$1"; }
+at_first_pod() {
+    on 1 env NAMESPACE=$namespace POD=mainstay-0 \
+        PEER_URLS="$(echo https://mainstay-{0,1,2}.mainstay-peers.$namespace.svc:2380 | tr ' ' ,)" \
+        bash -c "$1"
+}
 # advice WORDS COMMAND…: runs a doctor, and prints its first command with these words. A pipe would
 # fail, because the doctor exits with an error when it finds one.
 advice() { grep -m1 -oP '\$ \K.* '"$1"' .*' <<<"$("${@:2}" 2>&1)"; }
@@ -292,6 +296,9 @@ step_recovery() {
     recovers "the command in a blank member's log" kept follow_log mainstay-2
     must "they lose them again" eval 'lose 1 2 && sleep 20'
     recovers "the doctor's command" kept follow_doctor
+    must "they lose them, and the survivor restarts" eval 'lose 1 2 && sleep 5 &&
+        kn delete pod mainstay-0 --wait=false && sleep 20'
+    recovers "the doctor's command for a silent pod" kept follow_doctor
     must "all pods lose their volumes" eval 'lose 0 1 2 && sleep 20'
     like "the command asks before it begins empty" 'add --empty' "$(follow_log mainstay-1 2>&1)"
     recovers "the command with --empty" "" follow_log mainstay-1 --empty

@@ -88,12 +88,16 @@ pub(super) fn as_peer_in_pod(command: &str) -> String {
 }
 
 /// Returns the command with which the chart's admin pod examines a member by the name of its pod.
-/// Returns `None` unless `endpoint` names a Service, as `https://mainstay.store.svc:2379` does.
+/// Returns `None` unless `endpoint` names the members' Service, such as
+/// `https://mainstay.store.svc:2379`.
 pub(super) fn doctor_without_service(endpoint: &str) -> Option<String> {
     let (scheme, address) = endpoint.split_once("://")?;
     let (host, _port) = address.split_once(':')?;
     let labels: Vec<String> = host.strip_suffix(".svc")?.split('.').map(quoted).collect();
     let [service, namespace] = &labels[..] else { return None };
+    if service.ends_with("-peers") || service.ends_with("-replica") {
+        return None;
+    }
     let scheme = quoted(scheme);
     Some(format!(
         "kubectl exec -n {namespace} deployment/{service}-admin -- {NAME} doctor \

@@ -356,23 +356,21 @@ fn rejects_user(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
 /// Adds the finding for an endpoint that does not respond, while the member list is unknown.
 fn silent_endpoint(facts: &Facts, check: &mut Check, seen: &Seen, reason: &str) {
     let problem = format!("{} does not respond: {reason}.", seen.endpoint);
-    let finding = check.add(Error, runbook::ACCESS, problem);
-    if facts.supervisor == Some(Supervisor::Helm)
-        && let Some(command) = doctor_without_service(&seen.endpoint)
-    {
-        finding
-            .why("The Service leads only to ready pods, and without a quorum, none is ready.")
-            .step("Ask a member's pod directly, if possible one that has its data", command);
-        return;
-    }
+    let finding = check.add(Error, runbook::ACCESS, problem).why(
+        "The member is down or waits for a quorum, or this client has the wrong URL or \
+         certificates.",
+    );
     let advice = "Check --endpoints, --cacert, --cert and --key. Then look at the member";
-    finding
-        .why(
-            "The member is down or waits for a quorum, or this client has the wrong URL or \
-             certificates.",
-        )
-        .act(facts, seen, advice, Action::ShowStatus)
-        .act(facts, seen, "If it is down, start it", Action::Start);
+    finding.act(facts, seen, advice, Action::ShowStatus);
+    if facts.supervisor != Some(Supervisor::Helm) {
+        finding.act(facts, seen, "If it is down, start it", Action::Start);
+    } else if let Some(command) = doctor_without_service(&seen.endpoint) {
+        let advice = "If no pod is ready, the Service leads nowhere. Ask a pod that has its data";
+        finding.step(advice, command);
+    } else {
+        finding.act(facts, seen, "If it runs, its log says what it waits for", Action::ReadLog);
+        preview_recovery(facts, finding, seen, MAJORITY_IS_LOST, &[]);
+    }
 }
 
 /// Adds the finding for a listed member that does not respond.

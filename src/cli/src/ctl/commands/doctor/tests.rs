@@ -109,7 +109,7 @@ fn a_majority_out_of_reach_is_neither_stopped_nor_replaced() {
 
 #[test]
 fn a_service_without_ready_pods_is_bypassed() {
-    let first_command = |supervisor, endpoint: &str| {
+    let last_command = |supervisor, endpoint: &str| {
         let mut facts = facts(|_, _, _| {});
         facts.supervisor = Some(supervisor);
         facts.now.is_listed = false;
@@ -118,18 +118,20 @@ fn a_service_without_ready_pods_is_bypassed() {
         silence(&mut facts.now.members[0]);
         let Report(checks) = examine(&facts, &[]);
         let finding = checks.iter().flat_map(|it| &it.findings).next().unwrap();
-        finding.steps[0].command.clone()
+        finding.steps.last().unwrap().command.clone()
     };
     let service = "https://db.shop.svc:443";
     assert_eq!(
-        first_command(Supervisor::Helm, service),
+        last_command(Supervisor::Helm, service),
         "kubectl exec -n shop deployment/db-admin -- mainstayctl doctor \
          --endpoints=https://${POD:?}.db-peers.shop.svc:2379"
     );
+    assert!(last_command(Supervisor::Systemd, service).starts_with("systemctl start "));
 
-    let pod = "https://db-0.db-peers.shop.svc:2379";
-    assert!(first_command(Supervisor::Helm, pod).starts_with("kubectl describe "));
-    assert!(first_command(Supervisor::Systemd, service).starts_with("systemctl status "));
+    for other in ["https://db-0.db-peers.shop.svc:2379", "https://db-replica.shop.svc:2379"] {
+        let command = last_command(Supervisor::Helm, other);
+        assert!(command.contains(" recover --dry-run "), "{command}");
+    }
 }
 
 #[test]
