@@ -8,7 +8,7 @@ make_base() {
 }
 
 # make_stand_in VERSION DIR: makes localhost/etcd:VERSION, with DIR/etcd where the official image
-# has its server. Our builds of etcd are not static, but Mainstay's image has the C library.
+# has its server.
 make_stand_in() {
     buildah build --quiet --tag "localhost/etcd:$1" --file - "$2" \
         <<<$'FROM scratch\nCOPY etcd /usr/local/bin/'
