@@ -58,8 +58,11 @@ restore_points() {
         'metrics is_writer restorable_timestamp_seconds verified_timestamp_seconds status | sed -E "s/[0-9]{10}/1/g"'
     crash 11
     # An archiver deletes old objects when it starts, so we restart it until they are old enough.
-    soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval \
-        'archiver 1 --keep 3s --base-bytes 1; sleep 2; crash 11; status --verify'
+    # Each run is longer than the last, because a start can take several seconds on a busy machine.
+    local since=$SECONDS
+    soon_seconds=90 soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval \
+        'archiver 1 --keep 3s --base-bytes 1; sleep $((2 + (SECONDS - since) / 2)); crash 11
+        status --verify'
     equals --revision="$(revision)"
     soon "an archive that has stopped" 'ERROR +the archive has not grown.*exit 2' status \
         --max-lag 1s
