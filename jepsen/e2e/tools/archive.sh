@@ -6,6 +6,8 @@ set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 . "$repository/jepsen/harness/archive.sh"
 setup "$@"
+# Eleven cases run at once, and beside the rest of CI, an archiver starts slowly.
+soon_seconds=90
 
 # equals FLAG: restores the point that FLAG selects as an etcd backup, sets $restored to its
 # revision, and checks that its hash matches the cluster's at that revision.
@@ -60,7 +62,7 @@ restore_points() {
     # An archiver deletes old objects when it starts, so we restart it until they are old enough.
     # Each run is longer than the last, because a start can take several seconds on a busy machine.
     local since=$SECONDS
-    soon_seconds=90 soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval \
+    soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval \
         'archiver 1 --keep 3s --base-bytes 1; sleep $((2 + (SECONDS - since) / 2)); crash 11
         status --verify'
     equals --revision="$(revision)"
