@@ -1,6 +1,6 @@
 //! Shows a tree as YAML, which people know from kubectl.
 
-use mainstay_metrics::stats::units::printable;
+use mainstay_types::text::printable;
 use saphyr::{Scalar, Yaml, YamlEmitter};
 use serde_json::Value;
 

@@ -1,9 +1,12 @@
 //! The ids and numbers that several crates use. Each has its own type, so that an index cannot be
 //! mistaken for a revision. Their printed forms are short: `n1` for a node, `t3` for a term, `i42`
-//! for an index, and `r17` for a revision. This crate has no dependencies.
+//! for an index, and `r17` for a revision. [`text`] prints what users have typed. This crate has no
+//! dependencies.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod text;
 
 use std::fmt;
 

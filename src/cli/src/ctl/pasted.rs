@@ -2,6 +2,7 @@
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use mainstay_types::text::quoted;
 
 use super::cli::Args;
 
@@ -23,14 +24,4 @@ pub(super) fn access_flags(matches: &ArgMatches) -> String {
         flags += &format!(" --{name}={value}");
     }
     flags
-}
-
-/// Quotes a word for a shell, if necessary. Names and URLs come from the cluster, so they must not
-/// be able to inject anything into the commands that users paste.
-pub(super) fn quoted(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:,=@".contains(c))
-    {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', "'\\''"))
 }

@@ -98,7 +98,7 @@ impl Seen {
     pub(crate) fn name(&self) -> String {
         match self.member.name.as_str() {
             "" => self.id(),
-            name => units::printable(name),
+            name => mainstay_types::text::printable(name),
         }
     }
 
@@ -164,7 +164,10 @@ impl Seen {
     pub(crate) fn version(&self) -> Option<String> {
         let api = &self.status.as_ref().ok()?.version;
         let scrape = self.scrape()?;
-        Some(units::printable(&match scrape.by_label("mainstay_version", "version").pop_first() {
+        Some(mainstay_types::text::printable(&match scrape
+            .by_label("mainstay_version", "version")
+            .pop_first()
+        {
             Some((version, _)) => format!("Mainstay {version}"),
             None if scrape.is_mainstay() => "Mainstay".to_owned(),
             None => format!("etcd {api}"),
@@ -218,7 +221,7 @@ impl Probe {
         let Some((_, status)) = self.newest() else { return Vec::new() };
         let parse = |text: &String| {
             let field = |name| text.split_whitespace().find_map(|word| word.strip_prefix(name));
-            let kind = units::printable(field("alarm:")?);
+            let kind = mainstay_types::text::printable(field("alarm:")?);
             let id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
             Some(Alarm { kind, member_name: self.name_of(id) })
         };
@@ -547,6 +550,6 @@ impl From<Error> for Silence {
             Error::Deadline(None) => "no response in time",
             Error::Status(status) | Error::Authenticate(status) => status.message(),
         };
-        Self { reason: units::printable(reason), is_denied }
+        Self { reason: mainstay_types::text::printable(reason), is_denied }
     }
 }

@@ -18,8 +18,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstay_metrics::stats::units::printable;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use crate::{Content, ObjectKey, Title, decode, items, string};

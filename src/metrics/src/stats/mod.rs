@@ -127,7 +127,7 @@ impl Stats {
                 .by_label("mainstay_certificate_not_after_seconds", "flag")
                 .into_iter()
                 .filter(|(_, end)| *end < time.as_secs_f64())
-                .map(|(flag, _)| units::printable(flag))
+                .map(|(flag, _)| mainstay_types::text::printable(flag))
                 .collect(),
             elections: Elections::of(now, &change, time),
             absent_members: now.value("mainstay_initial_members_absent"),

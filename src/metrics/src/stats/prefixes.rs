@@ -147,7 +147,7 @@ impl Prefixes {
             }
             let is_rest = previous.is_some_and(|below| below.starts_with(prefix));
             previous = Some(prefix);
-            let prefix = match units::printable(&String::from_utf8_lossy(prefix)) {
+            let prefix = match mainstay_types::text::printable(&String::from_utf8_lossy(prefix)) {
                 text if text.is_empty() => "(other keys)".to_owned(),
                 text if is_rest => format!("{text} (rest)"),
                 text => text,

@@ -26,7 +26,7 @@ impl Repair {
     pub fn of(metrics: &Scrape) -> Option<Self> {
         let label = |name| {
             let (value, _) = metrics.by_label("mainstay_repair_info", name).pop_first()?;
-            Some(units::printable(value)).filter(|value| !value.is_empty())
+            Some(mainstay_types::text::printable(value)).filter(|value| !value.is_empty())
         };
         Some(Self {
             kind: label("kind")?,

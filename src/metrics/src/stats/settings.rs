@@ -1,7 +1,7 @@
 //! The settings that must be equal on all members, and what happens if they are not.
 
-use super::units::printable;
 use super::{Notice, Scrape};
+use mainstay_types::text::printable;
 
 /// The name of each flag, with the effect of a difference.
 pub const SHARED_SETTINGS: [(&str, &str); 16] = [

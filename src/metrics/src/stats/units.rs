@@ -71,16 +71,3 @@ pub fn p99(latency: Option<Latency>) -> String {
 pub fn mean(latency: Option<Latency>) -> String {
     latency.map_or(UNKNOWN.to_owned(), |latency| time(latency.mean))
 }
-
-/// Escapes the control characters in an untrusted string, because a terminal would interpret them.
-/// That includes Unicode's bidirectional overrides.
-pub fn printable(text: &str) -> String {
-    let shown = |c: char| {
-        if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
-            c.escape_default().to_string()
-        } else {
-            c.to_string()
-        }
-    };
-    text.chars().map(shown).collect()
-}

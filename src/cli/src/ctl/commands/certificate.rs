@@ -5,10 +5,10 @@ use std::path::Path;
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
 use mainstay_command::{Certificate, RevocationChange};
-use mainstay_metrics::stats::units::printable;
 use mainstay_net::tls::certificate_id;
 use mainstay_proto::admin::UpgradeStatusRequest;
 use mainstay_types::FormatLevel;
+use mainstay_types::text::printable;
 use serde_json::json;
 use x509_parser::pem::Pem;
 

@@ -1,7 +1,7 @@
 //! The results of `upgrade status` and `upgrade finalize`.
 
-use mainstay_metrics::stats::units::printable;
 use mainstay_proto::admin::{FinalizeUpgradeResponse, MemberLevels, UpgradeStatusResponse};
+use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use super::{Printable, Style};

@@ -168,7 +168,9 @@ pub(super) async fn acknowledge(shell: &Shell, matches: &ArgMatches) -> Outcome 
     let archive = archives::open(shell, matches.string("from"), true).await?;
     let depth = if matches.flag("verify") { Depth::All } else { Depth::Latest };
     let losses = archive.acknowledge(depth, &archives::scratch()).await.map_err(failed)?;
-    let lines = losses.iter().map(|loss| format!("Acknowledged: {}\n", units::printable(loss)));
+    let lines = losses
+        .iter()
+        .map(|loss| format!("Acknowledged: {}\n", mainstay_types::text::printable(loss)));
     let text = match (losses.is_empty(), depth) {
         (true, Depth::Latest) => {
             "No loss was found. --verify also reads the older objects.\n".to_owned()

@@ -90,7 +90,10 @@ fn text(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
     let cluster = if report.is_compared { "and the cluster" } else { "but not the cluster" };
     lines.push(("Checked", format!("{checked}, {cluster}")));
     for Problem { is_error, text } in &report.problems {
-        lines.push((if *is_error { "ERROR" } else { "WARNING" }, units::printable(text)));
+        lines.push((
+            if *is_error { "ERROR" } else { "WARNING" },
+            mainstay_types::text::printable(text),
+        ));
     }
     lines.iter().map(|(name, text)| format!("{name:12}{text}\n")).collect()
 }

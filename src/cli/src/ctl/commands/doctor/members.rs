@@ -152,7 +152,7 @@ fn repairs(facts: &Facts, check: &mut Check) {
 fn old_files(facts: &Facts, check: &mut Check, seen: &Seen) {
     let name = seen.name();
     let files = seen.scrape().and_then(|it| it.label("mainstay_etcd_files_info", None, "paths"));
-    if let Some(paths) = files.map(units::printable) {
+    if let Some(paths) = files.map(mainstay_types::text::printable) {
         check
             .add(Note, runbook::ETCD_FILES, format!("{name} keeps etcd's old files: {paths}."))
             .why("They hold old values until you delete them, or the member has run for a week.");
@@ -186,7 +186,7 @@ fn quarantined_folder(facts: &Facts, check: &mut Check, name: &str, scrape: &Scr
     } else {
         "It stays until you delete it. `mainstayutl snapshot export` reads it."
     };
-    let path = units::printable(path);
+    let path = mainstay_types::text::printable(path);
     let problem = format!("{name} has a quarantine (age {age}, revision {revision}): {path}.");
     check.add(Note, runbook::KEPT, problem).why(why);
 }
@@ -695,7 +695,7 @@ fn placement(facts: &Facts, check: &mut Check) {
         let count = equal.len();
         let tolerated_failures = (voters.len() - 1) / 2;
         if count > 1 && count > tolerated_failures {
-            let domain = units::printable(equal[0]);
+            let domain = mainstay_types::text::printable(equal[0]);
             let problem = format!("{count} of {} voters run on {domain}.", voters.len());
             check
                 .add(Warning, runbook::PLACEMENT, problem)

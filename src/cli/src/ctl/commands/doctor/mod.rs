@@ -35,12 +35,12 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
 use clap::{ArgMatches, Command};
+use mainstay_types::text::quoted;
 
 use self::facts::Facts;
 use self::report::{Check, Finding, Gap, Report, Severity};
 use crate::ctl::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};
 use crate::ctl::failure::Outcome;
-use crate::ctl::pasted::quoted;
 use crate::ctl::probe::metrics_flag;
 use crate::ctl::supervisor::Supervisor;
 use crate::ctl::{Shell, print};

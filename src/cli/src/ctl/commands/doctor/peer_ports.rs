@@ -66,7 +66,7 @@ pub(super) fn report(facts: &Facts, check: &mut Check) {
     let serves =
         |report: &Report| facts.now.responding().any(|(seen, _)| seen.member.id == report.member.0);
     for report in survey.reports.iter().filter(|it| !serves(it)) {
-        let name = units::printable(&report.name);
+        let name = mainstay_types::text::printable(&report.name);
         let problem = format!("{name} responds at its peer port, and {}.", holdings(report));
         if own.is_some_and(|own| has_later_writes(report, own)) {
             let problem = format!("{problem} It may have writes that {} lacks.", voter.name());

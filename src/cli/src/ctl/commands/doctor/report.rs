@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use mainstay_metrics::stats::units::printable;
+use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use super::Facts;

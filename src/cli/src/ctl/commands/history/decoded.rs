@@ -5,8 +5,9 @@ use clap::{ArgMatches, Command};
 use mainstay_kubernetes::{
     Author, Content, FieldChange, Object, ObjectKey, Title, author, decode, field_changes, yaml,
 };
-use mainstay_metrics::stats::units::{UNKNOWN, printable};
+use mainstay_metrics::stats::units::UNKNOWN;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use super::shown;

@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use clap::{ArgMatches, Command};
 use mainstay_archive::Change;
 use mainstay_kubernetes::{ObjectKey, is_probable};
-use mainstay_metrics::stats::units::{percent, printable};
+use mainstay_metrics::stats::units::percent;
 use mainstay_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use super::source::{Selection, Source};

@@ -22,10 +22,11 @@ use clap::{Arg, ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint, date};
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::rewind::Versions;
-use mainstay_metrics::stats::units::{UNKNOWN, printable};
+use mainstay_metrics::stats::units::UNKNOWN;
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use self::decoded::Step;

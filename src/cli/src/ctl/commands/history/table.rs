@@ -2,7 +2,7 @@
 
 use mainstay_kubernetes::Title;
 use mainstay_kubernetes::undelete::{Action, Entry};
-use mainstay_metrics::stats::units::printable;
+use mainstay_types::text::printable;
 
 use crate::ctl::text::columns;
 

@@ -292,7 +292,7 @@ async fn sample(
     while has_prefix || !writes.is_full() {
         let response = watch.next().await.map_err(|error| Silence::from(error).reason)?;
         if response.canceled {
-            return Err(units::printable(&response.cancel_reason));
+            return Err(mainstay_types::text::printable(&response.cancel_reason));
         }
         if response.created {
             first = response.header.map_or(0, |header| header.revision);

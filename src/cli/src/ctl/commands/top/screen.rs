@@ -88,7 +88,8 @@ fn summary(view: &View) -> Vec<Line<'static>> {
         None => "none".to_owned(),
     };
     let header = status.header.unwrap_or_default();
-    let version = newest.version().unwrap_or_else(|| units::printable(&status.version));
+    let version =
+        newest.version().unwrap_or_else(|| mainstay_types::text::printable(&status.version));
     vec![
         format!("{version}   cluster {:x}   {time}", header.cluster_id).into(),
         summary_line([
@@ -148,7 +149,7 @@ fn budget(view: &View) -> Line<'static> {
 
 fn heaviest(budget: &Budget) -> Option<String> {
     let heaviest = budget.heaviest.as_ref()?;
-    let client = shortened(&units::printable(&heaviest.client), 24);
+    let client = shortened(&mainstay_types::text::printable(&heaviest.client), 24);
     Some(format!("{client} ({})", units::bytes(heaviest.bytes)))
 }
 

@@ -9,12 +9,13 @@ use std::time::Duration;
 use clap::ArgMatches;
 use mainstay_archive::{RestorePoint, millis};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::quoted;
 use ring::digest::{SHA256, digest};
 
 use super::super::undo::{Header, UndoWriter, read_header};
 use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::pasted::{access_flags, quoted};
+use crate::ctl::pasted::access_flags;
 use crate::ctl::text::hex_digits;
 use crate::ctl::{NAME, Shell, print};
 

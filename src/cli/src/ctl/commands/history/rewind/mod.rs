@@ -17,8 +17,8 @@ use mainstay_archive::RestorePoint;
 use mainstay_kubernetes::ObjectKey;
 use mainstay_kubernetes::rewind::{self, Options, Plan, Versions};
 use mainstay_kubernetes::undelete::{Action, Entry};
-use mainstay_metrics::stats::units::printable;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::printable;
 
 use self::journal::Journal;
 use super::origin::{self, Origin};

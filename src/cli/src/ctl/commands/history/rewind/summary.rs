@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstay_kubernetes::undelete::{Action, Entry};
-use mainstay_metrics::stats::units::printable;
+use mainstay_types::text::printable;
 
 use super::super::du::prefix_of;
 use super::super::shown;

@@ -10,8 +10,8 @@ use mainstay_kubernetes::undelete::{
     namespace_key,
 };
 use mainstay_kubernetes::{DEFAULT_ROOT, decode, root_of};
-use mainstay_metrics::stats::units::printable;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::printable;
 
 use super::{Job, NOT_PUT_BACK, verdict};
 use crate::ctl::commands::history::source::{Selection, Source};
