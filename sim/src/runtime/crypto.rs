@@ -45,7 +45,7 @@ pub fn provider() -> CryptoProvider {
     CryptoProvider {
         kx_groups: vec![&XorKeyExchange],
         secure_random: &Seeded,
-        ..mainstay_runtime::ring_provider()
+        ..mainstay_runtime::crypto_provider()
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::fmt::{self, Write as _};
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
 use mainstay_runtime::DiskFile;
-use ring::digest::{self, SHA256};
 
 use super::HASH_BYTES;
 use super::page::{

@@ -65,7 +65,6 @@ mod memory;
 pub mod observe;
 pub mod parallel;
 mod process;
-pub mod secp521r1;
 pub mod swap;
 pub mod tokio;
 pub mod work;
@@ -222,7 +221,7 @@ pub trait System: Resolver + 'static {
 
     /// Returns the cryptography for TLS. In a simulation, its random numbers depend on the seed.
     fn cryptography(&self) -> CryptoProvider {
-        ring_provider()
+        crypto_provider()
     }
 
     /// Returns the address of this machine for connections to other networks, or `None` if there is
@@ -721,11 +720,10 @@ pub fn yield_now() -> impl Future<Output = ()> {
     })
 }
 
-/// Returns ring's cryptography for TLS, with random numbers from the kernel. A member uses
+/// Returns aws-lc's cryptography for TLS, with random numbers from the kernel. A member uses
 /// [`System::cryptography`] instead, which a simulation can seed.
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, as the manual says")]
-pub fn ring_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::aws_lc_rs::default_provider()
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ const UPLOAD_BYTES_PER_SECOND: u64 = 50_000;
 /// readable only by its owner.
 pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<dyn Bucket>> {
     // This fails only if a crypto provider is already installed, which is fine.
-    let _ = mainstay_runtime::ring_provider().install_default();
+    let _ = mainstay_runtime::crypto_provider().install_default();
     // Keep retries short: the archiver has its own, and an interactive user should see errors soon.
     let retry = RetryConfig {
         max_retries: 4,

@@ -22,7 +22,7 @@ fn try_all(bytes: &[u8]) -> Result<Content, FileError> {
 
 /// Adds the hash to a database, which makes it a backup.
 fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
-    let hash = ring::digest::digest(&ring::digest::SHA256, &bytes).as_ref().to_vec();
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &bytes).as_ref().to_vec();
     bytes.extend_from_slice(&hash);
     bytes
 }

@@ -231,7 +231,7 @@ pub(super) async fn handshake(
     for der in rustls_pki_types::pem::PemObject::pem_slice_iter(&pem) {
         roots.add(der.expect("PEM")).expect("a root");
     }
-    let provider = Arc::new(mainstay_runtime::ring_provider());
+    let provider = Arc::new(mainstay_runtime::crypto_provider());
     let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(platform()))
         .with_safe_default_protocol_versions()
         .expect("versions")

@@ -106,7 +106,7 @@ pub struct Platform {
 impl Platform {
     /// Takes the crypto provider and the wall clock from a runtime.
     pub fn of(runtime: &Runtime) -> Self {
-        let cryptography = Arc::new(mainstay_runtime::secp521r1::added_to(runtime.cryptography()));
+        let cryptography = Arc::new(runtime.cryptography());
         let runtime = runtime.clone();
         Self { wall: Arc::new(move || runtime.wall()), cryptography, bundles: Arc::default() }
     }

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{self, SHA256};
 use clap::{ArgMatches, Command};
 use mainstay_proto::etcdserverpb::SnapshotResponse;
 use mainstay_runtime::{DiskFile, Instant, OpenMode, timeout};
-use ring::digest::{self, SHA256};
 
 use crate::ctl::cli::{Args, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};

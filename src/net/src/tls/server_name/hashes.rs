@@ -22,7 +22,7 @@ pub(in crate::tls) fn provider(usual: &CryptoProvider) -> CryptoProvider {
 /// The twins of ring's suites, which every runtime uses. They are leaked, because rustls needs
 /// `'static` references.
 static SUITES: LazyLock<Vec<SupportedCipherSuite>> =
-    LazyLock::new(|| rustls::crypto::ring::ALL_CIPHER_SUITES.iter().map(unmasking).collect());
+    LazyLock::new(|| rustls::crypto::aws_lc_rs::ALL_CIPHER_SUITES.iter().map(unmasking).collect());
 
 fn unmasking(suite: &SupportedCipherSuite) -> SupportedCipherSuite {
     let common = |usual: &CipherSuiteCommon| CipherSuiteCommon {

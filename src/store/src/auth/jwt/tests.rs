@@ -1,6 +1,5 @@
 //! Checks that every method signs and verifies, and that no other token is accepted.
 
-use mainstay_runtime::secp521r1;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
 
 use super::*;
@@ -18,7 +17,7 @@ const METHODS: [&str; 13] = [
 ];
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(secp521r1::added_to(mainstay_runtime::ring_provider()))
+    Arc::new(mainstay_runtime::crypto_provider())
 }
 
 /// Returns the private and the public key, each in a PEM file.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
 use mainstay_etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
 use mainstay_proto::{etcdserverpb, leasepb};
@@ -10,7 +11,6 @@ use mainstay_runtime::buggify;
 use mainstay_storage::{Table, View};
 use mainstay_types::{LogPosition, Revision};
 use prost::Message;
-use ring::digest::{self, SHA256};
 
 use super::{NAME_BYTES_MAX, STORAGE_VERSION};
 use crate::cluster::{Alarms, Membership, Version};

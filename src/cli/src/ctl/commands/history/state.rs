@@ -7,13 +7,13 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use mainstay_client::Client;
 use mainstay_kubernetes::rewind::Versions;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
-use ring::digest::{SHA256, digest};
 
 use super::backups::Backup;
 use super::source::{Meter, Selection, explained, server_pages, server_values};

@@ -23,7 +23,7 @@ fn account_file(name: &str) -> Outcome<String> {
 impl Api {
     pub(super) fn of_pod() -> Outcome<Self> {
         // This fails only if a provider is installed already.
-        let _ = mainstay_runtime::ring_provider().install_default();
+        let _ = mainstay_runtime::crypto_provider().install_default();
         let roots = Certificate::from_pem_bundle(account_file("ca.crt")?.as_bytes());
         let client = Client::builder().tls_certs_only(roots.map_err(failed)?).no_proxy();
         let [host, port] = ["HOST", "PORT"]

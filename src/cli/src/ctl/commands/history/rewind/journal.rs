@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use clap::ArgMatches;
 use mainstay_archive::{RestorePoint, millis};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::text::quoted;
-use ring::digest::{SHA256, digest};
 
 use super::super::undo::{Header, UndoWriter, read_header};
 use crate::ctl::cli::Args;
