@@ -2,24 +2,24 @@
 //!
 //! The file replaces all other sources. etcd then ignores the environment and the other flags, and
 //! so does this server. It only warns of unknown keys, because old files contain keys of removed
-//! features.
+//! features. `dropped` has the exceptions to both rules.
 //!
 //! Most keys have the name of their flag. The settings for TLS, sockets and discovery are in
 //! sections of their own ([`place`]). A duration is a number of nanoseconds, or unlike in etcd, a
 //! text such as `1h`. A list of URLs is one string with commas, but a list of names is a YAML list.
 //!
-//! The crate saphyr parses YAML 1.2. etcd's parser also accepts the booleans of YAML 1.1, such as
-//! `yes` and `on`, and it accepts a number or a boolean where a string is needed. This module does
-//! the same.
+//! As in etcd, keys may have any letter case, and a boolean may be `yes` or `on`. We also accept a
+//! number or a boolean where a string is needed.
 
-use std::io;
+use std::io::{self, Read as _};
 
-use saphyr::{LoadableYamlNode, Scalar, Yaml};
+use serde_json::Value;
 
 use super::flags::{FLAGS, Flag, OURS, Slot, VALUES_NOT_FOR_ETCD, find};
-use super::goflag::{parse_duration, quote};
+use super::goflag::{parse_duration, parse_int, quote};
 use super::legacy;
 use super::raw::{DROP_V2_KEYS, Raw};
+use super::yaml::{self, Scalars};
 
 /// A member that restarts itself passes the text of its file on in this variable. The file may have
 /// been edited, and only an operator's restart may put that into effect.
@@ -28,6 +28,9 @@ pub const LOADED_FILE: &str = "MAINSTAY_LOADED_CONFIG_FILE";
 /// A member that restarts itself sets this variable to the name of its process. Settings that act
 /// once, such as `--force-new-cluster`, then have no effect.
 pub const RESTARTED: &str = "MAINSTAY_RESTARTED";
+
+/// The name for the one setting that has a key but no flag.
+pub(super) const CLIENT_ALLOWED_CN: &str = "client-cert-allowed-cn";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rejection {
@@ -43,38 +46,36 @@ impl From<String> for Rejection {
     }
 }
 
-pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
-    let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
+/// Returns the text of the file at `path`.
+pub(super) fn load(path: &str) -> Result<String, Rejection> {
+    let mut text = String::new();
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(yaml::BYTES_MAX as u64 + 1).read_to_string(&mut text));
+    let length = read.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => format!("open {path}: no such file or directory"),
         io::ErrorKind::PermissionDenied => format!("open {path}: permission denied"),
         io::ErrorKind::IsADirectory => format!("read {path}: is a directory"),
         _ => format!("read {path}: {error}"),
     })?;
-    parse(&text)
+    if length > yaml::BYTES_MAX {
+        return Err(format!("read {path}: it has more than {} bytes", yaml::BYTES_MAX).into());
+    }
+    Ok(text)
 }
 
-/// Returns the configuration file `text` with other values for some top-level keys, or `None` if it
-/// has an unusual form. A value is in YAML's flow style, and `None` removes its key.
-///
-/// It edits the text, because etcd reads `yes` and `"yes"` differently.
-pub fn with_overrides(text: &str, overrides: &[(&str, Option<String>)]) -> Option<String> {
-    let mut text = text.to_owned();
-    let mut pairs = Vec::new();
-    for (key, value) in overrides {
-        text = without_key(&text, key);
-        pairs.extend(value.as_ref().map(|value| format!("{key}: {value}")));
-    }
-
-    let before = top_level_keys(&text)?;
-    if overrides.iter().any(|(key, _)| before.iter().any(|it| it == key)) {
+/// Returns a file that means to etcd what `text` does, but with other values for some top-level
+/// keys. Null removes a key. Returns `None` if `text` is no YAML mapping.
+pub fn with_overrides(text: &str, overrides: &[(&str, Value)]) -> Option<String> {
+    let Value::Object(mut settings) = yaml::parse(text, Scalars::AsInEtcd).ok()?.root else {
         return None;
+    };
+    for (key, value) in overrides {
+        settings.retain(|written, _| written.to_lowercase() != *key);
+        if !value.is_null() {
+            settings.insert((*key).to_owned(), value.clone());
+        }
     }
-    let as_block = format!("{text}\n{}", pairs.join("\n"));
-    let as_json = text.replacen('{', &format!("{{{}, ", pairs.join(", ")), 1);
-    let wanted = before.len() + pairs.len();
-    [as_block, as_json]
-        .into_iter()
-        .find(|it| top_level_keys(it).is_some_and(|it| it.len() == wanted))
+    Some(Value::Object(settings).to_string())
 }
 
 /// Returns the keys of the configuration file `text` that have one of the [`VALUES_NOT_FOR_ETCD`].
@@ -97,68 +98,72 @@ pub fn check_file(text: &str) -> Result<(), String> {
     }
 }
 
-/// Renames `key`, so that etcd ignores it. The same word within a value stays.
-fn without_key(text: &str, key: &str) -> String {
-    let mut edited = text.to_owned();
-    for (at, _) in text.rmatch_indices(key) {
-        let before = text[..at].trim_end_matches(['"', '\'', ' ', '\t']);
-        let after = text[at + key.len()..].trim_start_matches(['"', '\'', ' ', '\t']);
-        if (before.is_empty() || before.ends_with(['\n', '{', ','])) && after.starts_with(':') {
-            edited.insert_str(at, "old-");
-        }
-    }
-    edited
-}
-
-/// Returns the keys that the server would read, or `None` if `text` is no YAML mapping.
+/// Returns the keys that the server would read, in lower case, or `None` if `text` is no YAML
+/// mapping.
 pub fn top_level_keys(text: &str) -> Option<Vec<String>> {
-    let documents = Yaml::load_from_str(text).ok()?;
-    let keys = documents.first()?.as_mapping()?.keys();
-    Some(keys.map(|it| it.as_str().unwrap_or_default().to_owned()).collect())
+    let root = yaml::parse(text, Scalars::AsTyped).ok()?.root;
+    Some(root.as_object()?.keys().map(|key| key.to_lowercase()).collect())
 }
 
 /// Parses the content of a configuration file. Settings that it does not contain keep their
 /// defaults.
 pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
-    let documents = Yaml::load_from_str(text)
-        .map_err(|error| format!("error converting YAML to JSON: yaml: {error}"))?;
+    settings(&read(text)?)
+}
+
+pub(super) fn read(text: &str) -> Result<yaml::File, Rejection> {
+    let file = yaml::parse(text, Scalars::AsTyped);
+    file.map_err(|error| format!("error converting YAML to JSON: yaml: {error}").into())
+}
+
+pub(super) fn settings(file: &yaml::File) -> Result<Raw, Rejection> {
+    let root = &yaml::folded(&file.root);
+    if !root.is_object() && !root.is_null() {
+        let why = "json: cannot unmarshal string into Go value of type embed.configYAML";
+        return Err(format!("error unmarshaling JSON: while decoding JSON: {why}").into());
+    }
     let mut raw = Raw::default();
     // With a configuration file, etcd does not require advertised client URLs, and falls back to
     // their default. Mark them as given, so that validation passes.
     raw.given.insert("advertise-client-urls");
-    let Some(root) = documents.first() else { return Ok(raw) };
-    if !matches!(root, Yaml::Mapping(_) | Yaml::Value(Scalar::Null)) {
-        let why = "json: cannot unmarshal string into Go value of type embed.configYAML";
-        return Err(format!("error unmarshaling JSON: while decoding JSON: {why}").into());
-    }
 
     apply_legacy(&mut raw, root)?;
-    for flag in FLAGS {
-        let Some(keys) = place(flag.name) else { continue };
-        let value = keys.iter().try_fold(root, |value, key| value.as_mapping_get(key));
-        if let Some(value) = value {
-            apply(&mut raw, flag, &keys.join("."), value)?;
+    for (flag, keys) in places() {
+        let Some(value) = lookup(root, &keys)? else { continue };
+        let key = keys.join(".");
+        if let Some(flag) = find(flag) {
+            apply(&mut raw, flag, &key, value)?;
+        } else {
+            raw.client_cert_allowed_cn =
+                texts(value).ok_or_else(|| mismatch(value, &key, "[]string"))?;
         }
     }
-    raw.unknown_keys = unknown_keys(root);
-
-    // This key has no corresponding flag, so the loop over `FLAGS` has not read it.
-    let key = "client-transport-security.allowed-cn";
-    let names = key.split('.').try_fold(root, |value, key| value.as_mapping_get(key));
-    if let Some(names) = names.filter(|names| !is_null(names)) {
-        let names = texts(names).ok_or_else(|| mismatch(names, key, "[]string"))?;
-        raw.client_cert_allowed_cn = names;
-    }
+    let mut known = Vec::from_iter(places().map(|(_, keys)| keys));
+    known.extend(legacy::names().map(|name| vec![name]));
+    raw.unknown_keys = unknown_keys(root, &[], &known);
     if raw.self_signed_cert_validity == 0 {
         raw.self_signed_cert_validity = 1;
     }
     Ok(raw)
 }
 
+/// Returns the value at the end of `keys`. Fails if a section on the way is no mapping.
+fn lookup<'a>(root: &'a Value, keys: &[&str]) -> Result<Option<&'a Value>, String> {
+    let mut value = root;
+    for (depth, key) in keys.iter().enumerate() {
+        if depth > 0 && !value.is_object() {
+            return Err(mismatch(value, &keys[..depth].join("."), "object"));
+        }
+        let Some(below) = value.get(key) else { return Ok(None) };
+        value = below;
+    }
+    Ok(Some(value))
+}
+
 /// Applies the settings that only an older etcd has.
-fn apply_legacy(raw: &mut Raw, root: &Yaml<'_>) -> Result<(), Rejection> {
+fn apply_legacy(raw: &mut Raw, root: &Value) -> Result<(), Rejection> {
     for name in legacy::names() {
-        let Some(value) = root.as_mapping_get(name).filter(|it| !is_null(it)) else { continue };
+        let Some(value) = root.get(name) else { continue };
         if let Some(flag) = legacy::successor(name) {
             apply(raw, flag, name, value)?;
             raw.given.insert(name);
@@ -170,14 +175,29 @@ fn apply_legacy(raw: &mut Raw, root: &Yaml<'_>) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Returns the top-level keys that belong to no setting.
-fn unknown_keys(root: &Yaml<'_>) -> Vec<String> {
-    let keys = root.as_mapping().into_iter().flatten().filter_map(|(key, _)| key.as_str());
-    let is_known = |key: &str| {
-        legacy::names().any(|name| name == key)
-            || FLAGS.iter().any(|flag| place(flag.name).is_some_and(|keys| keys[0] == key))
-    };
-    keys.filter(|key| !is_known(key)).map(str::to_owned).collect()
+/// Returns the keys in the `section` at `path` that lead to none of the `known` places.
+fn unknown_keys(section: &Value, path: &[&str], known: &[Vec<&str>]) -> Vec<String> {
+    let mut unknown = Vec::new();
+    for (key, value) in section.as_object().into_iter().flatten() {
+        let path = [path, &[key]].concat();
+        match known.iter().find(|place| place.starts_with(&path)) {
+            Some(place) if *place == path => {}
+            Some(_) => unknown.extend(unknown_keys(value, &path, known)),
+            None => unknown.push(path.join(".")),
+        }
+    }
+    unknown
+}
+
+/// Returns each setting with each of its places in the file. A later place overrides an earlier one.
+fn places() -> impl Iterator<Item = (&'static str, Vec<&'static str>)> {
+    // etcd has no key for revocation lists, but reads them under the names of its Go fields.
+    let go_fields = [
+        ("client-crl-file", vec!["clienttlsinfo", "crlfile"]),
+        ("peer-crl-file", vec!["peertlsinfo", "crlfile"]),
+    ];
+    let names = FLAGS.iter().map(|flag| flag.name).chain([CLIENT_ALLOWED_CN]);
+    go_fields.into_iter().chain(names.filter_map(|name| Some((name, place(name)?))))
 }
 
 /// Returns the path of YAML keys for a flag, or `None` if the file cannot set that flag.
@@ -195,6 +215,7 @@ pub(super) fn place(flag: &'static str) -> Option<Vec<&'static str>> {
         "client-cert-allowed-hostname" => {
             Some(vec!["client-transport-security", "allowed-hostname"])
         }
+        CLIENT_ALLOWED_CN => Some(vec!["client-transport-security", "allowed-cn"]),
         "peer-cert-names-member" => Some(vec![flag]),
         "peer-cert-allowed-cn" => Some(vec!["peer-transport-security", "allowed-cn"]),
         "peer-cert-allowed-hostname" => Some(vec!["peer-transport-security", "allowed-hostname"]),
@@ -220,11 +241,8 @@ pub(super) fn place(flag: &'static str) -> Option<Vec<&'static str>> {
     }
 }
 
-/// Sets `flag` from a YAML `value`, unless that is null. `key` is the YAML path, for errors.
-fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), Rejection> {
-    if is_null(value) {
-        return Ok(());
-    }
+/// Sets `flag` from a YAML `value`. `key` is the YAML path, for errors.
+fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Value) -> Result<(), Rejection> {
     let is_ours = OURS.split_whitespace().any(|it| it == flag.name);
     let wrong = |kind| if is_ours { expected(key, flag.slot) } else { mismatch(value, key, kind) };
     let integer = integer(value);
@@ -232,8 +250,9 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
         Slot::Forgotten => return Ok(()),
         Slot::Bool(at) => *at(raw) = boolean(value).ok_or_else(|| wrong("bool"))?,
         Slot::Duration(at) => {
+            let nanoseconds = integer.and_then(|it| i64::try_from(it).ok());
             let with_unit = || parse_duration(value.as_str()?).ok();
-            *at(raw) = integer.or_else(with_unit).ok_or_else(|| wrong("time.Duration"))?;
+            *at(raw) = nanoseconds.or_else(with_unit).ok_or_else(|| wrong("time.Duration"))?;
         }
         Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) => {
             let kind = if matches!(flag.slot, Slot::Int(_)) { "int" } else { "uint" };
@@ -266,49 +285,41 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
     Ok(())
 }
 
-fn is_null(value: &Yaml<'_>) -> bool {
-    matches!(value, Yaml::Value(Scalar::Null))
-}
-
 /// Reads a boolean. Like etcd, it also accepts the YAML 1.1 spellings, such as `yes` and `off`.
-fn boolean(value: &Yaml<'_>) -> Option<bool> {
-    match value {
-        Yaml::Value(Scalar::Boolean(value)) => Some(*value),
-        Yaml::Value(Scalar::String(text)) => match text.to_lowercase().as_str() {
-            "y" | "yes" | "on" => Some(true),
-            "n" | "no" | "off" => Some(false),
-            _ => None,
-        },
+fn boolean(value: &Value) -> Option<bool> {
+    value.as_bool().or_else(|| match value.as_str()?.to_lowercase().as_str() {
+        "y" | "yes" | "on" => Some(true),
+        "n" | "no" | "off" => Some(false),
         _ => None,
-    }
+    })
 }
 
-/// Reads a whole number. Like etcd, it also accepts `8_000_000_000`, and `8e+09`, which Helm makes
-/// of a large number.
-fn integer(value: &Yaml<'_>) -> Option<i64> {
+/// Reads a whole number. Like etcd, it also accepts `8_000_000_000`, the octal `0644`, and `8e+09`,
+/// which Helm makes of a large number.
+fn integer(value: &Value) -> Option<i128> {
     match value {
-        Yaml::Value(Scalar::Integer(number)) => Some(*number),
-        Yaml::Value(Scalar::FloatingPoint(number)) => number.to_string().parse().ok(),
-        Yaml::Value(Scalar::String(text)) if text.contains('_') => {
-            text.replace('_', "").parse().ok()
+        Value::Number(_) => text(value)?.parse().ok(),
+        Value::String(text) if text.contains('_') || text.starts_with('0') => {
+            let digits = text.replace('_', "");
+            parse_int(&digits).map(i128::from).ok().or_else(|| digits.parse().ok())
         }
         _ => None,
     }
 }
 
-/// Reads a string. Like etcd, it also accepts a number or a boolean.
-fn text(value: &Yaml<'_>) -> Option<String> {
+/// Reads a string, or writes a number or a boolean as one.
+pub(super) fn text(value: &Value) -> Option<String> {
     match value {
-        Yaml::Value(Scalar::Boolean(value)) => Some(value.to_string()),
-        Yaml::Value(Scalar::Integer(value)) => Some(value.to_string()),
-        Yaml::Value(Scalar::FloatingPoint(value)) => Some(value.to_string()),
-        Yaml::Value(Scalar::String(text)) => Some(text.clone().into_owned()),
+        Value::Bool(value) => Some(value.to_string()),
+        Value::Number(number) if number.is_f64() => number.as_f64().map(|it| it.to_string()),
+        Value::Number(number) => Some(number.to_string()),
+        Value::String(text) => Some(text.clone()),
         _ => None,
     }
 }
 
-fn texts(value: &Yaml<'_>) -> Option<Vec<String>> {
-    value.as_sequence()?.iter().map(text).collect()
+fn texts(value: &Value) -> Option<Vec<String>> {
+    value.as_array()?.iter().map(text).collect()
 }
 
 /// Returns the message for a value of the wrong type in a setting that etcd does not have.
@@ -325,13 +336,12 @@ fn expected(key: &str, slot: Slot) -> String {
 
 /// Returns etcd's message for a value of the wrong type. The message contains Go type names from
 /// etcd's source, and tools match it.
-fn mismatch(value: &Yaml<'_>, key: &str, kind: &str) -> String {
+fn mismatch(value: &Value, key: &str, kind: &str) -> String {
     let found = match value {
-        Yaml::Value(Scalar::Boolean(_)) => "bool".to_owned(),
-        Yaml::Value(Scalar::Integer(number)) => format!("number {number}"),
-        Yaml::Value(Scalar::FloatingPoint(number)) => format!("number {number}"),
-        Yaml::Sequence(_) => "array".to_owned(),
-        Yaml::Mapping(_) => "object".to_owned(),
+        Value::Bool(_) => "bool".to_owned(),
+        Value::Number(number) => format!("number {number}"),
+        Value::Array(_) => "array".to_owned(),
+        Value::Object(_) => "object".to_owned(),
         _ => "string".to_owned(),
     };
     format!(

@@ -6,8 +6,9 @@
 //! is accepted and ignored could leave a cluster unprotected. To make a flag work, add a field to
 //! [`Config`](super::Config), fill it in `resolve.rs`, and name it in the flag's row.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::environment::variable;
 use super::features::FeatureGates;
 use super::goflag::{self, Nanoseconds, NotANumber};
 use super::logline::LogLine;
@@ -157,26 +158,54 @@ pub const VALUES_NOT_FOR_ETCD: [(&str, &str); 3] = [
 
 /// Returns the valid arguments `args` in a form that etcd accepts for a member with data.
 pub fn for_etcd(args: &[String]) -> Vec<String> {
-    struct Kept(Vec<String>);
-    impl goflag::Flags for Kept {
+    let Some(mut flags) = given(args) else { return args.to_vec() };
+    flags.retain(|(name, value)| {
+        !OURS.split_whitespace().any(|it| it == name)
+            && !VALUES_NOT_FOR_ETCD.contains(&(name, value))
+    });
+    flags.iter().map(|(name, value)| format!("--{name}={value}")).collect()
+}
+
+/// Returns the name and the value of each flag in `args`, or `None` if their syntax is wrong.
+pub(super) fn given(args: &[String]) -> Option<Vec<(String, String)>> {
+    struct Given(Vec<(String, String)>);
+    impl goflag::Flags for Given {
         fn is_boolean(&self, name: &str) -> Option<bool> {
             Raw::default().is_boolean(name)
         }
 
         fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
-            let is_ours = OURS.split_whitespace().any(|it| it == name)
-                || VALUES_NOT_FOR_ETCD.contains(&(name, value));
-            if !is_ours {
-                self.0.push(format!("--{name}={value}"));
-            }
+            self.0.push((name.to_owned(), value.to_owned()));
             Ok(())
         }
     }
-    let mut kept = Kept(Vec::new());
-    match goflag::cut(args, &mut kept) {
-        Ok(_) => kept.0,
-        Err(_) => args.to_vec(),
+    let mut given = Given(Vec::new());
+    goflag::cut(args, &mut given).ok()?;
+    Some(given.0)
+}
+
+/// Returns the flags of the `command_line`, and the variables, whose values the `file` does not have.
+pub(super) fn overruled(
+    command_line: &Raw,
+    env: &BTreeMap<String, String>,
+    file: &Raw,
+) -> Vec<String> {
+    let mut overruled = Vec::new();
+    for flag in FLAGS.iter().filter(|it| !matches!(it.name, "config-file" | "version")) {
+        let differs = |other: &Raw| flag.slot.print(other) != flag.slot.print(file);
+        if command_line.given.contains(flag.name) && differs(command_line) {
+            overruled.push(format!("--{}", flag.name));
+        }
+        let name = variable(flag.name);
+        if let Some(value) = env.get(&name).filter(|it| !it.is_empty()) {
+            let mut from_variable = Raw::default();
+            let is_valid = flag.slot.set(&mut from_variable, value).is_ok();
+            if !is_valid || differs(&from_variable) {
+                overruled.push(name);
+            }
+        }
     }
+    overruled
 }
 
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
@@ -333,7 +362,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("from-snapshot", MEMBER, Text(|r| &mut r.from_snapshot), Fills("from_snapshot"),
         "Like --from-archive, for a backup file. A --founder waits for it. Needs mainstayutl."),
     flag("backup-dir", MEMBER, Text(|r| &mut r.backup_dir), Fills("backups"),
-        "Save and verify backups in this directory, which must be outside --data-dir."),
+        "Save and verify backups in this local directory, which must be outside --data-dir."),
     flag("backup-interval", MEMBER, Duration(|r| &mut r.backup_interval), Fills("backups"),
         "The time between two backups in --backup-dir."),
     flag("backup-count", MEMBER, Uint32(|r| &mut r.backup_count), Fills("backups"),
@@ -501,7 +530,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "File with the key of --client-cert-file."),
     flag("client-cert-auth", SECURITY, Bool(|r| &mut r.client_cert_auth),
         Fills("client_tls.client_cert_auth"),
-        "Require certificates from clients, and take the common name as the name of the user."),
+        "Require certificates of --trusted-ca-file from clients, and take the common name as the \
+         name of the user."),
     flag("client-crl-file", SECURITY, Text(|r| &mut r.client_crl_file),
         Fills("client_tls.crl_file"),
         "File with the revoked certificates of clients, in DER or PEM format."),
@@ -526,7 +556,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "File with the key of --peer-client-cert-file."),
     flag("peer-client-cert-auth", SECURITY, Bool(|r| &mut r.peer_client_cert_auth),
         Fills("peer_tls.client_cert_auth"),
-        "Require certificates from the other members."),
+        "Require certificates of --peer-trusted-ca-file from the other members."),
     flag("peer-trusted-ca-file", SECURITY, Text(|r| &mut r.peer_trusted_ca_file),
         Fills("peer_tls.trusted_ca_file"),
         "File with the CAs that sign the certificates of members."),
@@ -562,9 +592,10 @@ pub(super) const FLAGS: &[Flag] = &[
         Fills("client_tls.max_version"),
         "Newest accepted version of TLS: TLS1.2, TLS1.3, or without a value the newest known."),
     flag("cors", SECURITY, Urls(|r| &mut r.cors), Fills("cors"),
-        "Origins from which browsers may send requests; * allows all."),
+        "Further origins whose web pages may send requests; * allows all."),
     flag("host-whitelist", SECURITY, Set(|r| &mut r.host_whitelist), Fills("host_whitelist"),
-        "Host names that requests without TLS may address; * allows all."),
+        "Host names that requests without TLS may address; * allows all. Without it, only web \
+         pages are restricted."),
     flag("auth-token", AUTH, Text(|r| &mut r.auth_token), Fills("auth_token"),
         "Type of the authentication tokens: simple, or jwt with its options."),
     flag("bcrypt-cost", AUTH, Uint(|r| &mut r.bcrypt_cost), Fills("bcrypt_cost"),

@@ -18,6 +18,8 @@
 //!   above overrides it.
 //! - `validate` then compares the settings with one another, `resolve` fills in the defaults, and
 //!   `flags` warns about settings that have no effect.
+//! - `dropped` finds the ignored settings that would have kept somebody out. They are no error
+//!   here, because etcd may still run with them, and tools read such files too.
 //!
 //! Invariants:
 //! - The syntax, the messages and the exit codes are those of etcd, so that operators need not
@@ -38,6 +40,7 @@
 
 mod bootstrap;
 pub mod cli;
+mod dropped;
 mod environment;
 mod features;
 mod file;
@@ -54,6 +57,7 @@ mod settings;
 mod tests;
 mod url;
 mod validate;
+mod yaml;
 
 use std::collections::BTreeMap;
 
@@ -171,6 +175,8 @@ pub fn parse_for(
     {
         raw.set("config-file", file).expect("the flag takes any string");
     }
+    let flags = flags::given(args.get(1..).unwrap_or_default()).unwrap_or_default();
+    let mut written = yaml::File::default();
     if raw.config_file.is_empty() {
         match environment::apply(&mut raw, env, &mut log) {
             Ok(()) => {}
@@ -182,8 +188,8 @@ pub fn parse_for(
             }
         }
     } else {
-        raw = match read_file(raw.config_file, env, &mut log) {
-            Ok(raw) => raw,
+        (raw, written) = match read_file(&raw, env, &mut log) {
+            Ok(read) => read,
             Err(file::Rejection::Verify(text)) => {
                 return Err(reject(args, log, &early, text.into()));
             }
@@ -212,22 +218,26 @@ pub fn parse_for(
     match resolve::resolve(&raw, &logging, &mut log) {
         Ok(mut config) => {
             config.chart_pod = environment::chart_pod(env);
+            config.dropped_restrictions = dropped::restrictions(&raw, &flags, env, &written);
             Ok(Parsed { config, log: shown(log, logging.level) })
         }
         Err(error) => Err(reject(args, log, &logging, error)),
     }
 }
 
-/// Returns the settings of the configuration file at `path`, or of its text in [`LOADED_FILE`].
+/// Reads the configuration file that the `command_line` names, or its text in [`LOADED_FILE`].
+/// Returns its settings, and what was written in it.
 fn read_file(
-    path: String,
+    command_line: &Raw,
     env: &BTreeMap<String, String>,
     log: &mut Vec<LogLine>,
-) -> Result<Raw, file::Rejection> {
-    let mut raw = match env.get(LOADED_FILE) {
-        Some(text) => file::parse(text)?,
-        None => file::load(&path)?,
+) -> Result<(Raw, yaml::File), file::Rejection> {
+    let path = command_line.config_file.clone();
+    let written = match env.get(LOADED_FILE) {
+        Some(text) => file::read(text)?,
+        None => file::read(&file::load(&path)?)?,
     };
+    let mut raw = file::settings(&written)?;
     raw.config_file.clone_from(&path);
 
     let text = "loaded server configuration, other configuration command line flags and \
@@ -237,7 +247,12 @@ fn read_file(
         let keys = vec![("keys", raw.unknown_keys.clone().into())];
         log.push(LogLine::warn("ignoring unknown keys in the configuration file", keys));
     }
-    Ok(raw)
+    let ignored = flags::overruled(command_line, env, &raw);
+    if !ignored.is_empty() {
+        let settings = vec![("settings", ignored.into())];
+        log.push(LogLine::warn("ignoring settings beside the configuration file", settings));
+    }
+    Ok((raw, written))
 }
 
 /// Returns the line that etcd logs at every start and before every error. Secrets are hidden in it.

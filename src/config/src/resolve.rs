@@ -338,6 +338,7 @@ fn assemble(
         }),
         failure_domain: raw.failure_domain.clone(),
         chart_pod: None,
+        dropped_restrictions: Vec::new(),
         auto_defrag: raw.auto_defrag,
         auto_repair: raw.auto_repair,
         read_replica: raw.read_replica,

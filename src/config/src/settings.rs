@@ -72,7 +72,7 @@ pub struct Config {
 
     /// Whether this member serves the gRPC API as JSON over HTTP as well.
     pub enable_grpc_gateway: bool,
-    /// The origins of web pages that may use this member. `*` stands for all.
+    /// The further origins whose web pages may use this member. `*` stands for all.
     pub cors: BTreeSet<String>,
     /// The host names that HTTP requests without TLS may address. `*` stands for all.
     pub host_whitelist: BTreeSet<String>,
@@ -187,6 +187,9 @@ pub struct Config {
     pub switch_port_offset: u32,
     /// The `--config-file` that the settings come from.
     pub file: Option<String>,
+    /// An error message for each setting that would have kept somebody out, but has no effect.
+    /// Mainstay must not serve while there is one.
+    pub dropped_restrictions: Vec<String>,
     /// The interval at which the member checks its store and WAL for damage. `None` means never.
     pub scrub_interval: Option<Duration>,
     /// The interval at which the members compare the hashes of their compactions, if the feature

@@ -233,6 +233,8 @@ fn check_own_features(raw: &Raw) -> Result<(), String> {
         let text = "--backup-count must be at least 1, and --backup-interval at least 1s";
         return Err(text.to_owned());
     }
+    check_local("backup-dir", &raw.backup_dir, "For a bucket, use `mainstayctl archive run`")?;
+    check_local("audit-log", &raw.audit_log, "Let a log collector ship that file")?;
     let has_backups = |dir: &str| !dir.is_empty() && Path::new(&raw.backup_dir).starts_with(dir);
     if has_backups(&raw.data_dir) || has_backups(&raw.wal_dir) {
         let text =
@@ -241,6 +243,14 @@ fn check_own_features(raw: &Raw) -> Result<(), String> {
     }
     if !raw.at.is_empty() && raw.from_archive.is_empty() {
         return Err("--at needs --from-archive".to_owned());
+    }
+    Ok(())
+}
+
+/// Rejects a URL or a `host:path`, which would become a local folder with a colon in its name.
+fn check_local(flag: &str, path: &str, advice: &str) -> Result<(), String> {
+    if path.split('/').next().is_some_and(|first| first.contains(':')) {
+        return Err(format!("--{flag} takes a path on this machine, and no URL. {advice}"));
     }
     Ok(())
 }

@@ -283,11 +283,9 @@ impl Etcd {
     ) -> io::Result<Option<String>> {
         let Some(file) = &self.config.file else { return Ok(None) };
         let text = self.config_text.as_deref().map(edit);
-        let as_yaml =
-            |(key, value): &Override| (*key, (!value.is_null()).then(|| value.to_string()));
         let removed = text.as_deref().map(mainstay_config::keys_not_for_etcd).unwrap_or_default();
-        let removals = removed.into_iter().map(|key| (key, None));
-        let overrides = Vec::from_iter(removals.chain(overrides.iter().map(as_yaml)));
+        let removals = removed.into_iter().map(|key| (key, Value::Null));
+        let overrides = Vec::from_iter(removals.chain(overrides.iter().cloned()));
         if overrides.is_empty() {
             return Ok(text.filter(|it| std::fs::read_to_string(file).ok().as_ref() != Some(it)));
         }

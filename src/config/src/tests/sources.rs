@@ -209,23 +209,156 @@ fn bad_configuration_files_end_with_etcds_messages() {
 }
 
 #[test]
-fn overrides_keep_the_rest_of_a_file_as_it_is() {
-    let edit = |text| file::with_overrides(text, &[("data-dir", Some("/new".to_owned()))]);
-    for text in ["---\ndata-dir: /old\nname: 'yes'", r#"{"data-dir": "/old", "name": 'yes'}"#] {
-        let edited = edit(text).expect("the form is usual");
-        assert!(edited.contains("'yes'"), "{edited}");
-        assert_eq!(file::parse(&edited).expect("it is valid").data_dir, "/new");
-    }
-    assert_eq!(edit("data-dir: /old\n---\nname: a"), None);
+fn overrides_keep_what_the_rest_of_a_file_means_to_etcd() {
+    let overrides = [("data-dir", "/new".into()), ("wal-dir", serde_json::Value::Null)];
+    let text = "<<: {Wal-Dir: /w, pre-vote: yes}\nDATA-DIR: /old\nname: 'yes'\nmax-wals: 010";
+    let edited = file::with_overrides(text, &overrides).expect("it is a mapping");
+    assert_eq!(edited, r#"{"pre-vote":true,"name":"yes","max-wals":8,"data-dir":"/new"}"#);
+    assert_eq!(file::with_overrides("- data-dir", &overrides), None);
 }
 
 #[test]
-fn an_override_removes_a_key_but_not_the_same_word_in_a_value() {
-    for text in ["wal-dir: /w\ndata-dir: /wal-dir", r#"{"wal-dir":"/w","data-dir":"/wal-dir"}"#] {
-        let edited = file::with_overrides(text, &[("wal-dir", None)]).expect("the form is usual");
-        let raw = file::parse(&edited).expect("it is valid");
-        assert_eq!(raw.wal_dir, "");
-        assert_eq!(raw.data_dir, "/wal-dir");
+fn merge_keys_repeated_keys_and_letter_case_work_as_in_etcd() {
+    for (text, data_dir) in [
+        ("x: &x {data-dir: a}\n<<: *x", "a"),
+        ("<<: {data-dir: a}\ndata-dir: b", "b"),
+        ("data-dir: b\n<<: {data-dir: a}", "a"),
+        ("<<: [{data-dir: a}, {data-dir: b}]", "a"),
+        ("<<: {<<: {data-dir: a}}", "a"),
+        ("data-dir: a\ndata-dir: b", "b"),
+        ("Data-Dir: a", "a"),
+        ("data-dir: a\nDATA-DIR: b", "a"),
+        ("data-dir:\nDATA-DIR: b", "b"),
+        ("\u{feff}data-dir: a\r\n", "a"),
+        ("data-dir: a\n---\ndata-dir: b", "a"),
+        ("data-dir: no", "no"),
+        ("data-dir: 007", "007"),
+    ] {
+        let raw = file::parse(text).expect(text);
+        assert_eq!(raw.data_dir, data_dir, "{text}");
+    }
+    let text = "peer-transport-security: {cert-file: c}\nPeer-Transport-Security: {Key-File: k}";
+    let raw = file::parse(text).expect("it is valid");
+    assert_eq!([raw.peer_cert_file, raw.peer_key_file], ["c", "k"]);
+    assert_eq!(file::parse("PeerTLSInfo: {CRLFile: l}").expect("it is valid").peer_crl_file, "l");
+    for number in ["010", "0o10", "0x8", "0_8", "8.0", "0.8e1"] {
+        assert_eq!(file::parse(&format!("max-wals: {number}")).expect(number).max_wals, 8);
+    }
+    for text in ["<<: 1", "peer-transport-security: [{cert-file: c}]"] {
+        file::parse(text).expect_err(text);
+    }
+}
+
+#[test]
+fn aliases_expand_only_up_to_a_limit() {
+    let mut nested = "a0: &a0 [x]\n".to_owned();
+    for level in 1..30 {
+        nested += &format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1);
+    }
+    let wide = format!("a: &a {}\nb: [{}]", "x".repeat(50_000), "*a,".repeat(15_000));
+    let long_path = format!("? {}\n: [{}]", "x".repeat(1 << 20), "[a],".repeat(10_000));
+    for text in [nested, wide, long_path] {
+        let Err(file::Rejection::Verify(error)) = file::parse(&text) else { panic!("accepted") };
+        assert!(error.contains("limit") || error.contains("budget"), "{error}");
+    }
+    let usual = format!("a: &a {{b: c}}\nd: [{}]", "*a,".repeat(1000));
+    file::parse(&usual).expect("it is small");
+}
+
+#[test]
+fn an_error_in_a_file_quotes_none_of_its_lines() {
+    let said = reason(&run_file("password: hunter2\nname: [", &[], "").expect_err("it is no YAML"));
+    assert!(said.contains("line 2") && !said.contains("hunter2"), "{said}");
+}
+
+/// Returns the dropped restrictions, for a file unless `text` is empty.
+fn dropped(text: &str, env: &[(&str, &str)], line: &str) -> Vec<String> {
+    let parsed = if text.is_empty() { run_in(env, line) } else { run_file(text, env, line) };
+    parsed.unwrap_or_else(|exit| panic!("{text}: {}", reason(&exit))).config.dropped_restrictions
+}
+
+#[test]
+fn a_dropped_restriction_in_a_file_is_found_with_its_right_place() {
+    let client = "client-transport-security";
+    let peer = "peer-transport-security";
+    for (text, key, section) in [
+        ("client-cert-auth: true".into(), "client-cert-auth", client),
+        ("peer-trusted-ca-file: ca".into(), "trusted-ca-file", peer),
+        (format!("{client}: {{client-crl-file: l}}"), "crl-file", client),
+        (format!("{peer}: {{client-crl-file: l}}"), "crl-file", peer),
+        (format!("{peer}: {{allowed_cn: [a]}}"), "allowed-cn", peer),
+        (format!("{peer}: {{trusted-ca-flie: ca}}"), "trusted-ca-file", peer),
+        (format!("{client}.client-cert-auth: yes"), "client-cert-auth", client),
+        ("client-transport-securty: {clientCertAuth: on}".into(), "client-cert-auth", client),
+        ("x-unused: &x {crl-file: l}".into(), "crl-file", peer),
+        (format!("{client}: {{crl-file: l}}\n{client}: {{auto-tls: true}}"), "crl-file", client),
+        (format!("<<: {{{peer}: {{crl-file: l}}}}\n{peer}: {{auto-tls: true}}"), "crl-file", peer),
+        (format!("{client}: {{crl-file: l, <<: {{crl-file: m}}}}"), "crl-file", client),
+        (format!("name: a\n---\n{client}: {{crl-file: l}}"), "crl-file", client),
+        (format!("allowed-cn: a\n{client}: {{allowed-cn: [a, b]}}"), "allowed-cn", client),
+    ] {
+        let found = dropped(&text, &[], "");
+        let place = format!("`{key}` under `{section}`");
+        assert!(found.len() == 1 && found[0].contains(&place), "{text}: {found:?}");
+    }
+    let found = dropped(&format!("{client}: {{require-auth: true}}"), &[], "");
+    assert!(found[0].contains("`require-auth` at the top level"), "{found:?}");
+}
+
+#[test]
+fn a_dropped_restriction_in_flags_or_variables_is_found() {
+    let found = dropped("name: a", &[("ETCD_PEER_CRL_FILE", "l")], "--require-auth");
+    assert!(found[0].starts_with("--require-auth has no effect beside"), "{found:?}");
+    assert!(found[1].starts_with("ETCD_PEER_CRL_FILE has no effect beside"), "{found:?}");
+    let found = dropped("", &[("ETCD_CRL_FILE", "l")], "");
+    assert!(found[0].contains("Set --client-crl-file (ETCD_CLIENT_CRL_FILE)"), "{found:?}");
+    let found = dropped("", &[], "--peer-crl-file=l --peer-crl-file=m");
+    assert!(found[0].starts_with("only the last --peer-crl-file"), "{found:?}");
+}
+
+#[test]
+fn a_check_of_certificates_needs_a_ca_file_on_a_port_with_tls() {
+    let tls = "--listen-peer-urls=https://127.0.0.1:1 --peer-auto-tls";
+    for flag in ["--peer-client-cert-auth", "--peer-cert-allowed-cn=a", "--peer-crl-file=l"] {
+        let found = dropped("", &[], &format!("{tls} {flag}"));
+        assert!(found[0].contains("Set --peer-trusted-ca-file"), "{found:?}");
+        assert!(dropped("", &[], &format!("{tls} {flag} --peer-trusted-ca-file=ca")).is_empty());
+        assert!(dropped("", &[], flag).is_empty());
+    }
+}
+
+#[test]
+fn an_ignored_setting_that_keeps_nobody_out_is_only_a_warning() {
+    let verify = "x-verify: &verify {client-cert-auth: true, trusted-ca-file: ca}";
+    for text in [
+        "client-cert-auth: false\npeer-crl-file: ''\nallowed-cn: []\ntrusted-ca-file:".into(),
+        "cert-file: c\nclient-cert-file: c\nlogger-name: a\ncores: 2".into(),
+        "trusted-ca-file: ./ca\nclient-transport-security: {trusted-ca-file: ca}".into(),
+        "peer-transport-security: {peer-client-cert-auth: true, trusted-ca-file: ca}".into(),
+        "client-transport-security: {tls-min-version: TLS1.2, cors: '*'}".into(),
+        format!("{verify}\npeer-transport-security: *verify"),
+        format!("{verify}\npeer-transport-security: {{<<: *verify, trusted-ca-file: other}}"),
+    ] {
+        assert_eq!(dropped(&text, &[], ""), [""; 0], "{text}");
+    }
+    let env = [("ETCD_NAME", "b"), ("ETCD_CLIENT_CERT_AUTH", "false"), ("ETCDCTL_CA_FILE", "ca")];
+    let parsed = run_file("require-auth: true", &env, "--require-auth --data-dir=d").expect("fine");
+    assert_eq!(parsed.config.dropped_restrictions, [""; 0]);
+    let warning = parsed.log.iter().find(|it| it.message.starts_with("ignoring settings beside"));
+    let warning = warning.expect("a warning").render(LogFormat::Json, "");
+    assert!(warning.contains(r#"["ETCD_NAME","--data-dir"]"#), "{warning}");
+    let overridden = "--client-cert-auth --client-cert-auth=0 --peer-crl-file=l --peer-crl-file=";
+    assert_eq!(dropped("", &[], overridden), [""; 0]);
+}
+
+#[test]
+fn a_url_is_no_directory_for_backups() {
+    for place in ["s3://bucket/prod", "gs:/bucket", "host:/backups"] {
+        let said = reason(&run_in(&[], &format!("--backup-dir={place}")).expect_err(place));
+        assert!(said.contains("takes a path on this machine"), "{said}");
+    }
+    for place in ["/mnt/a:b", "./s3:", "backups"] {
+        run_in(&[], &format!("--backup-dir={place}")).expect(place);
     }
 }
 

@@ -125,12 +125,13 @@ fn say_who_can_start(error: StartError, disk: &dyn Disk, paths: &DataDirPaths) -
     StartError::OnEtcdData(Box::new(error), advice)
 }
 
-/// Checks the certificates, keys and revocation lists of a configuration, and the format of its
-/// data directory. It opens no port and changes no file, so the member may be running.
+/// Checks the restrictions, certificates, keys and revocation lists of a configuration, and the
+/// format of its data directory. It opens no port and changes no file, so the member may be running.
 ///
 /// # Errors
 /// If one of them cannot be used.
 pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError> {
+    check_restrictions(config)?;
     Certificates::load(config, runtime)?;
     certificates::check_revocation_lists(config)?;
     token_kind(config, runtime)?;
@@ -141,6 +142,14 @@ pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError
         Ok(()) | Err(BootError::Io { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Fails if a setting that would have kept somebody out has no effect.
+fn check_restrictions(config: &Config) -> Result<(), StartError> {
+    if config.dropped_restrictions.is_empty() {
+        return Ok(());
+    }
+    Err(StartError::Bootstrap(config.dropped_restrictions.join(". Also, ")))
 }
 
 /// Performs the steps of a start, in the order given in the module docs.
@@ -223,6 +232,7 @@ struct Prepared {
 
 impl Prepared {
     fn load(config: &Config, runtime: &Runtime) -> Result<Self, StartError> {
+        check_restrictions(config)?;
         let tls = Certificates::load(config, runtime)?;
         // As in etcd, the member starts anyway. The list may arrive later.
         if let Err(error) = certificates::check_revocation_lists(config) {
