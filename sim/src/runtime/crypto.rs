@@ -1,8 +1,8 @@
 //! Deterministic TLS: the seed decides every byte on the wire.
 //!
-//! ring gets its randomness from the kernel and can't be seeded, so we replace the parts of the
+//! aws-lc gets its randomness from the kernel and can't be seeded, so we replace the parts of the
 //! rustls provider that need any. Random bytes come from a seeded stream, and the key exchange is a
-//! fake without secrets. ring still provides the cipher suites, hashes and signatures. All
+//! fake without secrets. aws-lc still provides the cipher suites, hashes and signatures. All
 //! certificates use Ed25519, because its signatures are deterministic.
 //!
 //! The stream is thread-local, and [`begin`] must seed it before the first handshake.

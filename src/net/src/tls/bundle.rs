@@ -3,19 +3,15 @@
 //! Each handshake reads the file, and parses it if a byte has changed. If the file is missing or
 //! cannot be parsed, the last usable CAs stay, because a slip with one file must not cut off all
 //! clients and members. The log gets one warning for that.
-//!
-//! Left out:
-//! - Open connections are not checked again.
-//! - A file that is cut off between two certificates looks complete. Only an atomic rename rules
-//!   that out.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tracing::{info, warn};
 
 use super::TlsError;
+use super::followed::Followed;
 use super::load::{self, Roots};
 
 /// The CAs of one file, or of the system.
@@ -29,27 +25,49 @@ pub(super) struct Bundle {
 
 #[derive(Debug)]
 struct State {
-    /// The bytes of the last read, usable or not. `None` if that read failed.
-    seen: Option<Vec<u8>>,
+    file: Followed,
+    /// Whether the last content was usable.
+    is_usable: bool,
     /// The CAs of the last usable content.
     roots: Arc<Roots>,
+}
+
+/// A usable content of a CA file.
+pub(super) struct Content {
+    /// Changes with each byte of the file.
+    pub(super) version: u64,
+    pub(super) roots: Arc<Roots>,
 }
 
 impl Bundle {
     /// Returns the CAs to trust now. The result is the same `Arc` as long as they do not change.
     pub(super) fn roots(&self) -> Arc<Roots> {
+        self.reloaded().roots.clone()
+    }
+
+    /// Returns what the file has now, unless that is unusable.
+    pub(super) fn usable_content(&self) -> Option<Content> {
+        let state = self.reloaded();
+        let content = Content { version: state.file.version(), roots: state.roots.clone() };
+        (self.has_file() && state.is_usable).then_some(content)
+    }
+
+    /// Returns `true` if the CAs can change.
+    pub(super) fn has_file(&self) -> bool {
+        self.path.is_some()
+    }
+
+    fn reloaded(&self) -> MutexGuard<'_, State> {
         // NB: Read the file under the lock. Otherwise, a slow thread could overwrite newer CAs with
         // the older ones that it has read.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(path) = &self.path else { return state.roots.clone() };
-        let read = load::read(path);
-        if read.as_ref().ok() == state.seen.as_ref() {
-            return state.roots.clone();
-        }
+        let Some(path) = &self.path else { return state };
+        let Some(read) = state.file.read_if_changed(path) else { return state };
+        let parsed = read.and_then(|bytes| parse(path, bytes));
+        state.is_usable = parsed.is_ok();
 
-        state.seen = read.as_ref().ok().cloned();
         let file = path.display();
-        match read.and_then(|pem| Self::parse(path, &pem)) {
+        match parsed {
             Ok(roots) => {
                 info!(%file, certificates = roots.certificates.len(), "CA file was reloaded");
                 if roots.certificates != state.roots.certificates {
@@ -60,26 +78,12 @@ impl Bundle {
                 warn!(%file, %error, "CA file is unusable; the previous CAs stay trusted")
             }
         }
-        state.roots.clone()
+        state
     }
+}
 
-    /// Parses the file on a reload. Startup skips malformed certificates, but a reload rejects
-    /// them, because they may be damaged copies of CAs that are trusted now.
-    fn parse(path: &Path, pem: &[u8]) -> Result<Roots, TlsError> {
-        let roots = Roots::new(load::certificates(path, pem)?);
-        let unknown_to_webpki = &roots.certificates[roots.anchors.len()..];
-        if unknown_to_webpki.iter().any(|der| x509_parser::parse_x509_certificate(der).is_err()) {
-            return Err(load::contents(path, "x509: malformed certificate"));
-        }
-        // The PEM parser silently skips a block with a damaged BEGIN line. Count the END lines to
-        // detect that.
-        let text = String::from_utf8_lossy(pem);
-        let end_lines = text.lines().filter(|it| it.starts_with("-----END CERTIFICATE-----"));
-        if end_lines.count() > roots.certificates.len() {
-            return Err(load::contents(path, "a certificate has no valid BEGIN line"));
-        }
-        Ok(roots)
-    }
+fn parse(path: &Path, file: &[u8]) -> Result<Roots, TlsError> {
+    mainstay_pem::authorities(file).map(Roots::new).map_err(|error| load::contents(path, error))
 }
 
 /// The CA bundles in use, by path. All users of a file share one bundle, so that they all fall back
@@ -97,22 +101,17 @@ impl Bundles {
             return Ok(bundle);
         }
 
-        let mut seen = None;
-        let certificates = match path {
-            Some(path) => {
-                let pem = load::read(path)?;
-                let certificates = load::certificates(path, &pem)?;
-                seen = Some(pem);
-                certificates
-            }
-            None => load::system_certificates(),
+        let mut file = Followed::default();
+        let roots = match path {
+            Some(path) => parse(path, file.read_if_changed(path).expect("it is the first read")?)?,
+            None => Roots::new(load::system_certificates()),
         };
-        if certificates.is_empty() {
+        if roots.certificates.is_empty() {
             // As in etcd, only handshakes fail. A single member never verifies a peer.
             warn!("no CA file was given and the system has none, so no certificate is trusted");
         }
 
-        let state = Mutex::new(State { seen, roots: Arc::new(Roots::new(certificates)) });
+        let state = Mutex::new(State { file, is_usable: true, roots: Arc::new(roots) });
         let bundle = Arc::new(Bundle { path: key.clone().filter(|it| it.is_file()), state });
         open.insert(key, Arc::downgrade(&bundle));
         Ok(bundle)

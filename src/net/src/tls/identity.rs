@@ -16,7 +16,8 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use super::{TlsError, fingerprint, rejected, revocation};
+use super::withdrawal::Trust;
+use super::{TlsError, fingerprint, rejected};
 
 /// The names in a verified client certificate. It is cheap to clone, because every request has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,20 +179,19 @@ impl Allowed {
     /// Checks the remote side's certificate chain (`shown`, leaf first) against the CRL and the
     /// allowed names. Returns the leaf's identity, or `None` if the chain is empty.
     ///
-    /// `verified` tells whether the handshake has checked them. As in etcd, an unverified
-    /// certificate never matches the allowed names.
+    /// As in etcd, a certificate that no CA has verified never matches the allowed names.
     pub(super) fn check(
         &self,
         shown: &[CertificateDer<'_>],
-        verified: bool,
+        trust: &Trust,
     ) -> io::Result<Option<PeerIdentity>> {
         let Some(leaf) = shown.first() else { return Ok(None) };
         let identity = PeerIdentity::read(leaf).map_err(rejected)?;
-        if let Some(path) = &self.crl_file {
-            revocation::check(path, shown)?;
+        if let Some(list) = &trust.list {
+            list.check(shown)?;
         }
         let allows_any_name = self.cns.is_empty() && self.hostnames.is_empty();
-        if allows_any_name || (verified && self.lists(&identity)) {
+        if allows_any_name || (trust.bundle.is_some() && self.lists(&identity)) {
             return Ok(Some(identity));
         }
         Err(rejected("client certificate authentication failed"))

@@ -1,15 +1,17 @@
-//! Reads certificates, keys and CAs from PEM files.
+//! Reads certificates, keys and CAs from their files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 use rustls_native_certs::{load_certs_from_paths, load_native_certs};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor};
+use rustls_pki_types::{CertificateDer, TrustAnchor};
 
 use super::{TlsError, chain};
+
+const UNSUPPORTED_KEY: &str = "tls: failed to parse private key: it is damaged, or is not RSA with \
+    two primes and 2,048 to 8,192 bits, ECDSA on P-256, P-384 or P-521, or Ed25519";
 
 /// The content of a certificate file and its key file. Two values are equal if no byte has changed.
 #[derive(Clone, PartialEq, Eq)]
@@ -30,30 +32,27 @@ impl Pair {
         Ok(Self { certificate: read(cert_file)?.into(), key: read(key_file)?.into() })
     }
 
-    /// Parses both files and checks that certificate and key match.
+    /// Parses both files, and takes the key that matches the certificate.
     pub(super) fn certified(
         &self,
         provider: &CryptoProvider,
         cert_file: &Path,
         key_file: &Path,
     ) -> Result<CertifiedKey, TlsError> {
-        let chain = certificates(cert_file, &self.certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(&self.key)
-            .map_err(|_| contents(key_file, "tls: failed to find any PEM data in key input"))?;
-        let key = provider.key_provider.load_private_key(key).map_err(|_| {
-            contents(
-                key_file,
-                "tls: failed to parse private key (RSA, ECDSA on P-256, P-384 and P-521, and \
-                 Ed25519 are supported)",
-            )
-        })?;
-        // `CertifiedKey::keys_match` would fail for each certificate that webpki cannot parse.
-        if let Some(certified) = chain::public_key_info(&chain[0])
-            && key.public_key().is_some_and(|own| own != certified)
-        {
-            return Err(contents(cert_file, "tls: private key does not match public key"));
+        let chain = mainstay_pem::chain(&self.certificate).map_err(|it| contents(cert_file, it))?;
+        let keys = mainstay_pem::private_keys(&self.key).map_err(|it| contents(key_file, it))?;
+        let loaded = keys.into_iter().map(|key| provider.key_provider.load_private_key(key));
+        let loaded = Vec::from_iter(loaded.flatten());
+        if loaded.is_empty() {
+            return Err(contents(key_file, UNSUPPORTED_KEY));
         }
-        Ok(CertifiedKey::new(chain, key))
+        // `CertifiedKey::keys_match` would fail for each certificate that webpki cannot parse.
+        let certified = chain::public_key_info(&chain[0]);
+        let fits = |key: &Arc<dyn SigningKey>| certified.is_none() || key.public_key() == certified;
+        match loaded.into_iter().find(fits) {
+            Some(key) => Ok(CertifiedKey::new(chain, key)),
+            None => Err(contents(cert_file, "tls: private key does not match public key")),
+        }
     }
 }
 
@@ -88,19 +87,6 @@ pub(super) fn system_certificates() -> Vec<CertificateDer<'static>> {
     found
 }
 
-/// Parses the certificates of a PEM file. There must be at least one.
-pub(super) fn certificates(
-    path: &Path,
-    pem: &[u8],
-) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let found = found.map_err(|error| contents(path, &error.to_string()))?;
-    if found.is_empty() {
-        return Err(contents(path, "tls: failed to find any PEM data in certificate input"));
-    }
-    Ok(found)
-}
-
 // NB: This bypasses the runtime's `Disk` on purpose. TLS files are the operator's configuration,
 // not member data, so even a simulation reads them from the real file system.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
@@ -108,6 +94,6 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 /// Builds the error for a file with invalid contents.
-pub(super) fn contents(path: &Path, what: &str) -> TlsError {
-    TlsError::Contents { path: PathBuf::from(path), what: what.into() }
+pub(super) fn contents(path: &Path, what: impl ToString) -> TlsError {
+    TlsError::Contents { path: PathBuf::from(path), what: what.to_string() }
 }

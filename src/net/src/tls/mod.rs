@@ -1,5 +1,4 @@
-//! TLS for clients and peers. It uses rustls with ring, and
-//! [`secp521r1`](mainstay_runtime::secp521r1) for a curve that ring does not have.
+//! TLS for clients and peers. It uses rustls with aws-lc-rs.
 //!
 //! Certificates that work with etcd must work here, so the rules are those of Go and etcd:
 //! - If a server has a CA file, or if it has to authenticate clients, every client needs a
@@ -8,7 +7,7 @@
 //!   without a restart. If they are invalid at this moment, the handshake fails, and the old ones
 //!   are not used. The same holds for the revocation list.
 //! - Unlike etcd, both sides also read the CA file at each handshake. If it is invalid, the old CAs
-//!   stay ([`bundle`]).
+//!   stay ([`bundle`]). A connection whose CA has left the file is closed ([`withdrawal`]).
 //! - ALPN only offers `h2`. If a client only offers `http/1.1`, it is served as if it did not use
 //!   ALPN.
 //! - Certificates that webpki rejects but Go accepts are accepted ([`verify`]).
@@ -26,6 +25,8 @@
 
 mod bundle;
 mod chain;
+mod crl;
+mod followed;
 pub(super) mod generate;
 mod identity;
 mod load;
@@ -33,24 +34,28 @@ mod revocation;
 mod server_name;
 mod validity;
 mod verify;
+mod withdrawal;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-use bundle::{Bundle, Bundles};
+use bundle::Bundles;
+use chain::Usage;
+use crl::RevocationList;
+pub use crl::{Serials, is_der_list, revoked_serials};
 pub use generate::generate;
 pub use identity::{Allowed, PeerIdentity, certificate_id, is_certificate_id};
 use load::{Pair, Roots};
 use mainstay_runtime::Runtime;
 pub(crate) use revocation::Revocable;
-use revocation::{Revocation, RevocationList};
-pub use revocation::{RevokedIds, is_der_list, revoked_serials};
+pub use revocation::RevokedIds;
+use revocation::{Revocation, Shown};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::ClientHello;
@@ -67,6 +72,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 pub use validity::Validity;
+use withdrawal::Trust;
 
 /// Why a TLS configuration cannot be used, with messages for operators.
 #[derive(Debug, thiserror::Error)]
@@ -154,11 +160,11 @@ pub struct Protocol {
 
 #[derive(Clone, Debug, Default)]
 pub struct ServerTlsOptions {
-    /// The certificate chain in PEM format.
+    /// The certificate chain.
     pub cert_file: PathBuf,
-    /// Its private key in PEM format (PKCS#8, PKCS#1 or SEC1).
+    /// Its private key (PKCS #8, PKCS #1 or SEC 1).
     pub key_file: PathBuf,
-    /// The trusted CAs for client certificates in PEM format.
+    /// The trusted CAs for client certificates.
     pub trusted_ca_file: Option<PathBuf>,
     /// Whether every client needs a certificate, even without a CA file.
     pub client_cert_auth: bool,
@@ -181,8 +187,7 @@ pub struct ServerTls {
     options: ServerTlsOptions,
     platform: Platform,
     provider: Arc<CryptoProvider>,
-    bundle: Option<Arc<Bundle>>,
-    revoked: Option<Arc<RevocationList>>,
+    trust: Arc<Trust>,
     revoked_ids: OnceLock<Arc<RevokedIds>>,
     current: Mutex<ServerConfigs>,
 }
@@ -217,13 +222,13 @@ impl ServerTls {
         let provider = Arc::new(provider(&platform.cryptography, &options.protocol)?);
         let open = || platform.bundles.open(options.trusted_ca_file.as_deref());
         let bundle = options.asks_for_certificates().then(open).transpose()?;
-        let roots = bundle.as_deref().map(Bundle::roots);
+        let trust = Trust::new(bundle, options.allowed.crl_file.clone().map(RevocationList::new));
+        let roots = trust.roots();
         let pair = Pair::read(&options.cert_file, &options.key_file)?;
         let current = server_configs(&options, &platform, &provider, roots, pair)?;
-        let revoked = options.allowed.crl_file.clone().map(RevocationList::new);
         let revoked_ids = OnceLock::new();
         let current = Mutex::new(current);
-        Ok(Self { options, platform, provider, bundle, revoked, revoked_ids, current })
+        Ok(Self { options, platform, provider, trust, revoked_ids, current })
     }
 
     /// Also rejects the certificates with these `ids`. Only the first call counts.
@@ -234,7 +239,7 @@ impl ServerTls {
     /// Watches for the revocation of a new connection's client certificate.
     pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
         let ids = self.revoked_ids.get();
-        revocation::watch(self.revoked.as_ref(), ids, runtime, state.peer_certificates())
+        Shown::new(state, Usage::Client, &self.platform)?.watch(&self.trust, ids, runtime)
     }
 
     pub fn asks_for_certificates(&self) -> bool {
@@ -243,12 +248,13 @@ impl ServerTls {
 
     /// Reads the CA file again, and returns the trusted certificates. Empty without such a file.
     pub fn authorities(&self) -> Vec<CertificateDer<'static>> {
-        let bundle = self.bundle.as_ref().filter(|_| self.options.trusted_ca_file.is_some());
+        let bundle = self.trust.bundle.as_ref().filter(|_| self.options.trusted_ca_file.is_some());
         bundle.map(|it| it.roots().certificates.clone()).unwrap_or_default()
     }
 
-    pub fn crl_file(&self) -> Option<&Path> {
-        self.options.allowed.crl_file.as_deref()
+    /// Reads the CRL again, if there is one. The result is the same `Arc` until the file changes.
+    pub fn revoked_serials(&self) -> Option<Result<Arc<Serials>, String>> {
+        self.trust.list.as_deref().map(RevocationList::serials)
     }
 
     /// Does the handshake.
@@ -314,7 +320,7 @@ impl ServerTls {
             Pair::read(&self.options.cert_file, &self.options.key_file)?
         };
 
-        let roots = self.bundle.as_deref().map(Bundle::roots);
+        let roots = self.trust.roots();
         let is_renewed = current.pair != pair;
         if is_renewed || !are_same(roots.as_ref(), current.roots.as_ref()) {
             *current = server_configs(&self.options, &self.platform, &self.provider, roots, pair)?;
@@ -340,7 +346,7 @@ impl ServerTls {
             // NB: rustls does not verify the certificate of a resumed session. Do it here, because
             // the certificate may have expired since.
             Some(HandshakeKind::Resumed) => self.judge(shown)?,
-            _ => self.options.allowed.check(shown, /* verified */ true)?,
+            _ => self.options.allowed.check(shown, &self.trust)?,
         };
         if let Some(identity) = &identity
             && self.revoked_ids.get().is_some_and(|ids| (ids.contains)(identity.id()))
@@ -364,14 +370,14 @@ impl ServerTls {
     /// # Errors
     /// If the client may not connect.
     pub fn judge(&self, shown: &[CertificateDer<'_>]) -> io::Result<Option<PeerIdentity>> {
-        if let Some(bundle) = &self.bundle
+        if let Some(roots) = self.trust.roots()
             && let Some((leaf, between)) = shown.split_first()
         {
-            let verifier = verify::clients(bundle.roots(), &self.provider);
+            let verifier = verify::clients(roots, &self.provider);
             let verified = verifier.verify_client_cert(leaf, between, self.platform.unix_time());
             verified.map_err(|error| rejected(error.to_string()))?;
         }
-        self.options.allowed.check(shown, /* verified */ true)
+        self.options.allowed.check(shown, &self.trust)
     }
 }
 
@@ -387,7 +393,7 @@ fn rejected(words: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, words.into())
 }
 
-/// Tells whether two sets of CAs are the same. Comparing pointers is enough, because a [`Bundle`]
+/// Tells whether two sets of CAs are the same. Comparing pointers is enough, because a [`bundle::Bundle`]
 /// returns the same `Arc` until its CAs change.
 fn are_same(one: Option<&Arc<Roots>>, other: Option<&Arc<Roots>>) -> bool {
     one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
@@ -448,8 +454,7 @@ pub struct ClientTls {
     options: ClientTlsOptions,
     platform: Platform,
     provider: Arc<CryptoProvider>,
-    bundle: Option<Arc<Bundle>>,
-    revoked: Option<Arc<RevocationList>>,
+    trust: Arc<Trust>,
     current: Mutex<CurrentClient>,
 }
 
@@ -471,12 +476,12 @@ impl ClientTls {
         let provider = Arc::new(provider(&platform.cryptography, &options.protocol)?);
         let open = || platform.bundles.open(options.trusted_ca_file.as_deref());
         let bundle = (!options.insecure_skip_verify).then(open).transpose()?;
-        let roots = bundle.as_deref().map(Bundle::roots);
+        let trust = Trust::new(bundle, options.allowed.crl_file.clone().map(RevocationList::new));
+        let roots = trust.roots();
         let pair = read_own_pair(&options)?;
         let config = client_config(&options, &platform, &provider, roots.as_ref(), pair.as_ref())?;
         let current = Mutex::new(CurrentClient { pair, roots, config });
-        let revoked = options.allowed.crl_file.clone().map(RevocationList::new);
-        Ok(Self { options, platform, provider, bundle, revoked, current })
+        Ok(Self { options, platform, provider, trust, current })
     }
 
     /// Does the handshake with a server. `host` is the host of the connection.
@@ -529,13 +534,13 @@ impl ClientTls {
         // Checking after the handshake is safe: no request has been sent to the server yet.
         let (_, session) = stream.get_ref();
         let shown = session.peer_certificates().unwrap_or_default();
-        self.options.allowed.check(shown, self.bundle.is_some())?;
+        self.options.allowed.check(shown, &self.trust)?;
         Ok(stream)
     }
 
-    /// Watches the CRL for the server certificate of a new connection.
+    /// Watches for the revocation of a new connection's server certificate.
     pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
-        revocation::watch(self.revoked.as_ref(), None, runtime, state.peer_certificates())
+        Shown::new(state, Usage::Server, &self.platform)?.watch(&self.trust, None, runtime)
     }
 
     pub(super) fn presents_certificate(&self) -> bool {
@@ -547,7 +552,7 @@ impl ClientTls {
     fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let pair = read_own_pair(&self.options)?;
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let roots = self.bundle.as_deref().map(Bundle::roots);
+        let roots = self.trust.roots();
         if current.pair != pair || !are_same(roots.as_ref(), current.roots.as_ref()) {
             let config = client_config(
                 &self.options,

@@ -1,5 +1,6 @@
 //! Tests of the verification of certificates.
 
+use std::path::Path;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ fn fixture(file: &str) -> PathBuf {
 }
 
 fn der(path: &Path) -> CertificateDer<'static> {
-    load::certificates(path, &std::fs::read(path).expect("read")).expect("PEM").remove(0)
+    mainstay_pem::chain(&std::fs::read(path).expect("read")).expect("PEM").remove(0)
 }
 
 fn verify(leaf: &Path, between: &[&Path], root: &Path, usage: Usage) -> Result<(), NoChain> {

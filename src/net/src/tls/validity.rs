@@ -47,12 +47,12 @@ impl Validity {
 
     /// Reads a PEM file with a chain. Returns `None` if the file has no readable certificate.
     pub fn of_chain_file(path: &Path) -> Option<Self> {
-        Self::of_chain(&load::certificates(path, &load::read(path).ok()?).ok()?)
+        Self::of_chain(&mainstay_pem::chain(&load::read(path).ok()?).ok()?)
     }
 
     /// Reads a PEM file with CAs. Returns `None` if the file has no readable certificate.
     pub fn of_ca_file(path: &Path) -> Option<Self> {
-        Self::of_roots(&load::certificates(path, &load::read(path).ok()?).ok()?)
+        Self::of_roots(&mainstay_pem::authorities(&load::read(path).ok()?).ok()?)
     }
 
     /// Loads a certificate and its key with the same checks as a handshake, and returns the
@@ -134,7 +134,7 @@ impl ServerTls {
     /// `None` if no CA file is configured.
     pub fn ca_validity(&self) -> Option<Validity> {
         self.options.trusted_ca_file.as_ref()?;
-        Validity::of_roots(&self.bundle.as_ref()?.roots().certificates)
+        Validity::of_roots(&self.trust.roots()?.certificates)
     }
 }
 

@@ -55,7 +55,7 @@ pub(super) fn anybody(provider: &CryptoProvider) -> Arc<dyn ServerCertVerifier> 
 
 /// Looks for a chain from `leaf` to one of the roots, first with webpki and then with the
 /// Go-compatible `chain::verify`. If both fail, returns webpki's error.
-fn check_chain(
+pub(super) fn check_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     roots: &Roots,

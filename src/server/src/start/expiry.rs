@@ -16,6 +16,7 @@ use mainstay_net::tls::{Platform, ServerTls, Validity};
 use mainstay_runtime::{Executor, LogLimit, Runtime, timestamp};
 use tracing::warn;
 
+use super::shared_settings::HashedLists;
 use super::{Certificates, shared_settings};
 
 /// The time between two reads of the files.
@@ -51,7 +52,7 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
         sources.push(("peer-client-cert-file", Source::Files(cert, key)));
     }
     if sources.is_empty() {
-        shared_settings::read_files(local.agreement(), tls);
+        shared_settings::read_files(local.agreement(), tls, &mut HashedLists::default());
         return;
     }
     let runtime = local.runtime();
@@ -67,6 +68,7 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
     let agreement = local.agreement().clone();
     let tls = tls.clone();
     drop(runtime.spawn(Executor::Serve, "certificates", async move {
+        let mut lists = HashedLists::default();
         loop {
             let checked = checked.clone();
             let runtime = member.runtime().clone();
@@ -74,7 +76,11 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
             worker.ask(move || checked.iter().for_each(|it| it.check(&runtime, &metrics))).await;
             let agreement = agreement.clone();
             let tls = tls.clone();
-            worker.ask(move || shared_settings::read_files(&agreement, &tls)).await;
+            let read = worker.ask(move || {
+                shared_settings::read_files(&agreement, &tls, &mut lists);
+                lists
+            });
+            lists = read.await.unwrap_or_default();
             if member.after(INTERVAL).await.is_none() {
                 return;
             }

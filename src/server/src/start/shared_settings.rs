@@ -1,11 +1,12 @@
 //! Gives the member the values of the settings that its peers compare with theirs.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mainstay_config::{AuditSettings, AutoCompaction, Config};
 use mainstay_member::common::TokenKind;
 use mainstay_member::common::agreement::{Agreement, FINGERPRINT, QUOTA};
-use mainstay_net::tls::{ServerTls, fingerprint, revoked_serials};
+use mainstay_net::tls::{Serials, ServerTls, fingerprint};
 
 use super::Certificates;
 
@@ -41,8 +42,13 @@ pub(super) fn of_flags(config: &Config, tokens: &TokenKind) -> Agreement {
     agreement
 }
 
+/// The revocation lists whose fingerprints the agreement has, by flag. Hashing a long list again
+/// and again would keep an idle member busy.
+#[derive(Default)]
+pub(super) struct HashedLists(BTreeMap<&'static str, Arc<Serials>>);
+
 /// Reads the CAs and the revocation lists again, which may block.
-pub(super) fn read_files(agreement: &Agreement, tls: &Certificates) {
+pub(super) fn read_files(agreement: &Agreement, tls: &Certificates, known: &mut HashedLists) {
     let sides = [
         (&tls.client, "trusted-ca-file", "client-crl-file"),
         (&tls.peer, "peer-trusted-ca-file", "peer-crl-file"),
@@ -50,14 +56,17 @@ pub(super) fn read_files(agreement: &Agreement, tls: &Certificates) {
     for (tls, ca_flag, crl_flag) in sides {
         let authorities = tls.as_deref().map(ServerTls::authorities).unwrap_or_default();
         agreement.set(ca_flag, hashed(authorities));
-        agreement.set(crl_flag, revoked(tls.as_deref().and_then(ServerTls::crl_file)));
-    }
-}
 
-fn revoked(file: Option<&Path>) -> String {
-    match file.map(revoked_serials).transpose() {
-        Ok(serials) => hashed(serials.unwrap_or_default()),
-        Err(_) => "unusable".to_owned(),
+        let previous = known.0.remove(crl_flag);
+        let Ok(serials) = tls.as_deref().and_then(ServerTls::revoked_serials).transpose() else {
+            agreement.set(crl_flag, "unusable".to_owned());
+            continue;
+        };
+        let serials = serials.unwrap_or_default();
+        if !previous.is_some_and(|it| Arc::ptr_eq(&it, &serials)) {
+            agreement.set(crl_flag, hashed(serials.iter()));
+        }
+        known.0.insert(crl_flag, serials);
     }
 }
 

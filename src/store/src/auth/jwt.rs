@@ -20,8 +20,6 @@ use hmac::{Hmac, KeyInit, Mac};
 use rustls::SignatureScheme as Scheme;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::SigningKey;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use serde::Deserialize;
 use sha2::{Sha256, Sha384, Sha512};
 use x509_parser::asn1_rs::{FromDer, Integer, Sequence};
@@ -41,6 +39,8 @@ pub enum JwtError {
     /// A key cannot be read, or it does not fit the method.
     #[error("auth: a key cannot be read, or does not fit the signature method")]
     BadKey,
+    #[error("auth: {option}: {error}")]
+    File { option: &'static str, error: mainstay_pem::Error },
     /// The public key does not belong to the private key.
     #[error("auth: public and private keys don't match")]
     KeyMismatch,
@@ -291,11 +291,12 @@ fn pair(
     public: Option<&[u8]>,
     private: Option<&[u8]>,
 ) -> Result<Key, JwtError> {
-    let public = public.map(|pem| public_key(pem).ok_or(JwtError::BadKey)).transpose()?;
+    let unreadable = |option| move |error| JwtError::File { option, error };
+    let public = public.map(mainstay_pem::public_key).transpose().map_err(unreadable("pub-key"))?;
     let Some(private) = private else {
         return Ok(Key::Pair { private: None, public: public.ok_or(JwtError::MissingKey)? });
     };
-    let der = PrivateKeyDer::from_pem_slice(private).map_err(|_| JwtError::BadKey)?;
+    let der = mainstay_pem::private_key(private).map_err(unreadable("priv-key"))?;
     let private = provider.key_provider.load_private_key(der).map_err(|_| JwtError::BadKey)?;
     private.choose_scheme(&[scheme]).ok_or(JwtError::BadKey)?;
     let own = private.public_key().ok_or(JwtError::BadKey)?;
@@ -304,16 +305,6 @@ fn pair(
         return Err(JwtError::KeyMismatch);
     }
     Ok(Key::Pair { private: Some(private), public: own })
-}
-
-/// Reads a public key from a PEM file. The file may also contain a certificate.
-fn public_key(pem: &[u8]) -> Option<Vec<u8>> {
-    if let Ok(info) = SubjectPublicKeyInfoDer::from_pem_slice(pem) {
-        return bits(&info);
-    }
-    let certificate = CertificateDer::from_pem_slice(pem).ok()?;
-    let (_, certificate) = x509_parser::parse_x509_certificate(&certificate).ok()?;
-    Some(certificate.public_key().subject_public_key.data.to_vec())
 }
 
 /// Extracts the raw public key from a DER-encoded SubjectPublicKeyInfo.

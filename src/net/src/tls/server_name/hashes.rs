@@ -19,7 +19,7 @@ pub(in crate::tls) fn provider(usual: &CryptoProvider) -> CryptoProvider {
     CryptoProvider { cipher_suites, ..usual.clone() }
 }
 
-/// The twins of ring's suites, which every runtime uses. They are leaked, because rustls needs
+/// The twins of aws-lc's suites, which every runtime uses. They are leaked, because rustls needs
 /// `'static` references.
 static SUITES: LazyLock<Vec<SupportedCipherSuite>> =
     LazyLock::new(|| rustls::crypto::aws_lc_rs::ALL_CIPHER_SUITES.iter().map(unmasking).collect());

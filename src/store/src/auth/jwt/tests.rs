@@ -7,8 +7,7 @@ use super::*;
 /// An RSA key for tests. Making one takes seconds.
 const RSA: &[u8] = include_bytes!("../fixtures/rsa.pem");
 
-/// A key from `openssl ecparam -name secp521r1 -genkey -noout`, because ring cannot make keys on
-/// this curve.
+/// A key from `openssl ecparam -name secp521r1 -genkey -noout`.
 const P521: &[u8] = include_bytes!("../fixtures/p521.pem");
 
 const METHODS: [&str; 13] = [
@@ -176,7 +175,8 @@ fn a_public_key_verifies_and_does_not_sign() {
     let (other, _) = keys("ES256");
     assert_eq!(rejected("ES256", Some(&public), Some(&other)), Some(JwtError::KeyMismatch));
     assert_eq!(rejected("ES384", None, Some(&private)), Some(JwtError::BadKey));
-    assert_eq!(rejected("ES256", None, Some(b"no key")), Some(JwtError::BadKey));
+    let no_key = JwtError::File { option: "priv-key", error: mainstay_pem::Error::NoKey };
+    assert_eq!(rejected("ES256", None, Some(b"no key")), Some(no_key));
     assert_eq!(rejected("ES256", None, None), Some(JwtError::MissingKey));
     assert_eq!(rejected("HS256", Some(&public), None), Some(JwtError::MissingKey));
     assert_eq!(rejected("none", None, None), Some(JwtError::Method));
