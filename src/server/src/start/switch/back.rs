@@ -134,7 +134,7 @@ impl Host for Running {
 /// what no trial would notice.
 fn check(config: &Config, local: &LocalMember, launcher: &dyn Launcher) -> Findings {
     let mut findings = Findings::default();
-    let checked = usable_minors(config, local, launcher).and_then(|minors| {
+    let checked = usable_minors(local, launcher).and_then(|minors| {
         findings.etcd_minors = minors;
         check_revocation_lists(config)?;
         check_revocations(config, local)?;
@@ -152,18 +152,11 @@ fn check(config: &Config, local: &LocalMember, launcher: &dyn Launcher) -> Findi
 }
 
 /// Returns the installed versions of etcd that accept the settings, best first.
-fn usable_minors(
-    config: &Config,
-    local: &LocalMember,
-    launcher: &dyn Launcher,
-) -> Result<Vec<u64>, String> {
+fn usable_minors(local: &LocalMember, launcher: &dyn Launcher) -> Result<Vec<u64>, String> {
     let mut installed = launcher.minors();
     if installed.is_empty() {
         let advice = "Use the image for migrations, or set --etcd-programs";
         return Err(format!("no etcd is installed. {advice}"));
-    }
-    if config.require_auth {
-        return Err("etcd ignores --require-auth. Restart this member without it".to_owned());
     }
 
     // The cluster keeps the version of the etcd that it came from.

@@ -2,7 +2,7 @@
 //!
 //! A member goes through three phases, and each has its module:
 //! - [`parent`] runs etcd as a child. Meanwhile, [`etcd_view`] reads etcd's files, and
-//!   [`conversion`] converts them.
+//!   [`conversion`] converts them. [`required_auth`] keeps etcd from serving an open cluster.
 //! - [`back`] is the task of a running Mainstay that prepares its state for etcd.
 //! - [`pending`] follows either of them, from the member's promise to the verdict. It runs the next
 //!   program on [`trial`], and ends with a restart of the process.
@@ -20,6 +20,7 @@ mod old_files;
 mod orders;
 pub(super) mod parent;
 mod pending;
+mod required_auth;
 mod side_ports;
 mod trial;
 

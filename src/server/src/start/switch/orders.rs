@@ -13,7 +13,7 @@ use axum::routing::post;
 use axum::{Extension, Router};
 use mainstay_command::Secret;
 use mainstay_identity::switch::{Attempt, Login, ORDER_PATH, Reply, Request, Wish, check_order};
-use mainstay_member::common::{Authentication, Credentials, ServeError};
+use mainstay_member::common::{Authentication, Credentials};
 use mainstay_net::ConnectionInfo;
 use mainstay_runtime::Instant;
 use mainstay_types::Origin;
@@ -128,7 +128,9 @@ impl Board {
     ) -> Result<(), String> {
         let users = host.users().await?;
         if !users.is_enabled() && self.config.require_auth {
-            return Err(ServeError::AwaitsAuth.to_string());
+            return Err("authentication is off, and this member has --require-auth. Run \
+                        `mainstayctl auth enable --create-root`"
+                .to_owned());
         } else if !users.is_enabled() {
             return Ok(());
         }

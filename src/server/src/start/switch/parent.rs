@@ -1,7 +1,7 @@
 //! Runs etcd as a child on etcd's directory, until root orders the switch.
 //!
 //! Invariant: whatever goes wrong in the preparation, etcd keeps running. It is only killed for a
-//! promise, or because the cluster has switched without it.
+//! promise, because the cluster has switched without it, or for [`required_auth`].
 
 use std::convert::Infallible;
 use std::io::ErrorKind::NotFound;
@@ -31,7 +31,7 @@ use super::etcd_view::{View, Viewer};
 use super::pending::{self, Pending};
 use super::{
     Board, Launcher, POLL, REPEAT, alarm, conversion, fitting_minor, locked, replace_advice,
-    restart, side_ports,
+    required_auth, restart, side_ports,
 };
 use crate::start::StartError;
 use crate::start::certificates::Certificates;
@@ -93,12 +93,8 @@ pub(in crate::start) async fn run(
     parent.recall().await?;
     match parent.choose(has_etcd_data).await? {
         Choice::Mainstay => return Ok(()),
-        Choice::Etcd { .. } if config.require_auth => {
-            let text = "etcd would serve this directory, and it ignores --require-auth. Set that \
-                        after the switch, or take a restored backup over with --etcd-programs=none";
-            return Err(StartError::Bootstrap(text.to_owned()));
-        }
         Choice::Etcd { minor } => {
+            required_auth::check(&parent.board, &parent.viewer).await?;
             parent.check_original().await?;
             parent.minor = Some(minor);
         }
@@ -337,6 +333,10 @@ impl Parent<'_> {
         let promise = tokio::select! {
             biased;
             promise = self.until_promised() => promise?,
+            error = required_auth::until_violated(&self.board, &self.viewer) => {
+                self.kill_etcd().await?;
+                return Err(error);
+            }
             never = conversion::keep_up(&self.board, &self.viewer, &self.preparation) => {
                 match never {}
             }
