@@ -1,6 +1,6 @@
 //! Reads passwords and answers from standard input, which is usually a terminal.
 
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
@@ -18,8 +18,10 @@ pub(super) fn password(question: &str) -> Outcome<String> {
     };
     // Print a newline, because the user's Enter was not echoed.
     stdout.write_all(b"\n").and_then(|()| stdout.flush()).map_err(failed)?;
-    read.map_err(failed)?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    if read.map_err(failed)? == 0 {
+        return Err(Failure::bad_args("failed to ask password: EOF"));
+    }
+    Ok(without_line_end(&line).to_owned())
 }
 
 /// Asks twice for a user's new password.
@@ -53,14 +55,30 @@ pub(super) fn confirm(question: &str) -> Outcome {
     }
 }
 
-/// Reads the first word of a line, without a prompt.
-pub(super) fn word() -> Outcome<String> {
+/// Reads a new password without a prompt. It is the whole line, including any spaces.
+pub(super) fn piped_password() -> Outcome<String> {
+    only_line(std::io::stdin().lock())
+}
+
+/// Fails if the line is empty, or if further lines have arrived with it. It does not wait for the
+/// end of `input`, because a terminal or a parent process may keep that open.
+fn only_line(input: impl Read) -> Outcome<String> {
+    let mut input = BufReader::new(input);
     let mut line = String::new();
-    std::io::stdin()
-        .lock()
+    input
         .read_line(&mut line)
         .map_err(|error| Failure::bad_args(format!("failed to read password: {error}")))?;
-    Ok(line.split_whitespace().next().unwrap_or_default().to_owned())
+    if !input.buffer().trim_ascii().is_empty() {
+        return Err(Failure::bad_args("the password on standard input has several lines"));
+    }
+    match without_line_end(&line) {
+        "" => Err(Failure::bad_args("empty password")),
+        password => Ok(password.to_owned()),
+    }
+}
+
+fn without_line_end(line: &str) -> &str {
+    line.trim_end_matches(['\r', '\n'])
 }
 
 /// A guard that turns off the terminal's echo until it is dropped. If a signal kills the program
@@ -83,6 +101,22 @@ impl Drop for Quiet {
     fn drop(&mut self) {
         if let Some(before) = &self.0 {
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, before);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_piped_password_is_used_whole_or_rejected() {
+        let read = |input: &[u8]| only_line(input).ok();
+        for input in [" a b\t", " a b\t\n", " a b\t\r\n", " a b\t\n\n"] {
+            assert_eq!(read(input.as_bytes()).as_deref(), Some(" a b\t"), "{input:?}");
+        }
+        for input in [&b""[..], b"\n", b"\nb\n", b"a\nb", b"a\xff\n"] {
+            assert_eq!(read(input), None, "{input:?}");
         }
     }
 }

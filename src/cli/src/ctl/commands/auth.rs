@@ -12,7 +12,7 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::printer::auth::{Done, RolePermissions, UserRoles};
 use crate::ctl::{Shell, print, prompt};
 
-const ROOT: &str = "root";
+pub(super) const ROOT: &str = "root";
 
 pub(super) fn auth() -> Command {
     group("auth", "Enable or disable authentication")
@@ -99,44 +99,68 @@ fn done(sentence: String, header: Option<ResponseHeader>) -> Done {
     Done { sentence: sentence.into_bytes(), header }
 }
 
-/// Runs `auth enable`. If the user `root` lacks the role `root`, grants that role and tries again.
 pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth enable command does not accept any arguments")?;
     let client = shell.client()?;
     if matches.flag("create-root") {
-        add_root_user(shell, &client).await?;
+        enable_with_root(shell, &client).await?;
+    } else {
+        enable(shell, &client).await?;
     }
-    let mut enabled = client.auth_enable(AuthEnableRequest {}, shell.limit()).await;
-    if enabled.as_ref().is_err_and(|error| error.rejection() == Some(Rejection::RootLacksRole)) {
-        grant_root_role(shell, &client).await?;
-        enabled = client.auth_enable(AuthEnableRequest {}, shell.limit()).await;
-    }
-    enabled?;
     print(b"Authentication Enabled\n")
 }
 
-/// Adds the user `root` without a password, unless it exists.
-async fn add_root_user(shell: &Shell, client: &Client) -> Outcome {
+/// Enables authentication unless it is on, and first adds the user `root` if that is missing.
+pub(super) async fn enable_with_root(shell: &Shell, client: &Client) -> Outcome {
+    if is_enabled(shell, client).await? {
+        return Ok(());
+    }
     if shell.globals.cert.is_none() {
         return Err(Failure::bad_args("without a certificate for root, nobody could log in"));
     }
+    add_certificate_user(shell, client, ROOT).await?;
+    enable(shell, client).await
+}
+
+pub(super) async fn is_enabled(shell: &Shell, client: &Client) -> Outcome<bool> {
+    match client.auth_status(AuthStatusRequest {}, shell.limit()).await {
+        Ok(status) => Ok(status.enabled),
+        // etcd 3.5 tells only root, and it rejects nobody while authentication is off.
+        Err(error) if error.rejection() == Some(Rejection::NoUser) => Ok(true),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// If the user `root` lacks the role `root`, grants that role and tries again.
+async fn enable(shell: &Shell, client: &Client) -> Outcome {
+    let mut enabled = client.auth_enable(AuthEnableRequest {}, shell.limit()).await;
+    if enabled.as_ref().is_err_and(|error| error.rejection() == Some(Rejection::RootLacksRole)) {
+        grant_role(shell, client, ROOT, ROOT).await?;
+        enabled = client.auth_enable(AuthEnableRequest {}, shell.limit()).await;
+    }
+    enabled?;
+    Ok(())
+}
+
+/// Adds a user without a password, unless it exists.
+pub(super) async fn add_certificate_user(shell: &Shell, client: &Client, name: &str) -> Outcome {
     let options = Some(UserAddOptions { no_password: true });
-    let request = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
+    let request = AuthUserAddRequest { name: name.to_owned(), options, ..Default::default() };
     match client.user_add(request, shell.limit()).await {
         Err(error) if error.rejection() != Some(Rejection::UserExists) => Err(error.into()),
         _ => Ok(()),
     }
 }
 
-/// Adds the role `root` unless it exists, and grants it to the user `root`.
-async fn grant_root_role(shell: &Shell, client: &Client) -> Outcome {
-    let added = client.role_add(AuthRoleAddRequest { name: ROOT.to_owned() }, shell.limit()).await;
+/// Adds `role` unless it exists, and grants it to `user`.
+pub(super) async fn grant_role(shell: &Shell, client: &Client, user: &str, role: &str) -> Outcome {
+    let added = client.role_add(AuthRoleAddRequest { name: role.to_owned() }, shell.limit()).await;
     if let Err(error) = added
         && error.rejection() != Some(Rejection::RoleExists)
     {
         return Err(error.into());
     }
-    let grant = AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
+    let grant = AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
     client.user_grant_role(grant, shell.limit()).await?;
     Ok(())
 }
@@ -156,6 +180,9 @@ pub(super) async fn run_user_add(shell: &Shell, matches: &ArgMatches) -> Outcome
     let [name] = names(matches, "user add command requires user name as its argument")?;
     let no_password = matches.flag("no-password");
     let from_flag = matches.string("new-user-password");
+    if no_password && !from_flag.is_empty() {
+        return Err(Failure::bad_args("--no-password and --new-user-password exclude each other"));
+    }
     let (name, password) = match name.split_once(':') {
         _ if no_password => (name, String::new()),
         _ if !from_flag.is_empty() => (name, from_flag.to_owned()),
@@ -178,7 +205,7 @@ pub(super) async fn run_user_add(shell: &Shell, matches: &ArgMatches) -> Outcome
 
 /// Reads a new password for `user`, with prompts unless `--interactive` is false.
 fn ask(matches: &ArgMatches, user: &str) -> Outcome<String> {
-    if matches.flag("interactive") { prompt::new_password(user) } else { prompt::word() }
+    if matches.flag("interactive") { prompt::new_password(user) } else { prompt::piped_password() }
 }
 
 pub(super) async fn run_user_delete(shell: &Shell, matches: &ArgMatches) -> Outcome {
@@ -270,6 +297,12 @@ fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)>
     let bad = |text| Err(Failure::bad_args(text));
     if end.is_none() && prefix && from_key {
         return bad("--from-key and --prefix flags are mutually exclusive");
+    }
+    if rest.len() > 1 {
+        return bad("unexpected argument after endkey");
+    }
+    if key.is_empty() && end.as_ref().is_some_and(|it| !it.is_empty()) {
+        return bad("unexpected endkey argument with an empty key");
     }
     if key.is_empty() {
         let end = if prefix || from_key { vec![0] } else { Vec::new() };
