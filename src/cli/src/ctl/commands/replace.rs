@@ -26,6 +26,7 @@ use mainstay_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, StatusRequest,
 };
+use mainstay_types::text::{printable, quoted};
 
 use super::cluster::settings;
 use super::{hex_id, lossy};
@@ -153,7 +154,7 @@ fn step_after_removal(members: &[Member], wanted: &Wanted) -> Result<Step, Strin
             "a learner with other peer URLs was never started. To correct them, run: mainstayctl \
              member update {:x} --peer-urls={}",
             learner.id,
-            wanted.urls.join(",")
+            quoted(&wanted.urls.join(","))
         )),
         (Some(learner), _) => Ok(Step::Start { id: learner.id }),
         (None, Some(name)) if has_urls => {
@@ -216,7 +217,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     })?;
     let Liveness { alive, replicas } = liveness(shell, &listed.members).await?;
 
-    let rejected = |why| Failure::new(exit::ERROR, why);
+    let rejected = |why: String| Failure::new(exit::ERROR, printable(&why));
     let step = next_step(&listed.members, &alive, &wanted).map_err(rejected)?;
     if let Step::Promote { id } = step
         && replicas.contains(&id)
@@ -228,7 +229,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         return print(text.as_bytes());
     }
     if matches.flag("dry-run") {
-        return print(format!("{}\n", planned(&step)).as_bytes());
+        return print(format!("{}\n", printable(&planned(&step))).as_bytes());
     }
     let text = execute(shell, step, &listed.members, wanted).await?;
     print(text.as_bytes())
@@ -330,8 +331,13 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
     let client = shell.client()?;
     let urls = wanted.urls.join(",");
     let old = id.map_or_else(|| wanted.old.clone(), |id| format!("{id:x}"));
-    let again =
-        format!("mainstayctl member replace {old} --name={} --peer-urls={urls}", wanted.name);
+    let again = format!(
+        "mainstayctl member replace {} --name={} --peer-urls={}",
+        quoted(&old),
+        quoted(&wanted.name),
+        quoted(&urls)
+    );
+    let old = printable(&old);
     // NB: A request that got no response may still have been executed, so advise running the
     // command again, which re-examines the cluster.
     let failed = |error| {

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use mainstay_runtime::Runtime;
+use mainstay_types::text::quoted;
 use rcgen::{Issuer, KeyPair};
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 use super::super::setup::authority::{Usage, ca_params, leaf_params};
@@ -67,7 +66,7 @@ pub(super) async fn issue(
 
     let stored = api.get(&format!("secrets/{ca}")).await?;
     if stored.is_null() && is_in_use {
-        let names = Vec::from_iter(leaves.keys().map(String::as_str)).join(" ");
+        let names = Vec::from_iter(leaves.keys().map(|name| quoted(name))).join(" ");
         return Err(failed(format!(
             "the secret {ca} is lost. Put it back, or get a new CA with `kubectl delete secret \
              {names}`"
@@ -81,7 +80,8 @@ pub(super) async fn issue(
 
     let ca_file = entry(&stored, ca, "tls.crt")?;
     let key = entry(&stored, ca, "tls.key")?;
-    let issuer = Issuer::from_ca_cert_pem(&ca_file, parse_key(&key)?).map_err(failed)?;
+    let key = KeyPair::from_pem(&key).map_err(failed)?;
+    let issuer = Issuer::from_ca_cert_pem(&ca_file, key).map_err(failed)?;
     for Due { name, leaf, old } in due {
         let key = KeyPair::generate().map_err(failed)?;
         let signed =
@@ -102,15 +102,4 @@ pub(super) async fn issue(
 fn content(certificate: String, key: &KeyPair) -> Content {
     let files = [("tls.crt".to_owned(), certificate), ("tls.key".to_owned(), key.serialize_pem())];
     Content { files: files.into(), issued_for: None }
-}
-
-/// Also accepts a P-256 key in the SEC 1 form, which ring cannot read. Helm generates that form,
-/// and a CA outlives the chart that has made it.
-fn parse_key(pem: &str) -> Outcome<KeyPair> {
-    /// What precedes such a key of 121 bytes in PKCS #8 (RFC 5915, §2).
-    const ENVELOPE: &[u8] = b"\x30\x81\x93\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
-                              \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x79";
-    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(failed)?;
-    let envelope = if matches!(key, PrivateKeyDer::Sec1(_)) { ENVELOPE } else { &[] };
-    KeyPair::try_from([envelope, key.secret_der()].concat()).map_err(failed)
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use base64::prelude::*;
+use mainstay_types::text::printable;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -72,7 +73,7 @@ pub(super) async fn run(shell: &Shell, api: &Api, release: &str, names: &[&str])
         if let Err(failure) = deliver(api, release, names).await
             && failure.text != reported
         {
-            println!("Waiting: {}", failure.text);
+            println!("Waiting: {}", printable(&failure.text));
             reported = failure.text;
         }
         shell.runtime.sleep(PAUSE).await;

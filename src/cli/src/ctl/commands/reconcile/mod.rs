@@ -24,6 +24,7 @@ use mainstay_identity::pods::{Facts, Layout, Pod, Start, lay_out, next_restart};
 use mainstay_net as net;
 use mainstay_proto::etcdserverpb::Member;
 use mainstay_runtime::{Address, Instant, timeout};
+use mainstay_types::text::printable;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -142,7 +143,7 @@ async fn run_rounds(
         is_done.store(outcome.is_ok(), Ordering::Relaxed);
         let state = match outcome {
             Ok(()) => "The cluster matches its values.".to_owned(),
-            Err(failure) => format!("Waiting: {}", failure.text),
+            Err(failure) => format!("Waiting: {}", printable(&failure.text)),
         };
         if state != reported {
             println!("{state}");

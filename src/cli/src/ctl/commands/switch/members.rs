@@ -10,6 +10,7 @@ use mainstay_identity::switch::{
     Attempt, Login, ORDER_PATH, Reply, Request, STATUS_PATH, Status, Wish,
 };
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::text::printable;
 
 use crate::ctl::Shell;
 use crate::ctl::failure::{Failure, Outcome, failed};
@@ -82,6 +83,8 @@ impl<'a> Members<'a> {
         let listed = listed.map_err(|it| it.with_context("no voter lists the members: ", ""))?;
         let mut active = listed.members.clone();
         active.retain(|it| !it.is_learner || !it.client_urls.is_empty());
+        // The names are only ever shown.
+        active.iter_mut().for_each(|it| it.name = printable(&it.name));
         active.sort_by(|a, b| a.name.cmp(&b.name));
         let login = match shell.credentials()? {
             Credentials::None => Login::Certificate,
@@ -167,6 +170,7 @@ impl<'a> Members<'a> {
         for member in &self.active {
             let reply = self.tell(member, attempt.map_or(Wish::Begin, Wish::Join)).await;
             attempt = reply.map_err(|why| {
+                let why = printable(&why);
                 failed(format!("{} rejects the order, and nothing has changed: {why}", member.name))
             })?;
         }
@@ -183,7 +187,7 @@ impl<'a> Members<'a> {
         for (member, status) in self.active.iter().zip(statuses) {
             let texts = status.as_ref().map_or_else(|error| vec![error.clone()], &texts);
             let texts = texts.iter().filter(|it| !it.is_empty());
-            lines.extend(texts.map(|text| format!("\n  {}: {text}", member.name)));
+            lines.extend(texts.map(|text| format!("\n  {}: {}", member.name, printable(text))));
         }
         lines
     }

@@ -50,6 +50,9 @@ pub(crate) fn etcd_minor(version: &str) -> Outcome<Option<u64>> {
 pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let client = shell.client()?;
     let wanted = etcd_minor(matches.string("etcd-version"))?;
+    if wanted.is_some() && !matches.flag("back") {
+        return Err(Failure::bad_args("--etcd-version needs --back"));
+    }
     let port_offset = u32::try_from(matches.number("port-offset")).map_err(failed)?;
     let only_checks = matches.flag("check");
     let members = Members::list(shell, &client, port_offset, matches.flag("back")).await?;
