@@ -76,9 +76,11 @@ tls:
   names: []
 
 auth:
-  # Adds the user root, and enables authentication. Until then, only root is served. The chart
-  # never disables it.
-  enabled: false
+  # You must choose as soon as anybody but root can connect.
+  # - true: adds the user root, and enables authentication. Until then, only root is served. The
+  #   chart never disables it.
+  # - false: every client may read, change and delete everything.
+  enabled:
   # The access to each prefix, as in {shop: {/shop/: readwrite, /prices/: read}}.
   roles: {}
   # As in {shop: {roles: [shop], passwordSecret: NAME}}. That secret has the entry `password`.

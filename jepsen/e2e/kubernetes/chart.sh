@@ -91,7 +91,7 @@ like "a renamed controller does nothing" fullnameOverride \
     "$(POD=my-a-admin-1 "$mainstayctl" reconcile --statefulset=a 2>&1)"
 echo 'flags: {quota-backend-bytes: 8000000000}' >values.yaml
 like "an upgrade" 'STATUS: deployed' "$(change -f values.yaml \
-    --set 'members=5,existing=true,tls.clients={shop},tls.gatewayClients={proxy}')"
+    --set 'members=5,existing=true,auth.enabled=false,tls.clients={shop},tls.gatewayClients={proxy}')"
 soon "the old controller stands back" 'values have changed' cat admin.log
 control
 like "the list stays until there is a quorum" '^3 .*JOIN":"true' "$(layout)"

@@ -172,14 +172,14 @@ spec:
       emptyDir: {medium: Memory}
       {{- else }}
       secret:
-        secretName: {{ include "mainstay.secret" (list $ "client-root") }}
+        secretName: {{ include "mainstay.secret" (list $ "client-root") | quote }}
         defaultMode: 288
       {{- end }}
     {{- $archive := ternary $.Values.restore $.Values.archive (eq (last .) "member") }}
     - name: archive
       {{- if and $archive.url (not (has (last .) (list "replica" "courier"))) }}
       secret:
-        secretName: {{ $archive.secret }}
+        secretName: {{ quote $archive.secret }}
         items: [{key: archive.key, path: archive.key}]
         defaultMode: 288
         optional: {{ eq (last .) "member" }}
@@ -214,7 +214,7 @@ env:
     value: {{ include "mainstay.scheme" $ }}://{{ include "mainstay.name" $ }}.$(NAMESPACE).svc:{{ $.Values.service.port }}
   {{- with and $.Values.tls.plainClients (dig "users" "root" "passwordSecret" "" $.Values.auth) }}
   - {name: ETCDCTL_USER, value: root}
-  - {name: ETCDCTL_PASSWORD, valueFrom: {secretKeyRef: {name: {{ . }}, key: password}}}
+  - {name: ETCDCTL_PASSWORD, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: password}}}
   {{- end }}
   - {name: ETCDCTL_CACERT, value: /etc/mainstay/root/ca.crt}
   - {name: ETCDCTL_CERT, value: /etc/mainstay/root/tls.crt}

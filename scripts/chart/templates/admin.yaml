@@ -70,7 +70,7 @@ spec:
           command: [mainstayctl, reconcile, --statefulset={{ $name }}]
           args: [--checksum={{ include "mainstay.checksum" . }}]
           {{- if .Values.archive.url }}
-          envFrom: [{secretRef: {name: {{ .Values.archive.secret }}}}]
+          envFrom: [{secretRef: {name: {{ quote .Values.archive.secret }}}}]
           {{- end }}
           readinessProbe: {httpGet: {path: /readyz, port: 2381}, periodSeconds: 2, failureThreshold: 1}
           resources: {{ toJson .Values.admin.resources }}
@@ -110,7 +110,7 @@ spec:
       containers:
         - name: courier
           command: [mainstayctl, reconcile, --statefulset={{ $name }}]
-          args: ["--courier={{ join "," $secrets }}"]
+          args: [{{ join "," $secrets | print "--courier=" | quote }}]
           resources: {{ toJson .Values.admin.resources }}
           {{- include "mainstay.container" (list . "member") | nindent 10 }}
 {{- end }}

@@ -15,8 +15,8 @@ spec:
         - name: archiver
           # Without --no-init, the archiver would hide the loss of the bucket's content.
           command: [mainstayctl, archive, run, --no-init, "--listen-metrics=0.0.0.0:2382"]
-          args: ["--to={{ $archive.url }}", "--interval={{ $archive.interval }}"]
-          envFrom: [{secretRef: {name: {{ $archive.secret }}}}]
+          args: [{{ print "--to=" $archive.url | quote }}, "--interval={{ $archive.interval }}"]
+          envFrom: [{secretRef: {name: {{ quote $archive.secret }}}}]
           ports: [{name: metrics, containerPort: 2382}]
           readinessProbe: {httpGet: {path: /metrics, port: metrics}}
           resources: {{ toJson $archive.resources }}
@@ -38,10 +38,10 @@ spec:
           containers:
             - name: expire
               command: [mainstayctl, archive, expire]
-              args: ["--from={{ $archive.url }}", "--keep={{ $archive.keep }}"]
+              args: [{{ print "--from=" $archive.url | quote }}, "--keep={{ $archive.keep }}"]
               envFrom:
-                - secretRef: {name: {{ $archive.secret }}}
-                - secretRef: {name: {{ $archive.expireSecret }}}
+                - secretRef: {name: {{ quote $archive.secret }}}
+                - secretRef: {name: {{ quote $archive.expireSecret }}}
               resources: {{ toJson $archive.resources }}
               {{- $container | nindent 14 }}
 {{- end }}

@@ -37,15 +37,15 @@ spec: {ca: {secretName: {{ $caName }}}}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata: {name: {{ $secret }}, namespace: {{ quote $.Release.Namespace }}, labels: {{ $labels }}}
+metadata: {name: {{ quote $secret }}, namespace: {{ quote $.Release.Namespace }}, labels: {{ $labels }}}
 spec:
   {{- if eq (toString $usage) "Gateway" }}
-  subject: {organizations: [{{ $secret }}]}
+  subject: {organizations: [{{ quote $secret }}]}
   uris: ["urn:mainstay:{{ $secret }}"]
   {{- else }}
   commonName: {{ first $leaf | quote }}
   {{- end }}
-  secretName: {{ $secret }}
+  secretName: {{ quote $secret }}
   dnsNames: {{ toJson $names }}
   usages: [digital signature, client auth{{ if $names }}, server auth{{ end }}]
   privateKey: {algorithm: ECDSA}

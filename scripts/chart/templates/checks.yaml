@@ -1,7 +1,10 @@
-{{- /* Rejects values that would lose the quorum or data. */}}
+{{- /* Rejects values that would lose the quorum or data, or open the cluster by accident. */}}
 {{- $name := include "mainstay.name" . }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,36}$" $name) }}
 {{- fail "The name must begin with a letter, and have no dot and at most 37 characters." }}
+{{- end }}
+{{- if not (regexMatch "^[a-z0-9-]+$" .Release.Namespace) }}
+{{- fail (printf "%q is not the name of a namespace." .Release.Namespace) }}
 {{- end }}
 {{- $reserved := print "^(name|at|join|founder|from-.*|config-file|read-replica|max-learners"
   "|force-new-cluster|unsafe-no-fsync|auto-repair|strict-reconfig-check|format-level-max|require-auth"
@@ -44,5 +47,17 @@
 {{- fail "auth.users and auth.roles need auth.enabled." }}
 {{- else if and .enabled $.Values.tls.plainClients (not (dig "users" "root" "passwordSecret" "" .)) }}
 {{- fail "Without TLS, root needs auth.users.root.passwordSecret." }}
+{{- end }}
+{{- end }}
+{{- /* A default would either open a new cluster, or lock the clients out of an old one. */}}
+{{- if not (kindIs "bool" .Values.auth.enabled) }}
+{{- $tls := .Values.tls }}
+{{- range $value, $admitsOthers := dict "tls.clients" (without (default list $tls.clients) "root")
+  "tls.gatewayClients" $tls.gatewayClients "tls.plainClients" $tls.plainClients "tls.issuer" $tls.issuer
+  "tls.secrets.server" $tls.secrets.server "tls.source=secrets" (eq $tls.source "secrets") }}
+{{- if $admitsOthers }}
+{{- fail (print "With " $value ", clients other than root can connect. Set auth.enabled=true to give them"
+  " only what auth.users grants, or auth.enabled=false to let each of them do everything.") }}
+{{- end }}
 {{- end }}
 {{- end }}

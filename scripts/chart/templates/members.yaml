@@ -34,12 +34,12 @@ spec:
     {{- include "mainstay.pod" (list . $component) | nindent 4 }}
         {{- range list "server" "peer" }}
         - name: {{ . }}
-          secret: {secretName: {{ include "mainstay.secret" (list $ (ternary . (print "replica-" .) $isMember)) }}, defaultMode: 288}
+          secret: {secretName: {{ include "mainstay.secret" (list $ (ternary . (print "replica-" .) $isMember)) | quote }}, defaultMode: 288}
         {{- end }}
         - {name: revoked, configMap: {name: {{ $name }}-revoked}}
         - {name: clients, configMap: {name: {{ $name }}-clients}}
         {{- with and $isMember .Values.backup.claim }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ . }}}}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
         {{- end }}
       containers:
         - name: mainstay
@@ -77,7 +77,7 @@ spec:
             # The list of members is not in the pod itself, so scaling restarts none of them.
             - configMapRef: {name: {{ $name }}-members}
             {{- with .Values.restore.secret }}
-            - secretRef: {name: {{ . }}, optional: true}
+            - secretRef: {name: {{ quote . }}, optional: true}
             {{- end }}
           {{- end }}
           ports:
@@ -119,7 +119,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ $it.size }}}}
         {{- with $it.className | default $.Values.global.storageClass }}
-        storageClassName: {{ . }}
+        storageClassName: {{ quote . }}
         {{- end }}
     {{- end }}
     {{- end }}
@@ -173,7 +173,7 @@ spec:
     - ports: [{port: 2379}]
       from:
         - podSelector:
-            matchLabels: {app.kubernetes.io/name: mainstay, app.kubernetes.io/instance: {{ $name }}}
+            matchLabels: {app.kubernetes.io/name: mainstay, app.kubernetes.io/instance: {{ quote $name }}}
         {{- range .Values.networkPolicy.clients }}
         - {{ toJson . }}
         {{- end }}

@@ -15,7 +15,7 @@ spec:
   podMetricsEndpoints:
     - port: metrics
       relabelings:
-        - {targetLabel: job, replacement: {{ $job }}}
+        - {targetLabel: job, replacement: {{ quote $job }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}
 
@@ -31,7 +31,7 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata: {name: {{ $name }}, namespace: {{ quote $.Release.Namespace }}, labels: {{ toJson $labels }}}
+metadata: {name: {{ quote $name }}, namespace: {{ quote $.Release.Namespace }}, labels: {{ toJson $labels }}}
 spec: {{- toYaml $rules | nindent 2 }}
 ---
 apiVersion: v1

@@ -236,7 +236,7 @@ step_rendered() {
     prepare_chart && everyday || return
     must "a new tag" on 1 ctr -n k8s.io images tag "$image" "$image.chart"
     survives "a new image" 3 change --set "image=$image.chart"
-    must "clients without TLS" change --set tls.plainClients=true
+    must "clients without TLS" change --set tls.plainClients=true,auth.enabled=false
     survives "with TLS again" 3 change --set tls.plainClients=false
     survives "3 → 1 again" 1 change --set members=1
     must "the old volumes go" kn delete pvc data-mainstay-{1,2}
