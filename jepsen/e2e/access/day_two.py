@@ -71,7 +71,7 @@ def doctor():
 def born_locked():
     Path("settings.yaml").write_text("enable-status-page: true\nquota-backend-bytes: 90000000\n")
     members = [f"m{n}=127.0.0.1:{n}000" for n in (1, 2, 3)]
-    setup(*members, "--require-auth", "--client=shop,cart,nobody")
+    setup(*members, "--client=shop,cart,nobody")
     start(1)
     start(2)
     until(lambda: "ok" in page(2, "livez"))
@@ -125,8 +125,8 @@ def settings():
 def small_quota():
     for n in range(6):
         ctl("put", f"large/{n}", input=os.urandom(1 << 20))
-    for n in 1, 2, 3:
-        edit(f"m{n}/mainstay.yaml", ".backups", ".copies")
+    for n, ending in (1, ".copies"), (2, ".copies"), (3, ".saved"):
+        edit(f"m{n}/mainstay.yaml", ".backups", ending)
     says("setup names what a new member lacks", "others: backup-dir", setup("m4=127.0.0.1:4000"))
     edit("m4/mainstay.yaml", "80000000", "4000000")
     add = ["member", "add", "m4", "--learner", "--peer-urls=https://127.0.0.1:4001"]

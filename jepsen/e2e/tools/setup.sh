@@ -17,7 +17,8 @@ list() {
     for n; do echo "m$n=https://127.0.0.$n:2380"; done | paste -sd,
 }
 
-for wrong in "" m1 "m1=a m1=b" "m1=a m2=a:2380" "m1=a m2=localhost" ../m1=a "m1=a --client ca"; do
+for wrong in "" m1 "m1=a m1=b" "m1=a m2=a:2380" "m1=a m2=localhost" ../m1=a "m1=a --client ca" \
+    "m1=a --remove m2"; do
     like "setup $wrong" '^Error: ' "$(generate $wrong)"
 done
 same "a mistake writes nothing" no "$([ -e "$files" ] || echo no)"
@@ -35,7 +36,7 @@ like "it keeps its changes, and gets the new line" \
 echo 'client-cert-auth: true' >misplaced.yaml
 like "a misplaced key" 'unknown keys.*client-cert-auth' \
     "$("$server" check-config --config-file misplaced.yaml 2>&1)"
-like "one member" 'Start m1' "$(generate m1=127.0.0.1 --san store.example --client shop)"
+like "one member" 'Start m1' "$(generate m1=127.0.0.1 --require-auth=false --san store.example --client shop)"
 same "the keys are private" 600 "$(stat -c %a "$files"/{,m1/}*.key | sort -u)"
 like "strict clients accept the further name" ': OK$' "$(openssl verify -x509_strict \
     -CAfile "$files/ca.crt" -verify_hostname store.example "$files/m1/server.crt" 2>&1)"

@@ -23,7 +23,7 @@ const EXAMPLES: [&str; 26] = [
     "snapshot save backup.db",
     "setup --dir cluster m1=192.0.2.1 m2=192.0.2.2 m3=192.0.2.3",
     "setup --dir cluster m4=192.0.2.4",
-    "setup --dir cluster --client shop",
+    "setup --dir cluster --client shop --prefix /shop/",
     "setup --dir cluster --renew",
     "get deploy/web -n shop --decode",
     "del --prefix /app/",

@@ -14,7 +14,7 @@ use mainstay_runtime::Runtime;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
-use super::Cluster;
+use super::cluster::Cluster;
 use crate::ctl::failure::{Outcome, failed};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -27,8 +27,7 @@ pub(super) struct Authority<'a> {
     key: KeyPair,
     /// The validity of the certificates that the CA issues.
     days: u32,
-    /// The serial numbers of the certificates that must no longer work.
-    revoked: &'a BTreeSet<u64>,
+    cluster: &'a Cluster,
 }
 
 /// What a certificate is for, and the hosts for which it is valid.
@@ -64,7 +63,7 @@ impl<'a> Authority<'a> {
             params,
             key: key(&key_path)?,
             days,
-            revoked: &cluster.revoked,
+            cluster,
         })
     }
 
@@ -92,7 +91,7 @@ impl<'a> Authority<'a> {
             next_update: self.params.not_after,
             crl_number: self.runtime.wall().as_secs().into(),
             issuing_distribution_point: None,
-            revoked_certs: self.revoked.iter().map(entry).collect(),
+            revoked_certs: self.cluster.revoked.iter().map(entry).collect(),
             key_identifier_method: rcgen::KeyIdMethod::Sha256,
         };
         let signed = list.signed_by(&Issuer::from_params(&self.params, &self.key));
@@ -110,7 +109,8 @@ impl<'a> Authority<'a> {
         renews: bool,
     ) -> Outcome {
         let [path, key_path] = ["crt", "key"].map(|suffix| dir.join(format!("{stem}.{suffix}")));
-        if serial(&path)?.is_some_and(|it| self.revoked.contains(&it)) {
+        let Cluster { token, revoked, .. } = self.cluster;
+        if serial(&path, token)?.is_some_and(|it| revoked.contains(&it)) {
             write(&key_path, KeyPair::generate().map_err(failed)?.serialize_pem())?;
         } else if path.exists() && key_path.exists() && !renews {
             return Ok(());
@@ -170,21 +170,24 @@ fn params(
     Ok(params)
 }
 
-/// Returns the serial number of the certificate at `path`, if there is one that may be ours.
-pub(super) fn serial(path: &Path) -> Outcome<Option<u64>> {
+/// Returns the serial number of the certificate at `path`, if a CA of the cluster with this `token`
+/// has issued it. Our lists say nothing about the numbers of another CA.
+pub(super) fn serial(path: &Path, token: &str) -> Outcome<Option<u64>> {
     Ok(read(path)?.and_then(|text| {
         let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).ok()?;
-        u64::try_from(&pem.parse_x509().ok()?.serial).ok()
+        let certificate = pem.parse_x509().ok()?;
+        let issuer = certificate.issuer().iter_common_name().next()?.as_str().ok()?;
+        if issuer.starts_with(token) { u64::try_from(&certificate.serial).ok() } else { None }
     }))
 }
 
-/// Returns the subject of the certificate at `path`, in DER.
-pub(super) fn subject(path: &Path) -> Outcome<Vec<u8>> {
-    let subject = read(path)?.and_then(|text| {
+/// Returns the issuer of the certificate at `path`, in DER.
+pub(super) fn issuer(path: &Path) -> Outcome<Vec<u8>> {
+    let issuer = read(path)?.and_then(|text| {
         let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).ok()?;
-        Some(pem.parse_x509().ok()?.subject().as_raw().to_vec())
+        Some(pem.parse_x509().ok()?.issuer().as_raw().to_vec())
     });
-    subject.ok_or_else(|| failed(format!("{} is no certificate", path.display())))
+    issuer.ok_or_else(|| failed(format!("{} is no certificate", path.display())))
 }
 
 /// Reads the private key at `path`. If the file is missing, generates a key and saves it there.

@@ -15,6 +15,9 @@ pub(super) type Changes = BTreeMap<String, Option<String>>;
 pub(super) const HEADER: &str =
     "# The settings of all members. After an edit, run `mainstayctl setup` in this directory.\n";
 
+pub(super) const PLAIN_FORM: &str =
+    "each setting must begin a line, once and without quotes, and no `---` or `...` may follow";
+
 /// Returns `true` for a setting that belongs to one member, or that must act only once.
 pub(super) fn is_own(key: &str) -> bool {
     const OWN: [&str; 9] = [
@@ -33,20 +36,22 @@ pub(super) fn is_own(key: &str) -> bool {
         || ["-dir", "-urls", "-transport-security"].iter().any(|it| key.ends_with(it))
 }
 
-/// Returns the key of the setting that begins in this line, if one does.
-fn key_of(line: &str) -> Option<&str> {
+/// Returns the key of the setting that begins in this line, if one does. It is in lower case,
+/// because the server ignores the case.
+fn key_of(line: &str) -> Option<String> {
     let (key, _) = line.split_once(':').filter(|_| line.starts_with(char::is_alphabetic))?;
-    Some(key.trim_end())
+    Some(key.trim_end().to_lowercase())
 }
 
-/// Returns each line with the key of its setting. Comments and blank lines have none.
-fn lines_with_keys(text: &str) -> Vec<(Option<&str>, &str)> {
+/// Returns each line with the key of its setting. Comments and blank lines have none, and neither
+/// have a merge key and a quoted key, which are never edited.
+fn lines_with_keys(text: &str) -> Vec<(Option<String>, &str)> {
     let mut key = None;
     let mut lines = Vec::new();
     for line in text.lines() {
-        key = key_of(line).or(key);
+        key = if line.starts_with(['<', '"', '\'']) { None } else { key_of(line).or(key) };
         let is_filler = line.trim().is_empty() || line.starts_with('#');
-        lines.push((if is_filler { None } else { key }, line));
+        lines.push((if is_filler { None } else { key.clone() }, line));
     }
     lines
 }
@@ -55,7 +60,7 @@ pub(super) fn entries(text: &str) -> Entries {
     let mut entries = Entries::new();
     for (key, line) in lines_with_keys(text) {
         if let Some(key) = key {
-            *entries.entry(key.to_owned()).or_default() += &format!("{line}\n");
+            *entries.entry(key).or_default() += &format!("{line}\n");
         }
     }
     entries
@@ -66,7 +71,7 @@ pub(super) fn entries(text: &str) -> Entries {
 pub(super) fn is_editable(text: &str) -> bool {
     let longer = format!("{text}\nappended: 1");
     let seen = mainstay_config::top_level_keys(&longer).unwrap_or_default();
-    entries(&longer).keys().all(|key| seen.contains(key))
+    entries(&longer).keys().all(|key| seen.iter().any(|it| it.eq_ignore_ascii_case(key)))
 }
 
 pub(super) fn changes(before: &Entries, after: &Entries) -> Changes {
@@ -80,8 +85,8 @@ pub(super) fn edited(text: &str, changes: &Changes) -> String {
     let mut unused = changes.clone();
     let mut result = String::new();
     for (key, line) in lines_with_keys(text) {
-        match key.filter(|key| changes.contains_key(*key)) {
-            Some(key) => result += &unused.remove(key).flatten().unwrap_or_default(),
+        match key.filter(|key| changes.contains_key(key)) {
+            Some(key) => result += &unused.remove(&key).flatten().unwrap_or_default(),
             None => result += &format!("{line}\n"),
         }
     }
@@ -117,6 +122,11 @@ mod tests {
         let text = "a: 1\nlist:\n- x\n\n# why\nb:\n  c: 2\n";
         let changes = changes(&entries(text), &entries("list: [y]\nb:\n  c: 2\nd: 3"));
         assert_eq!(edited(text, &changes), "list: [y]\n\n# why\nb:\n  c: 2\nd: 3\n");
+    }
+
+    #[test]
+    fn an_edit_finds_a_key_in_any_case_and_spares_a_merge_key() {
+        assert_eq!(with("Ab: 1\n<<: *c\n", &entries("ab: 2")), "ab: 2\n<<: *c\n");
     }
 
     #[test]
