@@ -21,7 +21,11 @@ from urllib.parse import quote
 
 PROGRAMS = {"mainstay", "mainstayctl", "mainstayutl"}
 # These crates contain a C library, whose name and license cargo does not know.
-BUNDLED = {"lmdb-master-sys": ("lmdb", "OLDAP-2.8"), "libmimalloc-sys": ("mimalloc", "MIT")}
+BUNDLED = {
+    "lmdb-master-sys": ("lmdb", "OLDAP-2.8"),
+    "libmimalloc-sys": ("mimalloc", "MIT"),
+    "aws-lc-sys": ("aws-lc", "ISC AND Apache-2.0"),
+}
 
 
 def sbom(version, artifact):

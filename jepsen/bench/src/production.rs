@@ -21,8 +21,10 @@ use super::{Bench, NAMES, RateRow, ServerResult};
 /// The substring of these cases' names that selects them with `--only`.
 pub(super) const PRODUCTION_CASE: &str = "Go client";
 
+const HANDSHAKE: &str = "handshake";
+
 /// The workloads of `jepsen/e2e/load`, each with its number of requests in flight.
-const LOADS: [(&str, usize); 9] = [
+const LOADS: [(&str, usize); 11] = [
     ("put", 1),
     ("linearizable get", 1),
     ("serializable get", 1),
@@ -32,6 +34,8 @@ const LOADS: [(&str, usize); 9] = [
     ("linearizable get", 100),
     ("lease renewal", 100),
     ("put", 1000),
+    (HANDSHAKE, 1),
+    (HANDSHAKE, 10),
 ];
 
 impl Bench {
@@ -46,6 +50,7 @@ impl Bench {
                 (load, RateRow { case, cells: Default::default() })
             }));
             lines.retain(|(_, line)| self.wants(&line.case));
+            lines.retain(|((workload, _), _)| tls.is_some() || *workload != HANDSHAKE);
             if lines.is_empty() {
                 continue;
             }

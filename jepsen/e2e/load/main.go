@@ -13,6 +13,7 @@ import (
 	"crypto/x509"
 	"flag"
 	"fmt"
+	"io"
 	"log"
 	"math/rand/v2"
 	"os"
@@ -56,7 +57,9 @@ func newValue() string {
 
 // prepare returns a function that sends one request for this worker, and reports whether the
 // response was correct.
-func prepare(ctx context.Context, client *clientv3.Client, worker int) func(context.Context) bool {
+func prepare(
+	ctx context.Context, client *clientv3.Client, security *tls.Config, worker int,
+) func(context.Context) bool {
 	key, value := fmt.Sprint("/registry/workers/", worker), newValue()
 	revision := must(client.Put(ctx, key, value)).Header.Revision
 	get := func(options ...clientv3.OpOption) func(context.Context) bool {
@@ -91,9 +94,29 @@ func prepare(ctx context.Context, client *clientv3.Client, worker int) func(cont
 		return func(ctx context.Context) bool {
 			return must(client.KeepAliveOnce(ctx, lease.ID)).TTL == lease.TTL
 		}
+	case "handshake":
+		endpoints := client.Endpoints()
+		security = security.Clone()
+		security.NextProtos = []string{"h2"}
+		return func(context.Context) bool {
+			return handshake(endpoints[rand.IntN(len(endpoints))], security)
+		}
 	}
 	log.Fatalf("unknown workload %q", *workload)
 	return nil
+}
+
+// handshake opens a connection without resuming a session, and reports whether the server has
+// accepted it. With TLS 1.3, only the server's first frame, SETTINGS, shows that.
+func handshake(address string, security *tls.Config) bool {
+	const preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
+	const settings = 4
+	connection := must(tls.Dial("tcp", address, security))
+	defer connection.Close()
+	must(io.WriteString(connection, preface))
+	var head [9]byte
+	must(io.ReadFull(connection, head[:]))
+	return head[3] == settings
 }
 
 func main() {
@@ -117,7 +140,7 @@ func main() {
 	prepared.Add(*inFlight)
 	for worker := range latencies {
 		ended.Go(func() {
-			request := prepare(ctx, client, worker)
+			request := prepare(ctx, client, config.TLS, worker)
 			prepared.Done()
 			for !hasEnded.Load() {
 				sent := time.Now()

@@ -100,6 +100,9 @@ pub(in crate::start) async fn run(
         }
         Choice::EndOfSwitch => {}
     }
+    for error in &config.dropped_restrictions {
+        warn!(error, "this member cannot switch: Mainstay rejects its settings");
+    }
     parent.begin(has_just_switched)?;
     let _ports = open_side_ports(&parent.board, &tls).await;
     let Err(end) = parent.serve().await;

@@ -24,7 +24,9 @@ impl Api {
     pub(super) fn of_pod() -> Outcome<Self> {
         // This fails only if a provider is installed already.
         let _ = mainstay_runtime::crypto_provider().install_default();
-        let roots = Certificate::from_pem_bundle(account_file("ca.crt")?.as_bytes());
+        let roots =
+            mainstay_pem::authorities(account_file("ca.crt")?.as_bytes()).map_err(failed)?;
+        let roots: Result<Vec<_>, _> = roots.iter().map(|der| Certificate::from_der(der)).collect();
         let client = Client::builder().tls_certs_only(roots.map_err(failed)?).no_proxy();
         let [host, port] = ["HOST", "PORT"]
             .map(|it| std::env::var(format!("KUBERNETES_SERVICE_{it}")).unwrap_or_default());

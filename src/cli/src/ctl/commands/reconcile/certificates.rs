@@ -80,8 +80,10 @@ pub(super) async fn issue(
 
     let ca_file = entry(&stored, ca, "tls.crt")?;
     let key = entry(&stored, ca, "tls.key")?;
-    let key = KeyPair::from_pem(&key).map_err(failed)?;
-    let issuer = Issuer::from_ca_cert_pem(&ca_file, key).map_err(failed)?;
+    let key = mainstay_pem::private_key(key.as_bytes()).map_err(failed)?;
+    let key = KeyPair::try_from(&key).map_err(failed)?;
+    let chain = mainstay_pem::chain(ca_file.as_bytes()).map_err(failed)?;
+    let issuer = Issuer::from_ca_cert_der(&chain[0], key).map_err(failed)?;
     for Due { name, leaf, old } in due {
         let key = KeyPair::generate().map_err(failed)?;
         let signed =

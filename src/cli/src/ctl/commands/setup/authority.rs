@@ -4,6 +4,7 @@
 //! certificate that does not match its key.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -13,9 +14,11 @@ use std::time::Duration;
 use mainstay_runtime::Runtime;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use rustls::pki_types::CertificateDer;
+use x509_parser::parse_x509_certificate;
 
 use super::cluster::Cluster;
-use crate::ctl::failure::{Outcome, failed};
+use crate::ctl::failure::{Failure, Outcome, failed};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -173,38 +176,48 @@ fn params(
 /// Returns the serial number of the certificate at `path`, if a CA of the cluster with this `token`
 /// has issued it. Our lists say nothing about the numbers of another CA.
 pub(super) fn serial(path: &Path, token: &str) -> Outcome<Option<u64>> {
-    Ok(read(path)?.and_then(|text| {
-        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).ok()?;
-        let certificate = pem.parse_x509().ok()?;
-        let issuer = certificate.issuer().iter_common_name().next()?.as_str().ok()?;
-        if issuer.starts_with(token) { u64::try_from(&certificate.serial).ok() } else { None }
-    }))
+    let Some(der) = leaf(path)? else { return Ok(None) };
+    let (_, certificate) = parse_x509_certificate(&der).map_err(|it| in_file(path, it))?;
+    let issuer = certificate.issuer().iter_common_name().next().and_then(|it| it.as_str().ok());
+    let is_ours = issuer.is_some_and(|it| it.starts_with(token));
+    Ok(if is_ours { u64::try_from(&certificate.serial).ok() } else { None })
 }
 
 /// Returns the issuer of the certificate at `path`, in DER.
 pub(super) fn issuer(path: &Path) -> Outcome<Vec<u8>> {
-    let issuer = read(path)?.and_then(|text| {
-        let (_, pem) = x509_parser::pem::parse_x509_pem(text.as_bytes()).ok()?;
-        Some(pem.parse_x509().ok()?.issuer().as_raw().to_vec())
-    });
-    issuer.ok_or_else(|| failed(format!("{} is no certificate", path.display())))
+    let der = leaf(path)?.ok_or_else(|| in_file(path, "it is missing"))?;
+    let (_, certificate) = parse_x509_certificate(&der).map_err(|it| in_file(path, it))?;
+    Ok(certificate.issuer().as_raw().to_vec())
+}
+
+/// Returns the first certificate of the file at `path`, if that exists.
+fn leaf(path: &Path) -> Outcome<Option<CertificateDer<'static>>> {
+    let Some(text) = read(path)? else { return Ok(None) };
+    let chain = mainstay_pem::chain(text.as_bytes()).map_err(|it| in_file(path, it))?;
+    Ok(chain.into_iter().next())
 }
 
 /// Reads the private key at `path`. If the file is missing, generates a key and saves it there.
 fn key(path: &Path) -> Outcome<KeyPair> {
-    if let Some(pem) = read(path)? {
-        return KeyPair::from_pem(&pem)
-            .map_err(|error| failed(format!("{}: {error}", path.display())));
+    if let Some(text) = read(path)? {
+        let der = mainstay_pem::private_key(text.as_bytes()).map_err(|it| in_file(path, it))?;
+        return KeyPair::try_from(&der).map_err(|it| in_file(path, it));
     }
     let key = KeyPair::generate().map_err(failed)?;
     write(path, key.serialize_pem()).map(|()| key)
+}
+
+fn in_file(path: &Path, error: impl Display) -> Failure {
+    failed(format!("{}: {error}", path.display()))
 }
 
 /// Reads a file, if it exists.
 pub(crate) fn read(path: &Path) -> Outcome<Option<String>> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some).map_err(|error| failed(format!("{}: {error}", path.display()))),
+        Err(error) => Err(in_file(path, error)),
+        // A byte order mark would hide the first setting of a file from `shared`.
+        Ok(text) => Ok(Some(text.trim_start_matches('\u{feff}').to_owned())),
     }
 }
 
@@ -221,5 +234,5 @@ pub(crate) fn write(path: &Path, content: impl AsRef<[u8]>) -> Outcome {
         file.persist(path)?;
         File::open(dir)?.sync_all()
     };
-    replace().map_err(|error| failed(format!("{}: {error}", path.display())))
+    replace().map_err(|it| in_file(path, it))
 }

@@ -211,6 +211,9 @@ fn parse(text: &str) -> Result<Config, String> {
     let args = ["mainstay", "--config-file=mainstay.yaml"].map(str::to_owned);
     let environment = [(LOADED_FILE.to_owned(), text.to_owned())].into();
     let config = mainstay_config::parse(&args, &environment).map_err(|it| reason(&it))?.config;
+    if let Some(dropped) = config.dropped_restrictions.first() {
+        return Err(dropped.clone());
+    }
     if config.require_auth && !config.client_tls.client_cert_auth {
         return Err("require-auth needs client-cert-auth".to_owned());
     }
