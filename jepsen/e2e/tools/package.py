@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """The Debian package and the tarball can be made, and the programs in them store a key.
 
-This is only a smoke test. scripts/long/package-check installs the packages under systemd.
+The package restarts a member only with settings that it accepts. That runs against stand-ins for
+systemd, and scripts/long/package-check installs the packages under systemd.
 """
 
 import os
@@ -42,10 +43,43 @@ def check_programs(what, server, ctl):
     member.stop()
 
 
+STAND_INS = {
+    "getent": "",
+    "install": "",
+    "deb-systemd-invoke": 'echo "$@"',
+    "systemd-run": 'while [ "$1" != -- ]; do shift; done; shift; "$@" 2>&1',
+    "systemctl": """case $* in
+        *MainPID*) echo 7 ;;
+        *ExecStart*) echo "{ argv[]=/usr/libexec/mainstay/start ; ignore_errors=no }" ;;
+        esac""",
+}
+
+
+def upgrade(settings):
+    """Runs the package's postinst for a running member with these settings. Returns its output."""
+    (root / "etc/mainstay").mkdir(exist_ok=True)
+    (root / "etc/mainstay/mainstay.yaml").write_text(settings)
+    scripts = {root / "usr/bin" / name: text for name, text in STAND_INS.items()}
+    for path, text in (scripts | {root / "usr/libexec/mainstay/alternatives": ""}).items():
+        path.write_text(f"#!/bin/sh\n{text}\n")
+        path.chmod(0o755)
+    steps = [f"mount -t overlay -o lowerdir=.{it}:{it} none {it}" for it in ("/usr", "/etc")]
+    steps += ["mount -t tmpfs none /run", "mkdir -p /run/systemd/system"]
+    steps += ["PATH=/usr/bin DEBIAN/postinst configure 0.1 2>&1"]
+    command = ["unshare", "--mount", "sh", "-c", " && ".join(steps)]
+    return subprocess.check_output(command, cwd=root, text=True)
+
+
 root = work / "root"
-subprocess.run(["dpkg-deb", "--extract", make("deb", ".deb"), root], check=True)
+subprocess.run(["dpkg-deb", "--raw-extract", make("deb", ".deb"), root], check=True)
 check("the package has its unit", (root / "lib/systemd/system/mainstay.service").is_file())
 check_programs("the package", root / "usr/bin/mainstay", root / "usr/bin/mainstayctl")
+RESTART = "try-restart mainstay.service"
+output = upgrade("unknown-key: 1")
+check("an upgrade restarts the member", RESTART in output, output)
+output = upgrade("client-cert-auth: true")
+is_kept = RESTART not in output and "keep somebody out" in output
+check("it leaves the old process running if the new one would not start", is_kept, output)
 
 subprocess.run(["tar", "--extract", "--file", make("tarball", ".tar.gz"), "-C", work], check=True)
 folder = next(work.glob("etcd-v*"))
