@@ -67,6 +67,10 @@ sed -i /10.9.0.8/d "$dir/records"
 is_rejected() { [ "$(visit 10.9.0.8)" = 000 ]; }
 until_true 10 is_rejected
 same "the same machine without the name again" 000 "$(visit 10.9.0.8)"
+: >"$dir/resolv.conf"
+printf '10.9.0.8 m8.%s # caf\xe9\n' "$domain" >>"$dir/hosts"
+same "a name in a hosts file in Latin-1, without a name server" 200 "$(visit 10.9.0.8)"
+echo "nameserver 127.0.0.1" >"$dir/resolv.conf"
 
 echo "-- another service name, without TLS"
 for n in 1 2 3; do discover 1$n $n http 2480 2479 --discovery-srv-name plain; done

@@ -63,13 +63,12 @@ pub(crate) fn start_again(config_text: Option<String>) -> io::Error {
 
     // The file at the program's path may have been replaced or deleted since the start.
     let running = Path::new("/proc/self/exe");
-    let program = if running.exists() { Ok(running.to_owned()) } else { std::env::current_exe() };
-    let mut command = match program {
-        Ok(program) => Command::new(program),
-        Err(error) => return error,
-    };
     let mut args = std::env::args_os();
-    command.arg0(args.next().unwrap_or_default()).args(args);
+    let called = args.next().unwrap_or_default();
+    let program = if running.exists() { Ok(running.to_owned()) } else { std::env::current_exe() };
+    // On Linux without `/proc`, only the command line names the program.
+    let mut command = Command::new(program.unwrap_or_else(|_| called.clone().into()));
+    command.arg0(called).args(args);
     command.envs(config_text.map(|it| (mainstay_config::LOADED_FILE, it)));
     let name = std::fs::read_to_string(PROCESS_NAME).unwrap_or_default();
     command.env(mainstay_config::RESTARTED, name.trim_end());

@@ -173,6 +173,7 @@ fn serve(parsed: config::Parsed, args: &[String], env: &BTreeMap<String, String>
     let config = parsed.config;
     mainstay_runtime::parallel::use_all_cpus();
     let settings = Settings {
+        uses_proxy: false,
         reuse_port: config.socket_reuse_port,
         peer_source: config.peer_source_address,
         lock_memory: config.memory_mlock,

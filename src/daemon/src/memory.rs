@@ -14,6 +14,8 @@ use std::time::Duration;
 use libmimalloc_sys::{
     mi_collect, mi_option_arena_purge_min_size, mi_option_get, mi_option_purge_delay, mi_option_set,
 };
+#[cfg(target_os = "linux")]
+use mainstay_runtime::optional::Call;
 use mainstay_runtime::{Executor, Runtime};
 use mimalloc::MiMalloc;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
@@ -63,26 +65,22 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn realloc(&self, block: *mut u8, old: Layout, size: usize) -> *mut u8 {
         unsafe {
             let new = Layout::from_size_align_unchecked(size, old.align());
-            match (is_mapped(old), is_mapped(new)) {
-                (false, false) => MiMalloc.realloc(block, old, size),
-                #[cfg(target_os = "linux")]
-                (true, true) => rustix::mm::mremap(
-                    block.cast(),
-                    old.size(),
-                    size,
-                    rustix::mm::MremapFlags::MAYMOVE,
-                )
-                .unwrap_or(std::ptr::null_mut())
-                .cast(),
-                _ => {
-                    let moved = self.alloc(new);
-                    if !moved.is_null() {
-                        moved.copy_from_nonoverlapping(block, size.min(old.size()));
-                        self.dealloc(block, old);
-                    }
-                    moved
+            if !is_mapped(old) && !is_mapped(new) {
+                return MiMalloc.realloc(block, old, size);
+            }
+            #[cfg(target_os = "linux")]
+            if is_mapped(old) && is_mapped(new) && Call::Mremap.is_allowed() {
+                use rustix::mm::{MremapFlags, mremap};
+                if let Ok(moved) = mremap(block.cast(), old.size(), size, MremapFlags::MAYMOVE) {
+                    return moved.cast();
                 }
             }
+            let moved = self.alloc(new);
+            if !moved.is_null() {
+                moved.copy_from_nonoverlapping(block, size.min(old.size()));
+                self.dealloc(block, old);
+            }
+            moved
         }
     }
 }

@@ -4,11 +4,14 @@
 //! So no lookup gets an old result, and a change of the files needs no restart.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
-use hickory_resolver::TokioResolver;
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::net::NetError;
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{Name, RData};
+use hickory_resolver::{Hosts, TokioResolver};
 
 use super::Service;
 
@@ -48,9 +51,25 @@ pub(super) async fn services(name: &str) -> io::Result<Vec<Service>> {
 
 /// Reads the system's configuration. The files can be on a slow disk, so another thread reads them.
 async fn resolver() -> io::Result<TokioResolver> {
-    let read = || TokioResolver::builder_tokio().and_then(|builder| builder.build());
-    let read = ::tokio::task::spawn_blocking(read).await.map_err(io::Error::other)?;
-    read.map_err(|error| io::Error::other(format!("/etc/resolv.conf: {error}")))
+    ::tokio::task::spawn_blocking(read_files).await.map_err(io::Error::other)?
+}
+
+fn read_files() -> io::Result<TokioResolver> {
+    // If `/etc/resolv.conf` is missing or names no server, resolv.conf(5) means this machine.
+    let mut builder = TokioResolver::builder_tokio().unwrap_or_else(|_| {
+        let local = NameServerConfig::udp_and_tcp(Ipv4Addr::LOCALHOST.into());
+        let config = ResolverConfig::from_parts(None, Vec::new(), vec![local]);
+        TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
+    });
+    // hickory would drop the whole hosts file for one byte that is not UTF-8, even in a comment.
+    builder.options_mut().use_hosts_file = ResolveHosts::Never;
+    let mut hosts = Hosts::default();
+    let bytes = std::fs::read("/etc/hosts").unwrap_or_default();
+    hosts.read_hosts_conf(String::from_utf8_lossy(&bytes).as_bytes())?;
+
+    let mut resolver = builder.build().map_err(io::Error::other)?;
+    resolver.set_hosts(Arc::new(hosts));
+    Ok(resolver)
 }
 
 fn text(name: &Name) -> String {

@@ -156,11 +156,11 @@ impl Mount {
 }
 
 /// Returns the `statvfs` block count that `blocks` selects, in bytes. Returns `u64::MAX` for a file
-/// system without a size, such as ramfs.
+/// system without a size, such as ramfs, and if a sandbox rejects the call.
 fn space(dir: &Path, blocks: fn(&rustix::fs::StatVfs) -> u64) -> io::Result<u64> {
     match rustix::fs::statvfs(dir) {
         Ok(stat) if stat.f_blocks > 0 => Ok(blocks(&stat).saturating_mul(stat.f_frsize)),
-        Ok(_) | Err(rustix::io::Errno::NOSYS) => Ok(u64::MAX),
+        Ok(_) | Err(rustix::io::Errno::NOSYS | rustix::io::Errno::PERM) => Ok(u64::MAX),
         Err(error) => Err(error.into()),
     }
 }
@@ -208,7 +208,9 @@ impl DiskFile for std::fs::File {
     #[cfg(target_os = "linux")]
     fn evict(&self, range: std::ops::Range<u64>) {
         use rustix::fs::{Advice, fadvise};
-        if let Some(len) = std::num::NonZero::new(range.end - range.start) {
+        if let Some(len) = std::num::NonZero::new(range.end - range.start)
+            && crate::optional::Call::Fadvise.is_allowed()
+        {
             let _ = fadvise(self, range.start, Some(len), Advice::DontNeed);
         }
     }

@@ -63,6 +63,7 @@ mod lookups;
 pub mod mem_disk;
 mod memory;
 pub mod observe;
+pub mod optional;
 pub mod parallel;
 mod process;
 pub mod swap;

@@ -29,9 +29,12 @@ impl Limits {
     /// Raises the soft limit on open files to the hard limit, and returns the limits that apply
     /// then.
     pub(super) fn raised() -> Self {
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        // Best effort: if this fails, the old limit stays, and is read back below.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        let Rlimit { current: soft, maximum } = getrlimit(Resource::Nofile);
+        // Like Go, make no needless call, because a seccomp filter may forbid it.
+        if soft != maximum {
+            // Best effort: if this fails, the old limit stays, and is read back below.
+            let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        }
         Self { descriptors: current(Resource::Nofile), address_bytes: address_bytes_max() }
     }
 
@@ -81,11 +84,15 @@ pub(super) fn no_thread(name: &str, error: &io::Error) -> io::Error {
 
 /// Returns the size of this machine's memory pages. On ARM64, it may be 4, 16 or 64 KiB. LMDB gives
 /// a new store pages of this size, up to 32 KiB, and an existing store keeps its own.
-#[allow(unsafe_code)]
 pub fn machine_page_bytes() -> usize {
-    // SAFETY: The call has no preconditions. We use libc because rustix's equivalent crashes under
-    // Valgrind.
-    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("POSIX defines the size")
+    sysconf(libc::_SC_PAGESIZE).expect("POSIX defines the size")
+}
+
+/// We use libc, because `rustix::param` crashes under Valgrind, and may need `/proc`.
+#[allow(unsafe_code)]
+pub(super) fn sysconf(name: libc::c_int) -> Option<usize> {
+    // SAFETY: The call has no preconditions.
+    usize::try_from(unsafe { libc::sysconf(name) }).ok()
 }
 
 #[cfg(test)]

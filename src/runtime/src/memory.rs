@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use crate::limits::{machine_page_bytes, sysconf};
+
 /// The memory of a process, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
@@ -12,7 +14,7 @@ pub struct Memory {
     pub limit: Option<usize>,
 }
 
-/// The machine's memory to assume if `/proc/meminfo` is unavailable.
+/// The machine's memory to assume if the kernel does not tell it.
 const UNKNOWN_MACHINE: usize = 8 << 30;
 
 impl Memory {
@@ -43,8 +45,13 @@ impl Memory {
         let total = |line: &str| {
             line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<usize>().ok()
         };
-        let machine =
-            text("/proc/meminfo").lines().find_map(total).map_or(UNKNOWN_MACHINE, |kib| kib << 10);
+        // Prefer the file, in which LXC shows a container's memory. `ProcSubset=pid` hides it.
+        let machine = match text("/proc/meminfo").lines().find_map(total) {
+            Some(kib) => kib << 10,
+            None => sysconf(libc::_SC_PHYS_PAGES)
+                .filter(|pages| *pages > 0)
+                .map_or(UNKNOWN_MACHINE, |pages| pages.saturating_mul(machine_page_bytes())),
+        };
         let groups = text("/proc/self/cgroup");
         let mounts = text("/proc/self/mountinfo");
         let limits = mounts.lines().filter_map(|mount| limit_under(mount, &groups, file));

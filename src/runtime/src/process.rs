@@ -1,46 +1,59 @@
 //! Reads data about this process from Linux's `/proc/self`, for metrics, and locks its memory.
 //!
-//! If one file is missing or has an unknown format, there is no data at all, because incomplete
-//! data would only confuse its readers.
+//! It needs only the files of the process itself, because systemd's `ProcSubset=pid` hides the
+//! others.
 
 use std::fs;
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use rustix::process::{Resource, getrlimit};
+
+use super::limits::{machine_page_bytes, sysconf};
 use super::{Process, Program, Thread};
 
+/// When the machine has booted, in whole seconds since the Unix epoch. It is computed once, so that
+/// the start time of the process does not jitter.
+static BOOTED: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_secs(super::tokio::wall().saturating_sub(uptime()).as_secs()));
+
 /// Reads the current statistics of this process. `lost_lines` is the logger's count of dropped
-/// lines.
+/// lines. Returns `None` without `/proc`.
 pub(super) fn read(lost_lines: u64) -> Option<Process> {
     let text = |name: &str| fs::read_to_string(name).ok();
-    let ticks = rustix::param::clock_ticks_per_second();
-    let page = u64::try_from(rustix::param::page_size()).ok()?;
+    let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
     let stat = stat(&text("/proc/self/stat")?)?;
-    let boot = text("/proc/stat")?;
-    let boot: u64 =
-        boot.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
-    let limits = text("/proc/self/limits")?;
     let Octets { received_bytes, sent_bytes } =
-        octets(&text("/proc/self/net/netstat")?).unwrap_or_default();
+        text("/proc/self/net/netstat").and_then(|it| octets(&it)).unwrap_or_default();
+    // Subtract one for the descriptor that `read_dir` itself has open.
+    let descriptors = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count).saturating_sub(1);
     Some(Process {
-        cpu: duration(stat.cpu_ticks, ticks),
-        started: Duration::from_secs(boot) + duration(stat.started_ticks, ticks),
-        resident_bytes: stat.resident_pages * page,
+        cpu: duration(stat.cpu_ticks),
+        started: *BOOTED + duration(stat.started_ticks),
+        resident_bytes: stat.resident_pages * machine_page_bytes() as u64,
         virtual_bytes: stat.virtual_bytes,
-        virtual_bytes_max: limit(&limits, "Max address space")?,
-        // Subtract one for the descriptor that `read_dir` itself has open.
-        descriptors: u64::try_from(fs::read_dir("/proc/self/fd").ok()?.count())
-            .ok()?
-            .saturating_sub(1),
-        descriptors_max: limit(&limits, "Max open files")?,
+        virtual_bytes_max: limit(Resource::As),
+        descriptors: descriptors as u64,
+        descriptors_max: limit(Resource::Nofile),
         received_bytes,
         sent_bytes,
         lost_lines,
     })
 }
 
+/// Reads the clock from which `/proc/self/stat` counts the start of the process.
+#[allow(unsafe_code)]
+fn uptime() -> Duration {
+    // SAFETY: All zeros are a valid `timespec`.
+    let mut time: libc::timespec = unsafe { std::mem::zeroed() };
+    // SAFETY: The pointer is valid during the call.
+    #[cfg(target_os = "linux")]
+    let _ = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    Duration::new(time.tv_sec.try_into().unwrap_or(0), time.tv_nsec.try_into().unwrap_or(0))
+}
+
 /// Reads the command line and the threads.
 pub(super) fn program() -> Option<Program> {
-    let ticks = rustix::param::clock_ticks_per_second();
     let mut threads = Vec::new();
     for entry in fs::read_dir("/proc/self/task").ok()? {
         let path = entry.ok()?.path();
@@ -49,14 +62,15 @@ pub(super) fn program() -> Option<Program> {
         let (_, after_id) = text.split_once('(')?;
         let (name, _) = after_id.rsplit_once(')')?;
         let id = path.file_name()?.to_str()?.parse().ok()?;
-        let cpu = duration(stat(&text)?.cpu_ticks, ticks);
+        let cpu = duration(stat(&text)?.cpu_ticks);
         threads.push(Thread { id, name: name.to_owned(), cpu });
     }
     threads.sort_by_key(|thread| thread.id);
     Some(Program { arguments: std::env::args().collect(), threads })
 }
 
-fn duration(ticks: u64, ticks_per_second: u64) -> Duration {
+fn duration(ticks: u64) -> Duration {
+    let ticks_per_second = sysconf(libc::_SC_CLK_TCK).unwrap_or(100) as u64;
     Duration::from_millis(ticks * 1000 / ticks_per_second.max(1))
 }
 
@@ -80,15 +94,6 @@ fn stat(text: &str) -> Option<Stat> {
         virtual_bytes: number(23)?,
         resident_pages: number(24)?,
     })
-}
-
-/// Parses the soft limit `name` from the text of `/proc/self/limits`.
-fn limit(text: &str, name: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    match line.split_whitespace().next()? {
-        "unlimited" => Some(u64::MAX),
-        soft => soft.parse().ok(),
-    }
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -132,10 +137,11 @@ pub(super) fn avoid_huge_pages() {
 #[cfg(target_os = "linux")]
 pub(super) fn lock_memory() {
     use rustix::mm::{MlockAllFlags, mlockall};
-    use rustix::process::{Resource, getrlimit};
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    let locked = if getrlimit(Resource::Memlock).current.is_none() || has(&status, CAP_IPC_LOCK) {
+    let locked = if !super::optional::Call::Mlockall.is_allowed() {
+        Err("a filter of system calls forbids mlockall".to_owned())
+    } else if getrlimit(Resource::Memlock).current.is_none() || has(&status, CAP_IPC_LOCK) {
         mlockall(flags).map_err(|error| error.to_string())
     } else {
         Err("locked memory is limited; set LimitMEMLOCK=infinity, or grant CAP_IPC_LOCK".to_owned())
@@ -200,11 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_and_tables_are_read_by_name() {
-        let text = "Max address space     unlimited  unlimited  bytes\n\
-                    Max open files        1024       4096       files\n";
-        assert_eq!(limit(text, "Max address space"), Some(u64::MAX));
-        assert_eq!(limit(text, "Max open files"), Some(1024));
+    fn counters_are_read_by_name() {
         let text = "TcpExt: A B\nTcpExt: 1 2\nIpExt: X InOctets OutOctets\nIpExt: 1 20 30\n";
         assert_eq!(octets(text), Some(Octets { received_bytes: 20, sent_bytes: 30 }));
     }

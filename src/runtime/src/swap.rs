@@ -101,7 +101,7 @@ impl Spool {
         // Some readers send the mapped bytes unseen, so check now what an eviction would bring.
         let mut stored = vec![0; self.tail.len().min(WRITE_BYTES)];
         #[cfg(target_os = "linux")]
-        {
+        if crate::optional::Call::Fadvise.is_allowed() {
             let page = self.written - self.written % crate::machine_page_bytes();
             let _ = rustix::fs::fadvise(&*file, page as u64, None, rustix::fs::Advice::DontNeed);
         }

@@ -67,6 +67,9 @@ pub(super) fn writeback(file: &File) {
     const FLAGS: libc::c_uint = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    if !mainstay_runtime::optional::Call::SyncFileRange.is_allowed() {
+        return;
+    }
     let Ok(len) = file.metadata().map(|data| data.len()) else { return };
     let end = i64::try_from(len).unwrap_or(i64::MAX);
     for (from, bytes) in steps(end) {
@@ -98,8 +101,10 @@ fn steps(len: i64) -> impl Iterator<Item = (i64, i64)> {
 pub(super) fn begin_writeback(file: &File) {
     use std::os::fd::AsRawFd;
     const FLAGS: libc::c_uint = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
-    // SAFETY: The call gets no pointers, and the file is open.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, FLAGS) };
+    if mainstay_runtime::optional::Call::SyncFileRange.is_allowed() {
+        // SAFETY: The call gets no pointers, and the file is open.
+        unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, FLAGS) };
+    }
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -9,17 +9,26 @@ use mainstay_runtime::tokio::{Settings, Tokio, stop_signal};
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
-    let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-        Some((name.into_string().ok()?, value.into_string().ok()?))
-    };
-    let environment: BTreeMap<String, String> = std::env::vars_os().filter_map(text).collect();
+    let mut environment = BTreeMap::new();
+    for (name, value) in std::env::vars_os() {
+        match (name.into_string(), value.into_string()) {
+            (Ok(name), Ok(value)) => drop(environment.insert(name, value)),
+            // Without such a variable, the command could reach another cluster or another key.
+            (Ok(name), Err(_)) if name.starts_with("ETCDCTL_") || name.starts_with("MAINSTAY_") => {
+                eprintln!("Error: the value of {name} is not valid UTF-8");
+                return ExitCode::FAILURE;
+            }
+            _ => {}
+        }
+    }
     mainstay_runtime::parallel::use_all_cpus();
-    let ended = Tokio::start(Settings::default(), |runtime| async {
-        let code = ctl::run(runtime, args, environment, Box::new(stop_signal)).await;
-        // Exit directly, because a thread that reads from the terminal would block a normal exit.
-        let _ = std::io::stdout().flush();
-        std::process::exit(code.into())
-    });
+    let ended =
+        Tokio::start(Settings { uses_proxy: true, ..Settings::default() }, |runtime| async {
+            let code = ctl::run(runtime, args, environment, Box::new(stop_signal)).await;
+            // Exit directly, because a thread that reads from the terminal would block a normal exit.
+            let _ = std::io::stdout().flush();
+            std::process::exit(code.into())
+        });
     match ended {
         Ok(never) => never,
         Err(error) => {

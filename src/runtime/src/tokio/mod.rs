@@ -31,6 +31,7 @@
     reason = "the one place that names clocks, tasks, threads and sockets"
 )]
 
+mod proxy;
 mod sockets;
 
 use std::future::Future;
@@ -48,6 +49,7 @@ use rand::{Rng, SeedableRng};
 use super::files::Files;
 use super::limits::{Limits, no_thread};
 use super::lookups::Lookups;
+use super::optional::{self, Call};
 use super::{
     Address, BoxFuture, Disk, Executor, Instant, Job, Listener, Process, Resolver, Runtime,
     Service, Stream, System, TaskHandle, Worker, dns, yielding,
@@ -75,6 +77,8 @@ pub struct Settings {
     pub lock_memory: bool,
     /// The number of threads that serve clients. Zero means one.
     pub serving_threads: usize,
+    /// Whether connections obey `HTTPS_PROXY` and `NO_PROXY`, as those of etcdctl do.
+    pub uses_proxy: bool,
     /// The log of this process.
     pub log: ProcessLog,
 }
@@ -117,6 +121,7 @@ type Main<'m> = Pin<Box<dyn Future<Output = ()> + 'm>>;
 
 struct Shared {
     settings: Settings,
+    proxy_rules: proxy::Rules,
     origin: std::time::Instant,
     /// The threads that serve clients. The first one called [`Tokio::start`].
     clients: Vec<Handle>,
@@ -157,6 +162,7 @@ impl Tokio {
         settings: Settings,
         main: Box<dyn FnOnce(Runtime) -> Main<'m> + 'm>,
     ) -> io::Result<()> {
+        optional::probe();
         super::process::avoid_huge_pages();
         if settings.lock_memory {
             super::process::lock_memory();
@@ -173,11 +179,17 @@ impl Tokio {
             .collect::<io::Result<Vec<ExecutorThread>>>()?;
         let mut clients = vec![serve.handle().clone()];
         clients.extend(others.iter().map(|other| other.handle.clone()));
+        let proxy_rules = if settings.uses_proxy {
+            proxy::Rules::read(|name| std::env::var(name).ok())
+        } else {
+            proxy::Rules::default()
+        };
         let runtime = Self {
             serve: serve.handle().clone(),
             source: None,
             shared: Arc::new(Shared {
                 settings,
+                proxy_rules,
                 origin: now(),
                 clients,
                 engine: engine.handle.clone(),
@@ -414,7 +426,7 @@ impl System for Tokio {
 
     fn computer(&self, name: &'static str, quiet: bool) -> Worker {
         self.start_worker(name, self.keep_alive(), move || {
-            if quiet {
+            if quiet && Call::Nice.is_allowed() {
                 // On Linux, this changes the priority of the calling thread. If it fails, the
                 // thread keeps its normal priority.
                 let _ = rustix::process::nice(QUIET_NICE);
@@ -458,7 +470,7 @@ impl System for Tokio {
         // (file-backed pages).
         let text = std::fs::read_to_string("/proc/self/statm").ok()?;
         let pages = |at| text.split(' ').nth(at)?.parse::<usize>().ok();
-        Some(pages(1)?.saturating_sub(pages(2)?) * rustix::param::page_size())
+        Some(pages(1)?.saturating_sub(pages(2)?) * super::machine_page_bytes())
     }
 
     fn descriptors_max(&self) -> usize {
@@ -576,7 +588,7 @@ mod tests {
             let listener = rt.listen(&Address::tcp("127.0.0.1", 0)).await.expect("listen");
             let Address::Tcp { host, port } = listener.local_addr() else { unreachable!() };
             let stream = TcpStream::connect((host.as_str(), port)).await.expect("connect");
-            let AnyStream::Tcp(stream) = tuned(stream).expect("tuned") else { unreachable!() };
+            let AnyStream::Tcp(stream) = tuned(stream) else { unreachable!() };
             assert!(stream.nodelay().expect("option"));
         });
     }

@@ -15,6 +15,7 @@ use ::tokio::sync::oneshot;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
+use super::proxy::Proxy;
 use super::{Shared, Tokio, lock};
 use crate::lookups::Lookups;
 use crate::{Address, BoxFuture, Listener, Stream, System};
@@ -95,11 +96,28 @@ impl Tokio {
         match to {
             Address::Tcp { host, port } => {
                 let host = if host.is_empty() { "localhost" } else { host.as_str() };
-                let found = self.addresses_of(host, *port).await?.into_iter().map(canonical);
-                tuned(connect_any(self.source, found.collect()).await?)
+                let stream = match self.shared.proxy_rules.proxy_for(host, *port)? {
+                    Some(proxy) => self.tunnel(&proxy, to).await.map_err(|error| {
+                        let at = Address::tcp(&proxy.host, proxy.port);
+                        io::Error::other(format!("the proxy {at} from HTTPS_PROXY: {error}"))
+                    })?,
+                    None => self.dial(host, *port).await?,
+                };
+                Ok(tuned(stream))
             }
             Address::Unix(path) => Ok(AnyStream::Unix(UnixStream::connect(path).await?)),
         }
+    }
+
+    async fn tunnel(&self, proxy: &Proxy, to: &Address) -> io::Result<TcpStream> {
+        let mut stream = self.dial(&proxy.host, proxy.port).await?;
+        proxy.open_tunnel(&mut stream, to).await?;
+        Ok(stream)
+    }
+
+    async fn dial(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        let found = self.addresses_of(host, port).await?.into_iter().map(canonical);
+        connect_any(self.source, found.collect()).await
     }
 }
 
@@ -194,14 +212,15 @@ pub(super) fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> 
 
 /// Applies the settings for every TCP connection: Nagle's algorithm is off, the kernel probes
 /// silent connections, and it keeps few bytes for a receiver that does not read.
-pub(super) fn tuned(stream: TcpStream) -> io::Result<AnyStream> {
-    stream.set_nodelay(true)?;
-    // Ignore the error, because some emulated kernels lack `TCP_NOTSENT_LOWAT`.
+///
+/// Errors are ignored, as in Go, because an emulated kernel or a sandbox may lack any of them.
+pub(super) fn tuned(stream: TcpStream) -> AnyStream {
+    let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(TCP_UNSENT_MAX);
     let probes = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
-    SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-    Ok(AnyStream::Tcp(stream))
+    let _ = SockRef::from(&stream).set_tcp_keepalive(&probes);
+    AnyStream::Tcp(stream)
 }
 
 /// A listening socket of the kernel.
@@ -217,7 +236,7 @@ impl Listener for AnyListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let accepted = match self {
-                Self::Tcp(listener, _) => tuned(listener.accept().await?.0)?,
+                Self::Tcp(listener, _) => tuned(listener.accept().await?.0),
                 Self::Unix(listener, _) => AnyStream::Unix(listener.accept().await?.0),
             };
             Ok(Box::new(accepted) as _)
