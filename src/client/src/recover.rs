@@ -17,6 +17,7 @@ use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::internal::ReportRequest;
 use mainstay_proto::internal::identity_client::IdentityClient;
 use mainstay_runtime::{Runtime, timeout};
+use mainstay_types::text::quoted;
 use mainstay_types::{HistoryName, Revision};
 use tonic::{Code, Status};
 
@@ -53,7 +54,7 @@ pub enum RecoverError {
     #[error(
         "the member at {} has not taken its order: {}. Run this command again. Add \
          --without={} to go on without it, or --cancel to let stopped members continue",
-        .0.url, .0.reason, .0.url
+        .0.url, .0.reason, quoted(&.0.url)
     )]
     Order(Silent),
     /// No member that responds can cancel a recovery.

@@ -6,6 +6,7 @@
 use std::io::{self, Write};
 use std::panic::Location;
 
+use mainstay_types::text::{printable, printable_json};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -172,23 +173,24 @@ impl LogLine {
         object.extend(fields);
         let empty = object.is_empty();
         let object = Value::Object(object);
+        let message = printable(&self.message);
         match format {
-            LogFormat::Json => object.to_string(),
+            LogFormat::Json => printable_json(&object.to_string()),
             LogFormat::Text => {
                 let level = self.level.as_str();
-                let mut line = format!("{timestamp} {:5} {}", level.to_uppercase(), self.message);
+                let mut line = format!("{timestamp} {:5} {message}", level.to_uppercase());
                 for (name, value) in object.as_object().into_iter().flatten() {
                     // Print only plain ASCII words unquoted. Anything else is printed as JSON,
                     // which escapes the control characters that a client may have sent.
                     let word = value.as_str().filter(|it| it.chars().all(|c| c.is_ascii_graphic()));
                     line += &format!("  {name}={}", word.map_or(value.to_string(), str::to_owned));
                 }
-                line
+                printable_json(&line)
             }
             LogFormat::Console => {
                 let level = self.level.as_str();
-                let head = format!("{timestamp}\t{level}\t{}\t{}", self.caller, self.message);
-                if empty { head } else { format!("{head}\t{}", spaced(&object)) }
+                let head = format!("{timestamp}\t{level}\t{}\t{message}", self.caller);
+                if empty { head } else { format!("{head}\t{}", printable_json(&spaced(&object))) }
             }
         }
     }
@@ -274,5 +276,17 @@ mod tests {
         }
         assert_eq!(LogLevel::parse(""), Some(LogLevel::Info));
         assert_eq!(LogLevel::parse("trace"), None);
+    }
+
+    #[test]
+    fn no_format_lets_a_name_act_on_a_terminal() {
+        let name = "a\n\u{1b}[2J\u{7f}\u{9b}\u{202e}é";
+        let line = LogLine::new(LogLevel::Warn, name, vec![("name", name.into())]);
+        for format in [LogFormat::Json, LogFormat::Console, LogFormat::Text] {
+            let text = line.render(format, "now").replace('\t', " ");
+            assert_eq!(printable(&text), text);
+        }
+        let json: Value = serde_json::from_str(&line.render(LogFormat::Json, "now")).expect("JSON");
+        assert_eq!(json["name"], name);
     }
 }

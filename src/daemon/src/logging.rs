@@ -173,6 +173,7 @@ pub(crate) fn fatal(message: &str, error: &str) {
 /// Prints a banner to standard error, but only if the log has the human-readable text format.
 pub(crate) fn announce(text: String) {
     if let Some(sink) = INSTALLED.get().filter(|sink| sink.format == LogFormat::Text) {
+        let text = mainstay_types::text::printable_lines(&text);
         sink.stderr.push(Arc::new(Line { level: LogLevel::Info, caller: String::new(), text }));
     }
 }

@@ -16,6 +16,25 @@ pub fn printable(text: &str) -> String {
     shown
 }
 
+/// Like [`printable`], but keeps the line breaks.
+pub fn printable_lines(text: &str) -> String {
+    Vec::from_iter(text.split('\n').map(printable)).join("\n")
+}
+
+/// Like [`printable`], for one line of JSON, whose meaning stays the same. An encoder only escapes
+/// the control characters below the space.
+pub fn printable_json(json: &str) -> String {
+    let mut shown = String::with_capacity(json.len());
+    for c in json.chars() {
+        if is_interpreted(c) {
+            write!(shown, "\\u{:04x}", u32::from(c)).expect("a string takes any text");
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
+
 /// Quotes one word of a command that we print for the user to paste, if a shell needs that. The
 /// result has nothing left for [`printable`] to escape.
 pub fn quoted(word: &str) -> String {

@@ -11,6 +11,7 @@ use mainstay_archive::{
 };
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use mainstay_types::text::printable;
 
 use super::failure::{Failure, Outcome, failed};
 use super::probe::Silence;
@@ -182,7 +183,7 @@ pub(super) async fn explain<T>(
 }
 
 pub(super) fn warn_of_problems(archive: &Archive) {
-    archive.problems().iter().for_each(|problem| eprintln!("Warning: {problem}"));
+    archive.problems().iter().for_each(|problem| eprintln!("Warning: {}", printable(problem)));
 }
 
 #[cfg(test)]

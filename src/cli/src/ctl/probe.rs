@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches};
 use futures_util::future::join_all;
 use mainstay_client::{Client, Error};
-use mainstay_metrics::stats::{Repair, Scrape, Stats, units};
+use mainstay_metrics::stats::{Repair, Scrape, Stats};
 use mainstay_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use mainstay_runtime::Instant;
 use tonic::Code;

@@ -6,6 +6,7 @@ use comfy_table::{
 };
 use mainstay_config::goflag;
 pub(crate) use mainstay_metrics::stats::units::size;
+use mainstay_types::text::printable;
 
 /// Quotes bytes like Go's `%q`. Bytes that are not valid UTF-8 become `\x…`.
 pub(crate) fn quote(bytes: &[u8]) -> String {
@@ -59,12 +60,18 @@ pub(crate) fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
     });
     table.set_header(heads);
     for row in rows {
-        table.add_row(row.iter().map(|cell| Cell::new(cell).set_alignment(CellAlignment::Right)));
+        table.add_row(
+            row.iter().map(|cell| Cell::new(printable(cell)).set_alignment(CellAlignment::Right)),
+        );
     }
     let mut text = table.to_string();
     text.push('\n');
     text
 }
+
+/// The longest cell of [`columns`]. One long key would otherwise pad all rows to its length. A
+/// Kubernetes name with its namespace has at most 317 characters.
+const CELL_CHARS_MAX: usize = 500;
 
 /// Formats rows as a table without borders. `numbers` has the indexes of the numeric columns, which
 /// are aligned to the right.
@@ -76,7 +83,7 @@ pub(crate) fn columns<const N: usize>(
     table
         .load_style(TableStyle::new())
         .set_content_arrangement(ContentArrangement::Disabled)
-        .add_rows(rows);
+        .add_rows(rows.map(|row| row.map(|cell| shortened(printable(&cell)))));
     for (number, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
         column.set_cell_alignment(if numbers.contains(&number) {
@@ -86,6 +93,13 @@ pub(crate) fn columns<const N: usize>(
         });
     }
     table.trim_fmt() + "\n"
+}
+
+fn shortened(mut cell: String) -> String {
+    if let Some((end, _)) = cell.char_indices().nth(CELL_CHARS_MAX) {
+        cell.replace_range(end.., "…");
+    }
+    cell
 }
 
 /// Returns the output of `version` in the format of `tool`, which is etcdctl or etcdutl. Scripts
@@ -108,6 +122,13 @@ mod tests {
     fn bytes_quote_as_in_go() {
         assert_eq!(quote(b"a\"b\n\xff\xc3\xa9"), "\"a\\\"b\\n\\xff\u{e9}\"");
         assert_eq!(hex(b"k1"), "\\x6b\\x31");
+    }
+
+    #[test]
+    fn a_cell_neither_acts_on_a_terminal_nor_widens_all_rows() {
+        let rows = ["a\n\u{1b}[2J".to_owned(), "é".repeat(50_000)].map(|it| [it, "x".to_owned()]);
+        let text = columns(rows.into_iter(), 0..0);
+        assert!(text.starts_with(r"a\n\u{1b}[2J") && text.len() < 2000, "{text}");
     }
 
     #[test]

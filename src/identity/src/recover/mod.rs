@@ -4,6 +4,7 @@
 //! Without `--keep`, it makes a plan only if that gives up no write that a usable member has, and
 //! if all processes that have responded belong to one cluster.
 
+use mainstay_types::text::quoted;
 use mainstay_types::{LogPosition, StoreId};
 
 use crate::{Holds, Order, Report, Scope};
@@ -49,13 +50,17 @@ pub enum NoPlan {
     #[error("no member responds at its peer URL")]
     Silence,
     #[error(
-        "the member at {0} is still reading or importing its data. Try again later, or leave it \
-         out with --without={0}"
+        "the member at {} is still reading or importing its data. Try again later, or leave it \
+         out with --without={}",
+        .0,
+        quoted(.0)
     )]
     Starting(String),
     #[error(
-        "the member at {0} runs etcd or a release before 0.4.0, which cannot take part. Leave it \
-         out with --without={0}"
+        "the member at {} runs etcd or a release before 0.4.0, which cannot take part. Leave it \
+         out with --without={}",
+        .0,
+        quoted(.0)
     )]
     TooOld(String),
     #[error("the cluster has a quorum, and no member waits, so there is nothing to recover")]
@@ -70,12 +75,16 @@ pub enum NoPlan {
     QuorumElsewhere(String),
     #[error(
         "{other} has another history than {favourite}, or later writes. Choose one with \
-         --keep={favourite} or --keep={other}"
+         --keep={} or --keep={}",
+        quoted(.favourite),
+        quoted(.other)
     )]
     Choose { favourite: String, other: String },
     #[error(
         "the store of {damaged} is damaged, but it may have writes that {intact} lacks. Choose \
-         with --keep={intact} or --keep={damaged}"
+         with --keep={} or --keep={}",
+        quoted(.intact),
+        quoted(.damaged)
     )]
     ChooseHealth { intact: String, damaged: String },
     #[error("{one} and {other} do not belong to one cluster. {}", how_to_tell_apart(.keepable))]
@@ -95,7 +104,8 @@ pub enum NoPlan {
     #[error(
         "{name} has moved, and another member waits at the URL that the cluster lists for it. \
          Stop one of them, or repeat this command after \
-         `mainstayctl member update {id:x} --peer-urls={url}`"
+         `mainstayctl member update {id:x} --peer-urls={}`",
+        quoted(.url)
     )]
     Moved { name: String, id: u64, url: String },
     #[error("no member called {0} responds with a readable store")]
@@ -112,7 +122,7 @@ fn how_to_tell_apart(keepable: &[String]) -> String {
     if keepable.is_empty() {
         return "Leave out the one that is not yours with --without".to_owned();
     }
-    let flags = Vec::from_iter(keepable.iter().map(|label| format!("--keep={label}")));
+    let flags = Vec::from_iter(keepable.iter().map(|label| format!("--keep={}", quoted(label))));
     format!("Say which is yours with {}, or leave one out with --without", flags.join(" or "))
 }
 

@@ -366,6 +366,7 @@ async fn may_have_backup(config: &Config, runtime: &Runtime) -> bool {
         }
     };
     let how = config.file.as_ref().map_or("(see backup.md#restore)".to_owned(), |file| {
+        let file = mainstay_types::text::quoted(file);
         format!("with `mainstayutl snapshot restore FILE --config-file {file} --replace`")
     });
     let remedy = format!(

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use mainstay_config::{Config, texts};
 use mainstay_member::common::{REPLACE, RecoverCommand};
 use mainstay_store::datadir::salvage::Loss;
+use mainstay_types::text::quoted;
 
 use super::StartError;
 
@@ -24,7 +25,7 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     // Drop any trailing slash, so that appending ".new" gives a sibling directory.
     let data_dir: PathBuf = config.data_dir.components().collect();
     let old = path(&data_dir);
-    let new = word(&format!("{}.new", data_dir.display()));
+    let new = quoted(&format!("{}.new", data_dir.display()));
     let with_quorum = match loss {
         Loss::Promises => REPLACE.to_owned(),
         Loss::CurrentStore | Loss::Store => {
@@ -43,9 +44,9 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
          cluster: run `mainstayutl snapshot restore {source} --data-dir {new} --name {} \
          --initial-cluster {} --initial-advertise-peer-urls {} --bump-revision 1000000000 \
          --mark-compacted`, and start with that --data-dir{}",
-        word(&config.name),
-        word(&cluster.join(",")),
-        word(&urls.join(",")),
+        quoted(&config.name),
+        quoted(&cluster.join(",")),
+        quoted(&urls.join(",")),
         if config.wal_dir.is_some() { " and without --wal-dir" } else { "" },
     )
 }
@@ -58,8 +59,8 @@ pub(super) fn recover_command(config: &Config) -> RecoverCommand {
         Some(pod) => {
             format!(
                 "kubectl -n {} exec -it {} -- mainstayctl",
-                word(&pod.namespace),
-                word(&pod.name)
+                quoted(&pod.namespace),
+                quoted(&pod.name)
             )
         }
         None => "mainstayctl".to_owned(),
@@ -84,14 +85,5 @@ fn recover_flags(config: &Config) -> String {
 }
 
 fn path(path: &Path) -> String {
-    word(&path.display().to_string())
-}
-
-/// Quotes a string for a shell, if necessary.
-fn word(text: &str) -> String {
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:=,".contains(c)) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+    quoted(&path.display().to_string())
 }

@@ -6,6 +6,7 @@ use mainstay_identity::{Intent, Peer, Step, Wait};
 use mainstay_member::common::StopReason;
 use mainstay_store::datadir::findings::Repair;
 use mainstay_store::datadir::salvage::{Loss, has_store};
+use mainstay_types::text::quoted;
 
 use super::StartError;
 use super::inspect::Found;
@@ -34,8 +35,8 @@ impl Recovery<'_> {
         let silent = Vec::from_iter(round.peers.silent.iter().map(|it| it.url.as_str())).join(", ");
         let detail = match wait {
             Wait::ToBeAdded => {
-                let name = &self.config.name;
-                let urls = self.own_urls().join(",");
+                let name = quoted(&self.config.name);
+                let urls = quoted(&self.own_urls().join(","));
                 let command = format!("mainstayctl member add {name} --learner --peer-urls={urls}");
                 return format!("{reason}; to add it, run `{command}`");
             }

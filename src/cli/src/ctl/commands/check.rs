@@ -202,7 +202,8 @@ impl<'s> Check<'s> {
         Err(Failure::new(
             exit::INVALID_INPUT,
             format!(
-                "prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
+                "prefix {prefix:?} has keys. Delete with 'etcdctl del --prefix {}' first",
+                mainstay_types::text::quoted(prefix)
             ),
         ))
     }

@@ -10,6 +10,7 @@ use mainstay_proto::etcdserverpb::{
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
     StatusRequest,
 };
+use mainstay_types::text::{printable, quoted};
 
 use super::{hex_id, lossy};
 use crate::ctl::cli::{Args, arguments, command, group, switch, text};
@@ -95,7 +96,7 @@ pub(super) async fn run_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
             let mut text = "too many arguments".to_owned();
             for arg in many.iter().map(|arg| lossy(arg)) {
                 if arg.to_ascii_lowercase().starts_with("http") {
-                    text.push_str(&format!(", did you mean --peer-urls={arg}"));
+                    text.push_str(&format!(", did you mean --peer-urls={}", quoted(&arg)));
                 }
             }
             return Err(Failure::bad_args(text));
@@ -120,13 +121,17 @@ pub(super) fn settings(name: &str, added: u64, members: &[Member], urls: &str) -
         let name = if member.id == added { name } else { &member.name };
         cluster.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
     }
-    let quoted = |text: &str| quote(text.as_bytes());
+    // Scripts expect etcdctl's double quotes, within which a shell still acts on some characters.
+    let value = |text: &str| {
+        let is_inert = !text.contains(['$', '`', '\\', '"', '!']) && printable(text) == text;
+        if is_inert { format!("\"{text}\"") } else { quoted(text) }
+    };
     format!(
         "\nETCD_NAME={}\nETCD_INITIAL_CLUSTER={}\nETCD_INITIAL_ADVERTISE_PEER_URLS={}\n\
          ETCD_INITIAL_CLUSTER_STATE=\"existing\"\n",
-        quoted(name),
-        quoted(&cluster.join(",")),
-        quoted(urls)
+        value(name),
+        value(&cluster.join(",")),
+        value(urls)
     )
 }
 
@@ -264,4 +269,19 @@ pub(super) async fn run_alarm_disarm(shell: &Shell) -> Outcome {
         cleared.alarms.extend(client.alarm(request, shell.limit()).await?.alarms);
     }
     shell.print(&cleared)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shell_takes_a_members_name_as_it_is() {
+        assert!(settings("m 1", 1, &[], "").contains("ETCD_NAME=\"m 1\"\n"));
+        for name in ["m$(echo ran)", "`echo ran`", "a\"b\\", "it's\n\u{1b}"] {
+            let script = settings(name, 1, &[], "") + "printf %s \"$ETCD_NAME\"";
+            let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();
+            assert_eq!(output.stdout, name.as_bytes());
+        }
+    }
 }

@@ -12,6 +12,7 @@ use mainstay_identity::{Choice, Holds, Plan, Report, plan};
 use mainstay_metrics::stats::units;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_runtime::Runtime;
+use mainstay_types::text::{printable, quoted};
 
 use crate::ctl::cli::{Args, command, list, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
@@ -74,10 +75,11 @@ pub(super) async fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> 
     let ordered = members.order(&plan, &choice).await.map_err(failed)?;
     eprintln!("The members have their orders. They go on even if you interrupt this command.");
     for Silent { url, reason } in &ordered.unable {
-        eprintln!("The member at {url} has not taken its order: {reason}");
+        let line = format!("The member at {url} has not taken its order: {reason}");
+        eprintln!("{}", printable(&line));
     }
     let left = wait_for(&members, &ordered).await;
-    let name = &ordered.chosen.name;
+    let name = printable(&ordered.chosen.name);
     if !left.is_empty() && !members.has_leader(&ordered).await {
         return Err(failed(format!("{name} has lost its quorum, so run this command again")));
     }
@@ -125,7 +127,8 @@ fn check_named(plan: &Plan<'_>, urls: &[String]) -> Outcome<()> {
     }
     Err(failed(format!(
         "{name} serves clients with another history, and you have named no member of its cluster. \
-         To replace that history, add --peer-urls={url}"
+         To replace that history, add --peer-urls={}",
+        quoted(url)
     )))
 }
 
@@ -148,7 +151,7 @@ async fn wait_for(members: &Members, ordered: &Ordered) -> Vec<Pending> {
         runtime.sleep(PAUSE).await;
         let left = members.pending(ordered).await;
         for Pending { name, state, .. } in left.iter().filter(|it| !shown.contains(*it)) {
-            eprintln!("{name} {state}");
+            eprintln!("{} {}", printable(name), printable(state));
         }
         if left.iter().any(|it| !it.is_stuck || it.name == ordered.chosen.name) {
             last_progress = runtime.now();
@@ -185,6 +188,12 @@ fn connect(runtime: &Runtime, matches: &ArgMatches) -> Outcome<(Vec<String>, Mem
         _ => return Err(Failure::bad_args("--peer-cert-file and --peer-key-file go together")),
     };
     let trusted_ca_file = file("peer-trusted-ca-file").or(authority);
+    let uses_tls = urls.iter().any(|url| url.starts_with("https:"));
+    if uses_tls && trusted_ca_file.is_none() && matches.contains_id("cacert") {
+        return Err(Failure::bad_args(
+            "--cacert does not verify peer ports. Give --peer-trusted-ca-file instead",
+        ));
+    }
     let options = ClientTlsOptions {
         // Members with --peer-auto-tls have no authority, and do not verify each other either.
         insecure_skip_verify: trusted_ca_file.is_none(),
@@ -224,9 +233,10 @@ fn overview(survey: &Survey, now: Duration) -> String {
 
     let mut text = table(&header, &rows);
     for Silent { url, reason } in &survey.silent {
-        text += &format!("No response from {url}: {reason}\n");
+        text += &format!("No response from {}: {}\n", printable(url), printable(reason));
     }
     for url in unasked_conflicts(survey) {
+        let url = printable(url);
         text += &format!(
             "A member sees another history at {url}. If that is a copy or a leftover, stop it. To \
              choose between the two, add it to --peer-urls.\n"
@@ -298,7 +308,8 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
     for Report { name: other, url, .. } in others.iter().filter(is_unlisted) {
         lines.push(format!(
             "{other} is not a member of that cluster, and is added. To prevent that, use \
-             --without={url}."
+             --without={}.",
+            quoted(url)
         ));
     }
 
@@ -317,7 +328,7 @@ fn proposal(plan: &Plan<'_>, survey: &Survey) -> String {
     }
 
     lines.extend(warnings(plan, survey));
-    lines.join("\n") + "\n"
+    lines.iter().map(|line| printable(line) + "\n").collect()
 }
 
 /// Names what the operator may not expect of the plan.

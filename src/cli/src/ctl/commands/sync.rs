@@ -13,6 +13,7 @@ use mainstay_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest,
     StatusRequest,
 };
+use mainstay_types::text::printable;
 
 use super::lossy;
 use super::replace::{Liveness, liveness};
@@ -122,7 +123,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         if shell.runtime.now() - began >= limit {
             return Err(failure.with_context("", ". Correct that, and repeat the command"));
         } else if failure.text != reported {
-            eprintln!("Waiting: {}", failure.text);
+            eprintln!("Waiting: {}", printable(&failure.text));
             reported = failure.text;
         }
         shell.runtime.sleep(Duration::from_secs(1)).await;
@@ -152,7 +153,7 @@ async fn advance(
         Step::Add(entry) => add(shell, entry).await,
         Step::Remove { member, successor } => {
             if !matches.flag("yes") {
-                prompt::confirm(&format!("Remove {}?", member.peer_urls.join(",")))?;
+                prompt::confirm(&format!("Remove {}?", printable(&member.peer_urls.join(","))))?;
             }
             remove(shell, member, successor).await
         }
@@ -206,7 +207,10 @@ pub(super) async fn remove(shell: &Shell, member: &Member, successor: u64) -> Ou
         leader.move_leader(MoveLeaderRequest { target_id: successor }, limit).await?;
     }
     client.member_remove(MemberRemoveRequest { id: member.id }, limit).await?;
-    print(format!("Removed member {:x} at {}.\n", member.id, member.peer_urls.join(",")).as_bytes())
+    print(
+        format!("Removed member {:x} at {}.\n", member.id, printable(&member.peer_urls.join(",")))
+            .as_bytes(),
+    )
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use mainstay_proto::etcdserverpb::{
     AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserAddResponse,
     AuthUserGetResponse, AuthUserListResponse, ResponseHeader,
 };
+use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{Lines, Object, Printable, Style, encoded, quote};
@@ -44,7 +45,7 @@ fn names(names: &[String]) -> Vec<Value> {
 }
 
 fn lines_of(names: &[String]) -> Vec<u8> {
-    names.iter().map(|name| format!("{name}\n")).collect::<String>().into_bytes()
+    names.iter().map(|name| printable(name) + "\n").collect::<String>().into_bytes()
 }
 
 impl Printable for AuthStatusResponse {
@@ -89,8 +90,9 @@ pub(crate) struct UserRoles {
 impl Printable for UserRoles {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let Self { name, response } = self;
-        let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
-        format!("User: {name}\nRoles:{roles}\n").into_bytes()
+        let roles: String =
+            response.roles.iter().map(|role| format!(" {}", printable(role))).collect();
+        format!("User: {}\nRoles:{roles}\n", printable(name)).into_bytes()
     }
 
     fn json(&self, _style: &Style) -> Value {
@@ -163,7 +165,7 @@ impl Printable for RolePermissions {
         // The role root has access to all keys, even if it lists no permissions.
         let implied = name == "root" && response.perm.is_empty();
         let permissions = if implied { std::slice::from_ref(&everything) } else { &response.perm };
-        let mut text = format!("Role {name}\n").into_bytes();
+        let mut text = format!("Role {}\n", printable(name)).into_bytes();
         for (title, without) in [("KV Read:\n", Type::Write), ("KV Write:\n", Type::Read)] {
             text.extend_from_slice(title.as_bytes());
             for permission in permissions {

@@ -5,6 +5,7 @@ use mainstay_proto::etcdserverpb::{
     MemberListResponse, MemberPromoteResponse, MemberRemoveResponse, MemberUpdateResponse,
     MoveLeaderResponse, ResponseHeader,
 };
+use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{Lines, Object, Printable, Style, encoded, quote};
@@ -76,7 +77,7 @@ fn row(member: &Member) -> Vec<String> {
 
 impl Printable for MemberListResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let line = |member| format!("{}\n", row(member).join(", "));
+        let line = |member| format!("{}\n", printable(&row(member).join(", ")));
         self.members.iter().map(line).collect::<String>().into_bytes()
     }
 

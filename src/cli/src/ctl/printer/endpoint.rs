@@ -1,6 +1,7 @@
 //! Output with one line per endpoint: health, status and hash.
 
 use mainstay_proto::etcdserverpb::{HashKvResponse, StatusResponse};
+use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{Lines, Object, Printable, Style, quote};
@@ -19,7 +20,8 @@ impl Printable for Vec<Health> {
         let line = |it: &Health| {
             format!(
                 "{} is healthy: successfully committed proposal: took = {}\n",
-                it.endpoint, it.took
+                printable(&it.endpoint),
+                it.took
             )
         };
         self.iter().filter(|it| it.healthy).map(line).collect::<String>().into_bytes()
@@ -120,7 +122,7 @@ impl EndpointStatus {
 
 impl Printable for Vec<EndpointStatus> {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let line = |it: &EndpointStatus| format!("{}\n", it.row().join(", "));
+        let line = |it: &EndpointStatus| printable(&it.row().join(", ")) + "\n";
         self.iter().map(line).collect::<String>().into_bytes()
     }
 
@@ -140,7 +142,7 @@ impl Printable for Vec<EndpointStatus> {
                 .put("RaftIndex", status.raft_index)
                 .put("RaftTerm", status.raft_term)
                 .put("RaftAppliedIndex", status.raft_applied_index)
-                .put("Errors", format!("[{}]", status.errors.join(" ")))
+                .put("Errors", format!("[{}]", printable(&status.errors.join(" "))))
                 .put("Endpoint", quote(endpoint.as_bytes()))
                 .put("DowngradeTargetVersion", quote(downgrade.target_version.as_bytes()))
                 .put("DowngradeEnabled", downgrade.enabled)
@@ -196,7 +198,7 @@ impl EndpointHash {
 
 impl Printable for Vec<EndpointHash> {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let line = |it: &EndpointHash| format!("{}\n", it.row().join(", "));
+        let line = |it: &EndpointHash| printable(&it.row().join(", ")) + "\n";
         self.iter().map(line).collect::<String>().into_bytes()
     }
 

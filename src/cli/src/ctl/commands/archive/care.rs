@@ -1,12 +1,14 @@
 //! The maintenance commands: `archive keygen`, `verify`, `expire` and `acknowledge`.
 
+use std::ffi::OsStr;
 use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Depth, Error, Expired, Keys, RestorePoint, Verified, date};
-use mainstay_metrics::stats::units;
+use mainstay_types::text::printable;
 use serde_json::json;
 
 use super::{hash_sentence, period, url};
@@ -43,8 +45,8 @@ pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
     let [path] = &matches.arguments()[..] else {
         return Err(Failure::bad_args("archive keygen needs the name of a new file"));
     };
-    let name = String::from_utf8_lossy(path);
-    let path = Path::new(&*name);
+    let name = printable(&String::from_utf8_lossy(path));
+    let path = Path::new(OsStr::from_bytes(path));
     let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let write = || {
         // `NamedTempFile` uses mode 0600, so only the owner can read the key.
@@ -116,7 +118,8 @@ impl Verification {
         } else if skipped.is_empty() {
             "Keys, leases, users and roles match the cluster.".to_owned()
         } else {
-            format!("Warning: {}", skipped.join("\nWarning: "))
+            Vec::from_iter(skipped.iter().map(|it| format!("Warning: {}", printable(it))))
+                .join("\n")
         };
         format!(
             "Restored revision {revision}, the state at {time}: {keys} keys, {leases} leases, \
@@ -168,9 +171,7 @@ pub(super) async fn acknowledge(shell: &Shell, matches: &ArgMatches) -> Outcome 
     let archive = archives::open(shell, matches.string("from"), true).await?;
     let depth = if matches.flag("verify") { Depth::All } else { Depth::Latest };
     let losses = archive.acknowledge(depth, &archives::scratch()).await.map_err(failed)?;
-    let lines = losses
-        .iter()
-        .map(|loss| format!("Acknowledged: {}\n", mainstay_types::text::printable(loss)));
+    let lines = losses.iter().map(|loss| format!("Acknowledged: {}\n", printable(loss)));
     let text = match (losses.is_empty(), depth) {
         (true, Depth::Latest) => {
             "No loss was found. --verify also reads the older objects.\n".to_owned()
