@@ -4,11 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use super::budget::{Budget, NODE_BYTES, TooLarge};
 use super::{Object, items, string};
 
 /// The fields that can identify a list item across two versions of an object. The first field whose
 /// values are unique in both lists is used. If there is none, items are matched by position.
 const ITEM_NAMES: [&str; 4] = ["name", "type", "uid", "key"];
+
+/// The memory of one changed field on its way to the output, without its path and its values.
+const CHANGE_BYTES: usize = 5 * NODE_BYTES;
+
+/// A byte of a path takes this much memory, because it is copied and escaped for the output.
+const PATH_COST: usize = 8;
 
 /// One field that was added, changed or removed.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,6 +33,15 @@ pub struct FieldChange {
 enum Step<'a> {
     Field(&'a str),
     Item(String),
+}
+
+impl Step<'_> {
+    fn name(&self) -> &str {
+        match self {
+            Self::Field(name) => name,
+            Self::Item(name) => name,
+        }
+    }
 }
 
 /// What the two versions of an object have at one path. `None` means that the value is absent.
@@ -48,10 +64,14 @@ struct Difference<'a> {
 
 /// Returns the fields that differ between `old` and `new`, except for Kubernetes' bookkeeping in
 /// `managedFields` and `generation`. The values of a Secret are redacted unless `shows_secrets`.
-pub fn field_changes(old: &Object, new: &Object, shows_secrets: bool) -> Vec<FieldChange> {
+pub fn field_changes(
+    old: &Object,
+    new: &Object,
+    shows_secrets: bool,
+) -> Result<Vec<FieldChange>, TooLarge> {
     let redactor = if old.kind() == "Secret" { old } else { new };
     let mut changes = Vec::new();
-    for Difference { path, sides } in differences(old, new) {
+    for Difference { path, sides } in differences(old, new)? {
         let show = |value: &Value| {
             if shows_secrets {
                 value.clone()
@@ -65,7 +85,7 @@ pub fn field_changes(old: &Object, new: &Object, shows_secrets: bool) -> Vec<Fie
             new: sides.new.map(show),
         });
     }
-    changes
+    Ok(changes)
 }
 
 fn path_text(path: &[Step<'_>]) -> String {
@@ -84,18 +104,24 @@ fn names<'a>(path: &[Step<'a>]) -> Vec<&'a str> {
         .collect()
 }
 
-fn differences<'a>(old: &'a Object, new: &'a Object) -> Vec<Difference<'a>> {
+fn differences<'a>(old: &'a Object, new: &'a Object) -> Result<Vec<Difference<'a>>, TooLarge> {
     let mut found = Vec::new();
-    compare(&mut Vec::new(), Sides { old: Some(&old.tree), new: Some(&new.tree) }, &mut found);
-    found
+    let sides = Sides { old: Some(&old.tree), new: Some(&new.tree) };
+    compare(&mut Vec::new(), sides, &mut found, &Budget::default())?;
+    Ok(found)
 }
 
 /// Recursively compares the values at `path`, and adds the differences to `found`.
-fn compare<'a>(path: &mut Vec<Step<'a>>, sides: Sides<'a>, found: &mut Vec<Difference<'a>>) {
+fn compare<'a>(
+    path: &mut Vec<Step<'a>>,
+    sides: Sides<'a>,
+    found: &mut Vec<Difference<'a>>,
+    budget: &Budget,
+) -> Result<(), TooLarge> {
     let is_bookkeeping =
         matches!(path[..], [Step::Field("metadata"), Step::Field("managedFields" | "generation")]);
     if sides.old == sides.new || is_bookkeeping {
-        return;
+        return Ok(());
     }
 
     let is_one_sided = sides.old.is_none() || sides.new.is_none();
@@ -116,13 +142,17 @@ fn compare<'a>(path: &mut Vec<Step<'a>>, sides: Sides<'a>, found: &mut Vec<Diffe
     // If no child differs, report the value as a whole. It is a scalar, a list of scalars, empty,
     // or merely reordered.
     if children.iter().all(|(_, child)| child.old == child.new) {
-        return found.push(Difference { path: path.clone(), sides });
+        let bytes_of = |step: &Step<'_>| size_of::<Step<'_>>() + PATH_COST * step.name().len();
+        budget.spend(CHANGE_BYTES + path.iter().map(bytes_of).sum::<usize>())?;
+        found.push(Difference { path: path.clone(), sides });
+        return Ok(());
     }
     for (step, child) in children {
         path.push(step);
-        compare(path, child, found);
+        compare(path, child, found, budget)?;
         path.pop();
     }
+    Ok(())
 }
 
 /// Pairs up the fields of two maps, in the order of their first appearance.
@@ -193,7 +223,7 @@ pub struct Author {
 /// it returns the latest manager.
 ///
 /// Kubernetes records no manager for a deletion, for the binding of a pod, and for a write that
-/// only removes fields.
+/// only removes fields. A change that is too large for [`field_changes`] has no known author.
 pub fn author(old: Option<&Object>, new: &Object) -> Author {
     let entries = items(&new.metadata()["managedFields"]);
     let mut chosen = match old {
@@ -202,24 +232,29 @@ pub fn author(old: Option<&Object>, new: &Object) -> Author {
     };
     let time = chosen.iter().filter_map(|entry| entry["time"].as_str()).max().map(str::to_owned);
 
-    let changed = old.map(|old| differences(old, new)).unwrap_or_default();
+    let Ok(changed) = old.map_or(Ok(Vec::new()), |old| differences(old, new)) else {
+        return Author::default();
+    };
+    let search = Budget::default();
     let written: Vec<_> =
         changed.into_iter().filter(|it| it.sides.new.is_some()).map(|it| it.path).collect();
     if chosen.is_empty() && !written.is_empty() {
         // No `managedFields` entry has changed. That can happen for two writes in the same second,
         // because the timestamps have whole seconds. Fall back to the manager that owns all written
         // fields, if there is exactly one.
-        let owns_all = |entry: &&Value| written.iter().all(|path| owns(&entry["fieldsV1"], path));
+        let owns_all =
+            |entry: &&Value| written.iter().all(|path| owns(&entry["fieldsV1"], path, &search));
         let owners: Vec<&Value> = entries.iter().filter(owns_all).collect();
-        if owners.len() == 1 {
+        if owners.len() == 1 && search.check().is_ok() {
             chosen = owners;
         }
     }
 
     let managers: BTreeSet<_> =
         chosen.iter().filter_map(|it| it["manager"].as_str()).map(str::to_owned).collect();
-    let is_partial =
-        !written.iter().all(|path| chosen.iter().any(|entry| owns(&entry["fieldsV1"], path)));
+    let is_partial = !written
+        .iter()
+        .all(|path| chosen.iter().any(|entry| owns(&entry["fieldsV1"], path, &search)));
     Author { managers: managers.into_iter().collect(), time, is_partial }
 }
 
@@ -231,23 +266,38 @@ fn latest_entries(entries: &[Value]) -> Vec<&Value> {
 
 /// Returns the `managedFields` entries that are new, or have a new time.
 fn changed_entries<'a>(before: &[Value], after: &'a [Value]) -> Vec<&'a Value> {
-    let is_same = |a: &Value, b: &Value| {
-        ["manager", "operation", "subresource", "time"].iter().all(|field| a[field] == b[field])
+    let identity = |entry: &Value| {
+        ["manager", "operation", "subresource", "time"].map(|field| entry[field].to_string())
     };
-    after.iter().filter(|new| !before.iter().any(|old| is_same(old, new))).collect()
+    let known: BTreeSet<_> = before.iter().map(identity).collect();
+    after.iter().filter(|new| !known.contains(&identity(new))).collect()
 }
 
 /// Tells whether a manager's `fieldsV1` set contains `path`, or an atomic value above it. In that
 /// format, `f:` marks a field and `k:` a list item.
-fn owns(fields: &Value, path: &[Step<'_>]) -> bool {
+///
+/// `search` limits the bytes that all calls compare, because their time is quadratic. Once it is
+/// exhausted, nobody owns anything.
+fn owns(fields: &Value, path: &[Step<'_>], search: &Budget) -> bool {
+    let name_bytes = path.first().map_or(0, |step| step.name().len());
+    let can_compare = |bytes: usize| search.spend(size_of::<String>() + name_bytes + bytes).is_ok();
+    if !can_compare(0) {
+        return false;
+    }
     let Some(parts) = fields.as_object() else { return false };
-    let [step, rest @ ..] = path else { return true };
-    let leads_there = |name: &str| match step {
-        Step::Field(field) => name.strip_prefix("f:") == Some(field),
-        Step::Item(item) => {
-            name.starts_with("k:")
-                && (name.contains(&format!(":\"{item}\"")) || item.parse::<usize>().is_ok())
+    match path {
+        [] => true,
+        _ if parts.is_empty() => true,
+        [Step::Field(field), rest @ ..] => {
+            parts.get(&format!("f:{field}")).is_some_and(|part| owns(part, rest, search))
         }
-    };
-    parts.is_empty() || parts.iter().any(|(name, part)| leads_there(name) && owns(part, rest))
+        [Step::Item(item), rest @ ..] => {
+            let value = format!(":\"{item}\"");
+            let is_position = item.parse::<usize>().is_ok();
+            let leads_there =
+                |name: &str| name.starts_with("k:") && (is_position || name.contains(&value));
+            let mut affordable = parts.iter().take_while(|(name, _)| can_compare(name.len()));
+            affordable.any(|(name, part)| leads_there(name) && owns(part, rest, search))
+        }
+    }
 }

@@ -9,6 +9,7 @@
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
+mod budget;
 mod changes;
 mod key;
 mod protobuf;
@@ -23,11 +24,13 @@ use std::fmt;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cbor4ii::core::Value as Cbor;
-use cbor4ii::core::dec::Decode as _;
+use cbor4ii::core::dec::{self, Decode as _};
 use cbor4ii::core::utils::SliceReader;
 use mainstay_metrics::stats::units::size;
 use serde_json::Value;
 
+pub use self::budget::TooLarge;
+use self::budget::{Budget, NODE_BYTES};
 pub use self::changes::{Author, FieldChange, author, field_changes};
 pub use self::key::{DEFAULT_ROOT, ObjectKey, root_of};
 pub use self::resources::{DEFINITIONS, Resource};
@@ -46,6 +49,8 @@ pub enum Content {
     Encrypted(String),
     /// The value begins like an object, but cannot be decoded. The text says why.
     Damaged(String),
+    /// The value looks like an object, but its tree would take too much memory.
+    TooLarge(TooLarge),
     /// The value does not belong to Kubernetes.
     Other,
 }
@@ -81,7 +86,8 @@ impl fmt::Display for Title {
     }
 }
 
-/// Decodes a stored value. It never fails: bytes that cannot be decoded give `Damaged` or `Other`.
+/// Decodes a stored value. It never fails: bytes that cannot be decoded give another variant than
+/// `Object`.
 pub fn decode(value: &[u8]) -> Content {
     if let Some(rest) = value.strip_prefix(ENCRYPTED) {
         // The prefix continues with `PROVIDER:VERSION:KEY:`.
@@ -94,19 +100,70 @@ pub fn decode(value: &[u8]) -> Content {
             _ => Content::Damaged("the prefix of the encryption is incomplete".to_owned()),
         };
     }
+
+    let budget = Budget::default();
+    let content = decode_plaintext(value, &budget);
+    match budget.check() {
+        Err(limit) if is_probable(&[], value) || has_api_version(value) => Content::TooLarge(limit),
+        _ => content,
+    }
+}
+
+/// The result is incomplete if it exhausts `budget`.
+fn decode_plaintext(value: &[u8], budget: &Budget) -> Content {
     if let Some(envelope) = value.strip_prefix(PROTOBUF) {
-        return match protobuf::decode(envelope) {
+        return match protobuf::decode(envelope, budget) {
             Ok(tree) => Content::Object(Object { encoding: "protobuf", tree }),
             Err(reason) => Content::Damaged(reason),
         };
     }
     let (encoding, tree) = match value.strip_prefix(CBOR) {
-        Some(item) => ("CBOR", Cbor::decode(&mut SliceReader::new(item)).ok().map(from_cbor)),
-        None => ("JSON", serde_json::from_slice::<Value>(value).ok()),
+        Some(item) => {
+            let mut reader = CborReader { slice: SliceReader::new(item), budget };
+            ("CBOR", Cbor::decode(&mut reader).ok().map(from_cbor))
+        }
+        None => ("JSON", parse_json(value, budget)),
     };
     match tree {
         Some(tree) if has_object_fields(&tree) => Content::Object(Object { encoding, tree }),
         _ => Content::Other,
+    }
+}
+
+fn parse_json(json: &[u8], budget: &Budget) -> Option<Value> {
+    budget.spend_on_json(json).ok()?;
+    serde_json::from_slice(json).ok()
+}
+
+fn has_api_version(json: &[u8]) -> bool {
+    const FIELD: &[u8] = b"\"apiVersion\"";
+    json.windows(FIELD.len()).any(|bytes| bytes == FIELD)
+}
+
+/// Ends the decoding when `budget` is exhausted.
+struct CborReader<'a> {
+    slice: SliceReader<'a>,
+    budget: &'a Budget,
+}
+
+impl<'de> dec::Read<'de> for CborReader<'de> {
+    type Error = <SliceReader<'de> as dec::Read<'de>>::Error;
+
+    fn fill<'b>(&'b mut self, want: usize) -> Result<dec::Reference<'de, 'b>, Self::Error> {
+        self.slice.fill(want)
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        self.slice.advance(bytes);
+    }
+
+    /// cbor4ii calls this once for each item, and twice for a list or a map.
+    fn step_in(&mut self) -> bool {
+        self.budget.spend(size_of::<Cbor>() + NODE_BYTES).is_ok() && self.slice.step_in()
+    }
+
+    fn step_out(&mut self) {
+        self.slice.step_out();
     }
 }
 

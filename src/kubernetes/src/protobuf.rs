@@ -20,6 +20,9 @@ use chrono::{DateTime, SecondsFormat};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use serde_json::{Map, Value};
 
+use crate::budget::{Budget, CONTAINER_BYTES, NODE_BYTES};
+use crate::parse_json;
+
 /// The recursion limit for nested messages. Real objects need about a dozen levels.
 const DEPTH_MAX: usize = 64;
 
@@ -43,6 +46,23 @@ struct Schema {
     name: &'static str,
     /// The type, with its prefix `[]`, `{}` or `!`, if it has one.
     marked_type: &'static str,
+}
+
+/// How deep the decoding is, and what it may still allocate.
+#[derive(Clone, Copy)]
+struct Level<'a> {
+    depth: usize,
+    budget: &'a Budget,
+}
+
+impl Level<'_> {
+    fn below(self) -> Self {
+        Self { depth: self.depth + 1, ..self }
+    }
+
+    fn spend(self, bytes: usize) -> Result<(), String> {
+        self.budget.spend(bytes).map_err(|limit| limit.to_string())
+    }
 }
 
 /// The value of a field on the wire.
@@ -102,7 +122,7 @@ impl<'a> Fields<'a> {
 
 /// Decodes a `runtime.Unknown`, the envelope in which Kubernetes wraps each protobuf object. Its
 /// field 1 has the API version and the kind, and field 2 has the object.
-pub(super) fn decode(envelope: &[u8]) -> Result<Value, String> {
+pub(super) fn decode(envelope: &[u8], budget: &Budget) -> Result<Value, String> {
     let envelope = Fields::read(envelope)?;
     let type_meta = Fields::read(envelope.bytes(1))?;
     let api_version = type_meta.text(1);
@@ -117,28 +137,29 @@ pub(super) fn decode(envelope: &[u8]) -> Result<Value, String> {
         ("apiVersion".to_owned(), api_version.as_str().into()),
         ("kind".to_owned(), kind.into()),
     ]);
-    message(name, envelope.bytes(2), 0, &mut tree)?;
+    message(name, envelope.bytes(2), Level { depth: 0, budget }, &mut tree)?;
     Ok(tree.into())
 }
 
-/// Decodes `bytes` as the message type `name`, and adds its fields to `tree`. `depth` is the
-/// current nesting level.
+/// Decodes `bytes` as the message type `name`, and adds its fields to `tree`.
 fn message(
     name: &str,
     bytes: &[u8],
-    depth: usize,
+    level: Level<'_>,
     tree: &mut Map<String, Value>,
 ) -> Result<(), String> {
-    if depth > DEPTH_MAX {
+    if level.depth > DEPTH_MAX {
         return Err("the protobuf is nested too deeply".to_owned());
     }
     let package = name.split('.').next().unwrap_or(name);
+    level.spend(CONTAINER_BYTES)?;
     for (number, wire) in Fields::read(bytes)?.0 {
+        level.spend(2 * NODE_BYTES)?;
         if let Some(schema) = MESSAGES.get(name).and_then(|fields| fields.get(&number)) {
-            known_field(schema, package, wire, depth, tree)?;
+            known_field(schema, package, wire, level, tree)?;
         } else if !matches!(wire, Wire::Number(0) | Wire::Bytes([])) {
             let field = tree.entry(format!("#{number}")).or_insert(Value::Null);
-            append(field, unknown(wire, depth));
+            append(field, unknown(wire, level));
         }
     }
     Ok(())
@@ -149,7 +170,7 @@ fn known_field(
     schema: &Schema,
     package: &str,
     wire: Wire<'_>,
-    depth: usize,
+    level: Level<'_>,
     tree: &mut Map<String, Value>,
 ) -> Result<(), String> {
     let &Schema { name, marked_type } = schema;
@@ -160,21 +181,21 @@ fn known_field(
     let kind = if kind.starts_with('.') { &format!("{package}{kind}") } else { kind };
 
     match wire {
-        Wire::Bytes(bytes) if name.is_empty() => message(kind, bytes, depth + 1, tree)?,
+        Wire::Bytes(bytes) if name.is_empty() => message(kind, bytes, level.below(), tree)?,
         Wire::Bytes(bytes) if is_map => {
             let entry = Fields::read(bytes)?;
-            let value = value(kind, entry.get(2).unwrap_or(Wire::Bytes(&[])), depth)?;
+            let value = value(kind, entry.get(2).unwrap_or(Wire::Bytes(&[])), level)?;
             if let Value::Object(map) = tree.entry(name).or_insert(Map::new().into()) {
                 map.insert(entry.text(1), value);
             }
         }
         _ if is_list => {
             if let Value::Array(list) = tree.entry(name).or_insert(Value::Array(Vec::new())) {
-                list.push(value(kind, wire, depth)?);
+                list.push(value(kind, wire, level)?);
             }
         }
         _ => {
-            let value = value(kind, wire, depth)?;
+            let value = value(kind, wire, level)?;
             let is_zero = value == 0
                 || value == false
                 || value == ""
@@ -188,7 +209,7 @@ fn known_field(
 }
 
 /// Converts one field value to JSON. `kind` is its type in `fields.txt`; message types have a dot.
-fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
+fn value(kind: &str, wire: Wire<'_>, level: Level<'_>) -> Result<Value, String> {
     let bytes = match wire {
         Wire::Number(number) if kind == "bool" => return Ok((number != 0).into()),
         Wire::Number(number) => return Ok(number.cast_signed().into()),
@@ -196,22 +217,22 @@ fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
     };
     if kind.contains('.') {
         let mut tree = Map::new();
-        message(kind, bytes, depth + 1, &mut tree)?;
+        message(kind, bytes, level.below(), &mut tree)?;
         return Ok(tree.into());
     }
     let fields = || Fields::read(bytes);
     Ok(match kind {
         "string" => String::from_utf8_lossy(bytes).into(),
-        "strings" => fields()?
-            .0
-            .into_iter()
-            .map(|(_, it)| value("string", it, depth))
-            .collect::<Result<_, _>>()?,
+        "strings" => {
+            let Fields(items) = fields()?;
+            level.spend(items.len() * NODE_BYTES)?;
+            items.into_iter().map(|(_, it)| value("string", it, level)).collect::<Result<_, _>>()?
+        }
         "quantity" => fields()?.text(1).into(),
         "int-or-string" if fields()?.integer(1) == 0 => fields()?.integer(2).into(),
         "int-or-string" => fields()?.text(3).into(),
         "json" => {
-            serde_json::from_slice(fields()?.bytes(1)).unwrap_or_else(|_| unknown(wire, depth))
+            parse_json(fields()?.bytes(1), level.budget).unwrap_or_else(|| unknown(wire, level))
         }
         "time" | "micro-time" if bytes.is_empty() => Value::Null,
         "time" | "micro-time" => {
@@ -228,7 +249,7 @@ fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
 
 /// Converts a field that is missing from the schema by guessing its type: a number, text, a nested
 /// message, or else bytes in base64.
-fn unknown(wire: Wire<'_>, depth: usize) -> Value {
+fn unknown(wire: Wire<'_>, level: Level<'_>) -> Value {
     let bytes = match wire {
         Wire::Number(number) => return number.cast_signed().into(),
         Wire::Bytes(bytes) => bytes,
@@ -236,7 +257,7 @@ fn unknown(wire: Wire<'_>, depth: usize) -> Value {
     let mut tree = Map::new();
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains(char::is_control) => text.into(),
-        _ if message("", bytes, depth + 1, &mut tree).is_ok() => tree.into(),
+        _ if message("", bytes, level.below(), &mut tree).is_ok() => tree.into(),
         Ok(text) => text.into(),
         Err(_) => BASE64_STANDARD.encode(bytes).into(),
     }

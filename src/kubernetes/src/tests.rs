@@ -122,7 +122,7 @@ fn other_values_are_recognised() {
 
 #[test]
 fn yaml_has_no_control_characters() {
-    let text = yaml(&json!({"a\u{1b}": "\u{1b}[2J\u{9b}\r\u{202e}", "b": ["1", 1]}));
+    let text = yaml(&json!({"a\u{1b}": "\u{1b}[2J\u{9b}\r\u{202e}", "b": ["1", 1]})).unwrap();
     assert!(
         !text.contains(|it: char| it.is_control() && it != '\n' || it == '\u{202e}')
             && text.ends_with("  - \"1\"\n  - 1\n"),
@@ -166,7 +166,7 @@ fn items_of_lists_are_matched_by_their_names() {
         "metadata": {"labels": {"x/y": "z"}}
     }));
     let fields: Vec<String> =
-        field_changes(&old, &new, false).into_iter().map(|it| it.field).collect();
+        field_changes(&old, &new, false).unwrap().into_iter().map(|it| it.field).collect();
     assert_eq!(fields, ["list[a].n", "list[b]", "list[c]", "order", "metadata.labels[x/y]"]);
 }
 
@@ -188,4 +188,67 @@ fn the_author_is_named_only_if_the_object_tells() {
     let with_more = version(json!({"spec": {"a": 1, "b": 2, "replicas": 2}}), "2");
     assert!(author(Some(&old), &with_more).is_partial);
     assert_eq!(by(json!({"spec": {"a": 1, "b": 1, "node": "n"}}), "1"), "", "a binding");
+}
+
+fn custom_resource(spec: &str) -> Vec<u8> {
+    format!(r#"{{"apiVersion":"a.b/v1","kind":"K","metadata":{{}},"spec":{spec}}}"#).into_bytes()
+}
+
+/// Returns a map of `count` fields with the same value, in JSON.
+fn fields(count: usize, value: &str) -> String {
+    let fields = Vec::from_iter((0..count).map(|number| format!(r#""{number:x}":{value}"#)));
+    format!("{{{}}}", fields.join(","))
+}
+
+#[test]
+fn a_value_that_would_expand_too_much_is_refused_in_each_encoding() {
+    let lists = format!("[{}0]", "[[[[0]]]],".repeat(100_000));
+    let containers = message(&[(2, b"")]).repeat(500_000);
+    let raw_json = message(&[(1, lists.as_bytes())]);
+    for value in [
+        custom_resource(&lists),
+        [CBOR, &[0x9f], &[0x81, 0x80].repeat(500_000), &[0xff]].concat(),
+        stored("v1", "Pod", &message(&[(2, &containers)])),
+        stored("apps/v1", "ControllerRevision", &message(&[(2, &raw_json)])),
+    ] {
+        assert!(matches!(decode(&value), Content::TooLarge(_)), "{:?}", &value[..20]);
+    }
+    assert!(matches!(decode(lists.as_bytes()), Content::Other));
+}
+
+#[test]
+fn paths_and_indentation_are_not_repeated_without_a_limit() {
+    let below_long_name = |value| format!(r#"{{"{}":{}}}"#, "n".repeat(9000), fields(9000, value));
+    let nested =
+        |value| format!("{}{}{}", r#"{"a":"#.repeat(120), fields(90_000, value), "}".repeat(120));
+    for [old, new] in [["0", "1"].map(below_long_name), ["0", "1"].map(nested)] {
+        let old = object(&custom_resource(&old));
+        let new = object(&custom_resource(&new));
+        assert!(field_changes(&old, &new, false).is_err());
+        assert_eq!(author(Some(&old), &new), Author::default());
+    }
+    assert!(yaml(&object(&custom_resource(&nested("0"))).tree).is_err());
+}
+
+#[test]
+fn an_ordinary_object_of_the_largest_size_is_shown() {
+    let version = |port| {
+        let rule = format!(r#"{{"host":"a.example.com","note":"[{{,:\"","ports":[80,{port}]}}"#);
+        custom_resource(&fields(25_000, &rule))
+    };
+    assert!(version(443).len() > 1_500_000);
+    let old = object(&version(443));
+    let new = object(&version(8443));
+    assert_eq!(field_changes(&old, &new, false).map(|changes| changes.len()), Ok(25_000));
+    assert!(yaml(&new.tree).is_ok());
+    object(&custom_resource(&format!("{:?}", "[{,".repeat(500_000))));
+}
+
+#[test]
+fn a_plan_keeps_little_of_a_custom_resource() {
+    let spec = format!(r#"{{"replicas":3,"ports":{}}}"#, fields(1000, "[]"));
+    let value = custom_resource(&spec).into();
+    let entry =
+        undelete::Entry::new(mainstay_proto::mvccpb::KeyValue { value, ..Default::default() });
+    assert_eq!(entry.content.object().unwrap().tree["spec"], json!({"replicas": 3}));
 }

@@ -24,6 +24,9 @@ use serde_json::{Value, json};
 
 use crate::{Content, ObjectKey, Title, decode, items, string};
 
+/// The longest of the [`SPEC_FIELDS`] of a custom resource that a plan keeps, in JSON.
+const CUSTOM_FIELD_BYTES_MAX: usize = 1000;
+
 /// The fields that a plan looks at. A whole object takes ten times the memory of its value.
 const METADATA_FIELDS: [&str; 8] = [
     "generation",
@@ -191,10 +194,16 @@ fn outline(tree: &Value) -> Value {
     let part = |fields: &Value, names: &[&str]| -> Value {
         names.iter().filter_map(|name| Some((*name, fields.get(name)?.clone()))).collect()
     };
+    let mut spec = part(&tree["spec"], &SPEC_FIELDS);
+    // A custom resource may have anything under these names, and a plan keeps all its outlines.
+    let is_custom = string(&tree["apiVersion"]).contains('.');
+    if is_custom && let Some(fields) = spec.as_object_mut() {
+        fields.retain(|_, value| value.to_string().len() <= CUSTOM_FIELD_BYTES_MAX);
+    }
     json!({
         "kind": tree["kind"],
         "metadata": part(&tree["metadata"], &METADATA_FIELDS),
-        "spec": part(&tree["spec"], &SPEC_FIELDS),
+        "spec": spec,
     })
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::quoted;
 use serde_json::Value;
 
 use super::{Action, Entry, Owners, find, namespace_key, plan};
@@ -113,7 +114,10 @@ pub async fn decide_objects<C: Cluster>(
             _ if entry.content.is_terminating() => action_for_terminating(entry, options),
             Some(key) if !namespaces.is_live(&key) && !returning.contains(&key) => {
                 let name = entry.key().and_then(|it| it.namespace).unwrap_or_default();
-                Action::LeaveOut(format!("its namespace is deleted; use --namespace {name}"))
+                Action::LeaveOut(format!(
+                    "its namespace is deleted; use --namespace {}",
+                    quoted(name)
+                ))
             }
             Some(key) if namespaces.terminating.contains(&key) => {
                 // Plan as if the object were missing, because it may be gone by the time the user

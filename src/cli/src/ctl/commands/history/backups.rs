@@ -15,6 +15,7 @@ use mainstay_etcdfile::{FileError, FileRow, Image, key_row};
 use mainstay_proto::etcdserverpb::MemberListRequest;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_store::machine::backup::BackupName;
+use mainstay_types::text::printable;
 
 use super::shown;
 use super::source::{Meter, Selection};
@@ -97,7 +98,7 @@ impl Backups {
 
     fn ignore(&mut self, names: &[BackupName], reason: &str) {
         if !names.is_empty() {
-            eprintln!("Note: {} backups are ignored, because {reason}", names.len());
+            eprintln!("Note: {} backups are ignored, because {}", names.len(), printable(&reason));
         }
         self.listed.retain(|name| !names.contains(name));
     }
@@ -173,7 +174,7 @@ impl Backups {
         let Some(name) = self.listed.iter().find(|name| path.ends_with(name.to_string())) else {
             return Backup::open(path);
         };
-        eprintln!("Using the backup of {}: {}", time_of(name), path.display());
+        eprintln!("Using the backup of {}: {}", time_of(name), printable(&path.to_string_lossy()));
         let advice = format!(". Name the file of another backup:{}", self.listing());
         Backup::open(path).map_err(|failure| failure.with_context("", &advice))
     }

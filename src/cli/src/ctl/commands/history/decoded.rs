@@ -3,18 +3,20 @@
 
 use clap::{ArgMatches, Command};
 use mainstay_kubernetes::{
-    Author, Content, FieldChange, Object, ObjectKey, Title, author, decode, field_changes, yaml,
+    Author, Content, FieldChange, Object, ObjectKey, Title, TooLarge, author, decode,
+    field_changes, yaml,
 };
 use mainstay_metrics::stats::units::UNKNOWN;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
+use super::output::{Item, print_items};
 use super::shown;
+use crate::ctl::Shell;
 use crate::ctl::cli::{Args, switch};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
-use crate::ctl::{Shell, print};
 
 /// Text output truncates a changed value to this many characters. JSON output does not.
 const VALUE_CHARS_MAX: usize = 100;
@@ -47,25 +49,28 @@ impl Decoder {
     /// Prints the result of a `get`: as YAML documents, or as one list in JSON.
     pub(crate) fn print_values(self, shell: &Shell, kvs: &[KeyValue]) -> Outcome {
         if shell.wants_json()? {
-            let list = Value::from_iter(kvs.iter().map(|kv| self.json(kv)));
-            return print(format!("{list}\n").as_bytes());
+            return print_items(kvs.iter().map(|kv| self.json(kv)), /* is_json */ true);
         }
-        for (number, kv) in kvs.iter().enumerate() {
-            let separator = if number > 0 { "---\n" } else { "" };
-            print(format!("{separator}{}", self.document(kv)).as_bytes())?;
-        }
-        Ok(())
+        let documents = kvs.iter().enumerate().map(|(number, kv)| {
+            let mut document = self.document(kv);
+            if number > 0 {
+                document.text.insert_str(0, "---\n");
+            }
+            document
+        });
+        print_items(documents, /* is_json */ false)
     }
 
-    fn json(self, kv: &KeyValue) -> Value {
+    fn json(self, kv: &KeyValue) -> Item {
         let content = decode(&kv.value);
-        json!({
+        let mut entry = json!({
             "key": base64(&kv.key),
             "mod_revision": kv.mod_revision,
             "value_bytes": kv.value.len(),
             "encoding": encoding(&content),
-            "object": content.object().map(|object| self.visible_tree(object)),
-        })
+        });
+        entry["object"] = content.object().map(|object| self.visible_tree(object)).into();
+        Item { text: entry.to_string(), is_refusal: matches!(content, Content::TooLarge(_)) }
     }
 
     fn visible_tree(self, object: &Object) -> Value {
@@ -73,7 +78,7 @@ impl Decoder {
     }
 
     /// Renders a value as a YAML document, with its key and metadata in leading comments.
-    fn document(self, kv: &KeyValue) -> String {
+    fn document(self, kv: &KeyValue) -> Item {
         let content = decode(&kv.value);
         let facts = format!(
             "revision {}, {}, {}",
@@ -82,7 +87,7 @@ impl Decoder {
             encoding(&content)
         );
         let mut text = format!("# {}\n# {}\n", shown(&kv.key), printable(&facts));
-        match &content {
+        let body = match &content {
             Content::Object(object) => {
                 if let Author { managers, time: Some(time), .. } = author(None, object) {
                     text += &printable(&format!(
@@ -96,17 +101,20 @@ impl Decoder {
                 if let Some(metadata) = tree["metadata"].as_object_mut() {
                     metadata.shift_remove("managedFields");
                 }
-                text + &yaml(&tree)
+                yaml(&tree)
             }
             // A Secret that cannot be decoded must not be shown as text.
             Content::Other
                 if self.shows_secrets
                     || ObjectKey::parse(&kv.key).is_none_or(|it| it.resource != "secrets") =>
             {
-                text + &yaml(&String::from_utf8_lossy(&kv.value).into())
+                yaml(&String::from_utf8_lossy(&kv.value).into())
             }
-            _ => text,
-        }
+            _ => Ok(String::new()),
+        };
+        let is_refusal = body.is_err() || matches!(content, Content::TooLarge(_));
+        text += &body.unwrap_or_else(|limit| format!("# {}\n", refusal(limit)));
+        Item { text, is_refusal }
     }
 
     /// Describes how `key` changed from the value `old` to `new`. `None` means that the key did not
@@ -120,16 +128,26 @@ impl Decoder {
 
         let is_unreadable = matches!(latest, Content::Encrypted(_) | Content::Damaged(_));
         let was_intact = old_object.is_some() && !old.as_ref().is_some_and(Content::is_terminating);
-        let fields = match (old_object, new_object) {
-            (Some(old), Some(new)) => field_changes(old, new, self.shows_secrets),
-            _ => Vec::new(),
+        let fields = match (&old, &new) {
+            (Some(Content::Object(old)), Some(Content::Object(new))) => {
+                field_changes(old, new, self.shows_secrets)
+            }
+            (Some(Content::TooLarge(limit)), Some(_)) | (_, Some(Content::TooLarge(limit))) => {
+                Err(*limit)
+            }
+            _ => Ok(Vec::new()),
+        };
+        let remark = match fields {
+            Err(limit) => Some(refusal(limit)),
+            Ok(_) => is_unreadable.then(|| encoding(latest)),
         };
         Step {
             title: latest.title(key),
-            remark: is_unreadable.then(|| encoding(latest)),
+            remark,
+            is_refusal: fields.is_err(),
             begins_deletion: was_intact && latest.is_terminating(),
             author: new_object.map(|new| author(old_object, new)).unwrap_or_default(),
-            fields,
+            fields: fields.unwrap_or_default(),
         }
     }
 }
@@ -139,16 +157,23 @@ fn encoding(content: &Content) -> String {
         Content::Object(object) => object.encoding.to_owned(),
         Content::Encrypted(how) => format!("encrypted ({how})"),
         Content::Damaged(reason) => format!("damaged ({reason})"),
+        Content::TooLarge(limit) => refusal(*limit),
         Content::Other => "not an object of Kubernetes".to_owned(),
     }
+}
+
+fn refusal(limit: TooLarge) -> String {
+    format!("too large to show ({limit})")
 }
 
 /// The difference between two versions of an object, and its author.
 pub(super) struct Step {
     /// `None` if the value is not a Kubernetes object.
     title: Option<Title>,
-    /// Why no fields can be shown, if the value is encrypted or damaged.
+    /// Why no fields can be shown, if the value is encrypted, damaged or too large.
     remark: Option<String>,
+    /// Whether the fields are left out because they exceed a limit.
+    pub is_refusal: bool,
     /// Whether this change marked the object as terminating.
     pub begins_deletion: bool,
     pub author: Author,
@@ -170,17 +195,24 @@ impl Step {
         [line].into_iter().chain(fields).map(|line| printable(&line) + "\n").collect()
     }
 
-    /// Adds this change to `entry`, an item of the JSON output, as its field `object`.
-    pub(crate) fn add_to(&self, entry: &mut Value) {
-        let fields =
-            self.fields.iter().map(|it| json!({"field": it.field, "from": it.old, "to": it.new}));
+    /// Returns `entry`, an item of the JSON output, with this change as its field `object`.
+    pub(crate) fn add_to(self, mut entry: Value) -> Value {
         let kind = self.title.as_ref().map(|title| &title.kind);
         let name = self.title.as_ref().map(|title| &title.name);
         entry["object"] = json!({
             "kind": kind, "name": name, "unreadable": self.remark, "managers": self.author.managers,
             "time": self.author.time,
-            "fields": Value::from_iter(fields),
         });
+        // `json!` would copy the values, which may be large.
+        let json_of = |FieldChange { field, old, new }| {
+            Value::from_iter([
+                ("field", Value::from(field)),
+                ("from", old.into()),
+                ("to", new.into()),
+            ])
+        };
+        entry["object"]["fields"] = self.fields.into_iter().map(json_of).collect();
+        entry
     }
 }
 
@@ -204,7 +236,7 @@ fn value_text(value: &Value) -> String {
     if let Some(text) = value.as_str()
         && !text.is_empty()
         && text.trim() == text
-        && serde_json::from_str::<Value>(text).is_err()
+        && serde_json::from_str::<serde::de::IgnoredAny>(text).is_err()
     {
         return text.to_owned();
     }
@@ -236,7 +268,7 @@ mod tests {
         let value = r#"{"apiVersion":"v1","kind":"Secret","data":{"a":"aHVudGVyMg=="#.into();
         let kv =
             KeyValue { key: "/registry/secrets/shop/key".into(), value, ..KeyValue::default() };
-        assert!(!Decoder { shows_secrets: false }.document(&kv).contains("aHVudGVyMg"));
-        assert!(Decoder { shows_secrets: true }.document(&kv).contains("aHVudGVyMg"));
+        assert!(!Decoder { shows_secrets: false }.document(&kv).text.contains("aHVudGVyMg"));
+        assert!(Decoder { shows_secrets: true }.document(&kv).text.contains("aHVudGVyMg"));
     }
 }

@@ -6,6 +6,7 @@ mod decoded;
 mod du;
 mod named;
 mod origin;
+mod output;
 mod rewind;
 mod source;
 mod spill;
@@ -33,6 +34,7 @@ use self::decoded::Step;
 pub(super) use self::decoded::{Decoder, with_decoding};
 pub(super) use self::du::{definition as du, run as run_du};
 pub(super) use self::named::object_key;
+use self::output::{Item, print_items};
 pub(super) use self::rewind::{definition as rewind, run as run_rewind};
 use self::source::{Selection, Source};
 use self::state::{Compare, compare};
@@ -40,9 +42,15 @@ pub(super) use self::undelete::{definition as undelete, run as run_undelete};
 use super::lossy;
 use crate::ctl::archives::{RESTORE_POINT_HELP, restore_point_of};
 use crate::ctl::cli::{arguments, command, switch, text};
-use crate::ctl::failure::{Failure, Outcome};
+use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
+
+/// The most output of `history --decode`, all of which stays in memory until it is sorted.
+const DECODED_BYTES_MAX: usize = 128_000_000;
+
+/// The width of the longest time, such as `before 2026-01-31T03:00:00Z`.
+const TIME_CHARS_MAX: usize = 27;
 
 fn sources() -> [Arg; 3] {
     [
@@ -99,36 +107,43 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
     let source = Source::open(shell, matches).await?;
     source.check_end(shell, matches, &selection, None).await?;
 
-    let mut history = History { from, decoder, values: BTreeMap::new(), events: Vec::new() };
+    let mut history = History { from, decoder, wants_json, ..History::default() };
     let note = |change, kv: &KeyValue| history.note(change, kv);
     let needs_state = decoder.is_some();
     let gaps = source.changes(shell, &selection, from, needs_state, note).await?;
     for gap in gaps {
         eprintln!("Note: {gap}");
     }
-    let mut events = history.events;
-    if events.is_empty() {
+    if history.decoded_bytes > DECODED_BYTES_MAX {
+        return Err(failed(format!(
+            "the decoded history expands to more than {}. Select fewer keys, or a later --from",
+            size(DECODED_BYTES_MAX as u64)
+        )));
+    }
+    let mut lines = history.lines;
+    if lines.is_empty() {
         named::check_exists(shell, &source, &selection).await?;
     }
-    events.sort_by_key(|event| event.change.revision);
+    lines.sort_by_key(|line| line.revision);
 
-    let text = if wants_json {
-        format!("{}\n", Value::from_iter(events.iter().map(Event::json)))
-    } else if decoder.is_some() {
-        object_table(&events)
+    if wants_json {
+        print_items(lines.into_iter().map(|line| line.rest), /* is_json */ true)
     } else {
-        key_table(&events)
-    };
-    print(text.as_bytes())
+        print_table(lines, decoder.is_some())
+    }
 }
 
 /// Collects the changes that `history` shows.
+#[derive(Default)]
 struct History {
     from: Option<RestorePoint>,
     decoder: Option<Decoder>,
+    wants_json: bool,
     /// With `--decode`, each key's previous value, to compare the next one with.
     values: BTreeMap<Vec<u8>, Vec<u8>>,
-    events: Vec<Event>,
+    lines: Vec<Line>,
+    /// With `--decode`, the size of `lines`. Beyond [`DECODED_BYTES_MAX`], they are incomplete.
+    decoded_bytes: usize,
 }
 
 impl History {
@@ -146,14 +161,27 @@ impl History {
             Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
             _ => false,
         };
-        if !is_too_early {
-            let step = self.decoder.map(|decoder| decoder.step(&change.key, old.as_deref(), new));
-            self.events.push(Event { change, step });
+        if is_too_early || self.decoded_bytes > DECODED_BYTES_MAX {
+            return;
         }
+        let step = self.decoder.map(|decoder| decoder.step(&change.key, old.as_deref(), new));
+        let line = Event { change, step }.line(self.wants_json);
+        if self.decoder.is_some() {
+            self.decoded_bytes += line.time.len() + line.rest.text.len();
+        }
+        self.lines.push(line);
     }
 }
 
-/// One line of `history`.
+/// A formatted [`Event`], which is much smaller than its decoded values.
+struct Line {
+    revision: i64,
+    time: String,
+    /// The columns after the time, or the whole event in JSON.
+    rest: Item,
+}
+
+/// One change in `history`.
 struct Event {
     change: Change,
     /// `None` without `--decode`.
@@ -161,6 +189,14 @@ struct Event {
 }
 
 impl Event {
+    fn line(self, wants_json: bool) -> Line {
+        let revision = self.change.revision;
+        let time = printable(&self.time());
+        let is_refusal = self.step.as_ref().is_some_and(|step| step.is_refusal);
+        let text = if wants_json { self.json().to_string() } else { self.columns() };
+        Line { revision, time, rest: Item { text, is_refusal } }
+    }
+
     fn kind(&self) -> &'static str {
         match self.change.version {
             0 => "deleted",
@@ -183,9 +219,21 @@ impl Event {
         }
     }
 
-    fn json(&self) -> Value {
+    /// Formats the columns after the time.
+    fn columns(&self) -> String {
+        let Change { key, version, value_bytes, lease, .. } = &self.change;
+        let kind = self.kind();
+        if let Some(step) = &self.step {
+            return format!("{kind:8}  {}", step.text(key, /* indent */ 14));
+        }
+        let size = if *version > 0 { size(*value_bytes as u64) } else { UNKNOWN.to_owned() };
+        let lease = if *lease != 0 { format!("{lease:016x}") } else { UNKNOWN.to_owned() };
+        key_columns([kind, &size, &lease, &shown(key)])
+    }
+
+    fn json(self) -> Value {
         let change = &self.change;
-        let mut entry = json!({
+        let entry = json!({
             "revision": change.revision,
             "time": change.seen_ms.map(date),
             "time_is_exact": change.is_exact,
@@ -195,45 +243,31 @@ impl Event {
             "value_bytes": change.value_bytes,
             "lease": change.lease,
         });
-        if let Some(step) = &self.step {
-            step.add_to(&mut entry);
+        match self.step {
+            Some(step) => step.add_to(entry),
+            None => entry,
         }
-        entry
     }
 }
 
-/// Formats the output of `history --decode`.
-fn object_table(events: &[Event]) -> String {
-    let width = events.iter().map(|event| event.time().len()).fold("TIME".len(), usize::max);
-    let mut text = format!("  REVISION  {:width$}  CHANGE    OBJECT\n", "TIME");
-    for event in events {
-        let Some(step) = &event.step else { continue };
-        let revision = event.change.revision;
-        let time = printable(&event.time());
-        let object = step.text(&event.change.key, /* indent */ 14);
-        text += &format!("{revision:>10}  {time:width$}  {:8}  {object}", event.kind());
-    }
-    text
+fn key_columns([change, size, lease, key]: [&str; 4]) -> String {
+    format!("{change:7}  {size:>7}  {lease:16}  {key}\n")
 }
 
-/// Formats the output of `history` without `--decode`.
-fn key_table(events: &[Event]) -> String {
-    let line = |[revision, time, change, size, lease, key]: [String; 6]| {
-        format!("{revision:>10}  {time:27}  {change:7}  {size:>7}  {lease:16}  {key}\n")
+fn print_table(lines: Vec<Line>, is_decoded: bool) -> Outcome {
+    let (width, heading) = if is_decoded {
+        // An object may record any text as its time, which must not widen all other lines.
+        let widest = lines.iter().map(|line| line.time.len()).fold("TIME".len(), usize::max);
+        (widest.min(TIME_CHARS_MAX), "CHANGE    OBJECT\n".to_owned())
+    } else {
+        (TIME_CHARS_MAX, key_columns(["CHANGE", "SIZE", "LEASE", "KEY"]))
     };
-    let mut text = line(["REVISION", "TIME", "CHANGE", "SIZE", "LEASE", "KEY"].map(str::to_owned));
-    for event in events {
-        let change = &event.change;
-        text += &line([
-            change.revision.to_string(),
-            event.time(),
-            event.kind().to_owned(),
-            if change.version > 0 { size(change.value_bytes as u64) } else { UNKNOWN.to_owned() },
-            if change.lease != 0 { format!("{:016x}", change.lease) } else { UNKNOWN.to_owned() },
-            shown(&change.key),
-        ]);
-    }
-    text
+    print(format!("  REVISION  {:width$}  {heading}", "TIME").as_bytes())?;
+    let rows = lines.into_iter().map(|Line { revision, time, rest }| Item {
+        text: format!("{revision:>10}  {time:width$}  {}", rest.text),
+        ..rest
+    });
+    print_items(rows, /* is_json */ false)
 }
 
 pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
@@ -262,19 +296,21 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
         named::check_exists(shell, &source, &selection).await?;
     }
 
-    let lines = found.differences.into_iter().map(Difference);
-    let text = if wants_json {
-        format!("{}\n", Value::from_iter(lines.map(|line| line.json(decoder))))
-    } else {
-        lines.map(|line| line.text(decoder)).collect()
-    };
-    print(text.as_bytes())
+    let items = found.differences.into_iter().map(|it| Difference(it).item(decoder, wants_json));
+    print_items(items, wants_json)
 }
 
 /// One line of `diff`.
 struct Difference(Versions);
 
 impl Difference {
+    fn item(&self, decoder: Option<Decoder>, wants_json: bool) -> Item {
+        let step = decoder.map(|decoder| self.step(decoder));
+        let is_refusal = step.as_ref().is_some_and(|step| step.is_refusal);
+        let text = if wants_json { self.json(step).to_string() } else { self.text(step) };
+        Item { text, is_refusal }
+    }
+
     fn kind(&self) -> &'static str {
         match &self.0 {
             Versions { old: None, .. } => "created",
@@ -300,27 +336,27 @@ impl Difference {
         step
     }
 
-    fn json(&self, decoder: Option<Decoder>) -> Value {
+    fn json(&self, step: Option<Step>) -> Value {
         let Versions { key, old, new } = &self.0;
         let facts =
             |kv: &KeyValue| json!({"mod_revision": kv.mod_revision, "value_bytes": kv.value.len()});
-        let mut entry = json!({
+        let entry = json!({
             "change": self.kind(),
             "key": base64(key),
             "from": old.as_ref().map(facts),
             "to": new.as_ref().map(facts),
         });
-        if let Some(decoder) = decoder {
-            self.step(decoder).add_to(&mut entry);
+        match step {
+            Some(step) => step.add_to(entry),
+            None => entry,
         }
-        entry
     }
 
-    fn text(&self, decoder: Option<Decoder>) -> String {
+    fn text(&self, step: Option<Step>) -> String {
         let Versions { key, old, new } = &self.0;
         let kind = self.kind();
-        if let Some(decoder) = decoder {
-            return format!("{kind}  {}", self.step(decoder).text(key, /* indent */ 4));
+        if let Some(step) = step {
+            return format!("{kind}  {}", step.text(key, /* indent */ 4));
         }
         let size_of = |version: &Option<KeyValue>| match version {
             Some(kv) => size(kv.value.len() as u64),

@@ -94,7 +94,7 @@ fn one(key: String) -> Selection {
 /// because an empty result would hide a typo.
 pub(super) async fn check_exists(shell: &Shell, source: &Source, selection: &Selection) -> Outcome {
     let what = match (&selection.range, &selection.namespace) {
-        (KeyRange::One(key), _) => format!("the key {} is not", lossy(key)),
+        (KeyRange::One(key), _) => format!("the key {} is not", super::shown(key)),
         (_, Some(namespace)) => format!("no such objects of the namespace {namespace} are"),
         _ => return Ok(()),
     };

@@ -11,7 +11,7 @@ use mainstay_kubernetes::undelete::{
 };
 use mainstay_kubernetes::{DEFAULT_ROOT, decode, root_of};
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_types::text::printable;
+use mainstay_types::text::{printable, quoted};
 
 use super::{Job, NOT_PUT_BACK, verdict};
 use crate::ctl::commands::history::source::{Selection, Source};
@@ -54,7 +54,8 @@ impl Job<'_> {
         let Some(began) = deletion.began else {
             let what = format!(
                 "no recent deletion of the namespace {name} was found. If only objects in it were \
-                 deleted, see `history --namespace {name} --decode`"
+                 deleted, see `history --namespace {} --decode`",
+                quoted(name)
             );
             return Err(self.not_found(&what, &gaps));
         };
