@@ -116,6 +116,9 @@ pub fn sentence(error: &clap::Error, args: &[OsString]) -> String {
     let name = flag.split([' ', '=', '[']).next().unwrap_or_default().to_owned();
     let value = context(ContextKind::InvalidValue).unwrap_or_default();
     match error.kind() {
+        ErrorKind::UnknownArgument if !flag.starts_with('-') => {
+            format!("unexpected argument {}", goflag::quote(&flag))
+        }
         ErrorKind::UnknownArgument => match name.strip_prefix("--") {
             Some(_) => format!("unknown flag: {name}"),
             None => {

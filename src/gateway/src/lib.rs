@@ -102,6 +102,11 @@ async fn prepare(
 /// the check of their certificate.
 async fn discovered(runtime: &Runtime, matches: &clap::ArgMatches) -> Result<Vec<Remote>, String> {
     let domain = matches.string("discovery-srv");
+    let verifies = !domain.is_empty() && !matches.flag("insecure-discovery");
+    if !verifies && !matches.string("trusted-ca-file").is_empty() {
+        // etcd's gateway starts too. Clients verify the members themselves.
+        warn!("--trusted-ca-file has no effect: it only checks members from --discovery-srv");
+    }
     if domain.is_empty() {
         return Ok(Vec::new());
     }

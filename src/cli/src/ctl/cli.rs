@@ -37,25 +37,38 @@ pub(crate) fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
         return Err(Stop { code: 0, text: root.render_help().to_string() });
     };
     let Some(command) = root.find_subcommand_mut(name) else {
-        let text = format!(
-            "Error: unknown command {} for \"{NAME}\"\n{}Run '{NAME} --help' for usage.\n",
-            goflag::quote(name),
-            help::suggestion(&root, name)
-        );
-        return Err(Stop { code: 1, text });
+        return Err(unknown_command(&root, NAME, name));
     };
     if !command.has_subcommands() {
         return Ok(matches);
     }
 
-    // If a command group such as `member` has a missing or unknown subcommand, print the group's
-    // help and exit with code 0.
-    let hint = match below.subcommand_name() {
-        Some(child) if command.find_subcommand(child).is_some() => return Ok(matches),
-        Some(child) => help::suggestion(command, child),
-        None => String::new(),
-    };
-    Err(Stop { code: 0, text: format!("{}{hint}", command.render_help()) })
+    match below.subcommand_name() {
+        Some(child) if command.find_subcommand(child).is_some() => Ok(matches),
+        // etcdctl prints the group's help and exits with 0, so a mistyped job seems to succeed.
+        Some(child) => Err(unknown_command(command, &format!("{NAME} {name}"), child)),
+        None => Err(Stop { code: 0, text: command.render_help().to_string() }),
+    }
+}
+
+/// `path` is how the user invokes `parent`.
+fn unknown_command(parent: &Command, path: &str, word: &str) -> Stop {
+    let text = format!(
+        "Error: unknown command {} for \"{path}\"\n{}Run '{path} --help' for usage.\n",
+        goflag::quote(word),
+        help::suggestion(parent, word)
+    );
+    Stop { code: 1, text }
+}
+
+/// Returns the full name of the chosen command, such as `member list`, and its own matches.
+pub(crate) fn path_of(mut matches: &ArgMatches) -> (String, &ArgMatches) {
+    let mut names = Vec::new();
+    while let Some((name, below)) = matches.subcommand() {
+        names.push(name);
+        matches = below;
+    }
+    (names.join(" "), matches)
 }
 
 /// Defines a command whose help text ends with `OPTIONS_HINT`.
@@ -144,7 +157,12 @@ mod tests {
                     .to_owned()
             )
         );
-        assert_eq!(error("ctl lease nonsense").0, 0);
+        assert_eq!(
+            error("ctl archive verfy --from x"),
+            (1, "Error: unknown command \"verfy\" for \"mainstayctl archive\"".to_owned())
+        );
+        assert_eq!(error("ctl doctor m1"), (1, "Error: unexpected argument \"m1\"".to_owned()));
+        assert_eq!(error("ctl lease").0, 0);
         assert_eq!(error("ctl").0, 0);
     }
 }

@@ -1,8 +1,8 @@
 //! The flags that every command has, and the environment variables for them.
 //!
-//! The name of a variable is `ETCDCTL_` followed by the flag's name in capital letters. Empty or
-//! invalid variables are ignored, and so is one whose flag is given. Commands without a connection
-//! to a server ignore the environment.
+//! The name of a variable is `ETCDCTL_` followed by the flag's name in capital letters. An empty
+//! variable is ignored, and so is one whose flag is given. As etcdctl runs with an invalid one, that
+//! only causes a warning. Commands without a connection to a server ignore the environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -159,7 +159,11 @@ impl<'a> Merged<'a> {
         name: &str,
         read: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
-        let from_environment = self.variable(name).and_then(read);
+        let variable = self.variable(name);
+        let from_environment = variable.and_then(read);
+        if variable.is_some() && from_environment.is_none() {
+            eprintln!("Warning: the environment's value for --{name} is invalid, and is ignored");
+        }
         from_environment.or_else(|| self.matches.get_one::<T>(name).cloned())
     }
 

@@ -1,36 +1,43 @@
 //! Parses the lines that a user types in `txn` and `watch -i`. They have words with quotes and Go's
 //! escapes.
 
+use super::failure::{Failure, Outcome, exit};
+
+/// Returns a line without its surrounding white space, and without the byte order mark that an
+/// editor may have put before a file's first line.
+pub(super) fn trimmed(line: &[u8]) -> &[u8] {
+    line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii()
+}
+
 /// Splits a line into words. A word is `"…"` with Go's escapes, `'…'` without escapes, or a
-/// sequence without spaces. An unmatched quotation mark is skipped.
-pub(super) fn words(line: &[u8]) -> Vec<Vec<u8>> {
+/// sequence without spaces. Fails for an invalid escape, and for a quotation mark without its end,
+/// which etcdctl skips.
+pub(super) fn words(line: &[u8]) -> Outcome<Vec<Vec<u8>>> {
+    let invalid = |why: &str| {
+        let text = format!("invalid syntax: {} ({why})", String::from_utf8_lossy(line));
+        Failure::new(exit::INVALID_INPUT, text)
+    };
     let mut words = Vec::new();
-    let mut rest = line;
+    let mut rest = line.trim_ascii_start();
     while let Some(first) = rest.first() {
-        match first {
-            b'"' => match quoted(rest) {
-                Some((word, after)) => {
-                    words.push(word);
-                    rest = after;
-                }
-                None => rest = &rest[1..],
-            },
-            b'\'' => match rest[1..].iter().position(|byte| *byte == b'\'') {
-                Some(end) => {
-                    words.push(rest[1..=end].to_vec());
-                    rest = &rest[end + 2..];
-                }
-                None => rest = &rest[1..],
-            },
-            byte if byte.is_ascii_whitespace() => rest = &rest[1..],
+        let (word, after) = match first {
+            b'"' => quoted(rest).ok_or_else(|| {
+                invalid("\"…\" must end, and has Go's escapes; within '…', a backslash is text")
+            })?,
+            b'\'' => {
+                let length = rest[1..].iter().position(|byte| *byte == b'\'');
+                let length = length.ok_or_else(|| invalid("'…' must end"))?;
+                (rest[1..=length].to_vec(), &rest[length + 2..])
+            }
             _ => {
                 let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-                words.push(rest[..end].to_vec());
-                rest = &rest[end..];
+                (rest[..end].to_vec(), &rest[end..])
             }
-        }
+        };
+        words.push(word);
+        rest = after.trim_ascii_start();
     }
-    words
+    Ok(words)
 }
 
 /// Parses the Go string literal at the start of `text`, in double quotes or backquotes. Returns its
@@ -87,7 +94,7 @@ fn escape<'a>(text: &'a [u8], value: &mut Vec<u8>) -> Option<&'a [u8]> {
 fn take_number(text: &mut &[u8], digits: usize, radix: u32) -> Option<u32> {
     let (number, rest) = text.split_at_checked(digits)?;
     *text = rest;
-    u32::from_str_radix(std::str::from_utf8(number).ok()?, radix).ok()
+    number.iter().try_fold(0, |sum, digit| Some(sum * radix + char::from(*digit).to_digit(radix)?))
 }
 
 #[cfg(test)]
@@ -97,13 +104,16 @@ mod tests {
     #[test]
     fn words_are_cut_like_a_shell_cuts_them() {
         let cut = |line: &str| {
-            let words = words(line.as_bytes());
+            let words = words(line.as_bytes()).expect("it is valid");
             words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>()
         };
         assert_eq!(cut("put  key1 \"over \\\"written\\n\""), ["put", "key1", "over \"written\n"]);
         assert_eq!(cut("put 'a b' c\"d"), ["put", "a b", "c\"d"]);
         assert_eq!(cut("get \"\" --prefix"), ["get", "", "--prefix"]);
         assert_eq!(cut("   "), [""; 0]);
+        for line in [r#"k "C:\data""#, r#"k "\x+1""#, "k \"a b", "k 'a b"] {
+            assert!(words(line.as_bytes()).is_err(), "{line}");
+        }
     }
 
     #[test]

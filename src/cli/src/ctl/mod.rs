@@ -28,6 +28,7 @@ pub(crate) mod restore;
 mod supervisor;
 pub(crate) mod text;
 pub(crate) mod unfinished;
+mod unused;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -39,6 +40,7 @@ use std::time::Duration;
 use mainstay_client::{Client, Credentials, Options};
 use mainstay_net::tls::ClientTlsOptions;
 use mainstay_runtime::{BoxFuture, Runtime};
+use mainstay_types::text::printable_lines;
 
 use self::failure::{Failure, Outcome, exit};
 use self::globals::Globals;
@@ -85,10 +87,10 @@ async fn execute(
         Ok(code) => code,
         Err(failure) => {
             if let Some(detail) = &failure.detail {
-                eprintln!("{detail}");
+                eprintln!("{}", printable_lines(detail));
             }
             if !failure.text.is_empty() {
-                eprintln!("Error: {}", failure.text);
+                eprintln!("Error: {}", printable_lines(&failure.text));
             }
             failure.code
         }

@@ -46,6 +46,9 @@ use crate::ctl::restore::log;
 
 pub const NAME: &str = "mainstayutl";
 
+/// Our own commands that reject `--write-out`. Those that etcdutl has too ignore it, as there.
+const TEXT_ONLY: [&str; 3] = ["rebuild", "snapshot copy", "snapshot export"];
+
 #[must_use]
 pub fn definition() -> Command {
     Command::new(NAME)
@@ -89,7 +92,11 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
         Err(error) => return cli::report(&error, args),
     };
     let disk = &*runtime.disk();
+    let (path, deepest) = cli::path_of(&matches);
     let outcome = match matches.subcommand() {
+        _ if TEXT_ONLY.contains(&&*path) && deepest.string("write-out") != "simple" => Err(
+            Failure::new(exit::BAD_FEATURE, format!("{path} has only the output format simple")),
+        ),
         Some(("defrag", sub_matches)) => defrag::run(runtime, sub_matches),
         Some(("migrate", sub_matches)) => defrag::run_migration(disk, sub_matches),
         Some(("hashkv", sub_matches)) => hashkv::run(disk, sub_matches),
@@ -115,7 +122,7 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
     match printed {
         Ok(()) => 0,
         Err(failure) => {
-            eprintln!("Error: {}", failure.text);
+            eprintln!("Error: {}", mainstay_types::text::printable_lines(&failure.text));
             failure.code
         }
     }

@@ -35,10 +35,10 @@ use clap::{ArgMatches, Command};
 use mainstay_client::Rejection;
 use mainstay_runtime::Runtime;
 
-use super::cli::root;
+use super::cli::{path_of, root};
 use super::failure::{Failure, Outcome, exit};
 use super::globals::{self, Globals, Merged};
-use super::{Shell, Signals, completion, print};
+use super::{Shell, Signals, completion, print, unused};
 
 /// Returns the definitions, ordered by name.
 pub(crate) fn all() -> Vec<Command> {
@@ -96,6 +96,8 @@ pub(crate) async fn dispatch(
     signals: Signals,
 ) -> Outcome<u8> {
     let (name, below) = matches.subcommand().expect("the parser has seen to it");
+    let (path, deepest) = path_of(matches);
+    unused::check(&path, deepest, args)?;
     match name {
         "version" => return print(super::text::version("etcdctl", args).as_bytes()).map(|()| 0),
         "setup" => return setup::run(runtime, below, signals).await,
@@ -109,7 +111,7 @@ pub(crate) async fn dispatch(
         _ => {}
     }
 
-    let (child, deepest) = below.subcommand().unwrap_or(("", below));
+    let child = below.subcommand_name().unwrap_or_default();
     let names = globals::names();
     let mut names: Vec<&str> = names.iter().map(String::as_str).collect();
     if name == "endpoint" {
@@ -117,6 +119,10 @@ pub(crate) async fn dispatch(
     }
     let merged = Merged::new(deepest, environment, &names);
     let mut globals = Globals::read(&merged)?;
+    // `ETCDCTL_WRITE_OUT` is meant for the commands that have its format.
+    if unused::own_formats(&path, deepest).is_some_and(|it| !it.contains(&&*globals.write_out)) {
+        "simple".clone_into(&mut globals.write_out);
+    }
     if globals.debug {
         Globals::explain(&merged, &names);
     }

@@ -10,20 +10,26 @@
 //! ```
 
 use std::ffi::OsString;
-use std::io::BufRead;
+use std::io::{BufRead, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
+use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
+use mainstay_runtime::timeout;
 
 use super::{decimal, kv, lossy};
 use crate::ctl::cli::{Args, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::lines::{quoted, words};
+use crate::ctl::lines::{quoted, trimmed, words};
 use crate::ctl::text::quote;
-use crate::ctl::{Shell, cli, print};
+use crate::ctl::{Shell, cli, print, unused};
+
+/// How long the command waits for the end of its input after the transaction. A program may keep
+/// the pipe open until it has the result.
+const END_WAIT: Duration = Duration::from_millis(250);
 
 pub(super) fn definition() -> Command {
     command("txn", "Processes all requests on stdin in one transaction")
@@ -37,6 +43,13 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     }
     let client = shell.client()?;
     let request = read(&mut std::io::stdin().lock(), matches.flag("interactive"))?;
+    if !std::io::stdin().is_terminal() {
+        let worker = shell.runtime.worker("stdin");
+        let end = worker.ask(|| check_end(&mut std::io::stdin().lock()));
+        if let Ok(Some(checked)) = timeout(&shell.runtime, END_WAIT, end).await {
+            checked?;
+        }
+    }
     let response = client.txn(request, None).await?;
     shell.print(&response)
 }
@@ -61,6 +74,21 @@ fn read(stdin: &mut dyn BufRead, interactive: bool) -> Outcome<TxnRequest> {
     Ok(request)
 }
 
+/// Fails if anything but white space follows the transaction. With one empty line too many, its
+/// last operations would be dropped, and the others would be in the wrong section.
+fn check_end(stdin: &mut dyn BufRead) -> Outcome {
+    let mut lines = stdin.split(b'\n').map_while(Result::ok);
+    let Some(line) = lines.find(|line| !is_comment(trimmed(line))) else { return Ok(()) };
+    let line = lossy(trimmed(&line));
+    Err(invalid(format!("the third empty line ends the transaction, but more follows: {line}")))
+}
+
+/// Returns `true` if `text` is empty or begins with `#`. Scripts for etcdctl may have comments in
+/// the places where it drops text.
+fn is_comment(text: &[u8]) -> bool {
+    matches!(text, [] | [b'#', ..])
+}
+
 /// Reads a line. Returns `None` for an empty line, which ends a section of the transaction.
 /// Reaching the end of the input is an error.
 fn next_line(stdin: &mut dyn BufRead) -> Outcome<Option<Vec<u8>>> {
@@ -69,7 +97,7 @@ fn next_line(stdin: &mut dyn BufRead) -> Outcome<Option<Vec<u8>>> {
     if !line.ends_with(b"\n") {
         return Err(invalid("EOF"));
     }
-    let line = line.trim_ascii().to_vec();
+    let line = trimmed(&line).to_vec();
     Ok(Some(line).filter(|line| !line.is_empty()))
 }
 
@@ -84,11 +112,15 @@ fn compare(line: &[u8]) -> Outcome<Compare> {
     let open = line.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
     let target = &line[..open];
     let rest = &line[open + 1..];
-    let Operands { key, operator, value } = operands(rest);
+    let Operands { key, operator, value, rest } = operands(rest);
     let Some(value) = value else {
         let parsed = format!("{}({}) {} \"\"", lossy(target), quote(&key), lossy(&operator));
         return Err(invalid(format!("malformed comparison: {shown}; got {parsed}")));
     };
+
+    if !is_comment(rest.trim_ascii()) {
+        return Err(invalid(format!("malformed comparison: {shown} (text after the value)")));
+    }
 
     let number =
         || decimal(&value).map_err(|_| invalid(format!("invalid txn compare request: {shown}")));
@@ -128,6 +160,8 @@ struct Operands {
     key: Vec<u8>,
     operator: Vec<u8>,
     value: Option<Vec<u8>>,
+    /// The text after the value.
+    rest: Vec<u8>,
 }
 
 fn operands(text: &[u8]) -> Operands {
@@ -137,14 +171,17 @@ fn operands(text: &[u8]) -> Operands {
     };
     let rest = rest.trim_ascii_start();
     let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-    let value = quoted(rest[end..].trim_ascii_start()).map(|(value, _)| value);
-    Operands { key, operator: rest[..end].to_vec(), value }
+    let operator = rest[..end].to_vec();
+    match quoted(rest[end..].trim_ascii_start()) {
+        Some((value, rest)) => Operands { key, operator, value: Some(value), rest: rest.to_vec() },
+        None => Operands { key, operator, ..Operands::default() },
+    }
 }
 
 /// Parses one operation, which has the syntax of the command `get`, `put` or `del`. A `put` without
 /// a value reads it from `stdin`.
 fn op(line: &[u8], stdin: &mut dyn BufRead) -> Outcome<RequestOp> {
-    let words = words(line);
+    let words = words(line)?;
     let shown = lossy(line);
     if words.len() < 2 {
         return Err(invalid(format!("invalid txn compare request: {shown}")));
@@ -158,8 +195,14 @@ fn op(line: &[u8], stdin: &mut dyn BufRead) -> Outcome<RequestOp> {
     let arguments: Vec<OsString> = words.iter().cloned().map(OsString::from_vec).collect();
     let matches = definition
         .args_override_self(true)
-        .try_get_matches_from(arguments)
+        .try_get_matches_from(&arguments)
         .map_err(|_| invalid(format!("invalid txn request: {shown}")))?;
+    let given = matches.arguments();
+    // Only a lone `#` begins a comment, because `put title issue #5` lacks its quotes.
+    let has_comment = given.get(2).is_some_and(|word| word == b"#");
+    if !has_comment {
+        unused::check_arguments(&lossy(&words[0]), &given, &arguments)?;
+    }
     let request = match words[0].as_slice() {
         b"get" => Request::RequestRange(kv::range_request(&matches)?),
         b"put" => Request::RequestPut(kv::put_request(&matches, stdin)?),
@@ -173,7 +216,29 @@ mod tests {
     use super::*;
 
     fn outcome(text: &str) -> Result<TxnRequest, (u8, String)> {
-        read(&mut text.as_bytes(), false).map_err(|failure| (failure.code, failure.text))
+        let mut stdin = text.as_bytes();
+        let request = read(&mut stdin, false).and_then(|it| check_end(&mut stdin).map(|()| it));
+        request.map_err(|failure| (failure.code, failure.text))
+    }
+
+    #[test]
+    fn no_text_is_dropped() {
+        for text in [
+            "mod(\"a\") > \"0\" && mod(\"b\") > \"0\"\n\n\n\n",
+            "\nput k two words\n\n\n",
+            "\nput k issue #5\n\n\n",
+            "\nput k \"say \"hi\"\"\n\n\n",
+            "\nput a 1\n\n\nput b 2\n\n",
+        ] {
+            assert!(outcome(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn comments_and_the_marks_of_editors_change_nothing() {
+        let plain = outcome("mod(\"k\") > \"0\"\n\nput k v\n\n\n").expect("it parses");
+        let saved = "\u{feff}mod(\"k\") > \"0\" # set\r\n\r\nput k v # new\r\n\r\n\r\n \r\n# end";
+        assert_eq!(outcome(saved), Ok(plain));
     }
 
     #[test]

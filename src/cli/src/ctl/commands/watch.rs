@@ -16,11 +16,11 @@ use tokio::sync::{broadcast, mpsc, oneshot};
 use super::range;
 use crate::ctl::cli::{Args, arguments, command, integer, sentence, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::lines::words;
+use crate::ctl::lines::{trimmed, words};
 use crate::ctl::printer::watch::kind;
 use crate::ctl::printer::{Style, render};
 use crate::ctl::text::quote;
-use crate::ctl::{Shell, print};
+use crate::ctl::{Shell, print, unused};
 
 pub(super) fn definition() -> Command {
     command("watch", "Watches events stream on keys or prefixes")
@@ -84,8 +84,7 @@ fn keys(
 /// Makes a watch from the keys and flags of a command line.
 fn wanted(matches: &ArgMatches, mut args: Vec<Vec<u8>>) -> Result<Wanted, String> {
     let exec = matches.get_many::<OsString>("exec").unwrap_or_default().cloned().collect();
-    // NB: If there is a third argument, the second one is ignored, as in etcdctl.
-    let end = if args.len() == 2 { args.pop() } else { None };
+    let end = args.get(1).cloned();
     if end.is_some() && matches.flag("prefix") {
         return Err("`range_end` and `--prefix` are mutually exclusive".to_owned());
     }
@@ -109,7 +108,17 @@ pub(super) async fn run(
 ) -> Outcome<u8> {
     let environment_keys = keys_of(environment).map_err(Failure::bad_args)?;
     if matches.flag("interactive") {
-        return interactive(shell, &environment_keys).await;
+        let is_for_one_watch = !matches.arguments().is_empty()
+            || matches.contains_id("exec")
+            || matches.flag("prefix")
+            || matches.flag("prev-kv")
+            || matches.number("rev") != 0;
+        if is_for_one_watch {
+            return Err(Failure::bad_args(
+                "with --interactive, the keys, flags and command of a watch belong on its line",
+            ));
+        }
+        return interactive(shell, &environment_keys, matches.flag("progress-notify")).await;
     }
     let keys = keys(matches, args, &environment_keys).map_err(Failure::bad_args)?;
     let wanted = wanted(matches, keys).map_err(Failure::bad_args)?;
@@ -121,19 +130,27 @@ pub(super) async fn run(
 }
 
 /// Reads watches from stdin and runs them at the same time. A line without a key watches the key
-/// from the environment.
-async fn interactive(shell: &Shell, environment_keys: &[Vec<u8>]) -> Outcome<u8> {
+/// from the environment. `progress_notify` applies to all of them.
+async fn interactive(
+    shell: &Shell,
+    environment_keys: &[Vec<u8>],
+    progress_notify: bool,
+) -> Outcome<u8> {
     let client = shell.client()?;
     let (ask, _) = broadcast::channel(16);
     let mut lines = lines_of_stdin(&shell.runtime);
     while let Some(line) = lines.recv().await {
-        let words: Vec<OsString> = words(&line).into_iter().map(OsString::from_vec).collect();
+        let words: Vec<OsString> =
+            words(trimmed(&line))?.into_iter().map(OsString::from_vec).collect();
         match words.first().map(|word| word.as_bytes()) {
             // NB: The progress request goes to all existing watches. A watch that is still being
             // created may miss it.
-            Some(b"progress") => drop(ask.send(())),
+            Some(b"progress") if words.len() == 1 => drop(ask.send(())),
             Some(b"watch") => match wanted_by_line(&words, environment_keys)? {
-                Ok(wanted) => start(shell, &client, wanted, ask.subscribe()),
+                Ok(mut wanted) => {
+                    wanted.spec.progress_notify |= progress_notify;
+                    start(shell, &client, wanted, ask.subscribe());
+                }
                 Err(error) => {
                     let line = String::from_utf8_lossy(&line);
                     eprintln!("Invalid command {} ({error})", line.trim_end());
@@ -159,6 +176,7 @@ fn wanted_by_line(
     }
     let matches = definition().args_override_self(true).try_get_matches_from(words);
     let matches = matches.map_err(|error| Failure::bad_args(sentence(&error, words)))?;
+    unused::check_arguments("watch", &matches.arguments(), words)?;
     let keys = keys(&matches, words, environment_keys).map_err(Failure::bad_args)?;
     Ok(wanted(&matches, keys))
 }
