@@ -22,13 +22,13 @@ fn main() -> ExitCode {
         }
     }
     mainstay_runtime::parallel::use_all_cpus();
-    let ended =
-        Tokio::start(Settings { uses_proxy: true, ..Settings::default() }, |runtime| async {
-            let code = ctl::run(runtime, args, environment, Box::new(stop_signal)).await;
-            // Exit directly, because a thread that reads from the terminal would block a normal exit.
-            let _ = std::io::stdout().flush();
-            std::process::exit(code.into())
-        });
+    let settings = Settings { uses_proxy: true, ..Settings::default() };
+    let ended = Tokio::start(settings, |runtime| async {
+        let code = ctl::run(runtime, args, environment, Box::new(stop_signal)).await;
+        // Exit directly, because a thread that reads from the terminal would block a normal exit.
+        let _ = std::io::stdout().flush();
+        std::process::exit(code.into())
+    });
     match ended {
         Ok(never) => never,
         Err(error) => {

@@ -1,8 +1,8 @@
 //! The flags that every command has, and the environment variables for them.
 //!
 //! The name of a variable is `ETCDCTL_` followed by the flag's name in capital letters. An empty
-//! variable is ignored, and so is one whose flag is given. As etcdctl runs with an invalid one, that
-//! only causes a warning. Commands without a connection to a server ignore the environment.
+//! variable is ignored, and so is one whose flag is given. As etcdctl runs with an invalid one,
+//! that only causes a warning. Commands without a connection to a server ignore the environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
