@@ -179,6 +179,11 @@ impl Authentication {
         if has_changed || auth.has_revoked(&who) {
             return Err(ServeError::Rejected(Rejection::AuthOldRevision, Revision(0)));
         }
+        // A token from the future would count as newer than the user's next password. This member
+        // is not merely lagging, because `Handle::admit` has waited for a read barrier.
+        if who.revision > auth.revision() {
+            return Err(ServeError::InvalidToken);
+        }
         Ok(who)
     }
 

@@ -90,10 +90,12 @@ impl Handle {
         if request.wants_leader && !has_leader && !self.election_succeeds().await {
             return Err(ServeError::NoLeader);
         }
-        if self.is_token_ahead(&request.credentials) && self.local.reader().auth().is_enabled() {
-            // Another member issued this token a moment ago, and the driver here has not caught up
-            // yet.
-            self.local.read_barrier().await?;
+        if self.is_token_ahead(&request.credentials) {
+            // Another member may have issued this token a moment ago.
+            let caught_up = self.local.read_barrier().await;
+            if self.is_auth_enabled() {
+                caught_up?;
+            }
         }
         Ok(Caller {
             credentials: request.credentials,
@@ -117,14 +119,17 @@ impl Handle {
         Ok(())
     }
 
-    /// Returns `true` if `credentials` is a token that is newer than this member's state.
+    /// Returns `true` if `credentials` is a token that this member must catch up with.
     fn is_token_ahead(&self, credentials: &Credentials) -> bool {
         let authentication = self.local.resources().authentication();
         // Compare with the driver's applied index, not the store's: the store may be ahead, but a
         // token is known only once the driver has processed its entry.
         if let Some(made_at) = authentication.made_at(credentials) {
-            return made_at > self.local.context().status.borrow().applied.index;
+            let applied = self.local.context().status.borrow().applied.index;
+            return made_at > applied && self.is_auth_enabled();
         }
+        // A signed token counts even while authentication seems off. A lagging member could
+        // otherwise turn it on during the request, and then find the token in the future.
         authentication.is_ahead(credentials, || self.local.reader().auth().revision())
     }
 
