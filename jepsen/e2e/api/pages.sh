@@ -65,8 +65,9 @@ like "the limit on open files is raised" '^[0-9]{4,}$' "$(curl -s "$client/metri
     awk '/^process_max_fds/ { printf "%d", $2 }')"
 same "nobody else can read the data" "" "$(find "$dir/pages.etcd" -perm /077)"
 like "OPTIONS" '^ 200$' "$(page /health -X OPTIONS)"
-like "CORS headers" 'Access-Control-Allow-Origin: \*' "$(curl -si "$client/health" |
-    sed 's/access-control-allow-origin/Access-Control-Allow-Origin/')"
+like "CORS headers" 'Access-Control-Allow-Origin: http://localhost:3000' \
+    "$(curl -si -H 'Origin: http://localhost:3000' "$client/health" |
+        sed 's/access-control-allow-origin/Access-Control-Allow-Origin/')"
 served=$client client=$peer
 like "/version on the peer port" '"etcdserver":"3\.7\.' "$(page /version)"
 like "/members on the peer port" \

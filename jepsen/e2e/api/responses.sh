@@ -7,7 +7,8 @@ set -uo pipefail
 setup "$@"
 # ask NAME: starts $server and sends it all requests.
 ask() {
-    start "$1" --bcrypt-cost 4
+    # etcd's default for --cors is `*`. regressions/web_pages.py tests ours.
+    start "$1" --bcrypt-cost 4 --cors '*'
     until_true 30 eval 'curl -sf "$client/version" | grep -v not_decided'
     python3 "$here/responses.py" ask "$here/responses.requests" "$client" "$peer" >"$dir/$1"
     same "$1: all requests got a response" 0 $?

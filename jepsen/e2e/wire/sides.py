@@ -23,6 +23,8 @@ FLAGS = [
     # etcd accepts no shorter interval.
     "--watch-progress-notify-interval=100ms",
     "--client-cert-auth",
+    # It is etcd's default. regressions/web_pages.py tests ours.
+    "--cors=*",
 ]
 
 

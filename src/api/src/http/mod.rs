@@ -2,8 +2,8 @@
 //!
 //! Kubelets and load balancers use `/health`, `/livez`, `/readyz`, `/version` and `/metrics`, so
 //! paths and messages are the same as in etcd. [`gateway`] serves the gRPC API as JSON, and
-//! [`access`] decides which web pages may use a client port. [`clean_paths`] corrects paths such as
-//! `//health`. [`status`] is a page for people.
+//! [`origins`] decides which web pages may use a client port. [`clean_paths`] corrects paths such
+//! as `//health`. [`status`] is a page for people.
 //!
 //! Invariant: a probe runs the same code as a client's request, with a real range and a real read
 //! barrier. So a member that cannot serve clients never reports that it is healthy.
@@ -14,6 +14,7 @@ pub mod debug;
 pub mod gateway;
 mod health;
 pub(crate) mod metrics;
+pub mod origins;
 pub mod status;
 
 use std::sync::Arc;

@@ -242,8 +242,8 @@ fn graph(
 /// Renders the tables of the most written key prefixes. `None` means that keys must stay hidden.
 fn prefixes(busiest: Option<Vec<Busy>>) -> String {
     let Some(mut rows) = busiest else {
-        let why =
-            "Key prefixes are hidden, because authentication is on or clients need a certificate.";
+        let why = "Key prefixes are hidden, because authentication is on, clients need a \
+                   certificate, or this page's host is not in --host-whitelist.";
         return card("", &element("p", "dim", why));
     };
     if rows.is_empty() {

@@ -7,7 +7,8 @@
 //!
 //! The busiest prefixes come from the store's history, so a write pays nothing for them. The page
 //! hides them while authentication is on, because a metrics port knows no users. It also hides them
-//! if clients need a certificate and a metrics port does not ask for one.
+//! if clients need a certificate and a metrics port does not ask for one, and from a request whose
+//! host may belong to another site. Such a GET has no `Origin`, so it is not refused.
 
 mod html;
 
@@ -16,6 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::Request;
 use axum::http::header;
 use axum::response::{Html, Redirect};
 use axum::routing::get;
@@ -28,6 +30,8 @@ use mainstay_runtime::{Executor, Instant};
 use mainstay_store::mvcc::{Budget, Store};
 use mainstay_types::Revision;
 
+use super::origins::Origins;
+
 /// The time between two observations. The page's script refreshes at the same rate.
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -37,7 +41,7 @@ const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 
 
 /// Starts the task that keeps the page current, and returns the routes that serve it. With
 /// `hides_keys`, the page never shows a prefix.
-pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
+pub fn routes(local: &LocalMember, origins: Arc<Origins>, hides_keys: bool) -> Router {
     let mut observations = Observations::default();
     let page = Arc::new(Mutex::new(observations.next_page(local, hides_keys, None)));
     let verdict = Arc::new(Mutex::new(None));
@@ -65,8 +69,10 @@ pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
         }
     }));
 
-    let status = move || {
-        let text = page.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let status = move |request: Request| {
+        let Page { full, without_keys } =
+            page.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let text = if origins.may_be_rebound(&request) { without_keys } else { full };
         let headers =
             [(header::CACHE_CONTROL, "no-store"), (header::CONTENT_SECURITY_POLICY, POLICY)];
         std::future::ready((headers, Html(text)))
@@ -74,6 +80,12 @@ pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
     Router::new()
         .route("/status", get(status))
         .route("/", get(|| async { Redirect::temporary("status") }))
+}
+
+#[derive(Clone)]
+struct Page {
+    full: Bytes,
+    without_keys: Bytes,
 }
 
 #[derive(Default)]
@@ -98,7 +110,7 @@ impl Observations {
         local: &LocalMember,
         hides_keys: bool,
         verdict: Option<&Verdict>,
-    ) -> Bytes {
+    ) -> Page {
         let at = local.runtime().now();
         let store = local.reader().store();
         let revision = store.revision();
@@ -119,7 +131,8 @@ impl Observations {
         let stats = Stats::between(&first.metrics, &last.metrics, elapsed, local.runtime().wall());
         self.trend.push(html::sample(&stats));
         self.trend.drain(..self.trend.len().saturating_sub(html::SAMPLES_MAX));
-        html::page(local, &stats, &self.trend, verdict, busiest).into()
+        let render = |busiest| html::page(local, &stats, &self.trend, verdict, busiest).into();
+        Page { full: render(busiest), without_keys: render(None) }
     }
 }
 
