@@ -12,6 +12,7 @@ use mainstay_store::cluster::Version;
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::exchange::belongs_to_etcd;
 use mainstay_store::datadir::salvage::Source;
+use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{failed, log, open, shown};
@@ -94,6 +95,7 @@ pub(super) fn run_status(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u
 
 /// Gets a backup into or out of a container, whose image has neither `cat` nor `tar`.
 pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    super::require_simple_format(matches)?;
     let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
     let from = paths[0].as_path();
     let to = paths[1].as_path();
@@ -106,7 +108,8 @@ pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u
     let mut source: Box<dyn io::Read> = if from == Path::new("-") {
         Box::new(io::stdin())
     } else if let Ok(names) = disk.list(from) {
-        return Err(failed(format!("name one file of this directory:\n{}", names.join("\n"))));
+        let names = Vec::from_iter(names.iter().map(|name| printable(name))).join("\n");
+        return Err(failed(format!("name one file of this directory:\n{names}")));
     } else {
         verify(from)?;
         Box::new(std::fs::File::open(from).map_err(failed)?)
@@ -135,7 +138,7 @@ impl Status {
         let FileStatus { hash, revision, keys, used_bytes, version } = &self.0;
         let revision = revision.to_string();
         let keys = keys.to_string();
-        vec![format!("{hash:x}"), revision, keys, size(*used_bytes), version.clone()]
+        vec![format!("{hash:x}"), revision, keys, size(*used_bytes), printable(version)]
     }
 }
 
@@ -151,7 +154,7 @@ impl Printable for Status {
             .put("Revision", self.0.revision)
             .put("Keys", self.0.keys)
             .put("Size", self.0.used_bytes)
-            .put("Version", &self.0.version);
+            .put("Version", printable(&self.0.version));
         Some(lines.0)
     }
 
@@ -187,6 +190,9 @@ pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Ve
                 restore = restore.tied_to(runtime.random_u64().to_string());
             }
             salvage(runtime, restore, source, path, &unfinished)?
+        }
+        None if wal_dir.is_some() => {
+            return Err(Failure::bad_args("--source-wal-dir needs a data directory, not a backup"));
         }
         None => {
             let image = open(disk, path)?;
@@ -250,6 +256,7 @@ fn salvage(
 /// Writes a backup of a stopped member. Its scratch files lie beside the backup, so that the file
 /// appears by a rename, and only when it is complete.
 pub(super) fn run_export(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    super::require_simple_format(matches)?;
     let target = path(matches, "export")?;
     let dir = Path::new(matches.string("data-dir"));
     let version = etcd_minor(matches.string("etcd-version"))?.map(|it| Version::new(3, it, 0));

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use mainstay_raft::{self as raft};
 use mainstay_storage::StorageError;
+use mainstay_types::text::printable;
 use mainstay_types::{Index, LogPosition};
 use mainstay_wal::WalError;
 
@@ -28,10 +29,10 @@ pub enum BootError {
     #[error(transparent)]
     Machine(#[from] MachineError),
     #[error(
-        "the data directory {} belongs to member {id:x} (\"{name}\" at {}), and the flags are \
+        "the data directory {} belongs to member {id:x} (\"{}\" at {}), and the flags are \
          those of member {other:x} of the same cluster, at {}: every member has a data directory \
          of its own",
-        path.display(), own_urls.join(","), given_urls.join(",")
+        path.display(), printable(name), printable(&own_urls.join(",")), given_urls.join(",")
     )]
     OtherMember {
         path: PathBuf,
