@@ -5,6 +5,19 @@ pub struct Revocations {
     #[prost(message, repeated, tag = "1")]
     pub revoked: ::prost::alloc::vec::Vec<super::internal::Certificate>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevocationStatusRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RevocationStatusResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub revoked: ::prost::alloc::vec::Vec<super::internal::Certificate>,
+    /// What was revoked in the data that a restore has replaced on this member, and has been neither revoked nor reinstated since.
+    #[prost(message, repeated, tag = "2")]
+    pub lost: ::prost::alloc::vec::Vec<super::internal::Certificate>,
+    /// Whether a port of this member asks its clients for a certificate. Otherwise, a revocation keeps no client out.
+    #[prost(bool, tag = "3")]
+    pub asks_for_certificates: bool,
+}
 /// Generated client implementations.
 pub mod certificates_client {
     #![allow(
@@ -86,6 +99,33 @@ pub mod certificates_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Needs the role root. A member that has this method also puts the list into its backups.
+        pub async fn revocation_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevocationStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RevocationStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.admin.Certificates/RevocationStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("mainstay.admin.Certificates", "RevocationStatus"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -107,6 +147,14 @@ pub mod certificates_server {
             &self,
             request: tonic::Request<super::super::internal::RevocationChange>,
         ) -> std::result::Result<tonic::Response<super::Revocations>, tonic::Status>;
+        /// Needs the role root. A member that has this method also puts the list into its backups.
+        async fn revocation_status(
+            &self,
+            request: tonic::Request<super::RevocationStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RevocationStatusResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct CertificatesServer<T> {
@@ -224,6 +272,52 @@ pub mod certificates_server {
                     };
                     Box::pin(fut)
                 }
+                "/mainstay.admin.Certificates/RevocationStatus" => {
+                    #[allow(non_camel_case_types)]
+                    struct RevocationStatusSvc<T: Certificates>(pub Arc<T>);
+                    impl<
+                        T: Certificates,
+                    > tonic::server::UnaryService<super::RevocationStatusRequest>
+                    for RevocationStatusSvc<T> {
+                        type Response = super::RevocationStatusResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RevocationStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Certificates>::revocation_status(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RevocationStatusSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -261,6 +355,282 @@ pub mod certificates_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "mainstay.admin.Certificates";
     impl<T> tonic::server::NamedService for CertificatesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaviestClientsRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HeaviestClientsResponse {
+    /// Up to five clients of the member that responds, the heaviest first.
+    #[prost(message, repeated, tag = "1")]
+    pub clients: ::prost::alloc::vec::Vec<ClientMemory>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientMemory {
+    /// A user, the name in a certificate, or an address.
+    #[prost(string, tag = "1")]
+    pub client: ::prost::alloc::string::String,
+    /// The sum over all pools.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+/// Generated client implementations.
+pub mod memory_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    #[derive(Debug, Clone)]
+    pub struct MemoryClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> MemoryClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Needs the role root, but no quorum. `/metrics` has the same numbers without the names, because it needs no login.
+        pub async fn heaviest_clients(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HeaviestClientsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HeaviestClientsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.admin.Memory/HeaviestClients",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.admin.Memory", "HeaviestClients"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod memory_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with MemoryServer.
+    #[async_trait]
+    pub trait Memory: std::marker::Send + std::marker::Sync + 'static {
+        /// Needs the role root, but no quorum. `/metrics` has the same numbers without the names, because it needs no login.
+        async fn heaviest_clients(
+            &self,
+            request: tonic::Request<super::HeaviestClientsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HeaviestClientsResponse>,
+            tonic::Status,
+        >;
+    }
+    #[derive(Debug)]
+    pub struct MemoryServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> MemoryServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MemoryServer<T>
+    where
+        T: Memory,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/mainstay.admin.Memory/HeaviestClients" => {
+                    #[allow(non_camel_case_types)]
+                    struct HeaviestClientsSvc<T: Memory>(pub Arc<T>);
+                    impl<
+                        T: Memory,
+                    > tonic::server::UnaryService<super::HeaviestClientsRequest>
+                    for HeaviestClientsSvc<T> {
+                        type Response = super::HeaviestClientsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HeaviestClientsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Memory>::heaviest_clients(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HeaviestClientsSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for MemoryServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "mainstay.admin.Memory";
+    impl<T> tonic::server::NamedService for MemoryServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

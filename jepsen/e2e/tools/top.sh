@@ -171,7 +171,7 @@ guarded_page() {
         mainstay_disk_wait_seconds mainstay_time_seconds \
         mainstay_memory_budget_bytes mainstay_memory_used_bytes mainstay_memory_waits_total \
         mainstay_memory_rejections_total mainstay_memory_client_bytes \
-        mainstay_memory_rejected_recently \
+        mainstay_memory_rejected_recently mainstay_revocations_lost \
         mainstay_leader_changes_recent mainstay_initial_members_absent mainstay_flag_info \
         mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds \
         mainstay_certificate_not_after_seconds; do

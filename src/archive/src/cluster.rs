@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_client::{Client, WatchSpec};
+use mainstay_proto::admin::RevocationStatusRequest;
 use mainstay_proto::etcdserverpb::{
     AuthStatusRequest, HashKvRequest, RangeRequest, ResponseHeader, StatusRequest,
 };
 use tonic::Code;
 
 use crate::Error;
-use crate::format::{ArchiveIdentity, Checkpoint};
+use crate::format::{ArchiveIdentity, Checkpoint, revocations_hash};
 
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 
@@ -79,6 +80,19 @@ pub(crate) async fn auth_version(client: &Client) -> Result<u64, Error> {
         // etcd 3.4 has no AuthStatus call.
         Err(error) if error.code() == Code::Unimplemented => Ok(0),
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the [`revocations_hash`] that a backup would have now.
+pub(crate) async fn revocations(client: &Client) -> Result<Bytes, mainstay_client::Error> {
+    match client.revocation_status(RevocationStatusRequest {}, Some(CALL_LIMIT)).await {
+        Ok(status) => {
+            let ids = status.revoked.into_iter().map(|it| Bytes::from(it.id));
+            Ok(revocations_hash(&Vec::from_iter(ids)))
+        }
+        // The backups of etcd and of release 0.5.0 have no revocations.
+        Err(error) if error.code() == Code::Unimplemented => Ok(Bytes::new()),
+        Err(error) => Err(error),
     }
 }
 

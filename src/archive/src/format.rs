@@ -14,6 +14,8 @@
 //! part ends with `.zst.age`. Times are milliseconds since the Unix epoch. Never reuse a field
 //! number.
 
+use std::io::Read;
+
 use bytes::Bytes;
 use mainstay_proto::mvccpb::Event;
 use prost::Message;
@@ -38,6 +40,17 @@ pub(crate) const GROUP_SEGMENTS: u64 = 10_000;
 
 /// The archiver shares a machine with a member, so it uses zstd's fastest standard level.
 const ZSTD_LEVEL: i32 = 1;
+
+/// The magic number of a zstd frame whose content decoders ignore (RFC 8878, section 3.1.2).
+const SKIPPABLE_FRAME: u32 = 0x184D_2A50;
+
+/// A backup is stored in parts of this size, measured before compression. Readers reject larger
+/// ones.
+pub(crate) const PART_BYTES: usize = 8 << 20;
+
+/// Any message may expand to this size, and a larger one to [`EXPANSION_MAX`] times its own.
+const MESSAGE_BYTES_ALLOWED: usize = 128 << 20;
+const EXPANSION_MAX: usize = 1000;
 
 pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const LOG: &str = "log";
@@ -257,6 +270,9 @@ pub(crate) struct Upkeep {
     /// also acknowledges all earlier ones.
     #[prost(message, repeated, tag = "11")]
     pub losses: Vec<Loss>,
+    /// The cluster's last known value of [`Base::revocations`].
+    #[prost(bytes = "bytes", tag = "12")]
+    pub revocations: Bytes,
 }
 
 /// History that cannot be restored any more.
@@ -273,6 +289,11 @@ pub(crate) struct Loss {
 }
 
 impl Upkeep {
+    /// Returns `true` if the cluster was last seen with the users, roles and revocations of `base`.
+    pub(crate) fn has_access_rules_of(&self, base: &Base) -> bool {
+        self.auth_version == base.auth_version && self.revocations == base.revocations
+    }
+
     /// Records a loss, unless a recorded one already reaches that far.
     pub(crate) fn note_loss(&mut self, loss: Loss) {
         if self.loss_label() < loss.label() {
@@ -374,6 +395,9 @@ pub(crate) struct Base {
     /// consecutive bases are missing.
     #[prost(string, repeated, tag = "14")]
     pub earlier: Vec<String>,
+    /// The [`revocations_hash`] of the backup. It is used to detect later changes.
+    #[prost(bytes = "bytes", tag = "15")]
+    pub revocations: Bytes,
 }
 
 impl Base {
@@ -452,6 +476,12 @@ pub(crate) fn hash(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&Sha256::digest(bytes))
 }
 
+/// Hashes the sorted ids of revoked certificates. The result is empty if there are none, like the
+/// field in an object of a release that does not know it.
+pub(crate) fn revocations_hash(ids: &[Bytes]) -> Bytes {
+    if ids.is_empty() { Bytes::new() } else { hash(&ids.join(&b' ')) }
+}
+
 /// Extends the log's hash chain: hashes `digest` together with the events of the next revision.
 pub(crate) fn extend(digest: &[u8], events: &[Event]) -> Bytes {
     let mut hasher = Sha256::new_with_prefix(digest);
@@ -463,13 +493,43 @@ pub(crate) fn compress(bytes: &[u8]) -> Bytes {
     zstd::bulk::compress(bytes, ZSTD_LEVEL).expect("the level is valid").into()
 }
 
+/// Fails with [`Defect::Oversized`] as soon as the result exceeds `bytes_max`.
+pub(crate) fn decompress(name: &str, frames: &[u8], bytes_max: usize) -> Result<Bytes, Error> {
+    let mut plain = Vec::new();
+    let decoder = zstd::Decoder::with_buffer(frames)?;
+    match decoder.take(bytes_max as u64 + 1).read_to_end(&mut plain) {
+        Ok(bytes) if bytes <= bytes_max => Ok(plain.into()),
+        Ok(_) => Err(Error::object(name, Defect::Oversized { bytes_max })),
+        Err(_) => Err(Error::object(name, Defect::Foreign)),
+    }
+}
+
+/// Returns the size to which a message of `compressed_bytes` may expand. A fixed limit would not
+/// do, because a segment has whole revisions, and one revision can delete any number of keys.
+fn message_bytes_max(compressed_bytes: usize) -> usize {
+    compressed_bytes.saturating_mul(EXPANSION_MAX).max(MESSAGE_BYTES_ALLOWED)
+}
+
+/// Compresses a message, and pads the result if readers would otherwise reject its expansion.
+fn compress_message(message: &[u8]) -> Vec<u8> {
+    let mut frames = compress(message).to_vec();
+    if message.len() > message_bytes_max(frames.len()) {
+        let padding = message.len().div_ceil(EXPANSION_MAX);
+        let length = u32::try_from(padding).expect("a message has less than 4 TB");
+        frames.extend(SKIPPABLE_FRAME.to_le_bytes());
+        frames.extend(length.to_le_bytes());
+        frames.resize(frames.len() + padding, 0);
+    }
+    frames
+}
+
 pub(crate) fn encode_object(message: &impl Message) -> Bytes {
     encode_version(VERSION, message)
 }
 
 /// Encodes an object as the magic, `version`, the compressed message, and a checksum of all three.
 fn encode_version(version: u8, message: &impl Message) -> Bytes {
-    let mut encoded = [MAGIC, &[version], &compress(&message.encode_to_vec())].concat();
+    let mut encoded = [MAGIC, &[version], &compress_message(&message.encode_to_vec())].concat();
     encoded.extend_from_slice(&hash(&encoded));
     encoded.into()
 }
@@ -487,14 +547,16 @@ pub(crate) fn decode_object<M: Message + Default>(name: &str, encoded: &[u8]) ->
         .filter(|(content, stored)| hash(content) == stored[..]);
     let (content, _) = whole.ok_or_else(|| Error::object(name, Defect::Damaged))?;
     let message = match content.strip_prefix(MAGIC) {
-        Some([VERSION | ENCRYPTED, compressed @ ..]) => zstd::decode_all(compressed).ok(),
+        Some([VERSION | ENCRYPTED, compressed @ ..]) => {
+            Some(decompress(name, compressed, message_bytes_max(compressed.len()))?)
+        }
         Some(_) => {
             return Err(Error::Rejected(format!("a newer release has written the object {name}")));
         }
         None => None,
     };
     message
-        .and_then(|bytes| M::decode(Bytes::from(bytes)).ok())
+        .and_then(|bytes| M::decode(bytes).ok())
         .ok_or_else(|| Error::object(name, Defect::Foreign))
 }
 
@@ -512,6 +574,26 @@ mod tests {
         assert_eq!((&kv.key[..], &kv.value[..]), (&b"greeting"[..], &b"hello"[..]));
         assert_eq!((base.revision, base.parts.len(), segment.end.revision), (1, 1, 2));
         assert_eq!((base.identity, base.part_bytes), (segment.identity, vec![538]));
+    }
+
+    #[test]
+    fn an_object_that_expands_too_far_is_rejected_and_never_written() {
+        let previous = Bytes::from(vec![0; MESSAGE_BYTES_ALLOWED]);
+        let segment = Segment { previous, ..Segment::default() };
+        let mut unpadded = [MAGIC, &[VERSION], &compress(&segment.encode_to_vec())].concat();
+        unpadded.extend_from_slice(&hash(&unpadded));
+        let error = decode_object::<Segment>("s", &unpadded).err().expect("it is rejected");
+        assert!(error.to_string().contains("expands to more than 134217728 bytes"), "{error}");
+
+        let read: Segment = decode_object("s", &encode_object(&segment)).expect("it is padded");
+        assert!(read == segment);
+    }
+
+    #[test]
+    fn the_limit_counts_all_frames() {
+        let frames = [compress(b"ab"), compress(b"cd")].concat();
+        assert_eq!(decompress("", &frames, 4).expect("it fits"), "abcd");
+        assert!(decompress("", &frames, 3).is_err());
     }
 
     #[test]

@@ -179,13 +179,17 @@ impl Archive {
             cluster::check(&found, identity, end.revision)?;
             report.lag_revisions = Some(found.revision - end.revision);
             cluster::check_raft_index(client, end.raft_index).await?;
-            cluster::auth_version(client).await
+            let Some(base) = newest else { return Ok(false) };
+            let has_other_users = cluster::auth_version(client).await? != base.auth_version;
+            // Only root may list them. Other users rely on what the archiver has seen.
+            let revocations = cluster::revocations(client).await;
+            Ok(has_other_users || revocations.is_ok_and(|it| it != base.revocations))
         };
         match ask.await {
-            Ok(version) if newest.as_ref().is_none_or(|base| base.auth_version == version) => {}
+            Ok(false) => {}
             // The archiver has noticed the change too, so `report` already lists it.
-            Ok(_) if newest.as_ref().is_some_and(|base| have_users_changed(end, base)) => {}
-            Ok(_) => problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}"))),
+            Ok(true) if newest.as_ref().is_some_and(|base| have_users_changed(end, base)) => {}
+            Ok(true) => problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}"))),
             Err(Error::Rejected(text)) => problems.push(Problem::error(text)),
             // The report on the archive itself is still valid if the cluster is unreachable.
             Err(_) => return,
@@ -194,7 +198,7 @@ impl Archive {
     }
 }
 
-const USERS_CHANGED: &str = "users or roles have changed since the newest base";
+const USERS_CHANGED: &str = "revocations, users or roles have changed since the newest base";
 const NEXT_BASE: &str = "A restore has the old ones until the archiver has stored the next base";
 
 /// Describes what went wrong in the attempt to rebuild the latest state. A failure of the bucket
@@ -226,9 +230,9 @@ fn knows(end: &Position, base: &Base) -> bool {
     end.upkeep.as_ref().is_some_and(|upkeep| upkeep.base >= base.name())
 }
 
-/// Tells whether the archiver has seen the users or roles change since `base`.
+/// Tells whether the archiver has seen the users, roles or revocations change since `base`.
 fn have_users_changed(end: &Position, base: &Base) -> bool {
-    knows(end, base) && end.upkeep.as_ref().is_some_and(|it| it.auth_version != base.auth_version)
+    knows(end, base) && end.upkeep.as_ref().is_some_and(|it| !it.has_access_rules_of(base))
 }
 
 /// Returns when the cluster was last known to have the same users and roles as `base`.

@@ -111,6 +111,8 @@ pub enum Defect {
     /// The listing shows a size that the object cannot have.
     #[error("is damaged: its size is wrong")]
     WrongSize,
+    #[error("is damaged: it expands to more than {bytes_max} bytes")]
+    Oversized { bytes_max: usize },
     /// The object was written for another archive, or under another name.
     #[error("does not belong to this archive, or not to this place in it")]
     Foreign,

@@ -24,6 +24,9 @@ pub const AUTH: &[u8] = b"auth";
 pub const AUTH_USERS: &[u8] = b"authUsers";
 /// Roles by name.
 pub const AUTH_ROLES: &[u8] = b"authRoles";
+/// The names of the revoked client certificates, by id. This bucket is Mainstay's own, and exists
+/// only if it has rows. etcd and its tools keep a bucket that they do not know.
+pub const REVOKED: &[u8] = b"mainstayRevoked";
 
 /// In [`META`]: the last log entry whose effect is in the file.
 pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";

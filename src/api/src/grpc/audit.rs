@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use super::status::rejected;
 
 /// The methods that get a line only if they are denied, or for the keys and alarms that they touch.
-const ROUTINE: [&str; 14] = [
+const ROUTINE: [&str; 16] = [
     "Txn",
     "Range",
     "RangeStream",
@@ -34,6 +34,8 @@ const ROUTINE: [&str; 14] = [
     "AuthStatus",
     "Leader",
     "UpgradeStatus",
+    "RevocationStatus",
+    "HeaviestClients",
     "Check",
 ];
 

@@ -2,13 +2,14 @@
 
 use mainstay_command::RevocationChange;
 use mainstay_net::tls::{PeerIdentity, is_certificate_id};
-use mainstay_proto::admin::Revocations;
 use mainstay_proto::admin::certificates_server::Certificates;
+use mainstay_proto::admin::{RevocationStatusRequest, RevocationStatusResponse, Revocations};
+use mainstay_store::cluster::revocations;
 use tonic::{Request, Response, Status};
 
 use super::{Api, ServedBy, fail};
 
-const NAME_BYTES_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = revocations::Revocations::TEXT_BYTES_MAX;
 
 #[tonic::async_trait]
 impl Certificates for Api {
@@ -22,6 +23,19 @@ impl Certificates for Api {
             .map_err(|text| Status::invalid_argument(format!("mainstay: {text}")))?;
         let revoked = admin.change_revocations(request.into_inner()).await.map_err(fail)?;
         Ok(Response::new(Revocations { revoked }))
+    }
+
+    async fn revocation_status(
+        &self,
+        request: Request<RevocationStatusRequest>,
+    ) -> Result<Response<RevocationStatusResponse>, Status> {
+        let caller = self.admit(&request, ServedBy::Voter).await?;
+        let status = self.admin(&caller).await?.revocation_status().await.map_err(fail)?;
+        Ok(Response::new(RevocationStatusResponse {
+            revoked: status.revoked,
+            lost: status.lost,
+            asks_for_certificates: self.handle.limits().asks_for_certificates,
+        }))
     }
 }
 

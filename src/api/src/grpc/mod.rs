@@ -27,6 +27,7 @@ mod large_response;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
+mod memory;
 pub mod peer;
 mod rejoin;
 mod send_timeout;
@@ -113,6 +114,8 @@ pub const METHODS: &[(&str, &str, Streams)] = &[
     ("mainstay.admin.Upgrade", "FinalizeUpgrade", Streams::Unary),
     ("mainstay.admin.Upgrade", "ChangeFence", Streams::Unary),
     ("mainstay.admin.Certificates", "ChangeRevocations", Streams::Unary),
+    ("mainstay.admin.Certificates", "RevocationStatus", Streams::Unary),
+    ("mainstay.admin.Memory", "HeaviestClients", Streams::Unary),
     ("grpc.health.v1.Health", "Check", Streams::Unary),
     ("grpc.health.v1.Health", "Watch", Streams::Server),
 ];

@@ -60,7 +60,7 @@ pub(super) fn text(local: &LocalMember) -> String {
     process(&mut page, local);
     memory::budget(&mut page, local.budget());
     diagnosis(&mut page, local);
-    certificates(&mut page, metrics);
+    certificates(&mut page, local);
     clocks(&mut page, local);
     repair_metrics::repairs(&mut page, local.repairs());
     page.into_text()
@@ -130,8 +130,11 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
     );
 }
 
-fn certificates(page: &mut Page, metrics: &Metrics) {
-    let certificates = metrics.certificates.all();
+fn certificates(page: &mut Page, local: &LocalMember) {
+    let lost = local.repairs().lost_revocations.beyond(&local.reader().members().revocations);
+    let help = "Certificates that were revoked before a restore, and are valid again.";
+    page.gauge("mainstay_revocations_lost", help, lost.len());
+    let certificates = local.metrics().certificates.all();
     page.family(
         "mainstay_certificate_not_before_seconds",
         "gauge",

@@ -7,7 +7,8 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_etcdfile::rows::MetaBucket;
+use bytes::Bytes;
+use mainstay_etcdfile::rows::{self, MetaBucket};
 use mainstay_etcdfile::{self as etcdfile, Image};
 use mainstay_proto::etcdserverpb::StatusRequest;
 use mainstay_runtime::{DiskFile, Instant};
@@ -15,12 +16,9 @@ use tracing::{error, info};
 
 use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
 use crate::cluster::{self, CALL_LIMIT};
-use crate::format::{self, BASES, Base, WAIVERS, encode_object};
+use crate::format::{self, BASES, Base, PART_BYTES, WAIVERS, encode_object};
 use crate::verify::accounts_hash;
 use crate::{Archive, Defect, Error, Spool, offload};
-
-/// A backup is uploaded in parts of this size, measured before compression.
-const PART_BYTES: usize = 8 << 20;
 
 /// How often the archiver checks whether a base is due, and whether the newest one exists.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,7 +26,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the archiver checks that the objects needed for the latest state still exist.
 const LIST_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The minimum time between two bases that are triggered by changes of users or roles.
+/// The minimum time between two bases that are triggered by changes of users, roles or revocations.
 const AUTH_PAUSE: Duration = Duration::from_secs(60);
 
 /// The maximum length of `Base::earlier`, the list of older bases that each base records.
@@ -97,9 +95,9 @@ impl WriterEpoch<'_> {
             if let Some(reason) = self.reason_for_new_base(&newest) {
                 return self.try_base(reason).await;
             } else if runtime.now() >= *users_at
-                && self.collected().upkeep.auth_version != newest.auth_version
+                && !self.collected().upkeep.has_access_rules_of(&newest)
             {
-                self.try_base("users or roles have changed").await?;
+                self.try_base("revocations, users or roles have changed").await?;
                 *users_at = runtime.now() + AUTH_PAUSE;
                 break;
             }
@@ -233,7 +231,8 @@ impl WriterEpoch<'_> {
         archiver.probe(self.identity, head.position.revision).await?;
         let (file, time_ms) = self.download().await?;
         let checked = file.clone();
-        let revision = offload(&archiver.base_worker, move || revision_of(checked)).await?;
+        let Summary { revision, revocations } =
+            offload(&archiver.base_worker, move || summarise(checked)).await?;
         if revision < head.position.revision {
             return Err(Error::Cluster("the backup comes from a member that lags".into()).into());
         }
@@ -248,6 +247,7 @@ impl WriterEpoch<'_> {
             file_bytes: file.len()?,
             auth_version,
             accounts,
+            revocations,
             checkpoint,
             previous: self.collected().upkeep.base.clone(),
             keys: archiver.keys.ids(),
@@ -265,6 +265,8 @@ impl WriterEpoch<'_> {
         if collected.upkeep.auth_version <= auth_version || collected.base.is_none() {
             collected.upkeep.auth_version = auth_version;
         }
+        // Hashes have no order. If this one is outdated already, the next poll corrects it.
+        collected.upkeep.revocations = base.revocations.clone();
         collected.users_ms = users_ms;
         collected.base = Some(base);
         Ok(())
@@ -357,13 +359,24 @@ impl WriterEpoch<'_> {
     }
 }
 
-/// Checks a whole backup, and returns its revision.
-fn revision_of(file: Spool) -> Result<i64, Error> {
+/// The fields of a [`Base`] that come from its backup.
+struct Summary {
+    revision: i64,
+    revocations: Bytes,
+}
+
+/// Checks a whole backup, and describes it.
+fn summarise(file: Spool) -> Result<Summary, Error> {
     let image = Image::open(Box::new(file), "the cluster's backup")?;
     if !image.has_hash() {
         return Err(Error::Cluster("the backup has ended without its hash".into()));
     }
     image.check_hash()?;
     let compacted = MetaBucket::read(&image)?.compact().unwrap_or_default();
-    Ok(etcdfile::status(&image)?.revision.max(compacted.0).max(1))
+    let revision = etcdfile::status(&image)?.revision.max(compacted.0).max(1);
+    let mut ids = Vec::new();
+    for row in image.walk()?.bucket(rows::REVOKED)? {
+        ids.push(row?.key);
+    }
+    Ok(Summary { revision, revocations: format::revocations_hash(&ids) })
 }

@@ -63,18 +63,25 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Polls the cluster's auth version to detect changes of users and roles. While the version
-    /// equals the newest base's, `users_ms` records the time of the last poll.
+    /// Polls the cluster to detect changes of users, roles and revocations. While they equal the
+    /// newest base's, `users_ms` records the time of the last poll.
     pub(super) async fn note_users(&self) -> Infallible {
         let Archiver { runtime, client, .. } = self.archiver;
         loop {
             let asked_ms = self.archiver.wall_ms();
-            match cluster::auth_version(client).await {
-                Ok(version) => {
-                    let mut collected = self.collected();
-                    collected.upkeep.auth_version = version;
-                    let is_same =
-                        collected.base.as_ref().is_some_and(|base| base.auth_version == version);
+            let poll = async {
+                Ok((cluster::auth_version(client).await?, cluster::revocations(client).await?))
+            };
+            match poll.await {
+                Ok((version, revocations)) => {
+                    let collected = &mut *self.collected();
+                    let upkeep = &mut collected.upkeep;
+                    upkeep.auth_version = version;
+                    upkeep.revocations = revocations;
+                    let is_same = collected
+                        .base
+                        .as_ref()
+                        .is_some_and(|base| upkeep.has_access_rules_of(base));
                     if is_same && !self.archiver.owes_base.load(Ordering::Relaxed) {
                         collected.users_ms = asked_ms;
                     }

@@ -404,6 +404,7 @@ impl Archiver {
             upkeep.began_ms = now_ms;
             upkeep.promised_after = archive.bases.first().map_or(0, |base| base.after.sequence);
             upkeep.auth_version = newest.map_or(0, |base| base.auth_version);
+            upkeep.revocations = newest.map(|base| base.revocations.clone()).unwrap_or_default();
         }
         Upkeep {
             interval_ms: millis(self.options.interval),

@@ -384,7 +384,7 @@ impl Archive {
         let file = scratch()?;
         let append = |name: &str, part| {
             let compressed = self.keys.decrypt(name, part)?;
-            let plain = zstd::decode_all(&compressed[..])?;
+            let plain = format::decompress(name, &compressed, format::PART_BYTES)?;
             Ok(file.append(&plain)?)
         };
         self.parts(base, append).await?;

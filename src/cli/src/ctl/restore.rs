@@ -2,6 +2,7 @@
 //! `archive restore`.
 
 mod bump;
+mod revocations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,6 +10,7 @@ use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
+use mainstay_command::Certificate;
 use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
 use mainstay_etcdfile::rows::MetaBucket;
 use mainstay_etcdfile::{Image, status};
@@ -20,6 +22,7 @@ use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMB
 use mainstay_store::machine::backup::{RestoreError, Restored, restore_into};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::FormatLevel;
+use mainstay_types::text::printable;
 use mainstay_wal::{WalOptions, is_without_data};
 
 use self::bump::Seen;
@@ -227,6 +230,7 @@ impl Restore {
             if self.is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
         let old_lock = if self.replaces { lock_old(&*runtime.disk(), &paths)? } else { None };
         let bump_revision = self.choose_bump(runtime, image)?;
+        let lost = revocations::lost(runtime, &paths, old_lock.is_some(), image)?;
         let Self { mut config, digest, fork_note, .. } = self;
         if let Some(digest) = digest {
             config.initial_cluster_token += &format!("-{digest}-{bump_revision}");
@@ -239,9 +243,9 @@ impl Restore {
         }
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
         note_fork(runtime, &data_dir, &fork_note, &mut unfinished.hold()).map_err(failed)?;
+        let content = Content { image, bump_revision, checks_hash, lost_revocations: &lost };
         let Made { revision, alarms } =
-            make(runtime, &paths, &member, image, bump_revision, checks_hash, unfinished)
-                .map_err(failed)?;
+            make(runtime, &paths, &member, &content, unfinished).map_err(failed)?;
 
         if bump_revision > 0 {
             log_bump(runtime, bump_revision, revision);
@@ -255,6 +259,7 @@ impl Restore {
             let text = "the backup has alarms, which stay on until they are disarmed";
             log(runtime, LogLevel::Warn, text, &serde_json::json!({ "alarms": alarms }));
         }
+        revocations::report(&lost);
         Ok(())
     }
 }
@@ -285,7 +290,7 @@ fn log_members(runtime: &Runtime, config: &Config, own: &NewMember) {
     }
 }
 
-fn is_given(matches: &ArgMatches, flag: &str) -> bool {
+pub(crate) fn is_given(matches: &ArgMatches, flag: &str) -> bool {
     matches.value_source(flag) == Some(ValueSource::CommandLine)
 }
 
@@ -457,6 +462,14 @@ fn note_fork(runtime: &Runtime, dir: &Path, note: &str, removals: &mut Removals)
     disk.sync_dir(dir)
 }
 
+/// What goes into the new data directory.
+struct Content<'a> {
+    image: &'a Image,
+    bump_revision: u64,
+    checks_hash: bool,
+    lost_revocations: &'a [Certificate],
+}
+
 #[derive(Default)]
 struct Made {
     revision: i64,
@@ -464,16 +477,15 @@ struct Made {
     alarms: usize,
 }
 
-/// Makes the data directory: the store from `image`, and the log and identity of `member`.
+/// Makes the data directory: the store from `content`, and the log and identity of `member`.
 fn make(
     runtime: &Runtime,
     paths: &DataDirPaths,
     member: &NewMember,
-    image: &Image,
-    bump_revision: u64,
-    checks_hash: bool,
+    content: &Content<'_>,
     unfinished: &Unfinished,
 ) -> Result<Made, MakeError> {
+    let &Content { image, bump_revision, checks_hash, lost_revocations } = content;
     // Block the signal handler's cleanup while `datadir::restore` creates files.
     let mut cleanup_block = Some(unfinished.hold());
     let mut made = Made::default();
@@ -482,6 +494,7 @@ fn make(
         // above `dir`, so it would undo a cleanup that had just run.
         let loader =
             BulkLoader::create(dir, StorageOptions::default()).map_err(RestoreError::from)?;
+        datadir::lost_revocations::write(&*runtime.disk(), paths, lost_revocations)?;
 
         // Allow the cleanup during this long step. It writes only inside `dir`, so the files can
         // safely be removed while it runs.
@@ -537,6 +550,6 @@ pub(crate) fn log(runtime: &Runtime, level: LogLevel, message: &str, fields: &se
     eprintln!(
         "{}\t{}",
         line.render(LogFormat::Console, &timestamp(runtime.wall())),
-        spaced(fields)
+        printable(&spaced(fields))
     );
 }

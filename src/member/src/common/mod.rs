@@ -9,6 +9,7 @@ pub mod disk_space;
 pub(crate) mod error;
 pub(crate) mod fair_queue;
 mod lineage;
+mod lost_revocations;
 mod repair_state;
 pub(crate) mod request_ids;
 pub(crate) mod status;
@@ -20,6 +21,7 @@ pub use authentication::{Authentication, Credentials, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
 pub use lineage::Lineage;
+pub use lost_revocations::LostRevocations;
 pub use repair_state::{Disobedience, RecoverCommand, Repairs};
 pub use status::NodeStatus;
 

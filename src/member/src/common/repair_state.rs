@@ -14,12 +14,13 @@ use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::findings::{Finding, Record, Repair};
 use mainstay_store::datadir::quarantine::{self, Folder};
 use mainstay_store::machine::snapshot::Chunk;
+use mainstay_types::text::quoted;
 use mainstay_types::{ClusterId, HistoryName};
 use tokio::sync::{Notify, oneshot};
 use tracing::{error, info, warn};
 
-use super::Lineage;
 use super::audit::Audit;
+use super::{Lineage, LostRevocations};
 
 /// How often the log repeats the progress of a repair, or why it waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(15);
@@ -45,6 +46,7 @@ pub struct Repairs {
     /// for a quorum. It is already set while the member checks whether stopping is safe.
     pub is_leaving: AtomicBool,
     pub lineage: Lineage,
+    pub lost_revocations: Arc<LostRevocations>,
     pub audit: Audit,
     /// The random number that stands for this process in its reports.
     process: u64,
@@ -121,6 +123,7 @@ impl Repairs {
             tls,
             is_leaving: AtomicBool::new(false),
             lineage: Lineage::default(),
+            lost_revocations: LostRevocations::new(runtime, paths),
             process: runtime.random_u64().max(1),
             recover,
             audit,
@@ -135,7 +138,8 @@ impl Repairs {
         self.state.lock().expect("a panic with this lock held ends the process")
     }
 
-    /// Reads the record from the disk. The caller must have locked the directory.
+    /// Reads the record and the lost revocations from the disk. The caller must have locked the
+    /// directory.
     ///
     /// # Errors
     /// If the process is stopping. A record that cannot be read counts as an empty one.
@@ -143,7 +147,12 @@ impl Repairs {
         let disk = self.runtime.disk();
         let paths = self.paths.clone();
         let worker = self.runtime.worker("repair");
-        let record = worker.ask(move || Record::read(&*disk, &paths)).await;
+        let lost_revocations = self.lost_revocations.clone();
+        let read = move || {
+            lost_revocations.load();
+            Record::read(&*disk, &paths)
+        };
+        let record = worker.ask(read).await;
         self.state().record = record.ok_or(io::ErrorKind::Interrupted)?;
         Ok(())
     }
@@ -297,7 +306,7 @@ impl Repairs {
     pub fn recover_command(&self, urls: impl IntoIterator<Item = String>) -> String {
         let own = self.state().report.peer_urls.first().cloned();
         let distinct: BTreeSet<String> = urls.into_iter().chain(own).collect();
-        let urls = Vec::from_iter(distinct).join(",");
+        let urls = quoted(&Vec::from_iter(distinct).join(","));
         let RecoverCommand { program, flags } = &self.recover;
         format!("{program} recover --peer-urls={urls}{flags}")
     }

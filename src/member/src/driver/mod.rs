@@ -714,6 +714,9 @@ impl Driver {
         if applied.membership_changed {
             self.members_changed();
         }
+        if !applied.decided_certificates.is_empty() {
+            self.settings.repairs.lost_revocations.forget(&applied.decided_certificates);
+        }
         if applied.alarms_changed {
             self.alarms_changed();
         }

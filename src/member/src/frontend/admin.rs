@@ -10,6 +10,11 @@
 //! Operators store member ids, because an etcd member never changes its own. Ours gets a new one
 //! when it rejoins, so in a request, a replaced id stands for its successor.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use mainstay_budget::Pool;
 use mainstay_command::{Certificate, Fence, FenceChange, Op, Rejection, RevocationChange};
 use mainstay_identity::switch::Attempt;
 use mainstay_store::auth::{Auth, Principal};
@@ -43,6 +48,12 @@ pub struct Admin<'a> {
 pub struct Finalized {
     pub before: FormatLevel,
     pub after: FormatLevel,
+}
+
+pub struct RevocationStatus {
+    pub revoked: Vec<Certificate>,
+    /// See [`LostRevocations`](crate::common::LostRevocations).
+    pub lost: Vec<Certificate>,
 }
 
 impl<'a> Admin<'a> {
@@ -283,6 +294,31 @@ impl<'a> Admin<'a> {
             self.handle.propose(self.caller, Op::RevocationChange(change)).await?;
         }
         Ok(self.local.reader().members().revocations.list())
+    }
+
+    /// Returns the revoked certificates, and those whose revocation a restore has undone.
+    ///
+    /// # Errors
+    /// When no leader responds in time.
+    pub async fn revocation_status(&self) -> Result<RevocationStatus, ServeError> {
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        let current = &self.local.reader().members().revocations;
+        let lost = self.local.repairs().lost_revocations.beyond(current);
+        Ok(RevocationStatus { revoked: current.list(), lost })
+    }
+
+    /// Returns the names of this member's clients with the bytes that they use, the heaviest first.
+    /// It has no read barrier, so that it also works in a cluster that overload has stalled.
+    pub fn heaviest_clients(&self) -> Vec<(Arc<str>, usize)> {
+        let mut bytes_by_name = BTreeMap::<Arc<str>, usize>::new();
+        for pool in Pool::ALL {
+            for (name, bytes) in self.local.budget().usage(pool).identities {
+                *bytes_by_name.entry(name).or_default() += bytes;
+            }
+        }
+        let mut clients = Vec::from_iter(bytes_by_name);
+        clients.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        clients
     }
 
     /// Cancels a downgrade, and returns the version that the cluster had until now.

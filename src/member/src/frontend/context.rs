@@ -28,6 +28,8 @@ pub struct Limits {
     pub read_replica: bool,
     /// Whether only a certificate named root is served while authentication is off.
     pub requires_auth: bool,
+    /// Whether a client port has TLS and asks its clients for a certificate.
+    pub asks_for_certificates: bool,
     /// True if membership changes that endanger the quorum are rejected.
     pub strict_reconfig: bool,
     /// The store's quota in bytes; `None` for no limit.

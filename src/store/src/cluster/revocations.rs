@@ -1,7 +1,7 @@
 //! The client certificates that root has revoked on all members.
 //!
-//! Only the members' own stores have this set. A backup lacks it, because etcd's format has no
-//! place for it.
+//! A backup has the set in a bucket of its own. A restored cluster rejects these certificates from
+//! its start, whatever its format level.
 //!
 //! NB: The rows must stay in [`Table::Meta`], where release 0.4.0 ignores them. It reads the table
 //! `Cluster` before it checks the format level, and takes an unknown row there for damage. Started
@@ -22,6 +22,9 @@ const ROW: &[u8] = b"revoked/";
 pub struct Revocations(Arc<BTreeMap<String, String>>);
 
 impl Revocations {
+    /// The maximum length of a name. Ids are shorter.
+    pub const TEXT_BYTES_MAX: usize = 256;
+
     pub fn contains(&self, id: &str) -> bool {
         self.0.contains_key(id)
     }
@@ -40,7 +43,7 @@ impl Revocations {
     }
 
     /// Loads one stored row. Returns `None` if it is malformed.
-    pub(super) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+    pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         let id = std::str::from_utf8(key.strip_prefix(ROW)?).ok()?;
         let name = std::str::from_utf8(value).ok()?;
         Arc::make_mut(&mut self.0).insert(id.to_owned(), name.to_owned());

@@ -87,8 +87,12 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
     check_format(disk, paths)?;
     let own = ["lock", "snap", "wal", "store", "db.new", super::exchange::FOLDER];
-    let is_own =
-        |name: &str| own.contains(&name) || RECORDS.contains(&name) || OLD_FOLDERS.contains(&name);
+    let is_own = |name: &str| {
+        own.contains(&name)
+            || RECORDS.contains(&name)
+            || OLD_FOLDERS.contains(&name)
+            || name.trim_end_matches(".tmp") == super::lost_revocations::FILE
+    };
     let has_no_log = |dir: &Path| is_unused(disk, dir, wal::is_without_data);
     let has_no_data = is_unused(disk, &paths.member, is_own)
         && is_unused(disk, &paths.snap(), is_own)

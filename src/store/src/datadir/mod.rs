@@ -73,6 +73,7 @@ mod identity;
 pub mod import;
 mod layout;
 pub mod live_etcd;
+pub mod lost_revocations;
 mod open_log;
 pub mod owner;
 pub mod presence;

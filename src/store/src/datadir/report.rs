@@ -168,6 +168,9 @@ pub async fn origin(reader: Reader) -> Option<HistoryName> {
     for number in numbers.into_iter().chain(leases) {
         hasher.write(&number.to_be_bytes());
     }
+    for certificate in reader.members().revocations.list() {
+        hasher.write(certificate.id.as_bytes());
+    }
     // `etcdutl` and `mainstayutl` make different states from one backup: the leases get other
     // marks, so they would expire on only some of the members.
     hasher.write_u8(is_imported.into());

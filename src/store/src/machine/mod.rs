@@ -177,6 +177,8 @@ pub struct Applied {
     pub auth: Vec<auth::Change>,
     /// Whether the members, their addresses, or the cluster's version or level have changed.
     pub membership_changed: bool,
+    /// The ids of the certificates that were revoked or reinstated.
+    pub decided_certificates: Vec<String>,
     pub alarms_changed: bool,
     /// Whether there was a compaction, so that physical compaction has work.
     pub compacted: bool,

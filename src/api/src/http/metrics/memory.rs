@@ -1,18 +1,14 @@
 //! The metrics of the memory budget.
 
-use std::collections::BTreeMap;
-
 use mainstay_budget::{Budget, Pool, Usage};
 
 use super::page::Page;
 
-/// How many identities are listed per pool. Without a limit, clients could create any number of
-/// time series.
-const IDENTITIES_MAX: usize = 5;
-/// Identity names are truncated to this length.
-const NAME_CHARS_MAX: usize = 64;
+/// The labels of the heaviest identities in each pool. NB: Do not use their names, which are those
+/// of users or addresses, because this page needs no login.
+const RANKS: [&str; 5] = ["1", "2", "3", "4", "5"];
 
-/// Writes the usage of each memory pool, and the clients that use the most.
+/// Writes the usage of each memory pool, and how much its heaviest clients use.
 pub(super) fn budget(page: &mut Page, budget: &Budget) {
     page.gauge(
         "mainstay_memory_budget_bytes",
@@ -49,23 +45,12 @@ pub(super) fn budget(page: &mut Page, budget: &Budget) {
         |it| it.rejections,
     );
 
-    // Sanitising and truncating can make two names equal, so sum their bytes.
-    let mut heaviest = BTreeMap::<_, u64>::new();
+    let mut heaviest = Vec::new();
     for (pool, usage) in &pools {
-        for (name, bytes) in usage.identities.iter().take(IDENTITIES_MAX) {
-            let plain = |letter: char| {
-                if letter.is_control() || r#"",\{}"#.contains(letter) { '_' } else { letter }
-            };
-            let name: String = name.chars().take(NAME_CHARS_MAX).map(plain).collect();
-            *heaviest.entry((*pool, name)).or_default() += *bytes as u64;
+        for (rank, (_, bytes)) in RANKS.into_iter().zip(&usage.identities) {
+            heaviest.push(([("pool", *pool), ("rank", rank)], *bytes as u64));
         }
     }
-    page.family(
-        "mainstay_memory_client_bytes",
-        "gauge",
-        "The bytes of the heaviest users and addresses in each pool.",
-        heaviest
-            .iter()
-            .map(|((pool, name), bytes)| ([("pool", *pool), ("client", name.as_str())], *bytes)),
-    );
+    let help = "The bytes of the heaviest clients in each pool.";
+    page.family("mainstay_memory_client_bytes", "gauge", help, heaviest);
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
 use mainstay_command::{Certificate, RevocationChange};
-use mainstay_net::tls::certificate_id;
-use mainstay_proto::admin::UpgradeStatusRequest;
+use mainstay_net::tls::PeerIdentity;
+use mainstay_proto::admin::{RevocationStatusRequest, UpgradeStatusRequest};
 use mainstay_types::FormatLevel;
 use mainstay_types::text::printable;
 use serde_json::json;
@@ -21,11 +21,20 @@ use crate::ctl::{Shell, print};
 /// The server rejects a longer name. A character may have four bytes.
 const NAME_CHARS_MAX: usize = 64;
 
+const IS_CA: &str = "names a CA, whose clients would still get in. Take it out of \
+                     --trusted-ca-file, or put an intermediate CA into --client-crl-file";
+
 pub(super) fn definition() -> Command {
     let target = || arguments("FILE|ID");
     group("certificate", "Revokes client certificates on all members")
         .subcommand(command("list", "Lists the revoked certificates"))
-        .subcommand(command("reinstate", "Takes a revocation back").arg(target()))
+        .subcommand(
+            command(
+                "reinstate",
+                "Takes a revocation back, or dismisses one that a restore has lost",
+            )
+            .arg(target()),
+        )
         .subcommand(
             command("revoke", "Revokes certificates, by their PEM files or the audit log's ids")
                 .arg(target()),
@@ -33,32 +42,66 @@ pub(super) fn definition() -> Command {
 }
 
 pub(super) async fn run(shell: &Shell, action: &str, matches: &ArgMatches) -> Outcome {
+    let wants_json = shell.wants_json()?;
     let client = shell.client()?;
     if action == "list" {
         let all = change(shell, &client, RevocationChange::default()).await?;
-        return print(listing(shell, &all)?.as_bytes());
+        if wants_json {
+            return print_json("revoked", &all);
+        }
+        let lines =
+            all.iter().map(|it| format!("{}, {}\n", printable(&it.id), printable(&it.name)));
+        return print(String::from_iter(lines).as_bytes());
     }
 
-    let named =
-        matches.arguments().iter().map(|it| find(&lossy(it))).collect::<Outcome<Vec<_>>>()?;
+    let mut named = Vec::new();
+    for argument in matches.arguments() {
+        named.extend(find(&lossy(&argument))?);
+    }
     if named.is_empty() {
         return Err(Failure::bad_args("name the file of a certificate, or its id"));
     }
     let mut wanted = RevocationChange::default();
-    let result = if action == "revoke" {
+    let (field, result) = if action == "revoke" {
+        check_effect(shell, &client, &named).await?;
         wanted.revoked.clone_from(&named);
-        "is revoked on all members, for their client ports"
+        ("revoked", "is revoked on all members, for their client ports")
     } else {
         wanted.reinstated = named.iter().map(|it| it.id.clone()).collect();
-        "is valid, unless a member's file revokes it"
+        ("reinstated", "is valid, unless a member's file revokes it")
     };
     change(shell, &client, wanted).await?;
+    if wants_json {
+        return print_json(field, &named);
+    }
     let lines = named.iter().map(|it| format!("Certificate {} {result}.\n", it.id));
     print(String::from_iter(lines).as_bytes())?;
     if action == "revoke" {
         print(b"A member's own certificate needs --peer-crl-file, or `setup --revoke MEMBER`.\n")?;
     }
     Ok(())
+}
+
+/// Fails if revoking `named` would keep no client out.
+async fn check_effect(shell: &Shell, client: &Client, named: &[Certificate]) -> Outcome {
+    // An id does not show that it is a CA's, but this client's own files may have that CA.
+    for path in shell.globals.cacert.iter().chain(&shell.globals.cert) {
+        let text = std::fs::read_to_string(path).unwrap_or_default();
+        for Found { certificate, is_ca, .. } in certificates_in(&text).unwrap_or_default() {
+            if is_ca && named.iter().any(|it| it.id == certificate.id) {
+                return Err(failed(format!("{} {IS_CA}", certificate.id)));
+            }
+        }
+    }
+    match client.revocation_status(RevocationStatusRequest {}, shell.limit()).await {
+        Ok(status) if !status.asks_for_certificates => Err(failed(
+            "this would have no effect, because the member asks no client for a certificate. It \
+             needs a client URL with https, and --client-cert-auth",
+        )),
+        // Release 0.5.0 cannot tell, and `change` fails with etcd.
+        Err(error) if error.code() != tonic::Code::Unimplemented => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Returns `true` if the cluster's program and format level can replicate revocations.
@@ -86,36 +129,72 @@ pub(super) async fn change(
     }
 }
 
-fn listing(shell: &Shell, all: &[Certificate]) -> Outcome<String> {
-    if shell.wants_json()? {
-        let objects = all.iter().map(|it| json!({"id": it.id, "name": it.name}));
-        return Ok(format!("{}\n", json!({"revoked": Vec::from_iter(objects)})));
-    }
-    Ok(all.iter().map(|it| format!("{}, {}\n", it.id, printable(&it.name))).collect())
+fn print_json(field: &str, certificates: &[Certificate]) -> Outcome {
+    let objects = certificates.iter().map(|it| json!({"id": it.id, "name": it.name}));
+    print(format!("{}\n", json!({field: Vec::from_iter(objects)})).as_bytes())
 }
 
-/// Returns the certificate that a command-line argument stands for.
-fn find(argument: &str) -> Outcome<Certificate> {
+/// Returns the certificates that a command-line argument stands for.
+fn find(argument: &str) -> Outcome<Vec<Certificate>> {
+    let shown = printable(argument);
     match read(Path::new(argument))? {
-        Some(pem) => of_pem(&pem).map_err(|why| failed(format!("{argument} {why}"))),
+        Some(pem) => holders(&pem).map_err(|why| failed(format!("{shown} {why}"))),
         None if mainstay_net::tls::is_certificate_id(argument) => {
-            Ok(Certificate { id: argument.to_owned(), name: String::new() })
+            Ok(vec![Certificate { id: argument.to_owned(), name: String::new() }])
         }
-        None => Err(failed(format!("{argument} is neither a file nor the id of a certificate"))),
+        None => Err(failed(format!("{shown} is neither a file nor the id of a certificate"))),
     }
 }
 
-/// Describes the first certificate in `text`. The error continues a sentence about its file.
+/// Describes the first of the [`holders`] in `text`.
 pub(super) fn of_pem(text: &str) -> Result<Certificate, &'static str> {
-    let mut blocks = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
-    let block = blocks.find(|it| it.label == "CERTIFICATE").ok_or("has no certificate")?;
-    let certificate = block.parse_x509().map_err(|_| "has a malformed certificate")?;
-    if certificate.is_ca() && certificate.extended_key_usage().ok().flatten().is_none() {
-        return Err("is that of a CA. To distrust it, take it out of --trusted-ca-file");
+    Ok(holders(text)?.swap_remove(0))
+}
+
+/// Describes all certificates in `text` except the CAs of their chains. There is at least one. The
+/// error continues a sentence about the file.
+///
+/// Any other CA is an error, because members look up only the certificate that a client presents as
+/// its own. They would still accept all that this CA has issued.
+fn holders(text: &str) -> Result<Vec<Certificate>, &'static str> {
+    let all = certificates_in(text)?;
+    let is_in_chain =
+        |ca: &Found| all.iter().any(|it| it.issuer == ca.subject && it.subject != ca.subject);
+    let holders = Vec::from_iter(all.iter().filter(|it| !it.is_ca));
+    if all.is_empty() {
+        Err("has no certificate")
+    } else if holders.is_empty() || all.iter().any(|it| it.is_ca && !is_in_chain(it)) {
+        Err(IS_CA)
+    } else {
+        Ok(holders.into_iter().map(|it| it.certificate.clone()).collect())
     }
-    let name = certificate.subject().iter_common_name().last().and_then(|it| it.as_str().ok());
-    Ok(Certificate {
-        id: certificate_id(certificate.issuer().as_raw(), &format!("{:x}", certificate.serial)),
-        name: name.unwrap_or_default().chars().take(NAME_CHARS_MAX).collect(),
-    })
+}
+
+/// One certificate of a file. The names are in DER.
+struct Found {
+    certificate: Certificate,
+    is_ca: bool,
+    subject: Vec<u8>,
+    issuer: Vec<u8>,
+}
+
+fn certificates_in(text: &str) -> Result<Vec<Found>, &'static str> {
+    let mut all = Vec::new();
+    for block in Pem::iter_from_buffer(text.as_bytes()) {
+        let block = block.map_err(|_| "has a malformed PEM block")?;
+        if !block.label.ends_with("CERTIFICATE") {
+            continue;
+        }
+        let parsed = block.parse_x509().map_err(|_| "has a malformed certificate")?;
+        let der = block.contents.as_slice().into();
+        let identity = PeerIdentity::read(&der).map_err(|_| "has a malformed certificate")?;
+        let name = identity.common_name().chars().take(NAME_CHARS_MAX).collect();
+        all.push(Found {
+            certificate: Certificate { id: identity.id().to_owned(), name },
+            is_ca: parsed.is_ca(),
+            subject: parsed.subject().as_raw().to_vec(),
+            issuer: parsed.issuer().as_raw().to_vec(),
+        });
+    }
+    Ok(all)
 }

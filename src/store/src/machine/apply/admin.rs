@@ -90,6 +90,8 @@ impl Step<'_> {
         Arc::make_mut(&mut state.membership).revocations.apply(change, &mut writes);
         drop(state);
         self.out.membership_changed = true;
+        let ids = change.revoked.iter().map(|it| &it.id).chain(&change.reinstated);
+        self.out.decided_certificates.extend(ids.cloned());
         self.commit_tables(writes);
         self.done()
     }

@@ -13,6 +13,7 @@
 //! | `key` | all rows, byte for byte | all rows; the index and the counts are built again |
 //! | `lease` | the granted time | with the whole granted time, because nobody knows how old the file is |
 //! | `auth`, `authUsers`, `authRoles` | as stored | as stored |
+//! | `mainstayRevoked` (our own) | the revoked certificates, if any | exactly these |
 //! | `alarm` | all alarms | all alarms, as etcd does it |
 //! | `members`, `members_removed`, `cluster` | as stored | left out, because the new cluster has its own members |
 //! | `meta` | position, compact revision | compact revision |
@@ -38,7 +39,7 @@ mod take_over;
 pub use conversion::{Conversion, Pass, Workspace};
 pub use hash::FullHash;
 pub use name::BackupName;
-pub use receive::{RestoreError, Restored, restore, restore_into};
+pub use receive::{RestoreError, Restored, restore, restore_into, revoked_in};
 pub use send::{Backup, BackupError, Piece};
 pub use take_over::{EtcdMember, Outline, TakeoverError};
 

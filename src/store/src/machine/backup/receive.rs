@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_command::RowId;
+use mainstay_command::{Certificate, RevocationChange, RowId};
 use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
 use mainstay_etcdfile::{FileError, FileRow, Image};
 use mainstay_proto::{etcdserverpb, leasepb};
@@ -13,6 +13,7 @@ use mainstay_storage::{BulkLoader, Storage, StorageError, StorageOptions, Table,
 use mainstay_types::{Index, LeaseId, LogPosition, Revision};
 use prost::Message;
 
+use crate::cluster::revocations::Revocations;
 use crate::cluster::{Alarm, Alarms};
 use crate::lease::{self, Leases};
 use crate::machine::snapshot::count_keys;
@@ -76,7 +77,7 @@ pub fn restore_into(
     loader.compress_by(crate::mvcc::ROW_FORMAT);
     let leases = take_leases(image, &mut loader, Index(0))?;
     let alarms = take_alarms(image, &mut loader)?;
-    take_users(image, &mut loader)?;
+    take_access_rules(image, &mut loader)?;
     let Taken { newest, mut keyless } =
         take_rows(image, &mut loader, &facts, &leases, bump_revision > 0)?;
 
@@ -243,8 +244,12 @@ pub(super) fn take_alarms(image: &Image, loader: &mut BulkLoader) -> Result<usiz
     Ok(alarms.list(0).len())
 }
 
-/// Copies users and roles unchanged, because Mainstay stores them in etcd's encoding.
-pub(super) fn take_users(image: &Image, loader: &mut BulkLoader) -> Result<(), RestoreError> {
+/// Imports the users, the roles and the revoked certificates. Users and roles are copied unchanged,
+/// because Mainstay stores them in etcd's encoding.
+pub(super) fn take_access_rules(
+    image: &Image,
+    loader: &mut BulkLoader,
+) -> Result<(), RestoreError> {
     let mut walk = image.walk()?;
     for (bucket, table) in [
         (rows::AUTH, Table::Auth),
@@ -256,7 +261,27 @@ pub(super) fn take_users(image: &Image, loader: &mut BulkLoader) -> Result<(), R
             loader.add(Write::put(table, copy(&key), copy(&value)))?;
         }
     }
-    Ok(())
+    let change = RevocationChange { revoked: revoked_in(image)?, reinstated: Vec::new() };
+    let mut writes = Vec::new();
+    Revocations::default().apply(&change, &mut writes);
+    Ok(add(loader, writes)?)
+}
+
+/// Returns the certificates that are revoked in a backup.
+///
+/// # Errors
+/// If the file is damaged.
+pub fn revoked_in(image: &Image) -> Result<Vec<Certificate>, FileError> {
+    let mut revoked = Vec::new();
+    for found in image.walk()?.bucket(rows::REVOKED)? {
+        let FileRow { key, value, offset } = found?;
+        let text = |bytes: &[u8]| match str::from_utf8(bytes) {
+            Ok(text) if text.len() <= Revocations::TEXT_BYTES_MAX => Ok(text.to_owned()),
+            _ => Err(image.damaged(offset, "an unreadable revocation")),
+        };
+        revoked.push(Certificate { id: text(&key)?, name: text(&value)? });
+    }
+    Ok(revoked)
 }
 
 pub(super) fn add(

@@ -13,6 +13,7 @@ use mainstay_types::{LogPosition, Revision};
 use prost::Message;
 
 use super::{NAME_BYTES_MAX, STORAGE_VERSION};
+use crate::cluster::revocations::Revocations;
 use crate::cluster::{Alarms, Membership, Version};
 use crate::lease::Leases;
 use crate::machine::Reader;
@@ -166,6 +167,9 @@ impl Backup {
         meta.insert(rows::CONSISTENT_INDEX.into(), number(position.index.0));
         meta.insert(rows::TERM.into(), number(position.term.0));
         self.hasher = None;
+        // The members export their databases one by one, and release 0.5.0 omits this bucket, so
+        // their states would differ at the next switch. etcd has the revocations in a file instead.
+        self.small.retain(|bucket| bucket.name != rows::REVOKED);
     }
 
     pub(crate) fn has_hash(&self) -> bool {
@@ -342,7 +346,8 @@ fn small_buckets(view: &View<'_>, facts: &StoredFacts) -> Result<Vec<Bucket>, Ba
     let leases = lease_bucket(view)?;
     let alarms = alarm_bucket(view)?;
     let cluster = cluster_bucket(view)?;
-    Ok(vec![
+    let revoked = revoked_bucket(view)?;
+    let mut buckets = vec![
         alarms,
         Bucket::new(rows::AUTH, scan(view, Table::Auth)?),
         Bucket::new(rows::AUTH_ROLES, scan(view, Table::AuthRoles)?),
@@ -352,7 +357,24 @@ fn small_buckets(view: &View<'_>, facts: &StoredFacts) -> Result<Vec<Bucket>, Ba
         Bucket::new(rows::MEMBERS, scan(view, Table::Members)?),
         Bucket::new(rows::MEMBERS_REMOVED, scan(view, Table::MembersRemoved)?),
         Bucket { name: rows::META, records: meta(view, facts)? },
-    ])
+    ];
+    // Without revocations, the file and its hash are exactly those of etcd.
+    if !revoked.records.is_empty() {
+        buckets.push(revoked);
+        buckets.sort_by_key(|bucket| bucket.name);
+    }
+    Ok(buckets)
+}
+
+fn revoked_bucket(view: &View<'_>) -> Result<Bucket, BackupError> {
+    let mut revocations = Revocations::default();
+    for (key, value) in scan(view, Table::Meta)? {
+        if Revocations::is_row(Table::Meta, &key) {
+            revocations.load_row(&key, &value).ok_or(BackupError::Table(Table::Meta))?;
+        }
+    }
+    let records = revocations.list().into_iter().map(|it| (it.id.into(), it.name.into()));
+    Ok(Bucket::new(rows::REVOKED, records))
 }
 
 fn lease_bucket(view: &View<'_>) -> Result<Bucket, BackupError> {

@@ -12,7 +12,7 @@ use mainstay_types::{ClusterId, FormatLevel, LeaseId, LogPosition, NodeId};
 use prost::Message;
 use serde_json::Value;
 
-use super::receive::{RestoreError, add, copy, take_alarms, take_leases, take_users};
+use super::receive::{RestoreError, add, copy, take_access_rules, take_alarms, take_leases};
 use crate::cluster::{Change, Membership, Version, alarms};
 use crate::machine::tables;
 
@@ -232,7 +232,7 @@ impl EtcdMember {
         level: FormatLevel,
     ) -> Result<BTreeSet<LeaseId>, RestoreError> {
         take_alarms(image, loader)?;
-        take_users(image, loader)?;
+        take_access_rules(image, loader)?;
         let mut writes =
             vec![tables::conf_state_row(&self.conf_state()), self.membership.cluster_row()];
         self.membership.clone().raise_level(level, &mut writes);

@@ -1,13 +1,18 @@
 //! Backups: a file of etcd's that says what the machine says, and a machine made of it that says
 //! the same.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
-use mainstay_command::{DeleteRange, KeyRange, Op, Put, Range, Txn, TxnOp};
-use mainstay_etcdfile::rows::MEMBERS;
+use mainstay_command::{
+    Certificate, DeleteRange, KeyRange, Op, Put, Range, RevocationChange, Txn, TxnOp,
+};
+use mainstay_etcdfile::rows::{MEMBERS, REVOKED};
 use mainstay_etcdfile::{FileHash, FileRow, Image, hash_kv, status};
+use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::mem_disk::ReadOnlyFile;
-use mainstay_types::{FormatLevel, LeaseId, NodeId, Revision, Term};
+use mainstay_types::{FormatLevel, HistoryName, Index, LeaseId, NodeId, Revision, Term};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -18,6 +23,7 @@ use super::super::backup::{
 use super::super::{Machine, MachineOptions};
 use super::properties::{any_log, physical_compaction};
 use super::{CLUSTER, World, bytes};
+use crate::datadir::report;
 use crate::mvcc::Store;
 
 const ETCD_3_4: &[u8] = include_bytes!("../../../../etcdfile/src/fixtures/etcd-3.4.db");
@@ -98,6 +104,41 @@ fn checked_backup(world: &mut World) -> Vec<u8> {
         assert_eq!(hash_kv(&image, hash.hash_revision).unwrap(), hash);
     }
     file
+}
+
+/// Returns the origin of a member that was restored from `file`.
+fn origin_of(file: &[u8]) -> HistoryName {
+    let (mut machine, _dir) = made_of(file, 0);
+    machine.apply(&[Entry { term: Term(1), index: Index(1), payload: Payload::Empty }]);
+    let mut hashing = pin!(report::origin(machine.reader()));
+    loop {
+        if let Poll::Ready(name) = hashing.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return name.expect("no leader has changed the data");
+        }
+    }
+}
+
+#[test]
+fn a_backup_has_the_revocations_of_its_moment() {
+    let certificate = |id: &str| Certificate { id: id.into(), name: format!("holder of {id}") };
+    let change =
+        |revoked, reinstated| Op::RevocationChange(RevocationChange { revoked, reinstated });
+    let mut world = World::new();
+    world.apply_op(put("k", 0));
+    let before = checked_backup(&mut world);
+    assert!(!image(&before).walk().unwrap().names().contains(&REVOKED.into()));
+
+    world.apply_op(change(vec![certificate("a:1"), certificate("a:2")], Vec::new()));
+    world.apply_op(change(Vec::new(), vec!["a:1".into()]));
+    let after = save(&mut world, |world| {
+        world.apply_op(change(vec![certificate("a:3")], Vec::new()));
+    });
+    let (copy, _dir) = made_of(&after, 0);
+    assert_eq!(copy.reader().members().revocations.list(), [certificate("a:2")]);
+
+    // Members from the two backups would admit different clients, so they must stay apart.
+    assert_eq!(origin_of(&after), origin_of(&after));
+    assert_ne!(origin_of(&after), origin_of(&before));
 }
 
 fn put(key: &str, lease: i64) -> Op {

@@ -16,7 +16,7 @@ use super::url;
 use crate::ctl::archives::{self, RESTORE_POINT_HELP};
 use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::restore::{Overrides, Restore, with_flags};
+use crate::ctl::restore::{Overrides, Restore, is_given, with_flags};
 use crate::ctl::text::hex_digits;
 use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
@@ -122,9 +122,9 @@ fn summary(
         .to_string()
     } else {
         format!(
-            "Restored revision {revision} of cluster {cluster}, the state at {time}. Users and \
-             roles are those of {users}.\n{}\nThe data has the hash {hash}. All members of the \
-             new cluster need the same one.\nThe new cluster needs an archive at a new URL.",
+            "Restored revision {revision} of cluster {cluster}, the state at {time}. Revocations, \
+             users and roles are those of {users}.\n{}\nThe data has the hash {hash}. All members \
+             of the new cluster need the same one.\nThe new cluster needs an archive at a new URL.",
             super::hash_sentence(checked)
         )
     }
@@ -138,21 +138,18 @@ fn digits(hash: &[u8; 32]) -> String {
 /// Validates `--format` and `--output`. Returns the path of the backup file to write, or `None` if
 /// the user wants data directories.
 fn output(matches: &ArgMatches) -> Outcome<Option<&Path>> {
-    let changes_data = matches.number("bump-revision") != 0 || matches.flag("mark-compacted");
+    let for_members = with_flags(Command::new("restore"));
+    let describes_members = matches.flag("all-members")
+        || for_members.get_arguments().any(|flag| is_given(matches, flag.get_id().as_str()));
     match (matches.string("format"), matches.string("output")) {
         ("mainstay", "") => Ok(None),
         ("mainstay", _) | (_, "") => {
             Err(Failure::bad_args("--format=etcd and --output need each other"))
         }
-        _ if changes_data
-            || matches.flag("all-members")
-            || ["data-dir", "config-file"].iter().any(|it| matches.contains_id(it)) =>
-        {
-            Err(Failure::bad_args(
-                "with --format=etcd, give the flags for the new members to `etcdutl snapshot \
+        _ if describes_members => Err(Failure::bad_args(
+            "with --format=etcd, give the flags for the new members to `etcdutl snapshot \
                  restore`",
-            ))
-        }
+        )),
         (_, path) if Path::new(path).exists() => Err(failed(format!("{path} exists already"))),
         (_, path) => Ok(Some(Path::new(path))),
     }
@@ -166,6 +163,11 @@ fn members(matches: &ArgMatches) -> Outcome<Vec<Overrides>> {
     } else if matches.contains_id("wal-dir") || matches.contains_id("config-file") {
         return Err(Failure::bad_args(
             "members cannot share a --wal-dir or a --config-file: restore each one by itself",
+        ));
+    } else if is_given(matches, "name") || is_given(matches, "initial-advertise-peer-urls") {
+        return Err(Failure::bad_args(
+            "--all-members takes the names and the URLs from --initial-cluster: leave out --name \
+             and --initial-advertise-peer-urls",
         ));
     }
     let mut urls = BTreeMap::<&str, Vec<&str>>::new();

@@ -16,12 +16,13 @@ use mainstay_client::Endpoint;
 use mainstay_client::recover::Survey;
 use mainstay_metrics::stats::{Scrape, Stats, Verdict, WINDOW};
 use mainstay_net::tls::Validity;
+use mainstay_proto::admin::{ClientMemory, HeaviestClientsRequest};
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_runtime::timeout;
 use mainstay_types::NodeId;
 
 use super::backups::Backups;
-use super::{Gap, peer_ports, quoted, variable};
+use super::{Gap, peer_ports, quoted, revocations, variable};
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::commands::switch::status_beside;
 use crate::ctl::consistency::{Comparison, compare};
@@ -55,6 +56,10 @@ pub(super) struct Facts {
     /// The names of the members whose Mainstay has left a restored backup to etcd.
     pub restored_for_etcd: Vec<String>,
     pub comparison: Option<Comparison>,
+    pub lost_revocations: revocations::Lost,
+    /// The heaviest client of each member that has been short of memory, by the member's id. Only
+    /// root learns them.
+    pub heaviest_clients: BTreeMap<u64, ClientMemory>,
     /// The validity of each certificate that a member presented in a TLS handshake, or the error.
     pub shown: BTreeMap<Port, Result<Validity, String>>,
     /// The validity of this client's own certificates, each with its flag: `cert` or `cacert`.
@@ -113,6 +118,8 @@ impl Facts {
             now = prober.probe().await;
         }
         let time = shell.runtime.wall();
+        let lost_revocations = revocations::ask(shell, &prober, &now).await;
+        let heaviest_clients = heaviest_clients(shell, &prober, &now).await;
         let comparison = if skipped.contains(&"consistency") {
             None
         } else {
@@ -129,6 +136,8 @@ impl Facts {
             peer_ports,
             restored_for_etcd: restored,
             comparison,
+            lost_revocations,
+            heaviest_clients,
             shown,
             own,
             own_files: own_files(globals),
@@ -293,6 +302,20 @@ async fn restored_for_etcd(shell: &Shell, probe: &Probe) -> Vec<String> {
     let asked = probe.responding().map(|(seen, _)| seen).filter(may_be_etcd).map(async |seen| {
         let status = status_beside(shell, &seen.endpoint, seen.member.id).await?;
         status.ballot.was_restored.then(|| seen.name())
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+async fn heaviest_clients(
+    shell: &Shell,
+    prober: &Prober<'_>,
+    probe: &Probe,
+) -> BTreeMap<u64, ClientMemory> {
+    let is_short = |seen: &&Seen| seen.metric("mainstay_memory_rejected_recently") == Some(1.0);
+    let asked = probe.responding().map(|(seen, _)| seen).filter(is_short).map(async |seen| {
+        let client = prober.client(&seen.endpoint)?;
+        let response = client.heaviest_clients(HeaviestClientsRequest {}, shell.limit()).await;
+        Some((seen.member.id, response.ok()?.clients.into_iter().next()?))
     });
     join_all(asked).await.into_iter().flatten().collect()
 }

@@ -7,7 +7,7 @@ use mainstay_net::tls::Validity;
 use mainstay_runtime::timestamp;
 
 use super::Severity::{Error, Warning};
-use super::{Check, Facts, Finding, Gap, Severity, runbook};
+use super::{Check, Facts, Finding, Gap, Severity, revocations, runbook};
 use crate::ctl::probe::{ClockOffset, Seen};
 use crate::ctl::supervisor::{Action, Supervisor};
 
@@ -22,6 +22,7 @@ pub(super) fn certificates(facts: &Facts, check: &mut Check) -> Result<(), Gap> 
     for &(flag, validity) in &facts.own {
         Certificate { facts, owner: None, flag, validity }.check(check);
     }
+    revocations::report(facts, check);
     listed
 }
 
@@ -384,8 +385,8 @@ pub(super) fn memory(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             let name = seen.name();
             let mut problem =
                 format!("{name} has rejected clients for lack of memory in the last 5 min.");
-            if let Some(heaviest) = facts.stats(seen).budget.and_then(|it| it.heaviest) {
-                let bytes = units::bytes(heaviest.bytes);
+            if let Some(heaviest) = facts.heaviest_clients.get(&seen.member.id) {
+                let bytes = units::bytes(heaviest.bytes as f64);
                 problem += &format!(" Now {} uses the most, {bytes}.", heaviest.client);
             }
             let advice = "Find the client and the reason. Then reduce that load, or raise the \

@@ -26,6 +26,7 @@ mod machines;
 mod members;
 mod peer_ports;
 mod report;
+mod revocations;
 mod runbook;
 mod settings;
 #[cfg(test)]

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use mainstay_client::recover::{Members, Survey};
 use mainstay_identity::Report;
-use mainstay_metrics::stats::units;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_runtime::timeout;
 

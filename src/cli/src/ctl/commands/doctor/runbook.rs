@@ -43,6 +43,7 @@ runbooks! {
     PLACEMENT = "setup.md#a-majority-runs-in-one-place",
     REPAIR = "damaged-member.md#a-repair-runs-or-has-ended",
     REPAIR_WAITS = "damaged-member.md#a-repair-waits",
+    REVOCATIONS = "bad-backup.md#a-restore-has-undone-a-revocation",
     SETTINGS = "setup.md#the-settings-differ",
     SLOW_DISK = "unstable.md#a-disk-is-slow",
     SPLIT = "split-cluster.md",

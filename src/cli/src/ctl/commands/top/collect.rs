@@ -14,7 +14,8 @@ use std::time::Duration;
 use clap::ArgMatches;
 use futures_util::future::{BoxFuture, FutureExt};
 use mainstay_client::{Client, WatchSpec};
-use mainstay_metrics::stats::{Busy, Prefixes, Stats, Verdict, WINDOW, units};
+use mainstay_metrics::stats::{Budget, Busy, Prefixes, Stats, Verdict, WINDOW};
+use mainstay_proto::admin::{ClientMemory, HeaviestClientsRequest};
 use mainstay_proto::etcdserverpb::LeaseLeasesRequest;
 use mainstay_runtime::Instant;
 
@@ -23,7 +24,7 @@ use crate::ctl::cli::Args;
 use crate::ctl::commands::prefix_range;
 use crate::ctl::consistency::{Comparison, compare};
 use crate::ctl::failure::Outcome;
-use crate::ctl::probe::{Probe, Prober, Silence};
+use crate::ctl::probe::{Probe, Prober, Seen, Silence};
 
 /// How long to wait before comparing the members' keys again, after all were found equal. A
 /// member's restart triggers an earlier comparison.
@@ -44,11 +45,22 @@ pub(super) struct View {
     /// The stats of each member of the probe, in the same order.
     pub stats: Vec<Stats>,
     pub leases: Option<f64>,
+    /// The heaviest client of the member in [`View::fullest`]. Only root learns it.
+    pub heaviest: Option<ClientMemory>,
     pub busiest: Vec<Busy>,
     /// Why the watch that samples the writes failed, if it did. It is shown instead of `busiest`.
     pub unwatched: Option<String>,
     /// The last comparison of the keys, unless the members have changed since.
     pub comparison: Option<Comparison>,
+}
+
+impl View {
+    /// Returns the member that uses the most of its memory budget.
+    pub(super) fn fullest(&self) -> Option<(&Seen, &Budget)> {
+        let members = self.probe.members.iter().zip(&self.stats);
+        let budgets = members.filter_map(|(seen, stats)| Some((seen, stats.budget.as_ref()?)));
+        budgets.max_by(|(_, a), (_, b)| a.used_bytes.total_cmp(&b.used_bytes))
+    }
 }
 
 pub(super) struct Collector<'s> {
@@ -61,6 +73,8 @@ pub(super) struct Collector<'s> {
     /// A cached lease count for etcd, which has no metric for it.
     listed_leases: Option<ListedLeases>,
     keys: Keys,
+    /// Set once this user was denied the names of clients. Asking again would fill the audit log.
+    are_clients_hidden: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -159,6 +173,7 @@ impl<'s> Collector<'s> {
             rounds: VecDeque::new(),
             listed_leases: None,
             keys: Keys::default(),
+            are_clients_hidden: false,
         })
     }
 
@@ -190,7 +205,35 @@ impl<'s> Collector<'s> {
         let samples = self.rounds.iter().skip(1).map(|round| &round.writes);
         let busiest = Prefixes::busiest(samples, window.as_secs_f64());
         let leases = self.leases(&probe).await;
-        View { time: runtime.wall(), window, probe, stats, leases, busiest, unwatched, comparison }
+        let mut view = View {
+            time: runtime.wall(),
+            window,
+            probe,
+            stats,
+            leases,
+            heaviest: None,
+            busiest,
+            unwatched,
+            comparison,
+        };
+        view.heaviest = self.heaviest_client(&view).await;
+        view
+    }
+
+    async fn heaviest_client(&mut self, view: &View) -> Option<ClientMemory> {
+        let (seen, _) = view.fullest()?;
+        if self.are_clients_hidden || seen.status.is_err() {
+            return None;
+        }
+        let client = self.prober.client(&seen.endpoint)?;
+        let limit = Some(self.shell.globals.dial_timeout);
+        match client.heaviest_clients(HeaviestClientsRequest {}, limit).await {
+            Ok(response) => response.clients.into_iter().next(),
+            Err(error) => {
+                self.are_clients_hidden = error.code() == tonic::Code::PermissionDenied;
+                None
+            }
+        }
     }
 
     /// Runs `poll`, and meanwhile drives the comparison of the keys.

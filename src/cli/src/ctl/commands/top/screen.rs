@@ -1,6 +1,6 @@
 //! Draws a view. It fits into 80 columns, and a wider terminal gets more columns.
 
-use mainstay_metrics::stats::{Budget, Notice, Stats, units};
+use mainstay_metrics::stats::{Notice, Stats, units};
 use mainstay_runtime::timestamp;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
@@ -128,29 +128,22 @@ fn summary_line(pairs: [(&str, String); 4]) -> Line<'static> {
 
 /// Describes the memory budget of the member that uses the most, and its heaviest client.
 fn budget(view: &View) -> Line<'static> {
-    let budgets = view
-        .probe
-        .members
-        .iter()
-        .zip(&view.stats)
-        .filter_map(|(seen, stats)| Some((seen, stats.budget.as_ref()?)));
-    let fullest = budgets.max_by(|(_, a), (_, b)| a.used_bytes.total_cmp(&b.used_bytes));
-    let Some((seen, budget)) = fullest else { return Line::default() };
+    let Some((seen, budget)) = view.fullest() else { return Line::default() };
 
     let used = units::bytes(Some(budget.used_bytes));
     let all = units::bytes(Some(budget.bytes));
     let usage = format!("{used} of {all} at {}", shortened(&seen.name(), 12));
     let mut spans = vec!["budget ".dim(), usage.bold()];
-    if let Some(client) = heaviest(budget) {
+    if let Some(client) = heaviest(view) {
         spans.extend(["   heaviest client ".dim(), client.bold()]);
     }
     Line::from(spans)
 }
 
-fn heaviest(budget: &Budget) -> Option<String> {
-    let heaviest = budget.heaviest.as_ref()?;
+fn heaviest(view: &View) -> Option<String> {
+    let heaviest = view.heaviest.as_ref()?;
     let client = shortened(&mainstay_types::text::printable(&heaviest.client), 24);
-    Some(format!("{client} ({})", units::bytes(heaviest.bytes)))
+    Some(format!("{client} ({})", units::bytes(heaviest.bytes as f64)))
 }
 
 /// Returns one line for each problem of the cluster, errors first, or a single HEALTHY line. Each
@@ -166,7 +159,7 @@ fn notices(view: &View) -> Vec<Line<'static>> {
     }
     all.sort_by_key(|notice| !notice.is_error);
     let line = |Notice { is_error, label, text }| {
-        let text = format!("{label}  {text}");
+        let text = mainstay_types::text::printable(&format!("{label}  {text}"));
         Line::from(if is_error { text.light_red().bold() } else { text.yellow() })
     };
     all.into_iter().map(line).collect()
