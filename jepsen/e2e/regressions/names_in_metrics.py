@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
-"""The pages that need no login name neither a user nor a client's address. `top` tells root."""
+"""The pages that need no login name neither a user nor a client's address. `top` and `doctor`
+tell root."""
 
+import contextlib
 import http.client
 import json
 import subprocess
@@ -14,6 +16,7 @@ member = Member(
     "--bcrypt-cost=4",
     "--enable-status-page",
     "--log-level=debug",
+    "--memory-budget-bytes=67108864",
     f"--listen-metrics-urls={metrics}",
 )
 member.require_passwords(payroll=("secret", "a"))
@@ -32,11 +35,17 @@ def top(user):
 stranger = connect()
 stranger.connect()
 watches = []
-for _ in range(50):
+
+
+def watch(key):
     connection = connect()
-    body = json.dumps({"create_request": {"key": b64("a")}})
+    body = json.dumps({"create_request": {"key": b64(key)}})
     connection.request("POST", "/v3/watch", body, {"Authorization": token})
     watches.append(connection.getresponse())
+
+
+for _ in range(50):
+    watch("a")
 
 screen = top("root:root")
 check("root sees the heaviest client", "heaviest client user:payroll" in screen, screen)
@@ -47,4 +56,14 @@ for url in [*pages, f"{metrics}/metrics", f"{metrics}/status"]:
     check(f"{url} has no name", "payroll" not in text and ADDRESS not in text)
 text = urllib.request.urlopen(f"{metrics}/metrics").read().decode()
 check("the sizes remain", 'mainstay_memory_client_bytes{pool="clients",rank="1"}' in text)
+
+while "mainstay_memory_rejected_recently 1" not in text and len(watches) < 500:
+    with contextlib.suppress(OSError):
+        watch("a" * 500_000)
+    text = urllib.request.urlopen(f"{metrics}/metrics").read().decode()
+command = [ctl, f"--endpoints={member.url}", "--user=root:root", "doctor"]
+report = subprocess.run(command, capture_output=True, text=True).stdout
+check(
+    "the doctor names the client that fills the budget", "payroll uses the most" in report, report
+)
 end()

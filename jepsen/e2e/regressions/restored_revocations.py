@@ -54,7 +54,12 @@ def client(name="client"):
 
 def start(*flags):
     # Without etcd on the PATH, the server imports a directory that etcdutl has restored.
-    process = spawn([*command, *tls, *flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={"PATH": ""})
+    process = spawn(
+        [*command, *tls, *flags],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        env={"PATH": ""},
+    )
     assert until(lambda: run(*client(), "put", "k", "v").returncode == 0)
     # This works once the cluster has its format level.
     assert until(lambda: run(*client(), "certificate", "reinstate", "honest.crt").returncode == 0)

@@ -496,7 +496,7 @@ failing_bases() {
     rmdir "$dir/tmp"
     c user delete leaver >/dev/null
     like "a deleted user is noticed at once" 'users or roles have changed.*exit [12]' "$(status)"
-    soon "the failed base is an error" 'ERROR +users or roles.*TMPDIR.*exit 2' status
+    soon "the failed base is an error" 'ERROR +revocations, users or roles.*TMPDIR.*exit 2' status
     soon "also in the metrics" '^2$' metrics status
     mkdir "$dir/tmp"
     level
