@@ -5,9 +5,11 @@ use std::time::Duration;
 use mainstay_net::Channel;
 use mainstay_proto::ALL_URLS_HEADER;
 use mainstay_proto::admin::certificates_client::CertificatesClient;
+use mainstay_proto::admin::memory_client::MemoryClient;
 use mainstay_proto::admin::upgrade_client::UpgradeClient;
 use mainstay_proto::admin::{
-    ChangeFenceResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, Revocations,
+    ChangeFenceResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, HeaviestClientsRequest,
+    HeaviestClientsResponse, RevocationStatusRequest, RevocationStatusResponse, Revocations,
     UpgradeStatusRequest, UpgradeStatusResponse,
 };
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
@@ -107,6 +109,11 @@ calls! {
     change_fence = UpgradeClient(FenceChange) -> ChangeFenceResponse, Reads;
     /// Revokes or reinstates client certificates. It is idempotent, so it is retried like a read.
     change_revocations = CertificatesClient(RevocationChange) -> Revocations, Reads;
+    /// Lists the revoked certificates, and those that a restore has made valid again.
+    revocation_status = CertificatesClient(RevocationStatusRequest)
+        -> RevocationStatusResponse, Reads;
+    /// Lists the clients that use the most memory of the member that responds.
+    heaviest_clients = MemoryClient(HeaviestClientsRequest) -> HeaviestClientsResponse, Reads;
     /// Reads, raises or clears alarms.
     alarm = MaintenanceClient(AlarmRequest) -> AlarmResponse, Writes;
     /// Switches authentication on.

@@ -164,31 +164,15 @@ pub struct Budget {
     /// The size of the budget, summed over all its pools.
     pub bytes: f64,
     pub used_bytes: f64,
-    /// The client that uses the most memory. `None` without clients.
-    pub heaviest: Option<ClientMemory>,
     /// The rate of requests and connections that are rejected for lack of memory.
     pub rejections: Option<f64>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub struct ClientMemory {
-    /// A user or an address.
-    pub client: String,
-    pub bytes: f64,
-}
-
 impl Budget {
     fn of(metrics: &Scrape, rejections: Option<f64>) -> Option<Self> {
-        const CLIENTS: &str = "mainstay_memory_client_bytes";
-        let total = |client: &str| {
-            let bytes = metrics.sum(CLIENTS, Some(("client", &[client])))?;
-            Some(ClientMemory { client: client.to_owned(), bytes })
-        };
-        let clients = metrics.by_label(CLIENTS, "client").into_keys().filter_map(total);
         Some(Self {
             bytes: metrics.value("mainstay_memory_budget_bytes")?,
             used_bytes: metrics.value("mainstay_memory_used_bytes")?,
-            heaviest: clients.max_by(|a, b| a.bytes.total_cmp(&b.bytes)),
             rejections,
         })
     }

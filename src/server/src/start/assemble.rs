@@ -180,6 +180,7 @@ fn limits(config: &Config, has_served: bool) -> Limits {
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         read_replica: config.read_replica,
         requires_auth: config.require_auth,
+        asks_for_certificates: asks_for_certificates(config),
         strict_reconfig: config.strict_reconfig_check,
         quota_bytes: config.quota_backend_bytes,
         quota_configured,
@@ -192,6 +193,12 @@ fn limits(config: &Config, has_served: bool) -> Limits {
         slow_read: config.warning_apply_duration,
         watch_progress_interval: config.watch_progress_notify_interval,
     }
+}
+
+fn asks_for_certificates(config: &Config) -> bool {
+    let mut urls = config.listen_client_urls.iter().chain(&config.listen_client_http_urls);
+    let tls = &config.client_tls;
+    urls.any(|url| url.is_tls()) && (tls.client_cert_auth || tls.trusted_ca_file.is_some())
 }
 
 /// Creates the watch hub, and starts its tasks.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use mainstay_api::grpc::Api;
 use mainstay_api::http;
+use mainstay_api::http::origins::Origins;
 use mainstay_config::{Config, Url, texts};
 use mainstay_member::common::Repairs;
 use mainstay_member::frontend::LocalMember;
@@ -154,7 +155,8 @@ impl Services<'_> {
             // A port without TLS must not reveal keys that clients need a certificate to read.
             let is_open = urls.iter().any(|url| !url.is_tls());
             let hides_keys = is_open && tls.clients_need_certificates();
-            pages = pages.merge(http::status::routes(self.local(), hides_keys));
+            let origins = Origins::of(self.config);
+            pages = pages.merge(http::status::routes(self.local(), origins, hides_keys));
         }
 
         let mut servers = Vec::new();

@@ -7,6 +7,7 @@ use mainstay_api::grpc::identity::IdentityApi;
 use mainstay_api::grpc::peer::PeerApi;
 use mainstay_api::grpc::txn::KvService;
 use mainstay_api::http;
+use mainstay_api::http::origins::Origins;
 use mainstay_config::{Config, LogLevel};
 use mainstay_member::frontend::{Handle, LocalMember};
 use mainstay_member::transport::grpc::PEER_MESSAGE_BYTES_MAX;
@@ -14,6 +15,7 @@ use mainstay_net::grpc::fast_path::FastPath;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::grpc::{Grpc, Split};
 use mainstay_proto::admin::certificates_server::CertificatesServer;
+use mainstay_proto::admin::memory_server::MemoryServer;
 use mainstay_proto::admin::upgrade_server::UpgradeServer;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::KvServer;
@@ -34,7 +36,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// Clients may compress their requests with gzip, as with etcd. Members do not.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
-const CLIENT_SERVICES: [&str; 11] = [
+const CLIENT_SERVICES: [&str; 12] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -46,6 +48,7 @@ const CLIENT_SERVICES: [&str; 11] = [
     "grpc.health.v1.Health",
     "mainstay.admin.Upgrade",
     "mainstay.admin.Certificates",
+    "mainstay.admin.Memory",
 ];
 
 /// Sets the common options on a generated gRPC server. This is a macro because those servers share
@@ -86,6 +89,7 @@ pub(super) fn client_grpc(
     let health = for_clients!(HealthServer::new(api.clone()), most);
     let upgrade = for_clients!(UpgradeServer::new(api.clone()), most);
     let certificates = for_clients!(CertificatesServer::new(api.clone()), most);
+    let memory = for_clients!(MemoryServer::new(api.clone()), most);
     let routes = tonic::service::Routes::new(watch)
         .add_service(lease)
         .add_service(cluster)
@@ -96,6 +100,7 @@ pub(super) fn client_grpc(
         .add_service(health)
         .add_service(upgrade)
         .add_service(certificates)
+        .add_service(memory)
         .prepare()
         .into_axum_router();
     let routes =
@@ -119,7 +124,7 @@ pub(super) fn client_http(config: &Config, local: &LocalMember, grpc: &ClientGrp
         routes = routes.merge(http::gateway::routes(grpc.clone(), local, most));
     }
     let routes = http::clean_paths::redirect(routes);
-    let routes = http::access::restrict(routes, &config.cors, &config.host_whitelist);
+    let routes = Origins::of(config).restrict(routes);
     if config.enable_grpc_gateway && config.client_tls.client_cert_auth {
         http::access::reject_names(routes, local.clone())
     } else {

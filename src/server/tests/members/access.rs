@@ -80,6 +80,8 @@ const METHODS: &[(&str, Level, &str)] = &[
     ("Upgrade.FinalizeUpgrade", Admin, "{}"),
     ("Upgrade.ChangeFence", Admin, "{}"),
     ("Certificates.ChangeRevocations", Admin, "{}"),
+    ("Certificates.RevocationStatus", Admin, "{}"),
+    ("Memory.HeaviestClients", Admin, "{}"),
     ("Auth.Authenticate", BadToken, r#"{"name":"root","password":"p"}"#),
     ("Auth.AuthStatus", Anonymous, "{}"),
     ("Auth.UserGet", Admin, r#"{"name":"root"}"#),
@@ -167,7 +169,8 @@ async fn http(rt: &Runtime, to: &Address, line: &str, token: &str, body: &str) -
     let mut stream = rt.connect(to).await.expect("connected");
     let token =
         if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
-    let head = format!("Host: x\r\n{token}Connection: close\r\nContent-Length: {}", body.len());
+    let head =
+        format!("Host: localhost\r\n{token}Connection: close\r\nContent-Length: {}", body.len());
     let request = format!("{line} HTTP/1.1\r\n{head}\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await.expect("written");
     let mut response = Vec::new();
@@ -316,6 +319,7 @@ fn every_method_admits_exactly_its_callers() {
                         let only_grpc = name.starts_with("Health.")
                             || name.starts_with("Upgrade.")
                             || name.starts_with("Certificates.")
+                            || name.starts_with("Memory.")
                             || *name == "KV.RangeStream";
                         assert_eq!(paths.is_empty(), only_grpc, "{name}");
                         for path in paths {

@@ -160,9 +160,10 @@ fn web_pages_are_restricted_by_their_origin_and_by_the_host() {
         let good = "\r\nAccess-Control-Allow-Origin: http://good:81\r\n";
         for (head, status, allowed) in [
             ("GET /version\nHost: me:1\r\nOrigin: http://good:81", 200, true),
-            ("GET /version\nHost: [::1]:1\r\nOrigin: http://bad", 200, false),
+            ("GET /version\nHost: [::1]:1\r\nOrigin: http://bad", 403, false),
             ("OPTIONS /any\nHost: me\r\nOrigin: http://good:81", 200, true),
-            ("GET /version\nHost: other\r\nOrigin: http://good:81", 421, false),
+            ("GET /version\nHost: other\r\nOrigin: http://good:81", 200, true),
+            ("GET /version\nHost: other\r\nOrigin: http://other", 421, false),
             ("POST /v3/kv/range\nHost: me", 404, false),
         ] {
             let response = ask(&rt, &server, head, "").await;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use axum::Router;
 use axum::routing::get;
 use futures_util::future::join_all;
+use mainstay_api::http::origins::Origins;
 use mainstay_config::{Config, Url};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{
@@ -141,7 +142,7 @@ impl Board {
 
     /// Returns the pages for the command.
     pub(in crate::start) fn client_routes(self: &Arc<Self>) -> Router {
-        self.routes().merge(orders::routes(self))
+        Origins::of(&self.config).restrict(self.routes().merge(orders::routes(self)))
     }
 
     async fn checked_status(self: Arc<Self>) -> Status {
