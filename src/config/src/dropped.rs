@@ -221,7 +221,7 @@ impl Wish {
                 raw.tls_min_version == "TLS1.3" || covers(&raw.cipher_suites)
             }
             Restriction::HostWhitelist => {
-                lists("*") || covers(&Vec::from_iter(raw.host_whitelist.iter().cloned()))
+                lists("*") || raw.host_whitelist.iter().all(|it| lists(it))
             }
             Restriction::Cors => lists("*") || raw.cors.texts.iter().all(|it| lists(it)),
         }

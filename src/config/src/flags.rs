@@ -594,8 +594,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("cors", SECURITY, Urls(|r| &mut r.cors), Fills("cors"),
         "Further origins whose web pages may send requests; * allows all."),
     flag("host-whitelist", SECURITY, Set(|r| &mut r.host_whitelist), Fills("host_whitelist"),
-        "Host names that requests without TLS may address; * allows all. Without it, only web \
-         pages are restricted."),
+        "Further host names under which web pages may reach this member without TLS; * allows all."),
     flag("auth-token", AUTH, Text(|r| &mut r.auth_token), Fills("auth_token"),
         "Type of the authentication tokens: simple, or jwt with its options."),
     flag("bcrypt-cost", AUTH, Uint(|r| &mut r.bcrypt_cost), Fills("bcrypt_cost"),

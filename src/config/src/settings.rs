@@ -74,7 +74,8 @@ pub struct Config {
     pub enable_grpc_gateway: bool,
     /// The further origins whose web pages may use this member. `*` stands for all.
     pub cors: BTreeSet<String>,
-    /// The host names that HTTP requests without TLS may address. `*` stands for all.
+    /// The further host names under which web pages may reach this member without TLS. `*` stands
+    /// for all.
     pub host_whitelist: BTreeSet<String>,
 
     pub client_tls: TlsSettings,

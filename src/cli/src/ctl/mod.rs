@@ -237,15 +237,9 @@ impl Shell {
         print(&printer::render(response, &self.style)?)
     }
 
-    /// Tells whether the output format is `json` rather than `simple`. Fails for any other format.
-    fn wants_json(&self) -> Outcome<bool> {
-        match self.style.format {
-            Format::Simple | Format::Json => Ok(!self.is_simple()),
-            _ => Err(Failure::new(
-                exit::BAD_FEATURE,
-                "this command has the output formats simple and json",
-            )),
-        }
+    /// Tells whether the output format is `json`. [`unused`] has rejected those that a command lacks.
+    fn wants_json(&self) -> bool {
+        self.style.format == Format::Json
     }
 
     fn is_simple(&self) -> bool {

@@ -1,6 +1,6 @@
 //! `certificate revoke`, `certificate reinstate` and `certificate list`.
 
-use std::path::Path;
+use std::io::ErrorKind;
 
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
@@ -10,10 +10,9 @@ use mainstay_proto::admin::{RevocationStatusRequest, UpgradeStatusRequest};
 use mainstay_types::FormatLevel;
 use mainstay_types::text::printable;
 use serde_json::json;
-use x509_parser::pem::Pem;
+use x509_parser::parse_x509_certificate;
 
 use super::lossy;
-use super::setup::authority::read;
 use crate::ctl::cli::{Args, arguments, command, group};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, print};
@@ -42,7 +41,7 @@ pub(super) fn definition() -> Command {
 }
 
 pub(super) async fn run(shell: &Shell, action: &str, matches: &ArgMatches) -> Outcome {
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let client = shell.client()?;
     if action == "list" {
         let all = change(shell, &client, RevocationChange::default()).await?;
@@ -86,8 +85,8 @@ pub(super) async fn run(shell: &Shell, action: &str, matches: &ArgMatches) -> Ou
 async fn check_effect(shell: &Shell, client: &Client, named: &[Certificate]) -> Outcome {
     // An id does not show that it is a CA's, but this client's own files may have that CA.
     for path in shell.globals.cacert.iter().chain(&shell.globals.cert) {
-        let text = std::fs::read_to_string(path).unwrap_or_default();
-        for Found { certificate, is_ca, .. } in certificates_in(&text).unwrap_or_default() {
+        let file = std::fs::read(path).unwrap_or_default();
+        for Found { certificate, is_ca, .. } in certificates_in(&file).unwrap_or_default() {
             if is_ca && named.iter().any(|it| it.id == certificate.id) {
                 return Err(failed(format!("{} {IS_CA}", certificate.id)));
             }
@@ -137,34 +136,35 @@ fn print_json(field: &str, certificates: &[Certificate]) -> Outcome {
 /// Returns the certificates that a command-line argument stands for.
 fn find(argument: &str) -> Outcome<Vec<Certificate>> {
     let shown = printable(argument);
-    match read(Path::new(argument))? {
-        Some(pem) => holders(&pem).map_err(|why| failed(format!("{shown} {why}"))),
-        None if mainstay_net::tls::is_certificate_id(argument) => {
+    match std::fs::read(argument) {
+        Ok(file) => holders(&file).map_err(|why| failed(format!("{shown} {why}"))),
+        Err(_) if mainstay_net::tls::is_certificate_id(argument) => {
             Ok(vec![Certificate { id: argument.to_owned(), name: String::new() }])
         }
-        None => Err(failed(format!("{shown} is neither a file nor the id of a certificate"))),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(failed(format!("{shown} is neither a file nor the id of a certificate")))
+        }
+        Err(error) => Err(failed(format!("{shown}: {error}"))),
     }
 }
 
 /// Describes the first of the [`holders`] in `text`.
-pub(super) fn of_pem(text: &str) -> Result<Certificate, &'static str> {
-    Ok(holders(text)?.swap_remove(0))
+pub(super) fn of_pem(text: &str) -> Result<Certificate, String> {
+    Ok(holders(text.as_bytes())?.swap_remove(0))
 }
 
-/// Describes all certificates in `text` except the CAs of their chains. There is at least one. The
+/// Describes all certificates in `file` except the CAs of their chains. There is at least one. The
 /// error continues a sentence about the file.
 ///
 /// Any other CA is an error, because members look up only the certificate that a client presents as
 /// its own. They would still accept all that this CA has issued.
-fn holders(text: &str) -> Result<Vec<Certificate>, &'static str> {
-    let all = certificates_in(text)?;
+fn holders(file: &[u8]) -> Result<Vec<Certificate>, String> {
+    let all = certificates_in(file)?;
     let is_in_chain =
         |ca: &Found| all.iter().any(|it| it.issuer == ca.subject && it.subject != ca.subject);
     let holders = Vec::from_iter(all.iter().filter(|it| !it.is_ca));
-    if all.is_empty() {
-        Err("has no certificate")
-    } else if holders.is_empty() || all.iter().any(|it| it.is_ca && !is_in_chain(it)) {
-        Err(IS_CA)
+    if holders.is_empty() || all.iter().any(|it| it.is_ca && !is_in_chain(it)) {
+        Err(IS_CA.to_owned())
     } else {
         Ok(holders.into_iter().map(|it| it.certificate.clone()).collect())
     }
@@ -178,15 +178,15 @@ struct Found {
     issuer: Vec<u8>,
 }
 
-fn certificates_in(text: &str) -> Result<Vec<Found>, &'static str> {
+fn certificates_in(file: &[u8]) -> Result<Vec<Found>, String> {
+    let chain = mainstay_pem::chain(file).map_err(|error| match error {
+        mainstay_pem::Error::NoCertificate => "has no certificate".to_owned(),
+        error => format!("is malformed: {error}"),
+    })?;
     let mut all = Vec::new();
-    for block in Pem::iter_from_buffer(text.as_bytes()) {
-        let block = block.map_err(|_| "has a malformed PEM block")?;
-        if !block.label.ends_with("CERTIFICATE") {
-            continue;
-        }
-        let parsed = block.parse_x509().map_err(|_| "has a malformed certificate")?;
-        let der = block.contents.as_slice().into();
+    for der in chain {
+        let (_, parsed) =
+            parse_x509_certificate(&der).map_err(|_| "has a malformed certificate")?;
         let identity = PeerIdentity::read(&der).map_err(|_| "has a malformed certificate")?;
         let name = identity.common_name().chars().take(NAME_CHARS_MAX).collect();
         all.push(Found {

@@ -65,7 +65,7 @@ pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
 /// Runs `archive verify`. The exit code is 0 if all is well, 1 if something could not be compared,
 /// and 2 if the restore fails or differs.
 pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let verification = Verification::run(shell, matches.string("from"))
         .await
         .map_err(|failure| Failure { code: 2, ..failure })?;
@@ -144,7 +144,7 @@ pub(super) async fn expire(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let Some(keep) = matches.get_one::<Duration>("keep") else {
         return Err(Failure::bad_args("archive expire needs --keep, such as --keep 30d"));
     };
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let is_dry_run = matches.flag("dry-run");
     let archive = archives::open(shell, matches.string("from"), true).await?;
     let Expired { bases, segments, oldest_ms } =

@@ -49,7 +49,7 @@ pub(super) fn definition() -> Command {
 
 pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let runtime = &shell.runtime;
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let point = chosen_point(shell, matches)?;
     let unfinished = Unfinished::new(runtime)?;
     // Validate the flags and the destinations first, because the download can take minutes.

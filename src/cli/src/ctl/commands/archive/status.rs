@@ -34,7 +34,7 @@ pub(super) fn definition() -> Command {
 }
 
 pub(super) async fn status(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let url = matches.string("from");
     let (depth, checked) = match (matches.flag("quick"), matches.flag("verify")) {
         (true, true) => return Err(Failure::bad_args("use either --quick or --verify")),

@@ -99,7 +99,7 @@ pub(super) async fn run(
     matches: &ArgMatches,
     environment: &BTreeMap<String, String>,
 ) -> Outcome<u8> {
-    let is_watched = !shell.wants_json()? && std::io::stdout().is_terminal();
+    let is_watched = !shell.wants_json() && std::io::stdout().is_terminal();
     if is_watched {
         eprintln!("Examining the cluster…");
     }

@@ -48,7 +48,7 @@ impl Decoder {
 
     /// Prints the result of a `get`: as YAML documents, or as one list in JSON.
     pub(crate) fn print_values(self, shell: &Shell, kvs: &[KeyValue]) -> Outcome {
-        if shell.wants_json()? {
+        if shell.wants_json() {
             return print_items(kvs.iter().map(|kv| self.json(kv)), /* is_json */ true);
         }
         let documents = kvs.iter().enumerate().map(|(number, kv)| {

@@ -157,7 +157,7 @@ impl<'a> Layout<'a> {
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = super::named::select(shell, matches, Selection::of_prefix).await?;
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let layout = Layout::of(matches, wants_json)?;
 
     let client = shell.client()?.patient();

@@ -103,7 +103,7 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
     let selection = named::select(shell, matches, Selection::of_key).await?;
     let from = restore_point_of(shell, matches, "from")?;
     let decoder = Decoder::of(matches)?;
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let source = Source::open(shell, matches).await?;
     source.check_end(shell, matches, &selection, None).await?;
 
@@ -273,7 +273,7 @@ fn print_table(lines: Vec<Line>, is_decoded: bool) -> Outcome {
 pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = named::select(shell, matches, Selection::of_prefix).await?;
     let decoder = Decoder::of(matches)?;
-    let wants_json = shell.wants_json()?;
+    let wants_json = shell.wants_json();
     let from = restore_point_of(shell, matches, "from")?;
     let to = restore_point_of(shell, matches, "to")?;
     let source = Source::open(shell, matches).await?;

@@ -40,9 +40,6 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if interval < INTERVAL_MIN {
         return Err(Failure::bad_args(format!("--interval must be at least {INTERVAL_MIN:?}")));
     }
-    if !shell.is_simple() {
-        return Err(Failure::new(exit::BAD_FEATURE, "top has only the output format simple"));
-    }
     let mut collector = Collector::new(shell, matches, interval)?;
     if matches.flag("once") || !io::stdout().is_terminal() {
         // Rates need two probes, so the first view serves only as the baseline.
