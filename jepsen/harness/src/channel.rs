@@ -93,7 +93,6 @@ pub(crate) fn mutual_tls(
         roots.add(root?)?;
     }
     let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<Vec<_>, _>>()?;
-    #[expect(deprecated, reason = "the tests need no post-quantum key exchange")]
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

@@ -290,12 +290,9 @@ impl Side {
     }
 
     fn listens_with_tls(self, raw: &Raw) -> bool {
-        let flags = match self {
-            Side::Client => {
-                &[&raw.listen_client_urls, &raw.listen_client_http_urls, &raw.listen_metrics_urls][..]
-            }
-            Side::Peer => &[&raw.listen_peer_urls],
-        };
+        let for_clients =
+            [&raw.listen_client_urls, &raw.listen_client_http_urls, &raw.listen_metrics_urls];
+        let flags = if self == Side::Client { &for_clients[..] } else { &[&raw.listen_peer_urls] };
         flags.iter().flat_map(|it| &it.urls).any(|url| url.is_tls())
     }
 

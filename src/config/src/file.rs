@@ -189,7 +189,8 @@ fn unknown_keys(section: &Value, path: &[&str], known: &[Vec<&str>]) -> Vec<Stri
     unknown
 }
 
-/// Returns each setting with each of its places in the file. A later place overrides an earlier one.
+/// Returns each setting with each of its places in the file. A later place overrides an earlier
+/// one.
 fn places() -> impl Iterator<Item = (&'static str, Vec<&'static str>)> {
     // etcd has no key for revocation lists, but reads them under the names of its Go fields.
     let go_fields = [

@@ -184,7 +184,8 @@ pub(super) fn given(args: &[String]) -> Option<Vec<(String, String)>> {
     Some(given.0)
 }
 
-/// Returns the flags of the `command_line`, and the variables, whose values the `file` does not have.
+/// Returns the flags of the `command_line`, and the variables, whose values the `file` does not
+/// have.
 pub(super) fn overruled(
     command_line: &Raw,
     env: &BTreeMap<String, String>,
@@ -594,7 +595,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("cors", SECURITY, Urls(|r| &mut r.cors), Fills("cors"),
         "Further origins whose web pages may send requests; * allows all."),
     flag("host-whitelist", SECURITY, Set(|r| &mut r.host_whitelist), Fills("host_whitelist"),
-        "Further host names under which web pages may reach this member without TLS; * allows all."),
+        "Further names under which web pages may reach this member without TLS; * allows all."),
     flag("auth-token", AUTH, Text(|r| &mut r.auth_token), Fills("auth_token"),
         "Type of the authentication tokens: simple, or jwt with its options."),
     flag("bcrypt-cost", AUTH, Uint(|r| &mut r.bcrypt_cost), Fills("bcrypt_cost"),

@@ -80,7 +80,8 @@ pub(super) fn parse(text: &str, scalars: Scalars) -> Result<File, String> {
 }
 
 /// Returns `value` as etcd's settings see it: keys in lower case, and no entries with null. If keys
-/// differ only in case, their mappings are joined, and of other values the last in ASCII order wins.
+/// differ only in case, their mappings are joined, and of other values the last in ASCII order
+/// wins.
 pub(super) fn folded(value: &Value) -> Value {
     let mut folded = Value::Null;
     fold_into(&mut folded, value);
@@ -117,7 +118,8 @@ impl File {
         Ok(value)
     }
 
-    /// Copies a leaf's `path`. A long key above many leaves expands like an alias, so it counts too.
+    /// Copies a leaf's `path`. A long key above many leaves expands like an alias, so it counts
+    /// too.
     fn copy(&mut self, path: &[String]) -> Result<Vec<String>, String> {
         self.path_bytes += path.iter().map(|key| key.len() + 1).sum::<usize>();
         if self.path_bytes > BYTES_MAX {

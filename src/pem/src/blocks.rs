@@ -1,8 +1,8 @@
 //! Splits a file into its PEM blocks and DER objects.
 //!
-//! Text between them is a comment, such as the "Bag Attributes" of `openssl pkcs12`, unless it looks
-//! like the remains of a damaged block. A line that begins with `#` is always a comment, because
-//! that is how operators take a CA out of a bundle.
+//! Text between them is a comment, such as the "Bag Attributes" of `openssl pkcs12`, unless it
+//! looks like the remains of a damaged block. A line that begins with `#` is always a comment,
+//! because that is how operators take a CA out of a bundle.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT as BASE64;

@@ -89,8 +89,8 @@ pub fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     Ok(key)
 }
 
-/// Reads the only public key of a file, which may be that of a chain's leaf. Returns the bits of its
-/// `SubjectPublicKeyInfo`.
+/// Reads the only public key of a file, which may be that of a chain's leaf. Returns the bits of
+/// its `SubjectPublicKeyInfo`.
 pub fn public_key(file: &[u8]) -> Result<Vec<u8>, Error> {
     let mut keys = Vec::new();
     let mut has_leaf = false;

@@ -2,9 +2,10 @@
 //! etcdctl.
 //!
 //! ```text
-//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response ──printer──→ stdout
-//!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit code
-//! ```
+//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response
+//! ──printer──→ stdout
+//!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit
+//! code ```
 //!
 //! The results on stdout, the line `Error: …` on stderr and the exit code are byte for byte those
 //! of etcdctl 3.7. Scripts depend on them. Only the help texts come from clap, which makes them
@@ -237,7 +238,8 @@ impl Shell {
         print(&printer::render(response, &self.style)?)
     }
 
-    /// Tells whether the output format is `json`. [`unused`] has rejected those that a command lacks.
+    /// Tells whether the output format is `json`. [`unused`] has rejected those that a command
+    /// lacks.
     fn wants_json(&self) -> bool {
         self.style.format == Format::Json
     }

@@ -393,8 +393,8 @@ fn rejected(words: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, words.into())
 }
 
-/// Tells whether two sets of CAs are the same. Comparing pointers is enough, because a [`bundle::Bundle`]
-/// returns the same `Arc` until its CAs change.
+/// Tells whether two sets of CAs are the same. Comparing pointers is enough, because a
+/// [`bundle::Bundle`] returns the same `Arc` until its CAs change.
 fn are_same(one: Option<&Arc<Roots>>, other: Option<&Arc<Roots>>) -> bool {
     one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
 }

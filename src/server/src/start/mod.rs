@@ -126,7 +126,8 @@ fn say_who_can_start(error: StartError, disk: &dyn Disk, paths: &DataDirPaths) -
 }
 
 /// Checks the restrictions, certificates, keys and revocation lists of a configuration, and the
-/// format of its data directory. It opens no port and changes no file, so the member may be running.
+/// format of its data directory. It opens no port and changes no file, so the member may be
+/// running.
 ///
 /// # Errors
 /// If one of them cannot be used.
