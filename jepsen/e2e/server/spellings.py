@@ -103,7 +103,7 @@ class Spelling:
             case 1:
                 section[key.replace("-", "_")] = value
             case 2:
-                settings[f"{side}-transport-securty"] = {key: value}
+                settings[self.rng.choice([f"{side}-transport-securty", "tls"])] = {key: value}
             case 3:
                 self.second_document.append((name, Mapping([(key, value)])))
             case 4 if flag != "cert-allowed-cn":

@@ -6,14 +6,13 @@
 //! settings let in somebody whom that value keeps out. So the rule need not know how it was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path};
 
 use serde_json::Value;
 
 use super::environment::variable;
 use super::file::{self, place};
 use super::raw::Raw;
-use super::yaml::{self, Leaf};
+use super::yaml::{self, Leaf, Written};
 
 const MESSAGES_MAX: usize = 10;
 
@@ -33,7 +32,7 @@ pub(super) fn restrictions(
         }
     };
 
-    for leaf in file.written.iter().filter(|it| !is_overridden_on_purpose(it, file)) {
+    for leaf in meant_to_act(file) {
         let key = mainstay_types::text::printable(&leaf.path.join("."));
         check(leaf, &|wish| {
             let cause = if wish.stands_at(&leaf.path) {
@@ -64,18 +63,34 @@ pub(super) fn restrictions(
         check(&leaf(name, value), &|_| format!("{name} has no effect{cause}"));
     }
 
-    found.extend(Side::BOTH.into_iter().filter_map(|side| side.missing_ca(raw)));
+    found.extend(Side::BOTH.into_iter().filter_map(|side| side.unenforced(raw)));
     let mut seen = BTreeSet::new();
     found.into_iter().filter(|message| seen.insert(message.clone())).take(MESSAGES_MAX).collect()
 }
 
-/// Returns `true` for a value of a YAML anchor that a TLS section merges and then replaces.
-fn is_overridden_on_purpose(leaf: &Leaf, file: &yaml::File) -> bool {
-    let Some(wish) = Wish::read(leaf) else { return false };
-    file.overridden_defaults.iter().any(|default| {
-        let is_same = default.path.last() == leaf.path.last() && default.value == leaf.value;
-        is_same && (wish.side.is_none() || Wish::read(default).and_then(|it| it.side) == wish.side)
-    })
+/// Returns the restrictions in a file, except those that only serve as defaults: a value that its
+/// section merges and then replaces, and the anchor from which a section takes its values.
+fn meant_to_act(file: &yaml::File) -> Vec<&Leaf> {
+    let wishes =
+        Vec::from_iter(file.written.iter().filter_map(|it| Some((it, Wish::read(&it.leaf)?))));
+    let mut uses = BTreeMap::<_, Vec<_>>::new();
+    for (written, wish) in wishes.iter().filter(|(it, wish)| wish.stands_at(&it.leaf.path)) {
+        uses.entry(written.position).or_default().push(wish.side);
+    }
+    let overridden = BTreeSet::from_iter(
+        file.overridden_defaults.iter().map(|it| (&it.path, it.value.to_string())),
+    );
+
+    let mut meant = Vec::new();
+    for (Written { leaf, position }, wish) in &wishes {
+        let sides = uses.get(position).map_or(&[][..], Vec::as_slice);
+        let is_used = sides.iter().any(|side| wish.side.is_none() || wish.side == *side);
+        let is_anchor = is_used && !wish.stands_at(&leaf.path);
+        if !is_anchor && !overridden.contains(&(&leaf.path, leaf.value.to_string())) {
+            meant.push(leaf);
+        }
+    }
+    meant
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,11 +135,13 @@ impl Restriction {
 }
 
 /// The names of the restrictions in lower case, without punctuation and without [`PREFIXES`].
-const NAMES: [(&str, Restriction); 14] = [
+const NAMES: [(&str, Restriction); 16] = [
     ("certauth", Restriction::CertAuth),
     ("trustedcafile", Restriction::TrustedCa),
+    ("trustedca", Restriction::TrustedCa),
     ("cafile", Restriction::OldCa),
     ("crlfile", Restriction::Crl),
+    ("crl", Restriction::Crl),
     ("allowedcn", Restriction::AllowedCn),
     ("certallowedcn", Restriction::AllowedCn),
     ("allowedhostname", Restriction::AllowedHostname),
@@ -168,7 +185,8 @@ impl Wish {
             name = rest;
         }
         let is_meant = |known: &str| {
-            let is_typo = || strsim::osa_distance(known, name) == 1;
+            // `crt-file` is no mistyped `crl-file`.
+            let is_typo = || name != "crtfile" && strsim::osa_distance(known, name) == 1;
             let is_near = known.len().abs_diff(name.len()) <= 1;
             known == name || (known.len() >= TYPO_LENGTH_MIN && is_near && is_typo())
         };
@@ -196,14 +214,19 @@ impl Wish {
 
     /// Returns `true` if the settings keep out everybody whom this wish would.
     fn is_met(&self, raw: &Raw) -> bool {
-        self.sides().any(|side| self.is_met_on(side, raw))
+        // A wish that names no side is for each one with TLS, or for both if none has it.
+        let has_tls = self.sides().any(|side| side.listens_with_tls(raw));
+        let mut sides = self.sides().filter(|side| side.listens_with_tls(raw) || !has_tls);
+        sides.all(|side| self.is_met_on(side, raw))
     }
 
     fn is_met_on(&self, side: Side, raw: &Raw) -> bool {
         let tls = side.settings(raw);
         let is_path = |path: &str| self.values.iter().all(|it| are_same_path(it, path));
         let lists = |name: &str| {
-            self.values.iter().any(|it| it == name || it.split(',').any(|it| it.trim() == name))
+            self.values
+                .iter()
+                .any(|it| it == name || it.split(',').any(|it| it.trim() == name.trim()))
         };
         let covers = |names: &[String]| !names.is_empty() && names.iter().all(|it| lists(it));
         match self.restriction {
@@ -254,8 +277,7 @@ fn setting(flag: &'static str, has_file: bool) -> String {
 }
 
 fn are_same_path(one: &str, other: &str) -> bool {
-    let parts = |path| Path::new(path).components().filter(|it| *it != Component::CurDir);
-    parts(one).eq(parts(other))
+    !other.is_empty() && std::path::absolute(one).ok() == std::path::absolute(other).ok()
 }
 
 /// The settings with which one side checks certificates.
@@ -296,9 +318,19 @@ impl Side {
         flags.iter().flat_map(|it| &it.urls).any(|url| url.is_tls())
     }
 
-    /// Returns an error message if this side restricts certificates, but names no CA for them.
-    fn missing_ca(self, raw: &Raw) -> Option<String> {
+    /// Returns an error message if this side restricts certificates, but lacks the TLS or the CA
+    /// for that.
+    fn unenforced(self, raw: &Raw) -> Option<String> {
         let tls = self.settings(raw);
+        let name = |it: Restriction| setting(it.flag(self), !raw.config_file.is_empty());
+        if tls.cert_auth && !self.listens_with_tls(raw) {
+            let urls = if self == Side::Client { "listen-client-urls" } else { "listen-peer-urls" };
+            return Some(format!(
+                "{} has no effect, because no URL of {urls} has TLS. It was meant to keep \
+                 somebody out. Use https there, or remove it",
+                name(Restriction::CertAuth)
+            ));
+        }
         if !tls.ca.is_empty() || !self.listens_with_tls(raw) {
             return None;
         }
@@ -316,7 +348,6 @@ impl Side {
             return None;
         };
 
-        let name = |it: Restriction| setting(it.flag(self), !raw.config_file.is_empty());
         Some(format!(
             "without a CA file, {} {effect}. Set {} to your CA, or to the system's bundle, such as \
              /etc/ssl/certs/ca-certificates.crt",

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
-use serde_saphyr::{DuplicateKeyPolicy, MergeKeyPolicy, NonFiniteFloatPolicy};
+use serde_saphyr::{DuplicateKeyPolicy, MergeKeyPolicy, NonFiniteFloatPolicy, Spanned};
 
 /// The limits on a file whose aliases are expanded. A real one has a few hundred nodes.
 const NODES_MAX: usize = 100_000;
@@ -31,7 +31,7 @@ pub(super) struct File {
     /// The first document with its merge keys applied. etcd reads no other.
     pub root: Value,
     /// Each value of each document, even if another one overrides it.
-    pub written: Vec<Leaf>,
+    pub written: Vec<Written>,
     /// The values that a merge key has brought in, and that their mapping overrides one by one.
     pub overridden_defaults: Vec<Leaf>,
     /// The total length of the leaves' paths.
@@ -44,6 +44,13 @@ pub(super) struct Leaf {
     /// The keys that lead to it, without merge keys.
     pub path: Vec<String>,
     pub value: Value,
+}
+
+#[derive(Debug)]
+pub(super) struct Written {
+    pub leaf: Leaf,
+    /// The line and the column of the value. The copies that aliases make share them.
+    pub position: [u64; 2],
 }
 
 /// Parses `text`. The error has a position, but none of the file's lines, which may have passwords.
@@ -71,7 +78,7 @@ pub(super) fn parse(text: &str, scalars: Scalars) -> Result<File, String> {
 
     let mut file = File::default();
     for (number, document) in documents.iter().enumerate() {
-        let root = file.resolve(document, &mut Vec::new())?;
+        let root = file.resolve(document, &mut Vec::new(), [0, 0])?;
         if number == 0 {
             file.root = root;
         }
@@ -102,7 +109,12 @@ fn fold_into(target: &mut Value, value: &Value) {
 
 impl File {
     /// Applies the merge keys in the `node` at `path`, and records its leaves.
-    fn resolve(&mut self, node: &Node, path: &mut Vec<String>) -> Result<Value, String> {
+    fn resolve(
+        &mut self,
+        node: &Node,
+        path: &mut Vec<String>,
+        position: [u64; 2],
+    ) -> Result<Value, String> {
         let value = match node {
             Node::Mapping(entries) => {
                 return self.resolve_mapping(entries, path).map(Value::Object);
@@ -111,10 +123,12 @@ impl File {
             Node::List(items) if items.iter().all(|it| matches!(it, Node::Scalar(_))) => {
                 items.iter().filter_map(Node::as_scalar).cloned().collect()
             }
-            Node::List(items) => return items.iter().map(|it| self.resolve(it, path)).collect(),
+            Node::List(items) => {
+                return items.iter().map(|it| self.resolve(it, path, position)).collect();
+            }
         };
         let path = self.copy(path)?;
-        self.written.push(Leaf { path, value: value.clone() });
+        self.written.push(Written { leaf: Leaf { path, value: value.clone() }, position });
         Ok(value)
     }
 
@@ -130,15 +144,16 @@ impl File {
 
     fn resolve_mapping(
         &mut self,
-        entries: &[(String, Node)],
+        entries: &[(String, Spanned<Node>)],
         path: &mut Vec<String>,
     ) -> Result<Map<String, Value>, String> {
         let mut resolved = Map::new();
         let mut defaults = Vec::new();
-        for (key, node) in entries {
+        for (key, Spanned { value: node, defined, .. }) in entries {
             if key != MERGE_KEY {
                 path.push(key.clone());
-                resolved.insert(key.clone(), self.resolve(node, path)?);
+                let position = [defined.line(), defined.column()];
+                resolved.insert(key.clone(), self.resolve(node, path, position)?);
                 path.pop();
                 continue;
             }
@@ -172,7 +187,7 @@ impl File {
 enum Node {
     Scalar(Value),
     List(Vec<Node>),
-    Mapping(Vec<(String, Node)>),
+    Mapping(Vec<(String, Spanned<Node>)>),
 }
 
 impl Node {

@@ -145,6 +145,7 @@ fn every_setting_of_a_configuration_file_has_the_same_effect_as_its_flag() {
     from_flags.client_tls.allowed_cns = vec!["a,b".to_owned()];
     assert!(from_file.file.is_some());
     from_flags.file.clone_from(&from_file.file);
+    from_flags.dropped_restrictions.clone_from(&from_file.dropped_restrictions);
     assert_eq!(fields(&from_file), fields(&from_flags));
 }
 
@@ -295,6 +296,8 @@ fn a_dropped_restriction_in_a_file_is_found_with_its_right_place() {
         (format!("<<: {{{peer}: {{crl-file: l}}}}\n{peer}: {{auto-tls: true}}"), "crl-file", peer),
         (format!("{client}: {{crl-file: l, <<: {{crl-file: m}}}}"), "crl-file", client),
         (format!("name: a\n---\n{client}: {{crl-file: l}}"), "crl-file", client),
+        (format!("tls: {{crl-file: l}}\n{peer}: {{crl-file: l}}"), "crl-file", client),
+        (format!("{peer}: &p {{crl-file: l}}\n<<: *p"), "crl-file", client),
         (format!("allowed-cn: a\n{client}: {{allowed-cn: [a, b]}}"), "allowed-cn", client),
     ] {
         let found = dropped(&text, &[], "");
@@ -323,16 +326,21 @@ fn a_check_of_certificates_needs_a_ca_file_on_a_port_with_tls() {
         let found = dropped("", &[], &format!("{tls} {flag}"));
         assert!(found[0].contains("Set --peer-trusted-ca-file"), "{found:?}");
         assert!(dropped("", &[], &format!("{tls} {flag} --peer-trusted-ca-file=ca")).is_empty());
-        assert!(dropped("", &[], flag).is_empty());
     }
+    let found = dropped("", &[], "--peer-client-cert-auth --peer-trusted-ca-file=ca");
+    assert!(found[0].contains("no URL of listen-peer-urls has TLS"), "{found:?}");
+    let mixed = format!("{tls} --listen-peer-urls=https://127.0.0.1:1,http://127.0.0.1:2");
+    let flags = format!("{mixed} --peer-client-cert-auth --peer-trusted-ca-file=ca");
+    assert_eq!(dropped("", &[], &flags), [""; 0]);
 }
 
 #[test]
 fn an_ignored_setting_that_keeps_nobody_out_is_only_a_warning() {
-    let verify = "x-verify: &verify {client-cert-auth: true, trusted-ca-file: ca}";
+    let verify = "x-verify: &verify {crl-file: l, trusted-ca-file: ca}";
     for text in [
         "client-cert-auth: false\npeer-crl-file: ''\nallowed-cn: []\ntrusted-ca-file:".into(),
-        "cert-file: c\nclient-cert-file: c\nlogger-name: a\ncores: 2".into(),
+        "cert-file: c\nclient-cert-file: c\ncrt-file: c\ncores: 2".into(),
+        "host-whitelist: 'a, b'".into(),
         "trusted-ca-file: ./ca\nclient-transport-security: {trusted-ca-file: ca}".into(),
         "peer-transport-security: {peer-client-cert-auth: true, trusted-ca-file: ca}".into(),
         "client-transport-security: {tls-min-version: TLS1.2, cors: '*'}".into(),
