@@ -80,6 +80,7 @@ def grants():
     check("what root has withdrawn stays so", not writes("shop", "/shop/k"))
     ctl("user", "add", "ann", "--interactive=false", stdin="two words\n")
     says("a password is used whole", "ann", ctl("user", "get", "ann", "--user=ann:two words"))
+    reused_names()
 
     stop(member)
     restore = ["snapshot", "restore", "early.db", "--config-file=m1/mainstay.yaml", "--replace"]
@@ -89,9 +90,58 @@ def grants():
     return member
 
 
+def reused_names():
+    restricted = setup("--client=api", "--prefix=/api/")
+    says("a prefix does not pretend to restrict root", "administrator", restricted, fails=True)
+    says("nor does a plain --client", "keeps any earlier access", setup("--client=api"))
+    ctl("user", "delete", "cart")
+    again = setup("--client=cart", "--prefix=/d/")
+    says("a new client does not get an old role", "role delete cart", again, fails=True)
+    check("and has nothing", not writes("cart", "/c/k") and not writes("cart", "/d/k"))
+    ctl("role", "delete", "cart")
+    says("the advice works", "/d/", setup("--client=cart", "--prefix=/d/"))
+    says("a further prefix is added", "earlier access", setup("--client=cart", "--prefix=/e/"))
+    says("a client cannot have a member's name", "both", setup("--client=m1"), fails=True)
+
+
+def renewal():
+    os.mkdir("renewed")
+    os.chdir("renewed")
+    setup("m1=127.0.0.1", "--client=kept")
+    member = start()
+    setup("--client=lost", "--prefix=/lost/")
+    keys = {name: Path(f"{name}.key").read_text() for name in ("kept", "lost")}
+    ctl("certificate", "revoke", "lost.crt")
+    says("a renewal knows of a revocation", "lost.crt gets a new key", setup("--renew"))
+    unchanged = [name for name, key in keys.items() if Path(f"{name}.key").read_text() == key]
+    check("it replaces only that key", unchanged == ["kept"] and writes("lost", "/lost/k"))
+    stop(member)
+    os.chdir("..")
+
+
+def opened_by_hand():
+    os.mkdir("opened")
+    os.chdir("opened")
+    setup("m1=127.0.0.1", "--client=old")
+    config = Path("m1/mainstay.yaml")
+    closed = config.read_text()
+    config.write_text(closed.replace("require-auth: true", ""))
+    member = start()
+    config.write_text(closed)
+    says("the running member counts, not its file", "no effect", setup("--admin=api"))
+    check("so an old client keeps its access", writes("old", "k"))
+    stop(member)
+    os.chdir("..")
+
+
 def way_back(member):
     says("the way back needs authentication", "auth enable", ctl("switch", "--back"), fails=True)
     setup("--client=cart", "--prefix=/c/")
+    authorities = Path("m1/ca.crt")
+    plain = authorities.read_text()
+    authorities.write_text(" " + plain)
+    says("and a CA file that etcd reads", "skips a block", ctl("switch", "--back"), fails=True)
+    authorities.write_text(plain)
     says("then it works", "serve with etcd", ctl("switch", "--back"))
     check("etcd has the same grants", writes("cart", "/c/k") and not writes("cart", "/k"))
     says("etcd takes a grant", "/new/", setup("--client=new", "--prefix=/new/"))
@@ -180,6 +230,8 @@ def files():
 
 files()
 open_cluster()
+opened_by_hand()
+renewal()
 stop(way_back(grants()))
 disabled_under_etcd()
 harness.end()

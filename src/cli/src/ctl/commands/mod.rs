@@ -100,7 +100,7 @@ pub(crate) async fn dispatch(
     unused::check(&path, deepest, args)?;
     match name {
         "version" => return print(super::text::version("etcdctl", args).as_bytes()).map(|()| 0),
-        "setup" => return setup::run(runtime, below, signals).await,
+        "setup" => return setup::run(runtime, below).await,
         "recover" => return recover::run(&runtime, below).await,
         "completion" => {
             print(&completion::script(below, root())?)?;

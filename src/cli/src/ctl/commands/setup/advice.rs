@@ -122,6 +122,10 @@ pub(super) fn access(matches: &ArgMatches, dir: &Path, old: &Cluster, new: &Clus
         lines.push(format!(
             "This grants {name} nothing. To give it keys: {setup} --client {name} --prefix /{name}/"
         ));
+        if old.issued.contains_key(&format!("{name}.crt")) {
+            lines
+                .push(format!("{name} keeps any earlier access. See: mainstayctl user get {name}"));
+        }
     }
     let has_new_client = !ungranted.is_empty() || is_given(matches, "gateway-client");
     if !requires_auth && (has_new_client || old.members.is_empty()) {

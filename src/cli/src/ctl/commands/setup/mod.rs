@@ -40,7 +40,7 @@ use self::running::Running;
 use self::settings::Settings;
 use crate::ctl::cli::{Args, arguments, command, integer, list, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Signals, print};
+use crate::ctl::print;
 
 pub(super) fn definition() -> Command {
     command("setup", "Writes the certificates and configuration files of a cluster with TLS")
@@ -72,7 +72,10 @@ pub(super) fn definition() -> Command {
             "require-auth",
             "serve only root and granted clients; a new cluster has it unless it is false",
         ))
-        .arg(switch("renew", "issue all certificates again, with their old keys"))
+        .arg(switch(
+            "renew",
+            "issue all certificates again, with their old keys unless those are revoked",
+        ))
         .arg(
             integer("days", "the validity of new certificates; the CAs get ten years more")
                 .default_value("365"),
@@ -81,7 +84,7 @@ pub(super) fn definition() -> Command {
 
 /// Runs `setup`: applies the command line to the cluster in `setup.json`, creates or updates the
 /// files of each member and client, and then tells the running cluster what it must know.
-pub(super) async fn run(runtime: Runtime, matches: &ArgMatches, signals: Signals) -> Outcome<u8> {
+pub(super) async fn run(runtime: Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let dir = std::path::absolute(matches.string("dir")).map_err(failed)?;
     if dir.to_str().is_none_or(|it| printable(it) != it) {
         return Err(Failure::bad_args("the path of --dir must be printable UTF-8"));
@@ -94,13 +97,17 @@ pub(super) async fn run(runtime: Runtime, matches: &ArgMatches, signals: Signals
     if !is_first {
         old.note_certificates(&dir)?;
     }
+    let connect = |cluster: &Cluster| Running::new(runtime.clone(), matches, &dir, cluster);
+    if !is_first && matches.flag("renew") {
+        connect(&old)?.adopt_revocations(&mut old).await?;
+    }
     let names_grant = is_given(matches, "prefix") || is_given(matches, "admin");
     let grants = matches.flag("grant") || (names_grant && !is_first);
     let (mut cluster, files) = write_files(&runtime, matches, &dir, &old)?;
 
     let revoked = Vec::from_iter(values(matches, "revoke"));
     if grants || !revoked.is_empty() {
-        let running = Running::new(runtime, matches, signals, &dir, &cluster)?;
+        let running = connect(&cluster)?;
         // Revoke first, so that a stolen certificate never has the new access.
         if !revoked.is_empty() {
             running.revoke(&cluster, &files, &revoked).await?;

@@ -21,6 +21,7 @@ impl Cluster {
         new.add_grants(matches).map_err(Failure::bad_args)?;
         new.change_members(matches).map_err(Failure::bad_args)?;
         new.check_names().map_err(Failure::bad_args)?;
+        new.check_namesakes(self).map_err(Failure::bad_args)?;
         new.check_addresses().map_err(Failure::bad_args)?;
         new.check_arbiters().map_err(Failure::bad_args)?;
         Ok(new)
@@ -70,7 +71,9 @@ impl Cluster {
         if prefixes.iter().any(String::is_empty) {
             return Err("--prefix is empty. For access to everything, use --admin".to_owned());
         }
-        self.waiting_grants.entry(name).or_default().prefixes.extend(prefixes);
+        let grant = self.waiting_grants.entry(name).or_default();
+        grant.is_admin = false;
+        grant.prefixes.extend(prefixes);
         Ok(())
     }
 
@@ -129,6 +132,19 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Rejects a new name that `--revoke` could not tell from another one.
+    fn check_namesakes(&self, old: &Self) -> Result<(), String> {
+        let is_both = |cluster: &Self, name: &String| {
+            let is_client =
+                cluster.clients.contains(name) || cluster.gateway_clients.contains(name);
+            is_client && cluster.members.contains_key(name)
+        };
+        match self.members.keys().find(|name| is_both(self, name) && !is_both(old, name)) {
+            Some(name) => Err(format!("{name:?} cannot be both a member and a client")),
+            None => Ok(()),
+        }
     }
 
     fn check_addresses(&self) -> Result<(), String> {

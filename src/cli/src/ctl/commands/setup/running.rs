@@ -1,25 +1,34 @@
 //! Makes the changes that need the running cluster, as root: grants and revocations.
 
 use std::path::Path;
+use std::time::Duration;
 
 use clap::ArgMatches;
-use mainstay_client::Client;
+use mainstay_client::{Client, Credentials};
 use mainstay_command::RevocationChange;
+use mainstay_net::tls::certificate_id;
 use mainstay_proto::admin::UpgradeStatusRequest;
 use mainstay_proto::authpb::Permission;
 use mainstay_proto::authpb::permission::Type;
-use mainstay_proto::etcdserverpb::AuthRoleGrantPermissionRequest;
-use mainstay_runtime::Runtime;
+use mainstay_proto::etcdserverpb::{
+    AuthRoleGetRequest, AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthStatusRequest,
+    AuthUserGetRequest, AuthUserListRequest,
+};
+use mainstay_runtime::{Runtime, timeout};
 use mainstay_types::text::quoted;
+use tonic::Code;
 
 use super::advice::{ENABLE, setup_command};
+use super::authority;
 use super::cluster::{Cluster, Grant, certificate_files};
 use super::config::Files;
 use crate::ctl::commands::auth::{self, ROOT};
 use crate::ctl::commands::{certificate, prefix_range};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::globals::{self, Globals, Merged};
-use crate::ctl::{Shell, Signals, print};
+use crate::ctl::{Security, Shell, print};
+
+const LISTING_LIMIT: Duration = Duration::from_secs(3);
 
 pub(super) struct Running<'a> {
     dir: &'a Path,
@@ -32,7 +41,6 @@ impl<'a> Running<'a> {
     pub(super) fn new(
         runtime: Runtime,
         matches: &ArgMatches,
-        signals: Signals,
         dir: &'a Path,
         cluster: &Cluster,
     ) -> Outcome<Self> {
@@ -42,29 +50,68 @@ impl<'a> Running<'a> {
         let names = globals::names();
         let names = Vec::from_iter(names.iter().map(String::as_str));
         let globals = Globals::read(&Merged::new(matches, &variables, &names))?;
-        let shell = Shell::new(runtime, globals, signals)?;
+        // `setup` waits for no signal.
+        let shell =
+            Shell::new(runtime, globals, Box::new(|| Ok(Box::pin(std::future::pending()))))?;
         Ok(Self { dir, client: shell.client()?, shell })
+    }
+
+    /// Notes in `cluster` what root has revoked with `certificate revoke`. A renewal would
+    /// otherwise give the stolen key a valid certificate again.
+    pub(super) async fn adopt_revocations(&self, cluster: &mut Cluster) -> Outcome {
+        let listing = certificate::change(&self.shell, &self.client, RevocationChange::default());
+        // The cluster may be out of reach for good reasons, such as expired certificates.
+        let Ok(Ok(listed)) = timeout(&self.shell.runtime, LISTING_LIMIT, listing).await else {
+            return print(
+                b"The cluster has not listed its revocations. If `certificate revoke` has named a \
+                  client, also run `setup --revoke` for it, because a renewal keeps its key.\n",
+            );
+        };
+        let issuer = authority::issuer(&self.dir.join("root.crt"))?;
+        let is_listed = |serial: &u64| {
+            let id = certificate_id(&issuer, &format!("{serial:x}"));
+            listed.iter().any(|it| it.id == id)
+        };
+        for (file, serials) in cluster.issued.iter().filter(|(file, _)| !file.contains('/')) {
+            if serials.difference(&cluster.revoked).any(is_listed) {
+                // They may all have the same key.
+                cluster.revoked.extend(serials);
+                print(format!("{file} gets a new key, because it is revoked.\n").as_bytes())?;
+            }
+        }
+        Ok(())
     }
 
     /// Carries out the waiting grants. Each step may be repeated.
     pub(super) async fn grant(&self, cluster: &mut Cluster) -> Outcome {
-        self.try_grant(cluster).await.map_err(|failure| {
+        let refusals = self.try_grant(cluster).await.map_err(|failure| {
             let before = "the files are written, but the cluster has not taken the grant: ";
             let after = format!(". When its members run: {} --grant", setup_command(self.dir));
             failure.with_context(before, &after)
-        })
+        })?;
+        if refusals.is_empty() { Ok(()) } else { Err(failed(refusals.join("\n"))) }
     }
 
-    async fn try_grant(&self, cluster: &mut Cluster) -> Outcome {
+    /// Returns the reason for each grant that it has dropped.
+    async fn try_grant(&self, cluster: &mut Cluster) -> Outcome<Vec<String>> {
         let Self { dir, shell, client } = self;
-        if cluster.is_born_closed {
+        if let Some(name) = cluster.waiting_grants.keys().find(|it| *it != ROOT)
+            && cluster.is_born_closed
+            && !auth::is_enabled(shell, client).await?
+            && self.is_kept_out(name).await?
+        {
             auth::enable_with_root(shell, client).await?;
+            print(b"Authentication is on now.\n")?;
         }
         if cluster.waiting_grants.is_empty() {
             print(b"No grant is waiting.\n")?;
         }
+        let mut refusals = Vec::new();
         while let Some((name, grant)) = cluster.waiting_grants.pop_first() {
-            self.grant_to(&name, &grant).await?;
+            match self.obstacle(&name, &grant).await? {
+                Some(refusal) => refusals.push(refusal),
+                None => self.grant_to(&name, &grant).await?,
+            }
             cluster.save(dir)?;
         }
         if !auth::is_enabled(shell, client).await? {
@@ -74,7 +121,67 @@ impl<'a> Running<'a> {
             );
             print(text.as_bytes())?;
         }
-        Ok(())
+        Ok(refusals)
+    }
+
+    /// Returns `true` if `require-auth` rejects the client `name`. That proves that no client loses
+    /// its access when authentication is turned on. Our copies of the members' files do not.
+    async fn is_kept_out(&self, name: &str) -> Outcome<bool> {
+        let Self { dir, shell, .. } = self;
+        let security = Security {
+            cert: Some(dir.join(format!("{name}.crt"))),
+            key: Some(dir.join(format!("{name}.key"))),
+            cacert: shell.globals.cacert.clone(),
+            insecure_transport: true,
+            insecure_skip_tls_verify: false,
+            domain: None,
+        };
+        let client = shell.connect(shell.globals.endpoints.clone(), Credentials::None, security)?;
+        match client.auth_status(AuthStatusRequest {}, shell.limit()).await {
+            Ok(_) => Ok(false),
+            Err(error) if error.code() == Code::PermissionDenied => Ok(true),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Says why `name` would get more than the prefixes of `grant`, if it would.
+    async fn obstacle(&self, name: &str, grant: &Grant) -> Outcome<Option<String>> {
+        if grant.is_admin {
+            return Ok(None);
+        }
+        let roles = self.roles_of(name).await?;
+        Ok(if roles.iter().any(|it| it == ROOT) {
+            Some(format!(
+                "{name} is an administrator, so --prefix cannot restrict it. Repeat this after: \
+                 mainstayctl user revoke-role {name} root"
+            ))
+        } else if !roles.iter().any(|it| it == name) && !self.permissions_of(name).await?.is_empty()
+        {
+            Some(format!(
+                "{name} is granted nothing, because a role of that name exists, and is not its \
+                 own. Use another name, or repeat this after: mainstayctl role delete {name}"
+            ))
+        } else {
+            None
+        })
+    }
+
+    async fn roles_of(&self, user: &str) -> Outcome<Vec<String>> {
+        let users = self.client.user_list(AuthUserListRequest {}, self.shell.limit()).await?.users;
+        if !users.iter().any(|it| it == user) {
+            return Ok(Vec::new());
+        }
+        let request = AuthUserGetRequest { name: user.to_owned() };
+        Ok(self.client.user_get(request, self.shell.limit()).await?.roles)
+    }
+
+    async fn permissions_of(&self, role: &str) -> Outcome<Vec<Permission>> {
+        let roles = self.client.role_list(AuthRoleListRequest {}, self.shell.limit()).await?.roles;
+        if !roles.iter().any(|it| it == role) {
+            return Ok(Vec::new());
+        }
+        let request = AuthRoleGetRequest { role: role.to_owned() };
+        Ok(self.client.role_get(request, self.shell.limit()).await?.perm)
     }
 
     /// Adds the user `name`. Its prefixes go to a role of the same name.
@@ -96,6 +203,14 @@ impl<'a> Running<'a> {
             let prefix = quoted(prefix);
             print(
                 format!("{name} may read and write the keys with the prefix {prefix}\n").as_bytes(),
+            )?;
+        }
+        let has_more = self.roles_of(name).await?.len() > 1
+            || self.permissions_of(name).await?.len() > grant.prefixes.len();
+        if has_more && !grant.is_admin {
+            print(
+                format!("{name} keeps its earlier access. See: mainstayctl user get {name}\n")
+                    .as_bytes(),
             )?;
         }
         Ok(())
@@ -127,7 +242,7 @@ impl<'a> Running<'a> {
             )
         };
         match client.upgrade_status(UpgradeStatusRequest {}, shell.limit()).await {
-            Err(error) if error.code() == tonic::Code::Unimplemented => {
+            Err(error) if error.code() == Code::Unimplemented => {
                 return Err(failed(
                     "the certificates still work, because etcd serves, and it reads no `crl-file` \
                      from mainstay.yaml. Copy the members' folders, and run `mainstayctl switch`. \
