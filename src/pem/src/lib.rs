@@ -119,6 +119,20 @@ pub fn revocation_lists(file: &[u8]) -> Result<Vec<CertificateRevocationListDer<
     if lists.is_empty() { Err(Error::NoList) } else { Ok(lists) }
 }
 
+/// Returns `true` if Go, and so etcd, finds the same blocks in `file` as we do.
+pub fn is_read_alike_by_go(file: &[u8]) -> bool {
+    let lines = Vec::from_iter(file.split(|it| *it == b'\n').map(<[u8]>::trim_ascii_end));
+    let count = |marker: &[u8]| {
+        let is_alone = |line: &[u8]| memchr::memmem::find_iter(line, b"-----").count() == 2;
+        lines
+            .iter()
+            .filter(|it| it.starts_with(marker) && it.ends_with(b"-") && is_alone(it))
+            .count()
+    };
+    let Ok(blocks) = blocks::split(file) else { return false };
+    count(blocks::BEGIN) == blocks.len() && count(blocks::END) == blocks.len()
+}
+
 /// One object of a file.
 struct Block {
     /// Where it begins, counted from 1.

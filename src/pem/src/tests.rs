@@ -53,6 +53,12 @@ fn two_files_in_any_form_may_be_joined() {
 }
 
 #[test]
+fn go_reads_only_blocks_whose_markers_have_lines_of_their_own() {
+    let alike = Vec::from_iter(forms(CERTIFICATE).iter().map(|it| is_read_alike_by_go(it)));
+    assert_eq!(alike, [true, true, true, false, false, false, true, false, false, true, false]);
+}
+
+#[test]
 fn a_damaged_block_refuses_the_whole_file() {
     let utf16 = Vec::from_iter(LIST.encode_utf16().flat_map(u16::to_le_bytes));
     let damaged = [

@@ -71,11 +71,13 @@ pub fn revoked_serials(path: &Path) -> Result<Serials, TlsError> {
     parse(path, &load::read(path)?)
 }
 
-/// Returns `true` if all releases of etcd read the whole file: it is one list in DER format.
+/// Returns `true` if all releases of etcd read the whole file: it is one list in DER format, and
+/// not of version 1, which has no field for its version.
 pub fn is_der_list(path: &Path) -> bool {
     let Ok(file) = load::read(path) else { return false };
     let lists = mainstay_pem::revocation_lists(&file);
-    lists.is_ok_and(|lists| matches!(&lists[..], [list] if file.starts_with(list)))
+    let has_version = parse_x509_crl(&file).is_ok_and(|(_, list)| list.version().is_some());
+    has_version && lists.is_ok_and(|lists| lists.len() == 1)
 }
 
 fn parse(path: &Path, file: &[u8]) -> Result<Serials, TlsError> {

@@ -87,6 +87,14 @@ pub(super) fn system_certificates() -> Vec<CertificateDer<'static>> {
     found
 }
 
+/// Returns `true` if we read certificates from a file that etcd would not. A pipe is not read
+/// again.
+pub fn has_block_that_go_skips(path: &Path) -> bool {
+    let differs =
+        |file: &[u8]| mainstay_pem::chain(file).is_ok() && !mainstay_pem::is_read_alike_by_go(file);
+    path.is_file() && read(path).is_ok_and(|file| differs(&file))
+}
+
 // NB: This bypasses the runtime's `Disk` on purpose. TLS files are the operator's configuration,
 // not member data, so even a simulation reads them from the real file system.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {

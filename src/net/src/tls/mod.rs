@@ -51,6 +51,7 @@ use crl::RevocationList;
 pub use crl::{Serials, is_der_list, revoked_serials};
 pub use generate::generate;
 pub use identity::{Allowed, PeerIdentity, certificate_id, is_certificate_id};
+pub use load::has_block_that_go_skips;
 use load::{Pair, Roots};
 use mainstay_runtime::Runtime;
 pub(crate) use revocation::Revocable;

@@ -1,6 +1,5 @@
 //! Tests of the verification of certificates.
 
-use std::path::Path;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -4,6 +4,7 @@
 //! A side gets TLS if one of its URLs begins with `https`. Its certificate comes from files, or
 //! this member signs one itself when the configuration asks for that.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -149,6 +150,19 @@ impl Certificates {
 pub(super) fn check_revocation_lists(config: &Config) -> Result<(), tls::TlsError> {
     let files = [&config.client_tls.crl_file, &config.peer_tls.crl_file];
     files.into_iter().flatten().try_for_each(|path| tls::revoked_serials(path).map(drop))
+}
+
+/// Returns a message for each file of CAs or certificates in which etcd misses a block. A switch
+/// would then change who gets in, and its trial would not notice.
+pub(super) fn files_that_etcd_reads_differently(config: &Config) -> Vec<String> {
+    let mut files = BTreeSet::new();
+    for side in [&config.client_tls, &config.peer_tls] {
+        files.extend(side.trusted_ca_file.iter().chain(&side.cert_file));
+        files.extend(side.dial_cert_and_key_files.as_ref().map(|(cert, _)| cert));
+    }
+    files.retain(|path| tls::has_block_that_go_skips(path));
+    let advice = "Give each BEGIN and END marker a line of its own, without anything before it";
+    files.iter().map(|it| format!("etcd skips a block of {}. {advice}", it.display())).collect()
 }
 
 /// Returns the restrictions on the other side's certificate. As in etcd, they apply to both

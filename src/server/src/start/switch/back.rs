@@ -184,7 +184,8 @@ fn check_revocation_lists(config: &Config) -> Result<(), String> {
         if lists.all(|it| tls::is_der_list(it)) {
             return Ok(());
         }
-        "etcd needs its revocation lists in DER format. Convert them, or set --client-crl-file and \
+        "etcd needs its revocation lists in DER format, one in each file, and of version 2. \
+         Convert them, or set --client-crl-file and \
          --peer-crl-file to nothing"
     };
     Err(advice.to_owned())

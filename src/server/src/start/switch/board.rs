@@ -25,6 +25,7 @@ use tracing::warn;
 
 use super::orders::{self, Orders};
 use super::{PATIENCE, PEER_TIMEOUT, REPEAT, locked};
+use crate::start::certificates::files_that_etcd_reads_differently;
 use crate::start::check_config;
 
 /// What the board needs to know about the program that serves: etcd or Mainstay.
@@ -187,6 +188,7 @@ impl Board {
         let config = &self.config;
         let mut obstacles = Vec::new();
         obstacles.extend(check_config(config, &self.runtime).err().map(|it| it.to_string()));
+        obstacles.extend(files_that_etcd_reads_differently(config));
 
         let urls = [
             &config.listen_client_urls,
