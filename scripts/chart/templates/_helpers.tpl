@@ -210,6 +210,10 @@ env:
   - name: ETCD_INITIAL_CLUSTER
     valueFrom: {configMapKeyRef: {name: {{ include "mainstay.name" $ }}-members, key: ETCD_INITIAL_CLUSTER}}
   {{- else if ne (last .) "member" }}
+  {{- if $.Values.archive.url }}
+  {{- /* The archive's secret may name a proxy, which must not carry the calls to the members. */}}
+  - {name: NO_PROXY, value: ".svc,$(NO_PROXY),$(no_proxy)"}
+  {{- end }}
   - name: ETCDCTL_ENDPOINTS
     value: {{ include "mainstay.scheme" $ }}://{{ include "mainstay.name" $ }}.$(NAMESPACE).svc:{{ $.Values.service.port }}
   {{- with and $.Values.tls.plainClients (dig "users" "root" "passwordSecret" "" $.Values.auth) }}

@@ -582,7 +582,7 @@ mod tests {
         let segment = Segment { previous, ..Segment::default() };
         let mut unpadded = [MAGIC, &[VERSION], &compress(&segment.encode_to_vec())].concat();
         unpadded.extend_from_slice(&hash(&unpadded));
-        let error = decode_object::<Segment>("s", &unpadded).err().expect("it is rejected");
+        let error = decode_object::<Segment>("s", &unpadded).map(drop).expect_err("it is rejected");
         assert!(error.to_string().contains("expands to more than 134217728 bytes"), "{error}");
 
         let read: Segment = decode_object("s", &encode_object(&segment)).expect("it is padded");

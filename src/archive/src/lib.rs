@@ -2,10 +2,9 @@
 //! for etcd too.
 //!
 //! ```text
-//!   cluster ──watch────→ archiver ──→ log/…/1 ← 2 ← 3 ← 4 ← 5 ← …     segments, each with the hash
-//! of the one before
-//!           ──snapshot─→          ──→ bases/1 ─┘     bases/4 ─┘       backups in etcd's format,
-//! each tied to a segment ```
+//!   cluster ──watch────→ archiver ──→ log/…/1 ← 2 ← 3 ← 4 ← 5 ← …     segments, each with the hash of the one before
+//!           ──snapshot─→          ──→ bases/1 ─┘     bases/4 ─┘       backups in etcd's format, each tied to a segment
+//! ```
 //!
 //! A *base* is a full backup. The *log* is a chain of *segments*, which hold the watch events. A
 //! base and the segments after it can restore every later revision. If the cluster compacts

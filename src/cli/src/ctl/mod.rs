@@ -2,10 +2,9 @@
 //! etcdctl.
 //!
 //! ```text
-//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response
-//! ──printer──→ stdout
-//!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit
-//! code ```
+//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response ──printer──→ stdout
+//!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit code
+//! ```
 //!
 //! The results on stdout, the line `Error: …` on stderr and the exit code are byte for byte those
 //! of etcdctl 3.7. Scripts depend on them. Only the help texts come from clap, which makes them

@@ -145,15 +145,6 @@ fn format(matches: &ArgMatches) -> Outcome<Format> {
         .ok_or_else(|| Failure::new(exit::BAD_FEATURE, "unsupported output format"))
 }
 
-/// Rejects `--write-out` for a command that has one form of output. etcdutl's commands do not call
-/// this, because scripts rely on their ignoring the flag.
-fn require_simple_format(matches: &ArgMatches) -> Outcome {
-    match format(matches)? {
-        Format::Simple => Ok(()),
-        _ => Err(Failure::new(exit::BAD_FEATURE, "this command has only the output format simple")),
-    }
-}
-
 /// Opens the store of a stopped member, and locks its data directory.
 fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
     let paths = DataDirPaths::new(dir, None);

@@ -27,7 +27,6 @@ pub(super) fn definition() -> Command {
 }
 
 pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
-    super::require_simple_format(matches)?;
     let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
     let [data_dir] = paths.as_slice() else {
         return Err(Failure::bad_args("rebuild command needs 1 argument: a data directory"));

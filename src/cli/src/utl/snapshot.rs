@@ -95,7 +95,6 @@ pub(super) fn run_status(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u
 
 /// Gets a backup into or out of a container, whose image has neither `cat` nor `tar`.
 pub(super) fn run_copy(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
-    super::require_simple_format(matches)?;
     let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
     let from = paths[0].as_path();
     let to = paths[1].as_path();
@@ -256,7 +255,6 @@ fn salvage(
 /// Writes a backup of a stopped member. Its scratch files lie beside the backup, so that the file
 /// appears by a rename, and only when it is complete.
 pub(super) fn run_export(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
-    super::require_simple_format(matches)?;
     let target = path(matches, "export")?;
     let dir = Path::new(matches.string("data-dir"));
     let version = etcd_minor(matches.string("etcd-version"))?.map(|it| Version::new(3, it, 0));

@@ -180,9 +180,6 @@ pub(super) async fn run_user_add(shell: &Shell, matches: &ArgMatches) -> Outcome
     let [name] = names(matches, "user add command requires user name as its argument")?;
     let no_password = matches.flag("no-password");
     let from_flag = matches.string("new-user-password");
-    if no_password && !from_flag.is_empty() {
-        return Err(Failure::bad_args("--no-password and --new-user-password exclude each other"));
-    }
     let (name, password) = match name.split_once(':') {
         _ if no_password => (name, String::new()),
         _ if !from_flag.is_empty() => (name, from_flag.to_owned()),
@@ -297,12 +294,6 @@ fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)>
     let bad = |text| Err(Failure::bad_args(text));
     if end.is_none() && prefix && from_key {
         return bad("--from-key and --prefix flags are mutually exclusive");
-    }
-    if rest.len() > 1 {
-        return bad("unexpected argument after endkey");
-    }
-    if key.is_empty() && end.as_ref().is_some_and(|it| !it.is_empty()) {
-        return bad("unexpected endkey argument with an empty key");
     }
     if key.is_empty() {
         let end = if prefix || from_key { vec![0] } else { Vec::new() };

@@ -98,7 +98,7 @@ impl Backups {
 
     fn ignore(&mut self, names: &[BackupName], reason: &str) {
         if !names.is_empty() {
-            eprintln!("Note: {} backups are ignored, because {}", names.len(), printable(&reason));
+            eprintln!("Note: {} backups are ignored, because {}", names.len(), printable(reason));
         }
         self.listed.retain(|name| !names.contains(name));
     }
