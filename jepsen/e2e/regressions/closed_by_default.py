@@ -208,6 +208,11 @@ def files():
         text = Path(f"a $(b)/{name}/mainstay.yaml").read_text()
         check(f"{name} has the others' edit", "0.0.0.0:2381" in text)
 
+    Path("by hand").mkdir()
+    Path("by hand/settings.yaml").write_text("require-auth: false\n")
+    opened = setup("--dir=by hand", "m1=192.0.2.1")
+    says("a cluster that its settings open is called so", "full access", opened)
+
     before = contents()
     for flags, reason in {
         "--prefix=/a/": "exactly one",

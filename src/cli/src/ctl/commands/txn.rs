@@ -95,7 +95,8 @@ fn next_line(stdin: &mut dyn BufRead) -> Outcome<Option<Vec<u8>>> {
     let mut line = Vec::new();
     stdin.read_until(b'\n', &mut line).map_err(|error| invalid(error.to_string()))?;
     if !line.ends_with(b"\n") {
-        return Err(invalid("EOF"));
+        let detail = "A transaction has three sections, and an empty line must end each of them.";
+        return Err(Failure { detail: Some(detail.to_owned()), ..invalid("EOF") });
     }
     let line = trimmed(&line).to_vec();
     Ok(Some(line).filter(|line| !line.is_empty()))

@@ -107,7 +107,13 @@ fn start(change: &Change<'_>, name: &str, at: &Address) -> Vec<String> {
 }
 
 /// Returns how the clients on the command line connect, and which access they still lack.
-pub(super) fn access(matches: &ArgMatches, dir: &Path, old: &Cluster, new: &Cluster) -> String {
+pub(super) fn access(
+    matches: &ArgMatches,
+    dir: &Path,
+    old: &Cluster,
+    new: &Cluster,
+    files: &Files,
+) -> String {
     let setup = setup_command(dir);
     let mut lines = Vec::new();
     let mut ungranted = BTreeSet::new();
@@ -117,7 +123,7 @@ pub(super) fn access(matches: &ArgMatches, dir: &Path, old: &Cluster, new: &Clus
     for admin in values(matches, "admin").chain([ROOT.to_owned()]) {
         ungranted.remove(&admin);
     }
-    let requires_auth = new.is_born_closed || new.shared.contains_key("require-auth");
+    let requires_auth = files.values().all(|it| it.parsed.require_auth);
     for name in &ungranted {
         lines.push(format!(
             "This grants {name} nothing. To give it keys: {setup} --client {name} --prefix /{name}/"

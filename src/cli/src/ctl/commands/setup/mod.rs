@@ -116,7 +116,7 @@ pub(super) async fn run(runtime: Runtime, matches: &ArgMatches) -> Outcome<u8> {
             running.grant(&mut cluster).await?;
         }
     }
-    print(advice::access(matches, &dir, &old, &cluster).as_bytes())?;
+    print(advice::access(matches, &dir, &old, &cluster, &files).as_bytes())?;
     Ok(0)
 }
 
