@@ -38,7 +38,7 @@ soon "a list in PEM format admits the member" $'has_leader 1\n' curl -s "${clien
 cat first.pem second.pem >new.crl && mv new.crl list.crl
 soon "a second list in the file counts too" 'has_leader 0' curl -s "${clients[3]}/metrics"
 head -c 100 list.crl >cut.crl
-soon "check-config rejects a truncated list" 'cut.crl: line 1: DER that is cut off' \
+soon "check-config rejects a truncated list" 'cut.crl: line 1: a PEM block has no END line' \
     "$server" check-config --peer-crl-file cut.crl
 
 for name in root thief owner; do

@@ -78,8 +78,10 @@ class Spelling:
         while pairs and self.sometimes(0.4):
             count = self.rng.randint(1, len(pairs))
             merged, pairs = pairs[:count], Mapping(pairs[count:])
-            parts = [self.shared(Mapping(it)) for it in (merged[::2], merged[1::2])]
-            source = parts if self.sometimes(0.4) else self.shared(Mapping(merged))
+            if self.sometimes(0.4):
+                source = [self.shared(Mapping(it)) for it in (merged[::2], merged[1::2])]
+            else:
+                source = self.shared(Mapping(merged))
             pairs.insert(self.rng.randint(0, len(pairs)), ("<<", source))
         return pairs
 

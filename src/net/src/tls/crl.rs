@@ -108,3 +108,22 @@ pub(super) fn serials_of(chain: &[CertificateDer<'_>]) -> io::Result<Serials> {
 fn hex(serial: &BigUint) -> String {
     format!("{serial:x}")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_parsed_again_only_when_its_bytes_change() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let list = RevocationList::new(file.path().into());
+        let read = |text: &str| {
+            std::fs::write(file.path(), text).expect("write");
+            list.serials()
+        };
+        let first = read("revoked: 0a").expect("it is valid");
+        assert!(Arc::ptr_eq(&first, &read("revoked: 0a").expect("it is valid")));
+        assert_eq!(*read("revoked: 0b").expect("it is valid"), ["b".to_owned()].into());
+        read("revoked: 0x").expect_err("it is malformed");
+    }
+}
