@@ -1,3 +1,5 @@
+//! Tests that the reader uses every block of a file or refuses it, and never quotes its content.
+
 use proptest::prelude::*;
 
 use super::*;
