@@ -7,11 +7,8 @@ Each seed writes a random history, and rewinds a random prefix of it with --raw.
 killed at random points. With odd seeds, other clients write meanwhile.
 """
 
-import base64
 import itertools
-import json
 import os
-import pty
 import random
 import re
 import shlex
@@ -24,64 +21,11 @@ from pathlib import Path
 
 import harness
 from harness import Member, b64, check, until
+from history_commands import ask, command, compact, ctl, keys, like, revision, run, undo_command
 
-harness.server = os.environ.get("SERVER", harness.server)
 is_mainstay = "SERVER" not in os.environ
 first_seed = int(sys.argv[2]) if sys.argv[2:] else 1
 seeds = int(sys.argv[3]) if sys.argv[3:] else 12
-os.environ["PATH"] = os.path.dirname(harness.ctl) + os.pathsep + os.environ["PATH"]
-os.chdir(harness.dir)
-
-
-def command(member, *words):
-    limits = ["--command-timeout=60s", "--dial-timeout=60s"]
-    return [harness.ctl, f"--endpoints={member.url}", *limits, *map(str, words)]
-
-
-def run(words):
-    """Returns the output with the exit code on its last line."""
-    done = subprocess.run(
-        words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    )
-    return f"{done.stdout}exit {done.returncode}"
-
-
-def ctl(member, *words):
-    return run(command(member, *words))
-
-
-def like(what, pattern, text):
-    holds = re.search(pattern, text, re.S)
-    check(what, holds, "" if holds else text)
-
-
-def revision(member):
-    return int(member.post("kv/range", {"key": b64("a")})["header"]["revision"])
-
-
-def keys(member):
-    kvs = member.post("kv/range", {"key": b64("\0"), "range_end": b64("\0")}).get("kvs", [])
-    return {base64.b64decode(kv["key"]): base64.b64decode(kv.get("value", "")) for kv in kvs}
-
-
-def compact(member):
-    member.post("kv/compaction", {"revision": revision(member), "physical": True})
-
-
-def undo_command(output):
-    return shlex.split(re.findall(r"To undo this rewind, run:\n(.*)", output)[-1])
-
-
-def ask(member, words, meanwhile):
-    """Runs a command at a terminal, calls `meanwhile` at its question, and says yes."""
-    terminal, inner = pty.openpty()
-    with open("asked", "w") as out:
-        process = harness.spawn(command(member, *words), stdin=inner, stdout=out, stderr=out)
-    until(lambda: "y/N" in Path("asked").read_text() or process.poll() is not None)
-    meanwhile()
-    os.write(terminal, b"y\n")
-    code = process.wait()
-    return f"{Path('asked').read_text()}exit {code}"
 
 
 def basics():
@@ -106,7 +50,7 @@ def basics():
     like("so does history", "3 .*created.*exit 0", ctl(member, "history", "/app/deleted", backup))
     like(
         "diff compares it with the cluster",
-        "changed.*/app/changed.created.*/app/created.deleted.*/app/deleted.*exit 0",
+        "changed.*/app/changed  old → new.created.*/app/created.*deleted.*/app/deleted.*exit 0",
         ctl(member, "diff", "/app/", backup),
     )
     like(
@@ -119,6 +63,11 @@ def basics():
     like("a file has no times", "no times", ctl(member, "rewind", backup, "--at=1h ago"))
     like("nor later revisions", "revisions 1 to 6", ctl(member, "rewind", backup, "--at=7"))
     like("a typo in the prefix", "neither.*exit 1", ctl(member, "rewind", backup, "/ap/"))
+    empty = ["rewind", backup, "", "--dry-run"]
+    like("an empty prefix", "prefix is empty.*--allow-empty-prefix.*exit 1", ctl(member, *empty))
+    like(
+        "unless it is meant", "total +1 +2 +1.*exit 0", ctl(member, *empty, "--allow-empty-prefix")
+    )
     like(
         "the plan",
         r"/app/\* +1 +1 +1 +\+/app/deleted +~/app/changed +-/app/created.*total +1 +2 +1"
@@ -164,20 +113,80 @@ def basics():
     member.stop()
 
 
-def late_dependent():
-    """The objects are written by hand, because only the garbage collector would be missing."""
+def inverse():
     member = Member()
+    for key in "changed", "deleted", "same":
+        member.put(key, "good")
+    good = revision(member)
+    for key in "changed", "created", "same":
+        member.put(key, "bad")
+    ctl(member, "del", "deleted")
+    undo = undo_command(ctl(member, "rewind", f"--at={good}", "--yes"))
+    member.put("created", "newer")
+    member.put("same", "good")
+    like(
+        "an undo lists what others have written since, even with the same value",
+        r"created +somebody has written it since.*same +somebody.*Rewound 2 keys.*exit 1",
+        run(undo),
+    )
+    expected = {b"changed": b"bad", b"created": b"newer", b"same": b"good"}
+    check("and takes back the rest", keys(member) == expected, keys(member))
+    member.stop()
 
-    def put(resource, name, *owners):
-        references = [{"kind": "Set", "name": it, "uid": it} for it in owners]
-        metadata = {"name": name, "uid": name, "ownerReferences": references}
-        value = json.dumps({"apiVersion": "v1", "kind": resource, "metadata": metadata})
-        member.put(f"/registry/{resource}/n/{name}", value)
 
-    put("configmaps", "old")
-    put("sets", "new")
-    output = ask(member, ["rewind", "--at=2"], lambda: put("pods", "late", "new"))
-    like("an owner that gets a pod after the plan stays", "new: it owns objects.*exit 1", output)
+def large_values():
+    member = Member("--max-request-bytes=100000")
+    for key in "fits", "largest":
+        member.put(key, "small")
+    good = revision(member)
+    member.put("fits", "x" * 99000)
+    for size in itertools.count(100100, -1):
+        if not member.timed("kv/put", {"key": b64("largest"), "value": b64("x" * size)})[1]:
+            break
+    bad = keys(member)
+    output = ctl(member, "rewind", f"--at={good}", "--yes")
+    like("a value that no undo could write", "largest +.*too large.*Rewound 1 key.*exit 1", output)
+    run(undo_command(output))
+    check("stays, and a slightly smaller one comes back", keys(member) == bad)
+    member.stop()
+
+
+def compacted_source():
+    """The first run of each command fails at one key, which leaves it unfinished as a kill does."""
+    member = Member()
+    for verb, arguments in ("rewind", ["--at={}"]), ("undelete", ["--prefix"]):
+        for key in "ab":
+            member.put(f"/{verb}/{key}", "good")
+        words = [verb, f"/{verb}/", *(it.format(revision(member)) for it in arguments)]
+        ctl(member, "del", "--prefix", f"/{verb}/")
+        like(f"a first {verb}", "exit 1", ask(member, words, lambda v=verb: member.put(f"/{v}/b")))
+        ctl(member, "del", f"/{verb}/b")
+        member.put("later")
+        compact(member)
+        like("completes without its source", "is compacted.*exit 0", ctl(member, *words, "--yes"))
+        check("with the wanted value", keys(member)[f"/{verb}/b".encode()] == b"good")
+        like("but only once", "compacted.*exit 1", ctl(member, *words, "--yes"))
+    check("an undelete that replaces nothing leaves no file", not list(Path().glob("undelete-*")))
+    member.put("/undelete/a", "precious")
+    member.put("/undelete/a", "bad")
+    overwrite = ["undelete", "/undelete/a", f"--at={revision(member) - 1}", "--overwrite"]
+    run([*undo_command(ctl(member, *overwrite)), "--yes"])
+    check("one that overwrites has an undo", keys(member)[b"/undelete/a"] == b"bad")
+    member.stop()
+
+
+def values():
+    member = Member()
+    member.put("colour", "blue")
+    member.put("colour", "red\x1b[2J")
+    member.put("/registry/secrets/a/b", "hunter2")
+    like("history shows values", r"colour  blue\n.*colour  red\\", ctl(member, "history", "colour"))
+    like("so does diff", r"colour  blue → red\\", ctl(member, "diff", "--from=2"))
+    for words in ["history", "--prefix", ""], ["diff", "--from=1"]:
+        output = ctl(member, *words, "-w", "json")
+        like("also in JSON", re.escape(f'"value":"{b64("red\x1b[2J")}"'), output)
+        output += ctl(member, *words) + ctl(member, *words, "--decode")
+        check("but no Secret", "hunter2" not in output and b64("hunter2") not in output)
     member.stop()
 
 
@@ -191,7 +200,7 @@ def origins():
     rewind = ["rewind", "--backup=theirs.db", "--yes"]
     like(
         "another cluster with the same revisions",
-        "another cluster, because the key /a/key.*--from-other-cluster.*exit 1",
+        "another cluster: they have no member ID in common.*--from-other-cluster.*exit 1",
         ctl(member, *rewind),
     )
     undelete = ["undelete", "/a/key", "--backup=theirs.db", "--overwrite"]
@@ -211,16 +220,20 @@ def origins():
     if is_mainstay:
         restored = Member("--from-snapshot=mine.db")
         ctl(restored, "del", "/a/key")
-        output = ctl(restored, "rewind", "--backup=mine.db", "/a/", "--yes")
-        like("nor does a restored one", "Rewound 1 key.*exit 0", output)
+        rewind = ["rewind", "--backup=mine.db", "--yes"]
+        like("a restored one does", "a restore can cause.*exit 1", ctl(restored, *rewind))
+        like("unless the plan is empty", "No key needs.*exit 0", ctl(restored, *rewind, "/b/"))
         restored.stop()
     for it in member, other, empty:
         it.stop()
 
 
 def twins():
-    """Only the cluster's own history tells these two apart, because each key began equally."""
-    member, twin = Member(), Member()
+    """Only the cluster's own history tells these two apart, because they have the same flags, and
+    each key began equally."""
+    peer = f"http://127.0.0.1:{harness.free_port()}"
+    flags = [f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=a={peer}"]
+    member, twin = Member(*flags), Member(*flags)
     for it, value in (member, "mine"), (twin, "theirs"):
         it.put("schema", "1")
         it.put("address", value)
@@ -253,7 +266,11 @@ def quota():
     ctl(member, "del", "--prefix", "/large/")
     until(lambda: int(member.post("maintenance/status", {})["dbSizeInUse"]) > 8 * 10**6)
     output = ctl(member, "rewind", f"--at={before}", "--yes")
-    like("the quota is checked first", "nothing was changed.*quota of 14.*exit 1", output)
+    like(
+        "the quota is checked first",
+        "nothing was changed.*quota of 14.*snapshot save.*exit 1",
+        output,
+    )
     check("and raises no alarm", not keys(member) and ctl(member, "alarm", "list") == "exit 0")
     output = ctl(member, "rewind", f"--at={before}", "--yes", "/large/1")
     if not is_mainstay and "defragment" in output:
@@ -300,6 +317,34 @@ def directory():
     like("a revision finds its backup", "good", ctl(member, "get", "/app/key", backups, "--at=2"))
     output = ctl(member, "rewind", backups, good, "--yes")
     like("so does a time", "Using the backup of 20.*auto-a-r3-.*Rewound 2 keys.*exit 0", output)
+    member.stop()
+
+
+def distant_backups():
+    member = Member()
+    Path("distant").mkdir()
+
+    def back_up(hours_ago):
+        name = f"auto-a-r{revision(member)}-{int(time.time() - hours_ago * 3600)}-1.db"
+        ctl(member, "snapshot", "save", f"distant/{name}")
+
+    def plan(at, *flags):
+        return ctl(member, "rewind", "--backup=distant", f"--at={at}", "--dry-run", *flags)
+
+    member.put("key", "good")
+    back_up(hours_ago=11)
+    member.put("key", "bad")
+    output = plan("10m ago")
+    like("a backup far before the time", "is 10h 50m older.*--allow-other-time.*exit 1", output)
+    like("the time that it names works", "exit 0", plan(re.search(r"use --at (\S+Z)", output)[1]))
+    like("so does the flag", "exit 0", plan("10m ago", "--allow-other-time"))
+    like("and a time that is closer to the backup than to now", "exit 0", plan("6h ago"))
+    future = time.strftime("%FT%TZ", time.gmtime(time.time() + 3000))
+    like("a time in the future", "in the future.*--at 20.*exit 1", plan(future))
+    back_up(hours_ago=10)
+    back_up(hours_ago=0)
+    member.put("key", "worse")
+    like("nothing is far while the cluster was idle", "total +0 +1 +0.*exit 0", plan("10m ago"))
     member.stop()
 
 
@@ -407,7 +452,7 @@ class Trial:
         self.random.shuffle(targets)
         writer = threading.Thread(target=self.write_concurrently, args=[targets[:150]])
         writer.start()
-        words = [*command(member, "rewind", "--raw", "--yes", *source), prefix]
+        words = [*command(member, "rewind", "--raw", "--yes", *source), *filter(None, [prefix])]
         code = self.rewind(words, kills=self.random.randint(1, 4))
         self.is_over = True
         writer.join()
@@ -458,7 +503,11 @@ def properties():
 
 if not sys.argv[2:]:
     basics()
-    late_dependent()
+    inverse()
+    large_values()
+    compacted_source()
+    values()
+    distant_backups()
     origins()
     twins()
     tenant()

@@ -39,6 +39,17 @@ pub fn root_of(key: &[u8]) -> Option<&str> {
     Some(&key[..end])
 }
 
+/// Returns the common prefix of all keys of `resource`, which is a name such as `pods`.
+pub(super) fn prefix_of_resource(root: &str, resource: &str) -> String {
+    if let Some((folder, _)) = RENAMED.iter().find(|(_, name)| *name == resource) {
+        return format!("{root}{folder}");
+    }
+    match resource.split_once('.') {
+        Some((plural, group)) => format!("{root}{group}/{plural}/"),
+        None => format!("{root}{resource}/"),
+    }
+}
+
 /// Splits `[GROUP/]RESOURCE/REST` into kubectl's name for the resource, and the rest.
 fn split_resource(path: &str) -> Option<(String, &str)> {
     for (prefix, resource) in RENAMED {
@@ -78,6 +89,12 @@ impl<'a> ObjectKey<'a> {
     /// Returns `true` for a CustomResourceDefinition.
     pub fn is_definition(&self) -> bool {
         self.resource == "customresourcedefinitions.apiextensions.k8s.io"
+    }
+
+    /// Returns `true` for a custom resource, or an object of an aggregated API server.
+    pub fn is_custom(&self) -> bool {
+        let built_in = ["apiextensions.k8s.io", "apiregistration.k8s.io"];
+        self.resource.split_once('.').is_some_and(|(_, group)| !built_in.contains(&group))
     }
 
     /// Returns the namespace that contains the object. A Namespace object belongs to itself.

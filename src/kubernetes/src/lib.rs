@@ -1,23 +1,25 @@
 //! Reads the keys and values of a Kubernetes API server.
 //!
-//! A value is protobuf, JSON or CBOR, and it may be encrypted. [`decode`] gives the same tree for
-//! the first three: the JSON that `kubectl get -o json` shows, without the resource version, which
-//! is not stored. Nothing here encodes or decrypts a value.
+//! A value is protobuf, JSON or CBOR, and it may be compressed and encrypted. [`decode`] gives the
+//! same tree for all but ciphertext: the JSON that `kubectl get -o json` shows, without the resource
+//! version, which is not stored. Nothing here decrypts a value.
 //!
-//! [`undelete`] plans how deleted objects come back, and [`rewind`] how all of them go back to an
-//! earlier state. This crate does no I/O of its own.
+//! [`restore`] plans how old versions come back, and [`volumes`] protects the data meanwhile. This
+//! crate does no I/O of its own.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod budget;
 mod changes;
+mod edit;
+mod frame;
 mod key;
 mod protobuf;
 mod resources;
-pub mod rewind;
+pub mod restore;
 #[cfg(test)]
 mod tests;
-pub mod undelete;
+pub mod volumes;
 mod yaml;
 
 use std::fmt;
@@ -91,18 +93,26 @@ impl fmt::Display for Title {
 pub fn decode(value: &[u8]) -> Content {
     if let Some(rest) = value.strip_prefix(ENCRYPTED) {
         // The prefix continues with `PROVIDER:VERSION:KEY:`.
-        let parts: Vec<_> =
-            rest.splitn(4, |byte| *byte == b':').map(String::from_utf8_lossy).collect();
-        return match &parts[..] {
+        let parts = Vec::from_iter(rest.splitn(4, |byte| *byte == b':'));
+        let text = String::from_utf8_lossy;
+        return match parts[..] {
+            // With KMS v2, the prefix has only the name of the plugin, which outlives its keys.
+            [b"kms", b"v2", plugin, envelope] => match protobuf::kms_key_id(envelope) {
+                Ok(key) => Content::Encrypted(format!("kms {}, key {key}", text(plugin))),
+                Err(reason) => Content::Damaged(reason),
+            },
             [provider, _version, key, _ciphertext] => {
-                Content::Encrypted(format!("{provider}, key {key}"))
+                Content::Encrypted(format!("{}, key {}", text(provider), text(key)))
             }
             _ => Content::Damaged("the prefix of the encryption is incomplete".to_owned()),
         };
     }
 
     let budget = Budget::default();
-    let content = decode_plaintext(value, &budget);
+    let content = match frame::unpack(value, &budget) {
+        Ok(plaintext) => decode_plaintext(&plaintext, &budget),
+        Err(reason) => Content::Damaged(reason),
+    };
     match budget.check() {
         Err(limit) if is_probable(&[], value) || has_api_version(value) => Content::TooLarge(limit),
         _ => content,
@@ -174,7 +184,8 @@ fn has_object_fields(tree: &Value) -> bool {
 /// Tells whether a key and its value look like those of Kubernetes. Unlike [`decode`], it reads
 /// only the first bytes.
 pub fn is_probable(key: &[u8], value: &[u8]) -> bool {
-    let starts: [&[u8]; 5] = [ENCRYPTED, PROTOBUF, CBOR, b"{\"apiVersion\":", b"{\"kind\":"];
+    let starts: [&[u8]; 6] =
+        [ENCRYPTED, PROTOBUF, CBOR, frame::MAGIC, b"{\"apiVersion\":", b"{\"kind\":"];
     key.starts_with(DEFAULT_ROOT.as_bytes()) || starts.iter().any(|start| value.starts_with(start))
 }
 

@@ -141,6 +141,11 @@ pub(super) fn decode(envelope: &[u8], budget: &Budget) -> Result<Value, String> 
     Ok(tree.into())
 }
 
+/// Returns the `keyID` of an `EncryptedObject`, in which KMS v2 wraps its ciphertext.
+pub(super) fn kms_key_id(envelope: &[u8]) -> Result<String, String> {
+    Ok(Fields::read(envelope)?.text(2))
+}
+
 /// Decodes `bytes` as the message type `name`, and adds its fields to `tree`.
 fn message(
     name: &str,

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::*;
 
 /// Encodes fields that have a length.
-fn message(fields: &[(u32, &[u8])]) -> Vec<u8> {
+pub(crate) fn message(fields: &[(u32, &[u8])]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (number, value) in fields {
         encode_key(*number, WireType::LengthDelimited, &mut bytes);
@@ -17,7 +17,7 @@ fn message(fields: &[(u32, &[u8])]) -> Vec<u8> {
     bytes
 }
 
-fn stored(api_version: &str, kind: &str, object: &[u8]) -> Vec<u8> {
+pub(crate) fn stored(api_version: &str, kind: &str, object: &[u8]) -> Vec<u8> {
     let type_meta = message(&[(1, api_version.as_bytes()), (2, kind.as_bytes())]);
     [PROTOBUF, &message(&[(1, &type_meta), (2, object)])].concat()
 }
@@ -109,7 +109,7 @@ fn damaged_values_cause_no_panic() {
 
 #[test]
 fn other_values_are_recognised() {
-    assert!(matches!(decode(b"k8s:enc:kms:v2:vault:\xff:"), Content::Encrypted(how)
+    assert!(matches!(decode(b"k8s:enc:kms:v1:vault:\xff:"), Content::Encrypted(how)
             if how == "kms, key vault"));
     assert!(matches!(decode(br#"{"kind": "apple"}"#), Content::Other));
     let cbor =
@@ -249,6 +249,45 @@ fn a_plan_keeps_little_of_a_custom_resource() {
     let spec = format!(r#"{{"replicas":3,"ports":{}}}"#, fields(1000, "[]"));
     let value = custom_resource(&spec).into();
     let entry =
-        undelete::Entry::new(mainstay_proto::mvccpb::KeyValue { value, ..Default::default() });
-    assert_eq!(entry.content.object().unwrap().tree["spec"], json!({"replicas": 3}));
+        restore::Entry::object(mainstay_proto::mvccpb::KeyValue { value, ..Default::default() });
+    assert_eq!(entry.content.object().unwrap().tree["spec"], Value::Null);
+}
+
+/// Makes a frame of KEP-6264, whose body claims to have `length` bytes.
+pub(crate) fn compressed(value: &[u8], length: usize) -> Vec<u8> {
+    let mut body = Vec::new();
+    encode_varint(length as u64, &mut body);
+    let mut deflate = flate2::write::DeflateEncoder::new(body, flate2::Compression::fast());
+    std::io::Write::write_all(&mut deflate, value).unwrap();
+    framed(1, &deflate.finish().unwrap())
+}
+
+fn framed(algorithm: u8, body: &[u8]) -> Vec<u8> {
+    let head = [frame::MAGIC, &[algorithm]].concat();
+    let checksum = crc32c::crc32c(&[&head, body].concat());
+    [&head, &checksum.to_le_bytes()[..], body].concat()
+}
+
+#[test]
+fn a_compressed_object_is_the_same_object_unless_its_frame_is_wrong() {
+    let plain = secret();
+    let whole = compressed(&plain, plain.len());
+    for value in [&whole, &framed(0, &plain)] {
+        assert_eq!(object(value).tree, object(&plain).tree);
+    }
+    let mut flipped = whole.clone();
+    *flipped.last_mut().unwrap() ^= 1;
+    let cut = (frame::MAGIC.len()..whole.len()).map(|at| whole[..at].to_vec());
+    let lengths = [0, plain.len() - 1, plain.len() + 1].map(|length| compressed(&plain, length));
+    for value in cut.chain(lengths).chain([flipped, framed(2, &plain)]) {
+        assert!(matches!(decode(&value), Content::Damaged(_)), "{value:?}");
+    }
+    assert!(matches!(decode(&compressed(&plain, usize::MAX)), Content::TooLarge(_)));
+}
+
+#[test]
+fn the_key_of_kms_v2_is_the_one_in_its_envelope() {
+    let envelope = message(&[(1, b"a:b"), (2, b"key/7"), (3, b"seed")]);
+    let content = decode(&[b"k8s:enc:kms:v2:vault:", &envelope[..]].concat());
+    assert!(matches!(&content, Content::Encrypted(how) if how == "kms vault, key key/7"));
 }

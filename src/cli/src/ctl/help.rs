@@ -5,7 +5,7 @@ use clap::Command;
 /// The headings of the overview, each with its commands.
 const GROUPS: [(&str, &str); 8] = [
     ("Keys", "get put del txn watch lease lock elect"),
-    ("History", "history diff undelete rewind du"),
+    ("History", "history diff undelete rewind unprotect-volumes du"),
     ("Health", "doctor recover top endpoint alarm check"),
     ("Cluster", "setup member move-leader upgrade downgrade compaction defrag reconcile"),
     ("Backup", "snapshot archive make-mirror"),
@@ -32,7 +32,7 @@ const EXAMPLES: [&str; 26] = [
     "lock nightly ./job",
     "diff -n shop --from 1752 --decode",
     "undelete deploy/web -n shop --dry-run",
-    "rewind --backup backup.db --dry-run",
+    "rewind /app/ --backup backup.db --dry-run",
     "rewind -n shop --backup /var/lib/mainstay.backups --at 2026-01-31T03:00:00Z",
     "du --by namespace",
     "endpoint status --cluster -w table",

@@ -22,7 +22,7 @@ use mainstay_runtime::timeout;
 use mainstay_types::NodeId;
 
 use super::backups::Backups;
-use super::{Gap, peer_ports, quoted, revocations, variable};
+use super::{Gap, peer_ports, quoted, revocations, variable, volumes};
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::commands::switch::status_beside;
 use crate::ctl::consistency::{Comparison, compare};
@@ -66,6 +66,8 @@ pub(super) struct Facts {
     pub own: Vec<(&'static str, Validity)>,
     /// The paths of this client's TLS files, by flag: `cert`, `key` or `cacert`.
     pub own_files: BTreeMap<&'static str, PathBuf>,
+    /// The number of volumes that a rewind still protects. `None` if no member was asked.
+    pub protected_volumes: Option<Result<usize, Gap>>,
     /// What was found at `--backups`.
     pub backups: Option<Backups>,
     pub backup_age_max: Duration,
@@ -141,12 +143,20 @@ impl Facts {
             shown,
             own,
             own_files: own_files(globals),
+            protected_volumes: None,
             backups: None,
             backup_age_max: duration("max-backup-age"),
             election_timeout: duration("election-timeout"),
             access_flags: access_flags(matches),
             supervisor,
         };
+        let reader =
+            facts.sound_voter().filter(|it| !facts.failed_reads.contains_key(&it.member.id));
+        if let Some(client) = reader.and_then(|seen| prober.client(&seen.endpoint))
+            && !skipped.contains(&"volumes")
+        {
+            facts.protected_volumes = Some(volumes::count(shell, client).await);
+        }
         if let Some(place) = matches.get_one::<String>("backups")
             && !skipped.contains(&"backup")
         {

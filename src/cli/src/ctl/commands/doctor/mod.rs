@@ -31,6 +31,7 @@ mod runbook;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -49,7 +50,7 @@ use crate::ctl::{Shell, print};
 type RunCheck = fn(&Facts, &mut Check) -> Result<(), Gap>;
 
 /// All checks with their names, ordered so that the report lists causes before their effects.
-const CHECKS: [(&str, RunCheck); 15] = [
+const CHECKS: [(&str, RunCheck); 16] = [
     ("certificates", machines::certificates),
     ("clocks", machines::clocks),
     ("disk", machines::disk),
@@ -64,6 +65,7 @@ const CHECKS: [(&str, RunCheck); 15] = [
     ("consistency", data::consistency),
     ("alarms", data::alarms),
     ("quota", data::quota),
+    ("volumes", volumes::check),
     ("backup", backups::check),
 ];
 

@@ -50,6 +50,7 @@ runbooks! {
     TWO_HISTORIES = "split-cluster.md#two-histories",
     UPGRADE = "setup.md#an-upgrade-is-not-finalized",
     VERSIONS = "setup.md#the-versions-differ",
+    VOLUMES = "setup.md#volumes-are-still-protected",
 }
 
 impl fmt::Display for Runbook {

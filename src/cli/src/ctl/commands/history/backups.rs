@@ -123,6 +123,19 @@ impl Backups {
         self.listed.iter().map(line).collect()
     }
 
+    /// Returns the earliest time that chooses the same backup as `time_ms`, if there is one.
+    pub(crate) fn exact_time(&self, time_ms: u64) -> Option<u64> {
+        choose(&self.listed, RestorePoint::Time(time_ms)).map(latest_ms)
+    }
+
+    /// Returns `true` if the backups before and after `time_ms` have the same revision, so that the
+    /// cluster had exactly their keys then.
+    pub(crate) fn was_idle_at(&self, time_ms: u64) -> bool {
+        let before = choose(&self.listed, RestorePoint::Time(time_ms));
+        let after = self.listed.iter().find(|name| millis(name.time) >= time_ms);
+        before.zip(after).is_some_and(|(before, after)| before.revision == after.revision)
+    }
+
     /// Returns the verified backup that has `point`. For a time, that is the last one before it.
     pub(crate) fn at(&self, point: RestorePoint) -> Outcome<Arc<Backup>> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -229,15 +242,17 @@ fn member_ids(image: &Image) -> Result<BTreeSet<u64>, FileError> {
 fn choose(listed: &[BackupName], point: RestorePoint) -> Option<&BackupName> {
     match point {
         RestorePoint::Latest => listed.last(),
-        RestorePoint::Time(wanted) => {
-            // The time in a name is rounded down.
-            listed.iter().rfind(|name| millis(name.time + Duration::from_secs(1)) <= wanted)
-        }
+        RestorePoint::Time(wanted) => listed.iter().rfind(|name| latest_ms(name) <= wanted),
         // If two histories have the revision, take the later one.
         RestorePoint::Revision(wanted) => {
             listed.iter().rev().filter(|name| name.revision >= wanted).min_by_key(|it| it.revision)
         }
     }
+}
+
+/// Returns the time by which the backup was begun. The time in its name is rounded down.
+fn latest_ms(name: &BackupName) -> u64 {
+    millis(name.time + Duration::from_secs(1))
 }
 
 fn time_of(name: &BackupName) -> String {

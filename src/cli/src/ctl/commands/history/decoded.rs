@@ -4,7 +4,7 @@
 use clap::{ArgMatches, Command};
 use mainstay_kubernetes::{
     Author, Content, FieldChange, Object, ObjectKey, Title, TooLarge, author, decode,
-    field_changes, yaml,
+    field_changes, is_probable, yaml,
 };
 use mainstay_metrics::stats::units::UNKNOWN;
 use mainstay_proto::mvccpb::KeyValue;
@@ -104,10 +104,7 @@ impl Decoder {
                 yaml(&tree)
             }
             // A Secret that cannot be decoded must not be shown as text.
-            Content::Other
-                if self.shows_secrets
-                    || ObjectKey::parse(&kv.key).is_none_or(|it| it.resource != "secrets") =>
-            {
+            Content::Other if self.shows_secrets || !is_key_of_secret(&kv.key) => {
                 yaml(&String::from_utf8_lossy(&kv.value).into())
             }
             _ => Ok(String::new()),
@@ -120,6 +117,7 @@ impl Decoder {
     /// Describes how `key` changed from the value `old` to `new`. `None` means that the key did not
     /// exist, or, for `old`, that its value is unknown.
     pub(super) fn step(self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> Step {
+        let plain = plain_change(key, old, new);
         let old = old.map(decode);
         let new = new.map(decode);
         let latest = new.as_ref().or(old.as_ref()).unwrap_or(&Content::Other);
@@ -135,7 +133,7 @@ impl Decoder {
             (Some(Content::TooLarge(limit)), Some(_)) | (_, Some(Content::TooLarge(limit))) => {
                 Err(*limit)
             }
-            _ => Ok(Vec::new()),
+            _ => Ok(Vec::from_iter(plain)),
         };
         let remark = match fields {
             Err(limit) => Some(refusal(limit)),
@@ -150,6 +148,32 @@ impl Decoder {
             fields: fields.unwrap_or_default(),
         }
     }
+}
+
+/// Returns `true` if a value may be shown without `--decode`, because it is not one of Kubernetes.
+pub(super) fn is_plain(key: &[u8], value: &[u8]) -> bool {
+    !is_probable(&[], value) && !is_key_of_secret(key)
+}
+
+fn is_key_of_secret(key: &[u8]) -> bool {
+    ObjectKey::parse(key).is_some_and(|key| key.resource == "secrets")
+}
+
+/// Presents the change of a plain key as that of one field.
+fn plain_change(key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> Option<FieldChange> {
+    let mut values = old.iter().chain(&new).peekable();
+    if values.peek().is_none() || !values.all(|value| is_plain(key, value)) {
+        return None;
+    }
+    let text = |value| Value::from(String::from_utf8_lossy(value));
+    Some(FieldChange { field: "value".to_owned(), old: old.map(text), new: new.map(text) })
+}
+
+/// Formats the values of a plain key for the end of a line, and any other ones as nothing.
+pub(super) fn plain_values(key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
+    let Some(change) = plain_change(key, old, new) else { return String::new() };
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    printable(&format!("  {}", sides(&change, text)))
 }
 
 fn encoding(content: &Content) -> String {
@@ -217,16 +241,25 @@ impl Step {
 }
 
 /// Formats a field as added (`+`), removed (`-`) or changed (`~`).
-fn field_line(FieldChange { field, old, new }: &FieldChange) -> String {
-    match (old.as_ref().map(value_text), new.as_ref().map(value_text)) {
+fn field_line(change: &FieldChange) -> String {
+    let mark = match change {
+        FieldChange { new: None, .. } => '-',
+        FieldChange { old: None, .. } => '+',
+        _ => '~',
+    };
+    format!("{mark} {}: {}", change.field, sides(change, value_text))
+}
+
+/// Formats the old and the new value of a field, or the only one that it has.
+fn sides(FieldChange { old, new, .. }: &FieldChange, text: fn(&Value) -> String) -> String {
+    match (old.as_ref().map(text), new.as_ref().map(text)) {
         (Some(old), Some(new)) => {
             // Long values are shown from a little before their first difference.
             let common = old.chars().zip(new.chars()).take_while(|(a, b)| a == b).count();
             let skipped = if common > VALUE_CHARS_MAX / 2 { common - CONTEXT_CHARS } else { 0 };
-            format!("~ {field}: {} → {}", excerpt(&old, skipped), excerpt(&new, skipped))
+            format!("{} → {}", excerpt(&old, skipped), excerpt(&new, skipped))
         }
-        (None, Some(new)) => format!("+ {field}: {}", excerpt(&new, 0)),
-        (old, None) => format!("- {field}: {}", excerpt(old.as_deref().unwrap_or(UNKNOWN), 0)),
+        (old, new) => excerpt(old.or(new).as_deref().unwrap_or(UNKNOWN), 0),
     }
 }
 

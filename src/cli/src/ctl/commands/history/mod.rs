@@ -1,28 +1,25 @@
-//! `history`, `diff`, `get --at`, `du`, `undelete` and `rewind`: find out what has happened to
-//! keys, and put them back.
+//! `history`, `diff`, `get --at`, `du`, `undelete`, `rewind` and `unprotect-volumes`: find out what
+//! has happened to keys, and put them back.
 
 mod backups;
 mod decoded;
 mod du;
 mod named;
-mod origin;
 mod output;
+mod restore;
 mod rewind;
 mod source;
 mod spill;
 mod state;
-mod table;
-mod target;
 mod undelete;
 mod undo;
-mod writer;
 
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint, date};
+use mainstay_client::Client;
 use mainstay_command::KeyRange;
-use mainstay_kubernetes::rewind::Versions;
 use mainstay_metrics::stats::units::UNKNOWN;
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -30,18 +27,20 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
-use self::decoded::Step;
 pub(super) use self::decoded::{Decoder, with_decoding};
+use self::decoded::{Step, is_plain, plain_values};
 pub(super) use self::du::{definition as du, run as run_du};
 pub(super) use self::named::object_key;
 use self::output::{Item, print_items};
+pub(super) use self::restore::{run_unprotect, unprotect};
 pub(super) use self::rewind::{definition as rewind, run as run_rewind};
 use self::source::{Selection, Source};
-use self::state::{Compare, compare};
+use self::spill::{Values, scratch_failed};
+use self::state::{Compare, Versions, compare};
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
 use super::lossy;
 use crate::ctl::archives::{RESTORE_POINT_HELP, restore_point_of};
-use crate::ctl::cli::{arguments, command, switch, text};
+use crate::ctl::cli::{arguments, command, list, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
@@ -63,7 +62,7 @@ fn sources() -> [Arg; 3] {
 }
 
 pub(super) fn namespace() -> Arg {
-    text("namespace", "only this namespace of Kubernetes and its objects").short('n')
+    list("namespace", "only these namespaces of Kubernetes and their objects").short('n')
 }
 
 /// Adds the flags that choose a restore point and its source.
@@ -72,7 +71,7 @@ pub(super) fn with_restore_point(command: Command) -> Command {
 }
 
 pub(super) fn history() -> Command {
-    with_decoding(command("history", "Lists the revisions of a key with time, size and lease"))
+    with_decoding(command("history", "Lists the revisions of a key with time, lease and value"))
         .arg(arguments("key or TYPE/NAME"))
         .arg(switch("prefix", "list the changes of all keys with this prefix"))
         .arg(namespace())
@@ -93,6 +92,17 @@ pub(super) fn diff() -> Command {
     .arg(text("from", RESTORE_POINT_HELP))
     .arg(text("to", "the second time (default: the latest, or with --backup, the cluster's state)"))
     .args(sources())
+}
+
+/// Calls `each` for every key with this `prefix`, which it reads in pages.
+pub(super) async fn each_key(
+    shell: &Shell,
+    client: &Client,
+    prefix: &str,
+    each: impl FnMut(KeyValue),
+) -> Outcome {
+    let selection = Selection::prefix(prefix.as_bytes());
+    source::server_values(shell, client, &selection, 0, each).await.map(drop)
 }
 
 fn shown(key: &[u8]) -> String {
@@ -127,7 +137,8 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
     lines.sort_by_key(|line| line.revision);
 
     if wants_json {
-        print_items(lines.into_iter().map(|line| line.rest), /* is_json */ true)
+        let values = history.plain_values.finish().map_err(scratch_failed)?;
+        print_items(lines.into_iter().map(|line| line.with_value(&values)), /* is_json */ true)
     } else {
         print_table(lines, decoder.is_some())
     }
@@ -142,6 +153,8 @@ struct History {
     /// With `--decode`, each key's previous value, to compare the next one with.
     values: BTreeMap<Vec<u8>, Vec<u8>>,
     lines: Vec<Line>,
+    /// For JSON, the whole values of plain keys, which may not fit into the memory.
+    plain_values: Values,
     /// With `--decode`, the size of `lines`. Beyond [`DECODED_BYTES_MAX`], they are incomplete.
     decoded_bytes: usize,
 }
@@ -165,7 +178,11 @@ impl History {
             return;
         }
         let step = self.decoder.map(|decoder| decoder.step(&change.key, old.as_deref(), new));
-        let line = Event { change, step }.line(self.wants_json);
+        let mut line = Event { change, value: new, step }.line(self.wants_json);
+        if self.wants_json && new.is_some_and(|value| is_plain(&kv.key, value)) {
+            line.value = Some(self.plain_values.len());
+            self.plain_values.push(kv);
+        }
         if self.decoder.is_some() {
             self.decoded_bytes += line.time.len() + line.rest.text.len();
         }
@@ -179,22 +196,36 @@ struct Line {
     time: String,
     /// The columns after the time, or the whole event in JSON.
     rest: Item,
+    /// The index in [`History::plain_values`] of the value that the JSON still lacks.
+    value: Option<usize>,
+}
+
+impl Line {
+    fn with_value(mut self, values: &[KeyValue]) -> Item {
+        if let Some(at) = self.value {
+            let end = self.rest.text.len() - "}".len();
+            self.rest.text.insert_str(end, &format!(r#","value":"{}""#, base64(&values[at].value)));
+        }
+        self.rest
+    }
 }
 
 /// One change in `history`.
-struct Event {
+struct Event<'a> {
     change: Change,
+    /// `None` for a deletion.
+    value: Option<&'a [u8]>,
     /// `None` without `--decode`.
     step: Option<Step>,
 }
 
-impl Event {
+impl Event<'_> {
     fn line(self, wants_json: bool) -> Line {
         let revision = self.change.revision;
         let time = printable(&self.time());
         let is_refusal = self.step.as_ref().is_some_and(|step| step.is_refusal);
         let text = if wants_json { self.json().to_string() } else { self.columns() };
-        Line { revision, time, rest: Item { text, is_refusal } }
+        Line { revision, time, rest: Item { text, is_refusal }, value: None }
     }
 
     fn kind(&self) -> &'static str {
@@ -228,7 +259,7 @@ impl Event {
         }
         let size = if *version > 0 { size(*value_bytes as u64) } else { UNKNOWN.to_owned() };
         let lease = if *lease != 0 { format!("{lease:016x}") } else { UNKNOWN.to_owned() };
-        key_columns([kind, &size, &lease, &shown(key)])
+        key_columns([kind, &size, &lease, &(shown(key) + &plain_values(key, None, self.value))])
     }
 
     fn json(self) -> Value {
@@ -260,10 +291,10 @@ fn print_table(lines: Vec<Line>, is_decoded: bool) -> Outcome {
         let widest = lines.iter().map(|line| line.time.len()).fold("TIME".len(), usize::max);
         (widest.min(TIME_CHARS_MAX), "CHANGE    OBJECT\n".to_owned())
     } else {
-        (TIME_CHARS_MAX, key_columns(["CHANGE", "SIZE", "LEASE", "KEY"]))
+        (TIME_CHARS_MAX, key_columns(["CHANGE", "SIZE", "LEASE", "KEY  VALUE"]))
     };
     print(format!("  REVISION  {:width$}  {heading}", "TIME").as_bytes())?;
-    let rows = lines.into_iter().map(|Line { revision, time, rest }| Item {
+    let rows = lines.into_iter().map(|Line { revision, time, rest, .. }| Item {
         text: format!("{revision:>10}  {time:width$}  {}", rest.text),
         ..rest
     });
@@ -338,8 +369,13 @@ impl Difference {
 
     fn json(&self, step: Option<Step>) -> Value {
         let Versions { key, old, new } = &self.0;
-        let facts =
-            |kv: &KeyValue| json!({"mod_revision": kv.mod_revision, "value_bytes": kv.value.len()});
+        let facts = |kv: &KeyValue| {
+            let mut facts = json!({"mod_revision": kv.mod_revision, "value_bytes": kv.value.len()});
+            if is_plain(key, &kv.value) {
+                facts["value"] = base64(&kv.value).into();
+            }
+            facts
+        };
         let entry = json!({
             "change": self.kind(),
             "key": base64(key),
@@ -362,7 +398,9 @@ impl Difference {
             Some(kv) => size(kv.value.len() as u64),
             None => UNKNOWN.to_owned(),
         };
-        format!("{kind}  {:>7} → {:7}  {}\n", size_of(old), size_of(new), shown(key))
+        let [old_value, new_value] = [old, new].map(|it| it.as_ref().map(|kv| &kv.value[..]));
+        let values = plain_values(key, old_value, new_value);
+        format!("{kind}  {:>7} → {:7}  {}{values}\n", size_of(old), size_of(new), shown(key))
     }
 }
 

@@ -6,38 +6,57 @@ use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, DEFINITIONS, Resource, decode};
 use mainstay_proto::mvccpb::KeyValue;
 
-use super::source::{Selection, Source};
+use super::source::{Selection, Source, namespaces_of};
+use super::state::State;
 use crate::ctl::Shell;
 use crate::ctl::cli::Args;
-use crate::ctl::commands::lossy;
-use crate::ctl::failure::{Outcome, failed};
+use crate::ctl::failure::{Failure, Outcome, failed};
 
 /// If the command's argument names a Kubernetes object as `TYPE/NAME`, returns that object's key.
 /// Returns `None` if the argument is an ordinary key.
-///
-/// An ordinary key can have the same form. Without `--namespace`, the argument therefore names an
-/// object only if the store belongs to Kubernetes, the type is known, and no key begins with
-/// `TYPE/`.
 pub(in crate::ctl) async fn object_key(
     shell: &Shell,
     matches: &ArgMatches,
 ) -> Outcome<Option<String>> {
-    let namespace = matches.get_one::<String>("namespace");
-    let is_set = |flag| matches!(matches.try_get_one(flag), Ok(Some(&true)));
-    // Join with "//", so that several arguments can never match `TYPE/NAME`.
-    let argument = lossy(&matches.arguments().join(&b"//"[..]));
-    let [kind, name] = argument.split('/').collect::<Vec<_>>()[..] else { return Ok(None) };
-    if kind.is_empty() || name.is_empty() || ["prefix", "from-key", "raw"].into_iter().any(is_set) {
+    let [word] = &matches.arguments()[..] else { return Ok(None) };
+    if split(matches, word).is_none() {
         return Ok(None);
     }
-
     let source = Source::open(shell, matches).await?;
-    if namespace.is_none() && is_ordinary_key(shell, &source, kind).await? {
+    match source.state(shell, &default_namespace(), RestorePoint::Latest).await {
+        Ok(state) => resolve(shell, matches, &[&state], word).await,
+        // A user who may read only some keys is not working with Kubernetes.
+        Err(_) if !matches.contains_id("namespace") => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Splits `word` into a type and a name, if it has that form and no flag makes it a key.
+pub(super) fn split<'w>(matches: &ArgMatches, word: &'w [u8]) -> Option<(&'w str, &'w str)> {
+    let is_set = |flag| matches!(matches.try_get_one(flag), Ok(Some(&true)));
+    let (kind, name) = std::str::from_utf8(word).ok()?.split_once('/')?;
+    let is_key = ["prefix", "from-key", "raw"].into_iter().any(is_set);
+    (!is_key && !kind.is_empty() && !name.is_empty() && !name.contains('/')).then_some((kind, name))
+}
+
+/// Returns the key of the object that `word` names, or `None` if it is an ordinary key. Any of
+/// `states` may define a custom type.
+///
+/// An ordinary key can have the same form. Without `--namespace`, `word` therefore names an object
+/// only if the first state belongs to Kubernetes, the type is known, and no key begins with `TYPE/`.
+pub(super) async fn resolve(
+    shell: &Shell,
+    matches: &ArgMatches,
+    states: &[&State],
+    word: &[u8],
+) -> Outcome<Option<String>> {
+    let Some((kind, name)) = split(matches, word) else { return Ok(None) };
+    let namespace = only_namespace(matches)?;
+    if namespace.is_none() && is_ordinary_key(shell, states, kind).await? {
         return Ok(None);
     }
-    let found = resources_named(shell, &source, kind).await?;
-    match &found[..] {
-        [resource] => Ok(Some(resource.key(namespace.map_or("default", String::as_str), name))),
+    match &resources_named(shell, states, kind).await?[..] {
+        [resource] => Ok(Some(resource.key(namespace.as_deref().unwrap_or("default"), name))),
         [] if namespace.is_none() => Ok(None),
         [] => {
             Err(failed(format!("there is no resource type {kind:?}. `du` lists the stored ones")))
@@ -48,31 +67,50 @@ pub(in crate::ctl) async fn object_key(
     }
 }
 
+/// Returns the value of `--namespace`. Fails if there are several.
+pub(super) fn only_namespace(matches: &ArgMatches) -> Outcome<Option<String>> {
+    let mut namespaces = namespaces_of(matches)?;
+    if namespaces.len() > 1 {
+        return Err(Failure::bad_args("this needs a single --namespace"));
+    }
+    Ok(namespaces.pop_first())
+}
+
+fn default_namespace() -> Selection {
+    Selection::one(format!("{DEFAULT_ROOT}namespaces/default"))
+}
+
 /// Returns `true` if the store has no `default` namespace, or has keys under `KIND/`.
-async fn is_ordinary_key(shell: &Shell, source: &Source, kind: &str) -> Outcome<bool> {
-    // Treat a failed read of the namespace as "not found": a user who may read only some keys is
-    // not working with Kubernetes.
-    let default_namespace = one(format!("{DEFAULT_ROOT}namespaces/default"));
-    if latest(shell, source, &default_namespace).await.unwrap_or_default().is_empty() {
+async fn is_ordinary_key(shell: &Shell, states: &[&State], kind: &str) -> Outcome<bool> {
+    if states[0].keys(shell, &default_namespace()).await.unwrap_or_default().is_empty() {
         return Ok(true);
     }
     let below_kind = Selection::prefix(format!("{kind}/").as_bytes());
-    Ok(!latest(shell, source, &below_kind).await?.is_empty())
+    for state in states {
+        if !state.keys(shell, &below_kind).await?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
-/// Returns the built-in resource that is called `kind`, or else all such custom resources.
-async fn resources_named(shell: &Shell, source: &Source, kind: &str) -> Outcome<Vec<Resource>> {
+/// Returns the built-in resource that is called `kind`, or else all such custom resources of the
+/// first state that has one.
+async fn resources_named(shell: &Shell, states: &[&State], kind: &str) -> Outcome<Vec<Resource>> {
     if let Some(resource) = Resource::built_in(&kind.to_lowercase()) {
         return Ok(vec![resource]);
     }
     let definitions = Selection::prefix(format!("{DEFAULT_ROOT}{DEFINITIONS}/").as_bytes());
     let defined_by =
         |kv: &KeyValue| Resource::custom(kind, &decode(&kv.value).object()?.tree["spec"]);
-    Ok(latest(shell, source, &definitions).await?.iter().filter_map(defined_by).collect())
-}
-
-async fn latest(shell: &Shell, source: &Source, selection: &Selection) -> Outcome<Vec<KeyValue>> {
-    Ok(source.keys(shell, selection, RestorePoint::Latest).await?.kvs)
+    for state in states {
+        let kvs = state.keys(shell, &definitions).await?;
+        let found = Vec::from_iter(kvs.iter().filter_map(defined_by));
+        if !found.is_empty() {
+            return Ok(found);
+        }
+    }
+    Ok(Vec::new())
 }
 
 /// Selects the Kubernetes object that the argument names as `TYPE/NAME`. For any other argument,
@@ -83,22 +121,18 @@ pub(super) async fn select(
     plain: fn(&ArgMatches) -> Outcome<Selection>,
 ) -> Outcome<Selection> {
     let plain = plain(matches)?;
-    Ok(object_key(shell, matches).await?.map_or(plain, one))
-}
-
-fn one(key: String) -> Selection {
-    Selection::all_of(KeyRange::One(key.into()))
+    Ok(object_key(shell, matches).await?.map_or(plain, Selection::one))
 }
 
 /// Fails if the selected key or namespace does not exist. Called after a search found nothing,
 /// because an empty result would hide a typo.
 pub(super) async fn check_exists(shell: &Shell, source: &Source, selection: &Selection) -> Outcome {
-    let what = match (&selection.range, &selection.namespace) {
+    let what = match (&selection.range, selection.namespaces.first()) {
         (KeyRange::One(key), _) => format!("the key {} is not", super::shown(key)),
         (_, Some(namespace)) => format!("no such objects of the namespace {namespace} are"),
         _ => return Ok(()),
     };
-    if latest(shell, source, selection).await?.is_empty() {
+    if source.keys(shell, selection, RestorePoint::Latest).await?.kvs.is_empty() {
         return Err(failed(format!("{what} in the store, or in the history that was searched")));
     }
     Ok(())

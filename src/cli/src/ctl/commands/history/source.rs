@@ -5,6 +5,7 @@
 //! Since the archiver may have died, a command whose result depends on the end of an archive first
 //! calls [`Source::check_end`].
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -62,13 +63,37 @@ const OLDER_SOURCES: &str = "For older states, add --backup=PATH or --archive=UR
 /// The keys that a command looks at.
 pub(super) struct Selection {
     pub range: KeyRange,
-    /// If set, narrows `range` to this Kubernetes Namespace object and the objects in it.
-    pub namespace: Option<String>,
+    /// Unless it is empty, narrows `range` to these Namespace objects and the objects in them.
+    pub namespaces: BTreeSet<String>,
+}
+
+/// Returns the values of `--namespace`.
+pub(super) fn namespaces_of(matches: &ArgMatches) -> Outcome<BTreeSet<String>> {
+    let names = matches.get_many::<String>("namespace").unwrap_or_default();
+    let names: BTreeSet<String> = names.cloned().collect();
+    if names.iter().any(|name| name.is_empty() || name.contains(['/', ' '])) {
+        return Err(Failure::bad_args("--namespace needs the name of a namespace"));
+    }
+    Ok(names)
 }
 
 impl Selection {
     pub(crate) fn all_of(range: KeyRange) -> Self {
-        Self { range, namespace: None }
+        Self { range, namespaces: BTreeSet::new() }
+    }
+
+    pub(crate) fn one(key: impl Into<Bytes>) -> Self {
+        Self::all_of(KeyRange::One(key.into()))
+    }
+
+    /// Splits the selection into one for each of its namespaces.
+    pub(crate) fn parts(&self) -> Vec<Self> {
+        if self.namespaces.is_empty() {
+            return vec![Self::all_of(self.range.clone())];
+        }
+        let part =
+            |name: &String| Self { range: self.range.clone(), namespaces: [name.clone()].into() };
+        self.namespaces.iter().map(part).collect()
     }
 
     pub(crate) fn prefix(prefix: &[u8]) -> Self {
@@ -85,26 +110,23 @@ impl Selection {
 
     /// Selects the Namespace object with this key, and the objects in it.
     pub(crate) fn namespace_at(key: &ObjectKey<'_>) -> Self {
-        Self { namespace: Some(key.name.to_owned()), ..Self::prefix(key.root.as_bytes()) }
+        Self { namespaces: [key.name.to_owned()].into(), ..Self::prefix(key.root.as_bytes()) }
     }
 
     /// Builds a selection from `--namespace` and the optional argument, which is a key prefix.
     pub(crate) fn of_prefix(matches: &ArgMatches) -> Outcome<Self> {
-        let namespace = matches.get_one::<String>("namespace").cloned();
-        if namespace.as_ref().is_some_and(|it| it.is_empty() || it.contains('/')) {
-            return Err(Failure::bad_args("--namespace needs the name of a namespace"));
-        }
+        let namespaces = namespaces_of(matches)?;
         match matches.arguments().as_slice() {
-            [] if namespace.is_some() => {
-                Ok(Self { namespace, ..Self::prefix(DEFAULT_ROOT.as_bytes()) })
+            [] if !namespaces.is_empty() => {
+                Ok(Self { namespaces, ..Self::prefix(DEFAULT_ROOT.as_bytes()) })
             }
             [] => Ok(Self::prefix(&[])),
             // The argument is the API server's `--etcd-prefix`, such as `/registry`. Append the
             // trailing slash that it lacks.
-            [root] if namespace.is_some() && root_of(root).is_none() => {
-                Ok(Self { namespace, ..Self::prefix(&[&root[..], b"/"].concat()) })
+            [root] if !namespaces.is_empty() && root_of(root).is_none() => {
+                Ok(Self { namespaces, ..Self::prefix(&[&root[..], b"/"].concat()) })
             }
-            [prefix] => Ok(Self { namespace, ..Self::prefix(prefix) }),
+            [prefix] => Ok(Self { namespaces, ..Self::prefix(prefix) }),
             _ => Err(Failure::bad_args("the command takes at most one prefix")),
         }
     }
@@ -115,7 +137,7 @@ impl Selection {
         match matches.arguments().as_slice() {
             _ if matches.contains_id("namespace") => Self::of_prefix(matches),
             [prefix] if matches.flag("prefix") => Ok(Self::prefix(prefix)),
-            [key] if !key.is_empty() => Ok(Self::all_of(KeyRange::One(key.clone().into()))),
+            [key] if !key.is_empty() => Ok(Self::one(key.clone())),
             _ => Err(Failure::bad_args("the command needs one key")),
         }
     }
@@ -127,9 +149,9 @@ impl Selection {
     }
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        let is_in =
-            |namespace| ObjectKey::parse(key).is_some_and(|it| it.home() == Some(namespace));
-        self.range.contains(key) && self.namespace.as_deref().is_none_or(is_in)
+        let home = || ObjectKey::parse(key)?.home();
+        self.range.contains(key)
+            && (self.namespaces.is_empty() || home().is_some_and(|it| self.namespaces.contains(it)))
     }
 }
 
@@ -420,7 +442,7 @@ pub(super) async fn server_values(
     revision: i64,
     mut each: impl FnMut(KeyValue),
 ) -> Outcome<ResponseHeader> {
-    if selection.namespace.is_none() {
+    if selection.namespaces.is_empty() {
         return server_pages(shell, client, selection, revision, /* keys_only */ false, each).await;
     }
 
@@ -436,8 +458,8 @@ pub(super) async fn server_values(
 
     let revision = header.revision;
     for Span { first, last } in spans {
-        let namespace = selection.namespace.clone();
-        let span = Selection { namespace, ..Selection::from_to(&first, &last) };
+        let namespaces = selection.namespaces.clone();
+        let span = Selection { namespaces, ..Selection::from_to(&first, &last) };
         server_pages(shell, client, &span, revision, /* keys_only */ false, &mut each).await?;
     }
     Ok(header)

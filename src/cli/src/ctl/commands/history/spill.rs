@@ -51,6 +51,10 @@ impl Values {
         self.keys.push((KeyValue { key, value: Bytes::new(), ..*kv }, start..self.spool.end()));
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
     /// Returns the keys in the order of their pushes. Fails if the disk had no room for them, and
     /// they are too large for the heap.
     pub(crate) fn finish(self) -> io::Result<Vec<KeyValue>> {

@@ -11,7 +11,6 @@ use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use mainstay_client::Client;
-use mainstay_kubernetes::rewind::Versions;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
 
@@ -50,7 +49,13 @@ pub(super) enum Compare {
     Values,
 }
 
-#[derive(Default)]
+/// One key in two states. `None` means that it does not exist in that state.
+pub(super) struct Versions {
+    pub key: Bytes,
+    pub old: Option<KeyValue>,
+    pub new: Option<KeyValue>,
+}
+
 pub(super) struct Comparison {
     /// Sorted by key.
     pub differences: Vec<Versions>,
@@ -59,6 +64,12 @@ pub(super) struct Comparison {
 }
 
 impl State {
+    /// Returns `false` if the state does not know whether `key` exists.
+    pub(crate) fn covers(&self, key: &[u8]) -> bool {
+        let Data::Partial(kvs) = &self.data else { return true };
+        kvs.binary_search_by_key(&key, |kv| &kv.key).is_ok()
+    }
+
     /// Returns the selected keys, sorted.
     pub(crate) async fn keys(
         &self,

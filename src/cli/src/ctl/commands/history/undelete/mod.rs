@@ -1,14 +1,13 @@
 //! `undelete`: puts deleted keys back. It shows a plan, asks, and writes.
 //!
-//! Each write does nothing if its key has changed since the command looked at it. The command
-//! therefore overwrites nothing unless the user asks for that, and it can be repeated after an
-//! interruption.
+//! This module finds the old versions, and `restore` writes them. The command overwrites nothing
+//! unless the user asks for that, and it can be repeated after an interruption.
 //!
 //! A key with a lease comes back only with a flag, because it usually says that a process is alive
 //! or holds a lock.
 //!
-//! Controllers delete an object of Kubernetes again if it comes back in the wrong version or order.
-//! `objects.rs` handles those.
+//! Controllers delete an object of Kubernetes again if it comes back in the wrong version.
+//! `objects.rs` finds the right one.
 
 mod objects;
 
@@ -17,24 +16,18 @@ use std::collections::BTreeSet;
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_command::KeyRange;
-use mainstay_kubernetes::undelete::{
-    Action, Entry, LEASE_FLAGS, Leases, Options, Step, decide_keys, is_object,
-};
+use mainstay_kubernetes::restore::{Entry, LEASE_FLAGS, Leases, Options, Role, find};
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode};
 use mainstay_proto::mvccpb::KeyValue;
 
+use super::restore::{self, Draft, Job, Verb};
 use super::source::{Selection, Source};
-use super::state::Comparison;
-use super::table::{self, counted};
-use super::target::Target;
-use super::writer::Writer;
-use super::{namespace, origin, with_restore_point};
+use super::state::State;
+use super::{named, namespace, with_restore_point};
+use crate::ctl::Shell;
 use crate::ctl::archives::restore_point_of;
 use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, print, prompt};
-
-const NOT_PUT_BACK: &str = "Not put back";
 
 pub(in crate::ctl) fn definition() -> Command {
     with_restore_point(command(
@@ -51,76 +44,86 @@ pub(in crate::ctl) fn definition() -> Command {
          again",
     ))
     .arg(switch("without-lease", "also put back keys that had a lease, so that they never expire"))
-    .arg(origin::flag())
-    .arg(switch("dry-run", "only show the plan"))
-    .arg(switch("yes", "do not ask before several keys are written"))
-    .arg(switch(
-        "raw",
-        "treat objects of Kubernetes like any other value; controllers may delete them again",
-    ))
+    .args(restore::flags())
 }
 
-struct Job<'a> {
-    shell: &'a Shell,
-    matches: &'a ArgMatches,
-    target: Target<'a>,
-    /// The origin of the old values.
+/// The search for the versions to put back.
+struct Search<'a> {
+    job: &'a Job<'a>,
     source: Source,
     selection: Selection,
 }
 
+/// The keys to put back, and the state that they belong to.
+struct Found {
+    old: State,
+    entries: Vec<Entry>,
+    roots: BTreeSet<String>,
+}
+
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let mut selection = super::named::select(shell, matches, Selection::of_key).await?;
+    let mut selection = named::select(shell, matches, Selection::of_key).await?;
     let at = restore_point_of(shell, matches, "at")?;
-    let target = Target { shell, client: shell.client()?.patient() };
-    if matches.flag("raw") && selection.namespace.is_some() {
+    if matches.flag("raw") && named::only_namespace(matches)?.is_some() {
         return Err(Failure::bad_args("use either --raw or --namespace"));
-    } else if matches.flag("with-lease") && matches.flag("without-lease") {
-        return Err(Failure::bad_args("use either --with-lease or --without-lease"));
     }
+    let leases = leases_of(matches)?;
     if !matches.flag("raw") {
         selection = with_contents(selection);
     }
     let source = Source::open(shell, matches).await?;
-    // What a backup has and the cluster lacks was deleted after the backup's end.
-    let at = if source.is_saved_state() { at.or(Some(RestorePoint::Latest)) } else { at };
-    let job = Job { shell, matches, target, source, selection };
-    job.check_source(at).await?;
+    restore::check_request(shell, matches, &source, at)?;
+    let job = Job::new(shell, matches, Verb::UNDELETE, &selection).await?;
 
-    // The restore point to read the keys at. Without one, search for the last deletion.
-    let point = match &job.selection.namespace {
-        Some(namespace) => Some(job.before_deletion_of(namespace, at).await?),
-        None => at,
+    // What a backup has and the cluster lacks was deleted after the backup's end.
+    let point = if source.is_saved_state() { at.or(Some(RestorePoint::Latest)) } else { at };
+    let point = point.map(|point| job.journal.repeated(point));
+    let search = Search { job: &job, source, selection };
+    let Found { old, entries, roots } = match search.find(point).await {
+        Ok(found) => found,
+        Err(failure) => search.all_of(job.journal.instead_of_source(failure)?).await?,
     };
-    let OldKeys { revision, kvs: old } = match point {
-        Some(point) => {
-            let found = job.source.keys(shell, &job.selection, point).await?;
-            OldKeys { revision: found.header.unwrap_or_default().revision, kvs: found.kvs }
-        }
-        None => job.last_deleted().await?,
-    };
-    if old.is_empty() {
+    let Search { source, selection, .. } = search;
+    if entries.is_empty() {
         return Err(failed("no such key existed at that point in time"));
-    }
-    if job.options().leases == Leases::Skip && old.iter().all(|kv| kv.lease != 0) {
+    } else if leases == Leases::Skip && entries.iter().all(|it| it.kv.lease != 0) {
         return Err(failed(format!(
             "only keys with leases were found, and they may be locks that were released. To put \
              them back, {LEASE_FLAGS}"
         )));
     }
 
-    if !matches.flag("raw") && old.iter().any(is_object) {
-        let is_last_deletion = point.is_none();
-        job.put_objects_back(old, revision, is_last_deletion).await
-    } else {
-        job.put_keys_back(old, revision).await
-    }
+    let now = job.target.state(&selection).await?;
+    let mut refusals = Vec::from_iter(restore::doubt(&job.target, &old, &now, &[]).await?);
+    refusals.extend(point.and_then(|point| restore::gap(shell, &source, point)));
+    let is_one = matches!(selection.range, KeyRange::One(_));
+    let is_root = |root: &String| selection.range == Selection::prefix(root.as_bytes()).range;
+    let options = Options {
+        revision: old.revision,
+        overwrites: matches.flag("overwrite"),
+        needs_intact_versions: at.is_some(),
+        leases,
+    };
+    let draft = Draft {
+        lacks_dependents: !roots.iter().any(is_root),
+        always_asks: !is_one && entries.iter().any(|it| it.is_object),
+        namespaces: selection.namespaces,
+        entries,
+        old,
+        options,
+        roots,
+        refusals,
+    };
+    job.run(draft).await
 }
 
-/// The keys to put back, as they were at `revision`.
-struct OldKeys {
-    revision: i64,
-    kvs: Vec<KeyValue>,
+fn leases_of(matches: &ArgMatches) -> Outcome<Leases> {
+    match ["with-lease", "without-lease"].map(|flag| matches.flag(flag)) {
+        [true, true] => Err(Failure::bad_args("use either --with-lease or --without-lease")),
+        [true, _] => Ok(Leases::Keep),
+        [_, true] => Ok(Leases::Detach),
+        _ => Ok(Leases::Skip),
+    }
 }
 
 /// If `selection` is one Namespace object, selects the whole namespace, because the object is
@@ -136,101 +139,76 @@ fn with_contents(selection: Selection) -> Selection {
     selection
 }
 
-/// Fails if any entry could not be restored, either because the plan left it out or because it is
-/// one of the `failures` during writing. `noun` is "key" or "object", for the message.
-fn verdict(entries: &[Entry], failures: usize, noun: &str) -> Outcome {
-    match failures + entries.iter().filter(|it| matches!(it.action, Action::LeaveOut(_))).count() {
-        0 => Ok(()),
-        count => Err(failed(format!("{} cannot be put back", counted(count, noun)))),
-    }
-}
-
-impl Job<'_> {
-    /// Checks that the source is from this cluster. If `point` is `None`, the command will search
-    /// for the latest deletion, so a stale archive is an error.
-    async fn check_source(&self, point: Option<RestorePoint>) -> Outcome {
-        let Self { shell, matches, target, source, selection } = self;
+impl Search<'_> {
+    /// Finds the keys at `point`, or with `None`, those of the last deletion.
+    async fn find(&self, point: Option<RestorePoint>) -> Outcome<Found> {
+        let Self { job: Job { shell, matches, target, .. }, source, selection } = self;
         if point.is_none() {
+            // The latest deletion may be missing from a stale archive.
             source.check_end(shell, matches, selection, Some(&target.client)).await?;
         }
-        let now = target.state(selection).await?;
-        if let Source::Archive(archive) = source {
-            // Its keys would need a download, and a restored cluster has another id too.
-            if archive.cluster_id() != Some(now.cluster_id) {
-                eprintln!("Note: the archive is that of another cluster");
-            }
-        } else if let Some(point) = point {
-            let old = source.state(shell, selection, point).await?;
-            origin::check(target, matches, &old, &now, &Comparison::default()).await?;
-        }
-        Ok(())
-    }
-
-    /// Restores the keys in `old`, which were read at `revision`, treating their values as opaque
-    /// bytes.
-    async fn put_keys_back(&self, old: Vec<KeyValue>, revision: i64) -> Outcome {
-        let present = self.present().await?;
-        let mut entries: Vec<Entry> = old.into_iter().map(Entry::plain).collect();
-        decide_keys(&mut entries, &present, self.options());
-        print(table::text(&entries, revision, "key").as_bytes())?;
-        let puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
-        if !self.confirm(puts.len(), "key", puts.len() > 1)? {
-            return Ok(());
-        }
-        let count = puts.len();
-        let mut writer = Writer::new(self.shell, &self.target.client);
-        let step = Step { groups: vec![puts], needs_pause: false };
-        writer.write(&[step], "key", NOT_PUT_BACK).await?;
-        let written = writer.written.len();
-        print(format!("Put back {}.\n", counted(written, "key")).as_bytes())?;
-        verdict(&entries, count - written, "key")
-    }
-
-    fn options(&self) -> Options {
-        let leases = if self.matches.flag("without-lease") {
-            Leases::Detach
-        } else if self.matches.flag("with-lease") {
-            Leases::Keep
-        } else {
-            Leases::Skip
+        named::only_namespace(matches)?;
+        let point = match selection.namespaces.first() {
+            Some(namespace) => Some(self.before_deletion_of(namespace, point).await?),
+            None => point,
         };
-        Options {
-            overwrites: self.matches.flag("overwrite"),
-            has_chosen_point: self.matches.contains_id("at"),
-            leases,
+
+        let mut found = match point {
+            Some(point) => self.all_of(source.state(shell, selection, point).await?).await?,
+            None => self.last_deleted().await?,
+        };
+        if point.is_none() || matches!(selection.range, KeyRange::One(_)) {
+            self.take_intact_versions(&mut found).await?;
         }
+        Ok(found)
     }
 
-    /// Decides whether to go ahead with `count` writes. Returns `false` for a dry run, or if
-    /// `count` is 0. If `is_bulk` and `--yes` is absent, asks the user, and fails unless they
-    /// agree.
-    fn confirm(&self, count: usize, noun: &str, is_bulk: bool) -> Outcome<bool> {
-        let writes = count > 0 && !self.matches.flag("dry-run");
-        if writes && is_bulk && !self.matches.flag("yes") {
-            prompt::confirm(&format!("Put back {}?", counted(count, noun)))?;
-        }
-        Ok(writes)
+    /// Takes all selected keys of `old`.
+    async fn all_of(&self, old: State) -> Outcome<Found> {
+        let kvs = old.keys(self.job.shell, &self.selection).await?;
+        self.with_present(old, kvs).await
+    }
+
+    /// Pairs the old versions `kvs` with those that the cluster has now.
+    async fn with_present(&self, old: State, kvs: Vec<KeyValue>) -> Outcome<Found> {
+        let Self { job, selection, .. } = self;
+        let present = self.present().await?;
+        let roots =
+            job.target.roots(kvs.iter().collect(), job.matches.contains_id("namespace")).await?;
+        let is_one = matches!(selection.range, KeyRange::One(_));
+        let role = if is_one { Role::Named } else { Role::Selected };
+        let entry = |kv: KeyValue| {
+            let now = find(&present, &kv.key).cloned();
+            let is_object = job.is_object(&kv.key, &roots);
+            Entry { role, ..Entry::new(kv, now, is_object) }
+        };
+        let entries = kvs.into_iter().map(entry).collect();
+        Ok(Found { old, entries, roots })
     }
 
     /// Returns the selected keys that the cluster has now.
     async fn present(&self) -> Outcome<Vec<KeyValue>> {
-        self.target.state(&self.selection).await?.keys(self.shell, &self.selection).await
+        self.job.target.state(&self.selection).await?.keys(self.job.shell, &self.selection).await
     }
 
-    /// Finds the most recent revision that deleted any selected key. Returns the revision just
-    /// before it, and the deleted keys as they were then.
-    async fn last_deleted(&self) -> Outcome<OldKeys> {
-        if matches!(self.selection.range, KeyRange::One(_))
-            && !self.matches.flag("raw")
+    async fn state_at(&self, revision: i64) -> Outcome<State> {
+        self.source.state(self.job.shell, &self.selection, RestorePoint::Revision(revision)).await
+    }
+
+    /// Finds the most recent revision that deleted any selected key, and returns the deleted keys
+    /// as they were just before.
+    async fn last_deleted(&self) -> Outcome<Found> {
+        let Self { job: Job { shell, matches, .. }, source, selection } = self;
+        if matches!(selection.range, KeyRange::One(_))
+            && !matches.flag("raw")
             && let [kv] = &self.present().await?[..]
             && decode(&kv.value).is_terminating()
         {
             // The key still exists, but Kubernetes has begun to delete it and waits for finalizers.
             // Treat that as the last deletion.
-            return Ok(OldKeys { revision: kv.mod_revision, kvs: vec![kv.clone()] });
+            return self.all_of(self.state_at(kv.mod_revision).await?).await;
         }
 
-        let Self { shell, source, selection, .. } = self;
         let mut deletions = Vec::new();
         let note = |change: Change, _: &KeyValue| {
             let is_deletion = change.version == 0;
@@ -254,10 +232,10 @@ impl Job<'_> {
             );
         }
 
-        let revision = last.revision - 1;
-        let mut kvs = source.keys(shell, selection, RestorePoint::Revision(revision)).await?.kvs;
+        let old = self.state_at(last.revision - 1).await?;
+        let mut kvs = old.keys(shell, selection).await?;
         kvs.retain(|kv| keys.contains(&kv.key[..]));
-        Ok(OldKeys { revision, kvs })
+        self.with_present(old, kvs).await
     }
 
     /// Warns of `gaps` in an archive's history, because they may hide a later deletion than the one
@@ -272,6 +250,7 @@ impl Job<'_> {
     /// that it has not seen.
     fn not_found(&self, what: &str, gaps: &[String]) -> Failure {
         let notes: String = gaps.iter().map(|gap| format!("\nNote: {gap}")).collect();
-        failed(format!("{what}. Name a point in time with --at{notes}"))
+        let text = format!("{what}. Name a point in time with --at{notes}");
+        if gaps.is_empty() { failed(text) } else { Failure::compacted(text) }
     }
 }

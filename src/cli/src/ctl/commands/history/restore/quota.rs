@@ -1,12 +1,11 @@
-//! Checks that the quota has room for the writes of a rewind.
+//! Checks that the quota has room for the writes of a plan.
 
-use clap::ArgMatches;
-use mainstay_kubernetes::undelete::Entry;
+use mainstay_kubernetes::restore::Entry;
 use mainstay_metrics::stats::Scrape;
 use mainstay_proto::etcdserverpb::StatusRequest;
 use tonic::Code;
 
-use super::super::target::Target;
+use super::{Draft, Job, Plan, Target, way_to_keep};
 use crate::ctl::cli::Args;
 use crate::ctl::failure::{Outcome, failed};
 use crate::ctl::text::size;
@@ -19,10 +18,19 @@ const TRANSACTION_BYTES_MAX: u64 = 1536 << 10;
 
 /// Fails if the writes may exceed the quota, because the alarm would then stop all clients. Even a
 /// deletion takes room until the next compaction.
-pub(super) async fn check(target: &Target<'_>, matches: &ArgMatches, entries: &[Entry]) -> Outcome {
-    if matches.flag("ignore-quota") {
+pub(super) async fn check(job: &Job<'_>, draft: &Draft, plan: &Plan) -> Outcome {
+    if draft.writes() == 0 || job.matches.flag("ignore-quota") {
         return Ok(());
     }
+    // Each remedy for a full store begins with a compaction.
+    let warning = way_to_keep(&draft.old)
+        .map(|advice| format!(". A compaction destroys the source. {advice}"));
+    let writes = draft.entries.iter().filter(|it| it.is_write()).chain(&plan.protection.writes);
+    let fits = check_writes(&job.target, writes.collect()).await;
+    fits.map_err(|failure| failure.with_context("", &warning.unwrap_or_default()))
+}
+
+async fn check_writes(target: &Target<'_>, writes: Vec<&Entry>) -> Outcome {
     let Some(Room { used, counted_file_bytes, quota }) = room(target).await? else {
         eprintln!("Note: the server does not tell its quota, so that was not checked");
         return Ok(());
@@ -32,7 +40,7 @@ pub(super) async fn check(target: &Target<'_>, matches: &ArgMatches, entries: &[
         let value_bytes = if entry.is_put() { entry.kv.value.len() } else { 0 };
         (entry.kv.key.len() + value_bytes) as u64 + ROW_OVERHEAD_BYTES
     };
-    let bytes: u64 = entries.iter().filter(|it| it.is_write()).map(bytes_of).sum();
+    let bytes: u64 = writes.into_iter().map(bytes_of).sum();
     // Pages are not quite full.
     let needed = bytes + bytes / 4;
     let fits_file = counted_file_bytes + needed.min(TRANSACTION_BYTES_MAX) < quota;
@@ -42,8 +50,8 @@ pub(super) async fn check(target: &Target<'_>, matches: &ArgMatches, entries: &[
     let used = used.max(counted_file_bytes);
     Err(failed(format!(
         "nothing was changed, because the writes need up to {}, and the store already uses {} of \
-         its quota of {}. Compact and defragment it, raise --quota-backend-bytes, or rewind a \
-         smaller prefix. If the values compress well, --ignore-quota goes on",
+         its quota of {}. Raise --quota-backend-bytes, select fewer keys, or defragment the store. If the \
+         values compress well, --ignore-quota goes on",
         size(needed),
         size(used),
         size(quota)

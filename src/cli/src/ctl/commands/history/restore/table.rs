@@ -1,34 +1,33 @@
-//! Shows the plan to the user.
+//! Shows a plan with one line for each key.
 
 use mainstay_kubernetes::Title;
-use mainstay_kubernetes::undelete::{Action, Entry};
+use mainstay_kubernetes::restore::{Action, Entry};
 use mainstay_types::text::printable;
 
 use crate::ctl::text::columns;
 
 /// Formats a count with its noun, such as "1 key" or "2 keys".
-pub(super) fn counted(count: usize, noun: &str) -> String {
+pub(in super::super) fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Formats the plan for restoring `entries` from `revision` as a table. `noun` is "key" or
-/// "object".
-pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
+/// Formats the plan for restoring the plain keys `entries` from `revision`.
+pub(super) fn text(entries: &[Entry], revision: i64) -> String {
     let unchanged = entries.iter().filter(|it| it.action == Action::Keep).count();
     let mut text = if unchanged == entries.len() {
-        format!("No {noun} of revision {revision} is missing.\n")
+        format!("No key of revision {revision} is missing.\n")
     } else {
-        format!("The plan, from revision {revision}:\n{}", lines(entries))
+        format!("The plan, from revision {revision}:\n{}", lines(entries.iter()))
     };
     if unchanged > 0 {
-        text += &format!("Existing {noun}s, which stay as they are: {unchanged}\n");
+        text += &format!("Existing keys, which stay as they are: {unchanged}\n");
     }
     text
 }
 
 /// Formats one line for each entry, except for those that are as they should be.
-pub(super) fn lines(entries: &[Entry]) -> String {
-    let mut rows: Vec<Row> = entries.iter().filter_map(Row::of).collect();
+pub(super) fn lines<'e>(entries: impl Iterator<Item = &'e Entry>) -> String {
+    let mut rows: Vec<Row> = entries.filter_map(Row::of).collect();
     rows.sort();
     columns(rows.into_iter().map(|row| row.cells), 0..0)
 }
@@ -48,10 +47,10 @@ impl Row {
         let reason = entry.action.reason();
         let (attention, action, remark) = match &entry.action {
             Action::Keep => return None,
-            Action::Put(0) => (0, "put back", remarks(entry, is_cluster_wide)),
-            Action::Put(_) => (0, "overwrite", remarks(entry, is_cluster_wide)),
-            Action::Delete(_) => (0, "delete", remarks(entry, is_cluster_wide)),
-            Action::MaybeReplaced | Action::Skip(_) => (1, "skip", printable(reason)),
+            Action::Put if entry.is_creation() => (0, "put back", remarks(entry, is_cluster_wide)),
+            Action::Put => (0, "overwrite", remarks(entry, is_cluster_wide)),
+            Action::Delete => (0, "delete", remarks(entry, is_cluster_wide)),
+            Action::Unwanted | Action::Skip(_) => (1, "skip", printable(reason)),
             Action::LeaveOut(_) => (2, "leave out", printable(reason)),
         };
         let Title { kind, name } = entry.title();

@@ -1,19 +1,19 @@
 //! The cluster that `undelete` and `rewind` write to, and their dealings with its controllers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_archive::RestorePoint;
-use mainstay_client::Client;
-use mainstay_kubernetes::undelete::{Cluster, Entry};
-use mainstay_kubernetes::{ObjectKey, decode};
+use mainstay_client::{Client, Rejection};
+use mainstay_kubernetes::restore::{Cluster, find, have_same_content, is_object};
+use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode};
 use mainstay_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use mainstay_proto::mvccpb::KeyValue;
 
-use super::shown;
-use super::source::{Selection, Source, server_pages};
-use super::state::State;
+use super::super::shown;
+use super::super::source::{Selection, Source, server_pages};
+use super::super::state::State;
 use super::writer::{Written, deletion, unchanged};
 use crate::ctl::Shell;
 use crate::ctl::failure::{Failure, Outcome, failed};
@@ -26,7 +26,7 @@ const CHECK_AFTER: Duration = Duration::from_secs(10);
 /// this many seconds. This exceeds the 30 s by which an admission webhook may delay a deletion.
 const QUIET_SECONDS: u32 = 35;
 
-pub(super) struct Target<'a> {
+pub(in super::super) struct Target<'a> {
     pub shell: &'a Shell,
     pub client: Client,
 }
@@ -54,6 +54,66 @@ impl Target<'_> {
     /// Returns the cluster's present state.
     pub(crate) async fn state(&self, selection: &Selection) -> Outcome<State> {
         Source::Server(self.client.clone()).state(self.shell, selection, RestorePoint::Latest).await
+    }
+
+    /// Returns those of `keys` that exist now, sorted.
+    pub(crate) async fn values(&self, keys: &BTreeSet<Bytes>) -> Outcome<Vec<KeyValue>> {
+        let Some(first) = keys.first() else { return Ok(Vec::new()) };
+        self.state(&Selection::one(first.clone())).await?.values(self.shell, keys).await
+    }
+
+    /// Returns `true` if any key begins with `prefix`.
+    pub(crate) async fn has_keys(&self, prefix: &str) -> Outcome<bool> {
+        self.has_selected(&Selection::prefix(prefix.as_bytes())).await
+    }
+
+    pub(crate) async fn has_selected(&self, selection: &Selection) -> Outcome<bool> {
+        if !selection.namespaces.is_empty() {
+            let mut found = false;
+            let note = |_| found = true;
+            server_pages(self.shell, &self.client, selection, 0, /* keys_only */ true, note)
+                .await?;
+            return Ok(found);
+        }
+        let (key, range_end) = selection.range.to_wire();
+        let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+        Ok(self.client.range(request, self.shell.limit()).await?.count > 0)
+    }
+
+    /// Returns the `--etcd-prefix` of each Kubernetes that has keys among `kvs`. With `is_certain`,
+    /// the user has said that they belong to one.
+    ///
+    /// Other programs may use `/registry/` too, or store objects elsewhere, so it takes two of these
+    /// signs: that prefix, an object among the values, and namespaces in the cluster.
+    pub(crate) async fn roots(
+        &self,
+        kvs: Vec<&KeyValue>,
+        is_certain: bool,
+    ) -> Outcome<BTreeSet<String>> {
+        let mut candidates = BTreeMap::<&str, bool>::new();
+        for kv in kvs {
+            let Some(key) = ObjectKey::parse(&kv.key) else { continue };
+            let has_object = candidates.entry(key.root).or_default();
+            *has_object = *has_object || is_certain || is_object(kv);
+        }
+
+        let mut roots = BTreeSet::new();
+        for (root, has_object) in candidates {
+            let is_usual = root.ends_with(DEFAULT_ROOT);
+            let is_kubernetes = if is_certain || is_usual == has_object {
+                has_object
+            } else {
+                let name = if has_object { "" } else { "kube-system" };
+                match self.has_keys(&format!("{root}namespaces/{name}")).await {
+                    Err(failure) if failure.rejection == Some(Rejection::Denied) => false,
+                    found => found?,
+                }
+            };
+            if is_kubernetes {
+                roots.insert(root.to_owned());
+            }
+        }
+        Ok(roots)
     }
 
     /// Stops Kubernetes from emptying `namespaces`, by deleting the keys of the Namespace objects.
@@ -111,31 +171,37 @@ impl Target<'_> {
         Ok(revisions)
     }
 
-    /// Waits for the controllers, and returns the `written` objects that they have kept. Reports
-    /// the others after `label`.
-    pub(crate) async fn kept_of<'e>(
+    /// Waits for the controllers, and returns the keys of the `written` objects that they have not
+    /// kept. Reports those after `label`.
+    pub(super) async fn lost_of(
         &self,
-        written: &[Written<'e>],
+        written: &[Written<'_>],
         label: &str,
-    ) -> Outcome<Vec<&'e Entry>> {
+    ) -> Outcome<BTreeSet<Bytes>> {
         eprintln!("Checking in {} s that Kubernetes keeps them", CHECK_AFTER.as_secs());
         self.shell.runtime.sleep(CHECK_AFTER).await;
+        let present =
+            self.values(&written.iter().map(|it| it.entry.kv.key.clone()).collect()).await;
+        let present = present
+            .map_err(|it| it.with_context("the objects were written, but not checked: ", ""))?;
 
-        let mut kept = Vec::new();
+        let mut lost = BTreeSet::new();
         for &Written { entry, revision } in written {
-            let now = self.read(entry.kv.key.clone()).await;
-            let now = now
-                .map_err(|it| it.with_context("the objects were written, but not checked: ", ""))?;
             // A create revision after our write means that a controller has replaced the object.
-            let stays = now.is_some_and(|now| {
+            let kept = find(&present, &entry.kv.key).filter(|now| {
                 now.create_revision <= revision && !decode(&now.value).is_terminating()
             });
-            if stays {
-                kept.push(entry);
-            } else {
+            let Some(now) = kept else {
                 eprintln!("{label}: {}: Kubernetes has deleted it again", entry.title());
+                lost.insert(entry.kv.key.clone());
+                continue;
+            };
+            let is_users = entry.content.object().is_some() && entry.controller().is_none();
+            let is_rewritten = now.mod_revision > revision && !entry.is_creation();
+            if is_users && is_rewritten && !have_same_content(&entry.kv.value, &now.value) {
+                eprintln!("Note: somebody has changed {} again", entry.title());
             }
         }
-        Ok(kept)
+        Ok(lost)
     }
 }

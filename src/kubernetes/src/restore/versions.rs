@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
 
-use super::{Action, Entry};
-use crate::{Content, DEFINITIONS, decode, string};
+use super::{Action, Entry, Role};
+use crate::{Content, decode, string};
 
 /// Finds the start of the last deletion in the history of one object.
 #[derive(Default)]
@@ -91,8 +91,11 @@ impl<'a> IntactVersions<'a> {
             "the history has no version from before its deletion began; see --at and --archive";
         for Search { entry, intact } in self.wanted.into_values() {
             match intact {
-                Some(kv) => *entry = Entry::new(kv),
-                None => entry.action = Action::LeaveOut(reason.to_owned()),
+                Some(kv) => {
+                    let intact = Entry::new(kv, entry.now.take(), /* is_object */ true);
+                    *entry = Entry { role: entry.role, ..intact };
+                }
+                None => entry.settle(Action::leave_out(reason)),
             }
         }
         self.began
@@ -107,48 +110,45 @@ pub struct Scope<'a> {
     pub namespace: Option<&'a str>,
 }
 
-/// Returns where to search for dependents of the objects to be restored, or `None` if there are no
+/// Returns `true` if the object comes back from a deletion, which has reached its dependents too.
+fn is_returning(entry: &&Entry) -> bool {
+    let is_deleted = entry.now.as_ref().is_none_or(|now| decode(&now.value).is_terminating());
+    entry.is_put() && entry.role != Role::Needed && is_deleted
+}
+
+/// Returns where to search for dependents of the objects that come back, or `None` if there are no
 /// such objects.
 pub fn scope_of_dependents(entries: &[Entry]) -> Option<Scope<'_>> {
-    let keys = entries.iter().filter(|it| it.is_put()).filter_map(Entry::key);
+    let keys = entries.iter().filter(is_returning).filter_map(Entry::key);
     let mut scopes: BTreeSet<_> =
         keys.map(|key| Scope { root: key.root, namespace: key.namespace }).collect();
     let first = scopes.pop_first()?;
     if scopes.is_empty() { Some(first) } else { Some(Scope { namespace: None, ..first }) }
 }
 
-/// Adds to `entries` those `candidates` that depend, directly or indirectly, on the objects to be
-/// restored. Otherwise, a StatefulSet would come back without its volume claims, and get empty
-/// ones. Returns whether any were added.
-pub fn add_dependents(entries: &mut Vec<Entry>, candidates: Vec<KeyValue>) -> bool {
-    let Some(Scope { root, .. }) = scope_of_dependents(entries) else { return false };
-    let owners = || entries.iter().filter(|it| it.is_put());
-    let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
+/// Returns those `candidates` that depend, directly or indirectly, on the objects that come back.
+/// Without them, a StatefulSet would come back without its volume claims, and get empty ones.
+pub fn dependents(entries: &[Entry], candidates: Vec<KeyValue>) -> Vec<KeyValue> {
+    let owners = Vec::from_iter(entries.iter().filter(is_returning));
+    let mut uids: BTreeSet<String> = owners.iter().filter_map(|it| it.uid.clone()).collect();
     // Deleting a CustomResourceDefinition also deletes its custom resources, so treat them as
     // dependents, although they have no owner reference to it.
-    let definitions = format!("{root}{DEFINITIONS}/");
-    let resources: BTreeSet<Vec<u8>> = owners()
-        .filter_map(|it| Some(it.kv.key.strip_prefix(definitions.as_bytes())?.to_vec()))
-        .collect();
-    let is_defined =
-        |it: &Entry| it.key().is_some_and(|key| resources.contains(key.resource.as_bytes()));
-    let known: BTreeSet<Bytes> = entries.iter().map(|it| it.kv.key.clone()).collect();
-    let mut others: Vec<Entry> = candidates
-        .into_iter()
-        .filter(|kv| !known.contains(&kv.key))
-        .map(Entry::new)
-        .filter(|it| !it.owners().is_empty() || is_defined(it))
-        .collect();
+    let definitions = owners.iter().filter_map(|it| it.key()).filter(|key| key.is_definition());
+    let resources: BTreeSet<&str> = definitions.map(|key| key.name).collect();
+    let is_defined = |it: &Entry| it.key().is_some_and(|key| resources.contains(&*key.resource));
+
+    let candidates = candidates.into_iter().map(Entry::object);
+    let mut others =
+        Vec::from_iter(candidates.filter(|it| !it.owners().is_empty() || is_defined(it)));
+    let mut found = Vec::new();
     loop {
-        let is_dependent = |entry: &mut Entry| {
-            is_defined(entry)
-                || entry.owners().iter().any(|owner| uids.contains(string(&owner["uid"])))
-        };
-        let dependents: Vec<Entry> = others.extract_if(.., is_dependent).collect();
-        if dependents.is_empty() {
-            return entries.len() > known.len();
+        let is_dependent =
+            |entry: &mut Entry| is_defined(entry) || entry.owner_uids().any(|it| uids.contains(it));
+        let next: Vec<Entry> = others.extract_if(.., is_dependent).collect();
+        if next.is_empty() {
+            return found;
         }
-        uids.extend(dependents.iter().filter_map(|it| it.uid.clone()));
-        entries.extend(dependents);
+        uids.extend(next.iter().filter_map(|it| it.uid.clone()));
+        found.extend(next.into_iter().map(|it| it.kv));
     }
 }

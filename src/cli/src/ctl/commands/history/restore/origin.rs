@@ -3,60 +3,42 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use clap::{Arg, ArgMatches};
 use mainstay_client::Rejection;
-use mainstay_kubernetes::rewind::Versions;
-use mainstay_kubernetes::undelete::find;
+use mainstay_kubernetes::restore::find;
 use mainstay_proto::etcdserverpb::{MemberListRequest, RangeRequest};
 use mainstay_proto::mvccpb::KeyValue;
 
-use super::shown;
-use super::source::Selection;
-use super::state::{Comparison, Data, State};
-use super::target::Target;
-use crate::ctl::cli::{Args, switch};
-use crate::ctl::failure::{Outcome, failed};
+use super::super::shown;
+use super::super::source::Selection;
+use super::super::state::{Data, State, Versions};
+use super::{Refusal, Target};
+use crate::ctl::failure::Outcome;
 
 /// How many keys of the whole store are compared, because the selected ones may prove nothing.
 const SAMPLE_KEYS: usize = 200;
 
-#[derive(PartialEq, Eq)]
-pub(super) enum Origin {
-    ThisCluster,
-    Other,
-}
-
-pub(super) fn flag() -> Arg {
-    switch("from-other-cluster", "go on although the source is from another cluster")
-}
-
-/// Fails if `old` seems to be from another cluster, unless the user has given the [`flag`]. `now`
-/// is the cluster's state, and `found` is what the caller has compared of the two.
-pub(super) async fn check(
-    target: &Target<'_>,
-    matches: &ArgMatches,
-    old: &State,
-    now: &State,
-    found: &Comparison,
-) -> Outcome<Origin> {
-    let Some(doubt) = doubt(target, old, now, found).await? else { return Ok(Origin::ThisCluster) };
-    let text = format!("the source seems to be from another cluster, because {doubt}");
-    if !matches.flag("from-other-cluster") {
-        return Err(failed(format!("{text}. To use it anyway, add --from-other-cluster")));
-    }
-    eprintln!("Warning: {text}");
-    Ok(Origin::Other)
-}
-
-/// Returns why `old` seems not to be an earlier state of the cluster that has `now`.
-///
-/// Cluster and member ids count only if the keys prove nothing, because equal flags give two
-/// clusters equal ids, and a restore gives the same data new ones.
-async fn doubt(
+/// Returns a refusal if `old` seems not to be an earlier state of the cluster that has `now`.
+/// `compared` has the keys that the caller has read in both.
+pub(in super::super) async fn doubt(
     target: &Target<'_>,
     old: &State,
     now: &State,
-    found: &Comparison,
+    compared: &[Versions],
+) -> Outcome<Option<Refusal>> {
+    let evidence = evidence(target, old, now, compared).await?;
+    Ok(evidence.map(|evidence| Refusal {
+        cause: format!("the source seems to be from another cluster: {evidence}"),
+        flag: "from-other-cluster",
+    }))
+}
+
+/// Equal keys prove nothing, because two clusters may have begun with the same writes. Neither do
+/// equal ids, which equal flags give to two clusters. So the ids must fit, and the keys too.
+async fn evidence(
+    target: &Target<'_>,
+    old: &State,
+    now: &State,
+    compared: &[Versions],
 ) -> Outcome<Option<String>> {
     if old.revision > now.revision {
         return Ok(Some(format!(
@@ -64,37 +46,41 @@ async fn doubt(
             old.revision, now.revision
         )));
     }
-    let sample = match old.data {
+    let stranger = match &old.data {
         Data::Server(_) => return Ok(None),
         Data::Partial(_) => return Ok(other_id(old, now)),
-        Data::Archive(_) | Data::Backup(_) => sample(target, old, now).await?,
+        Data::Archive(_) => other_id(old, now),
+        Data::Backup(backup) => other_members(target, &backup.members).await?,
     };
+    if stranger.is_some() {
+        return Ok(stranger);
+    }
 
-    let mut compared = found.differences.iter().chain(&sample);
-    let witness = match compared.find(|versions| contradicts(versions, old.revision)) {
+    let sample = sample(target, old, now).await?;
+    let mut all = compared.iter().chain(&sample);
+    let witness = match all.find(|versions| contradicts(versions, old.revision)) {
         Some(versions) => Some(versions.key.clone()),
         None => {
-            let some = found.differences.iter().take(SAMPLE_KEYS).chain(&sample);
+            let some = compared.iter().take(SAMPLE_KEYS).chain(&sample);
             let changed = Vec::from_iter(some.filter(|it| it.old != it.new));
             differing_in_the_past(target, &changed, old.revision).await?
         }
     };
-    if let Some(key) = witness {
-        return Ok(Some(format!(
+    Ok(witness.map(|key| {
+        format!(
             "the key {} had another history in the cluster up to revision {}",
             shown(&key),
             old.revision
-        )));
-    }
-    if found.untouched > 0 || sample.iter().any(|it| it.old == it.new) {
-        return Ok(None);
-    }
+        )
+    }))
+}
 
-    let Data::Backup(backup) = &old.data else { return Ok(other_id(old, now)) };
+async fn other_members(target: &Target<'_>, ids: &BTreeSet<u64>) -> Outcome<Option<String>> {
     let request = MemberListRequest::default();
     let members = target.client.member_list(request, target.shell.limit()).await?.members;
-    let shares_a_member = members.iter().any(|member| backup.members.contains(&member.id));
-    Ok((!shares_a_member).then(|| "they have no member and no unchanged key in common".to_owned()))
+    let shares_one = members.iter().any(|member| ids.contains(&member.id));
+    let text = "they have no member ID in common, which a restore can cause too";
+    Ok((!shares_one).then(|| text.to_owned()))
 }
 
 /// Returns a key of `compared` whose old version is not what the cluster had at `revision`. Returns

@@ -1,0 +1,220 @@
+//! Chooses and fills the undo file of a run. A repetition of an unfinished command gets the same
+//! file, so that one command undoes all runs, and so that it can do without its source.
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use clap::ArgMatches;
+use mainstay_archive::{RestorePoint, date, millis};
+use mainstay_kubernetes::restore::{Action, Entry};
+use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::text::{printable, quoted};
+use rustix::fs::{Access, access};
+
+use super::super::source::namespaces_of;
+use super::super::state::{Data, State};
+use super::super::undo::{Header, Undo, UndoWriter, read_header};
+use super::{Draft, Plan, Verb, pasted};
+use crate::ctl::cli::Args;
+use crate::ctl::failure::{Failure, Outcome, failed};
+use crate::ctl::text::hex_digits;
+use crate::ctl::{Shell, print};
+
+/// For this long after an unfinished run has begun, the same command continues it. A later one is
+/// probably for another incident, whose undo must not go back to before the first.
+const CONTINUED_FOR: Duration = Duration::from_secs(3600);
+
+pub(in super::super) struct Journal<'a> {
+    shell: &'a Shell,
+    matches: &'a ArgMatches,
+    verb: Verb,
+    cluster_id: u64,
+    /// See [`Header::command`].
+    command: String,
+    /// The first name that no file has. With `--undo-file`, it is that name, even if it is taken.
+    next: PathBuf,
+    /// The file of this command's last run, if that did not finish.
+    unfinished: Option<Unfinished>,
+    /// Set once that file has taken the place of the source.
+    is_source: OnceLock<()>,
+}
+
+struct Unfinished {
+    path: PathBuf,
+    header: Header,
+    is_recent: bool,
+}
+
+impl<'a> Journal<'a> {
+    pub(super) fn find(
+        shell: &'a Shell,
+        matches: &'a ArgMatches,
+        verb: Verb,
+        cluster_id: u64,
+    ) -> Outcome<Self> {
+        let command = hash_of(matches, verb, cluster_id)?;
+        let (last, next) = match matches.get_one::<String>("undo-file") {
+            Some(path) if path.is_empty() => return Err(Failure::bad_args("--undo-file is empty")),
+            Some(path) => (PathBuf::from(path), PathBuf::from(path)),
+            None => {
+                // `undelete` needs its file only while it runs, and must work from any directory.
+                let is_read_only = verb == Verb::UNDELETE && access(".", Access::WRITE_OK).is_err();
+                let dir = if is_read_only { std::env::temp_dir() } else { PathBuf::new() };
+                let name =
+                    |number: u32| dir.join(format!("{}-{command}-{number}.undo", verb.command));
+                let free = (1..u32::MAX).find(|number| !name(*number).exists()).unwrap_or(u32::MAX);
+                (name(free - 1), name(free))
+            }
+        };
+        // NB: We may write the file's values to the cluster, so another user's file must not count.
+        let is_own =
+            last.metadata().is_ok_and(|it| it.uid() == rustix::process::geteuid().as_raw());
+        let is_unfinished = |it: &Header| is_own && it.command == command && !it.is_closed;
+        let earliest_ms = millis(shell.runtime.wall().saturating_sub(CONTINUED_FOR));
+        let unfinished = read_header(&last).ok().filter(is_unfinished).map(|header| Unfinished {
+            path: last,
+            is_recent: header.began_ms >= earliest_ms,
+            header,
+        });
+        let is_source = OnceLock::new();
+        Ok(Self { shell, matches, verb, cluster_id, command, next, unfinished, is_source })
+    }
+
+    /// Returns the restore point of the unfinished run if `point` is an age. By now, the same age
+    /// may lie after the damage.
+    pub(crate) fn repeated(&self, point: RestorePoint) -> RestorePoint {
+        let Some(Unfinished { header, is_recent: true, .. }) = &self.unfinished else {
+            return point;
+        };
+        if self.matches.string("at").ends_with("ago") {
+            eprintln!("Note: this goes on with the last run, which has not finished");
+            return RestorePoint::Revision(header.target_revision);
+        }
+        point
+    }
+
+    /// Returns the versions that the unfinished run has wanted, if `failure` says that the source
+    /// no longer has them. Otherwise, returns `failure`.
+    pub(crate) fn instead_of_source(&self, failure: Failure) -> Outcome<State> {
+        let Some(Unfinished { path, header, .. }) = &self.unfinished else { return Err(failure) };
+        if !failure.is_compacted() {
+            return Err(failure);
+        }
+        let wanted = Undo::open(path)?.wanted();
+        if wanted.is_empty() {
+            return Err(failure);
+        }
+        eprintln!(
+            "Note: the source is compacted. This completes the unfinished run of {} from {}, and \
+             looks only at the keys of its plan",
+            date(header.began_ms),
+            printable(&path.to_string_lossy())
+        );
+        let _ = self.is_source.set(());
+        let Header { target_revision, cluster_id, .. } = *header;
+        Ok(State { revision: target_revision, cluster_id, data: Data::Partial(wanted) })
+    }
+
+    pub(super) fn wanted_by_last_run(&self, target_revision: i64) -> Outcome<Vec<KeyValue>> {
+        let Some(path) = self.file_to_extend(target_revision) else { return Ok(Vec::new()) };
+        Ok(Undo::open(path)?.wanted())
+    }
+
+    fn file_to_extend(&self, target_revision: i64) -> Option<&Path> {
+        let Unfinished { path, header, is_recent } = self.unfinished.as_ref()?;
+        let is_continued = *is_recent || self.is_source.get().is_some();
+        (is_continued && header.target_revision == target_revision).then_some(path)
+    }
+
+    /// Saves the keys of the plan, and prints how to undo it. Returns `None` if the plan needs no
+    /// file: it has no write, or is an `undelete` that creates one key.
+    pub(super) fn begin(&self, draft: &Draft, plan: &Plan) -> Outcome<Option<UndoWriter>> {
+        let overwrites = draft.entries.iter().any(|it| it.is_write() && it.now.is_some());
+        let is_kept = self.verb == Verb::REWIND || overwrites;
+        let is_atomic = draft.writes() + draft.left_out() == 1 && plan.to_stop.is_empty();
+
+        let mut undo = if let Some(path) = self.file_to_extend(draft.old.revision) {
+            UndoWriter::reopen(path).map_err(|error| not_saved(path, &error))?
+        } else if draft.writes() == 0 || (is_atomic && !is_kept) {
+            return Ok(None);
+        } else {
+            let header = Header {
+                cluster_id: self.cluster_id,
+                revision: plan.revision,
+                target_revision: draft.old.revision,
+                command: self.command.clone(),
+                began_ms: millis(self.shell.runtime.wall()),
+                is_temporary: true,
+                ..Header::default()
+            };
+            UndoWriter::create(&self.next, header).map_err(|error| not_saved(&self.next, &error))?
+        };
+        undo.header.is_temporary &= !is_kept;
+        save(&mut undo, draft, plan.revision)?;
+        self.print_undo_command(&undo)?;
+        Ok(Some(undo))
+    }
+
+    pub(super) fn finish(&self, undo: UndoWriter) -> Outcome {
+        let path = undo.path.clone();
+        undo.close().map_err(|error| not_saved(&path, &error))
+    }
+
+    /// Closes the file of a run that was killed after its last write.
+    pub(super) fn finish_earlier_run(&self, target_revision: i64) -> Outcome {
+        let Some(path) = self.file_to_extend(target_revision) else { return Ok(()) };
+        let undo = UndoWriter::reopen(path).map_err(|error| not_saved(path, &error))?;
+        self.print_undo_command(&undo)?;
+        self.finish(undo)
+    }
+
+    fn print_undo_command(&self, undo: &UndoWriter) -> Outcome {
+        if undo.header.is_temporary {
+            return Ok(());
+        }
+        let path = std::path::absolute(&undo.path).map_err(failed)?;
+        let mut command = format!("rewind --backup {}", quoted(&path.to_string_lossy()));
+        let repeated = ["raw", "yes", "volumes-retained", "allow-undecodable"];
+        for flag in repeated.into_iter().filter(|flag| self.matches.flag(flag)) {
+            command += &format!(" --{flag}");
+        }
+        let text = format!(
+            "The present keys are saved. To undo this {}, run:\n  {}\n",
+            self.verb.command,
+            pasted(self.shell, self.matches, &command)
+        );
+        print(text.as_bytes())
+    }
+}
+
+/// Saves both versions of each key that this run or a repetition may act on. The present ones were
+/// read at `revision` or before.
+pub(super) fn save(undo: &mut UndoWriter, draft: &Draft, revision: i64) -> Outcome {
+    let is_open = |it: &&Entry| !matches!(it.action, Action::Keep | Action::Skip(_));
+    let saved = undo.save(draft.entries.iter().filter(is_open), revision);
+    saved.map_err(|error| not_saved(&undo.path, &error))
+}
+
+/// Hashes what the command restores, and from where.
+fn hash_of(matches: &ArgMatches, verb: Verb, cluster_id: u64) -> Outcome<String> {
+    let [at, archive, backup] = ["at", "archive", "backup"].map(|flag| matches.string(flag));
+    let namespaces = Vec::from_iter(namespaces_of(matches)?).join(",");
+    let flags = [at, archive, backup, &namespaces];
+    let mut text =
+        format!("{cluster_id} {flags:?} {:?} {}", matches.arguments(), matches.flag("raw"));
+    if verb == Verb::UNDELETE {
+        text += &format!(" {:?}", ["prefix", "overwrite"].map(|flag| matches.flag(flag)));
+    }
+    Ok(hex_digits(&digest(&SHA256, text.as_bytes()).as_ref()[..4]))
+}
+
+pub(super) fn not_saved(path: &Path, error: &io::Error) -> Failure {
+    failed(format!(
+        "the present keys cannot be saved in {}: {error}. Name another file with --undo-file",
+        path.display()
+    ))
+}

@@ -1,0 +1,105 @@
+//! What the user must be told about a plan for objects: the dangerous writes, what we cannot
+//! check, and how to delete what should not exist.
+
+use std::collections::BTreeMap;
+
+use mainstay_types::text::quoted;
+use serde_json::Value;
+
+use super::{Action, Entry};
+use crate::volumes::{CLAIMS, VOLUMES, own_policy};
+use crate::{decode, items, string};
+
+/// The most objects in one `kubectl delete`.
+const OBJECTS_PER_COMMAND: usize = 20;
+
+/// Says why the put of `entry` deserves a line of its own. Returns `None` for a routine one.
+pub fn notice(entry: &Entry) -> Option<String> {
+    let key = entry.key().filter(|_| entry.is_put())?;
+    let tree = || decode(&entry.kv.value).object().map(|it| it.tree.clone());
+    let text = match &*key.resource {
+        "rolebindings" | "clusterrolebindings" => {
+            return Some(tree().map_or("it grants access".to_owned(), |it| grant(&it)));
+        }
+        "roles" | "clusterroles" => "its old permissions apply again",
+        "serviceaccounts" if entry.is_creation() => "its old tokens are valid again",
+        "secrets" if entry.is_encrypted() => "it is encrypted, and may be a token",
+        "secrets" if tree().is_some_and(|it| string(&it["type"]).ends_with("token")) => {
+            "the token is valid again"
+        }
+        "networkpolicies" => "its old rules for traffic apply again",
+        "jobs" => "it runs again unless it had finished",
+        "pods" if entry.controller().is_none() => "it runs again unless it had finished",
+        VOLUMES if !entry.is_creation() => "its deletion is stopped",
+        VOLUMES if own_policy(entry).is_some() => {
+            "only its record comes back; with its policy, Kubernetes has probably erased its data"
+        }
+        VOLUMES => "only its record comes back, and not its data",
+        _ if key.home().is_none() => "it is cluster-wide",
+        _ => return None,
+    };
+    Some(text.to_owned())
+}
+
+fn grant(binding: &Value) -> String {
+    let named = |it: &Value| match it["namespace"].as_str() {
+        Some(namespace) => format!("{} {namespace}/{}", string(&it["kind"]), string(&it["name"])),
+        None => format!("{} {}", string(&it["kind"]), string(&it["name"])),
+    };
+    let subjects = Vec::from_iter(items(&binding["subjects"]).iter().map(named));
+    format!("it grants the {} to {}", named(&binding["roleRef"]), subjects.join(", "))
+}
+
+/// Returns what the user has to check or avoid after the writes of `entries`.
+pub fn warnings(entries: &[Entry]) -> Vec<String> {
+    let puts = || entries.iter().filter(|it| it.is_put());
+    let mut warnings = Vec::new();
+    let is_data = |entry: &Entry| entry.is_put_of("secrets") || entry.is_put_of("configmaps");
+    if puts().any(|it| it.is_encrypted() && !is_data(it)) {
+        warnings.push(
+            "the command cannot see the owners, addresses or volumes of encrypted objects, or \
+             whether they are terminating. Check them with kubectl",
+        );
+    }
+    let has_node_port =
+        |it: &Entry| items(&it.spec()["ports"]).iter().any(|port| port["nodePort"].is_u64());
+    if puts().any(has_node_port) {
+        warnings.push(
+            "the API server needs up to 3 minutes to reserve the node ports again. Create no \
+             Service with a node port until then",
+        );
+    }
+    warnings.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns the kubectl commands for the unwanted objects of `entries`, below their headings.
+pub fn deletion_commands(entries: &[Entry]) -> String {
+    let mut ordinary = BTreeMap::<_, Vec<String>>::new();
+    let mut with_data = BTreeMap::<_, Vec<String>>::new();
+    for key in entries.iter().filter(|it| it.action == Action::Unwanted).filter_map(Entry::key) {
+        let has_data = key.is_namespace()
+            || key.is_definition()
+            || [CLAIMS, VOLUMES].contains(&&*key.resource);
+        let group = if has_data { &mut with_data } else { &mut ordinary };
+        // kubectl waits for each deletion, and a volume goes only after its claim.
+        let place = (key.namespace.is_none(), key.namespace);
+        group.entry(place).or_default().push(quoted(&format!("{}/{}", key.resource, key.name)));
+    }
+
+    let mut text = String::new();
+    for (heading, group) in [
+        ("These objects did not exist then, and stay. To delete them, run:", ordinary),
+        ("These objects did not exist then, and stay. Deleting them can erase data:", with_data),
+    ] {
+        if !group.is_empty() {
+            text += &format!("{heading}\n");
+        }
+        for ((_, namespace), names) in group {
+            let flag = namespace.map(|it| format!(" -n {}", quoted(it))).unwrap_or_default();
+            for names in names.chunks(OBJECTS_PER_COMMAND) {
+                text += &format!("  kubectl delete{flag} --ignore-not-found {}\n", names.join(" "));
+            }
+        }
+    }
+    text
+}
