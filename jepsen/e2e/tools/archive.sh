@@ -226,10 +226,10 @@ key_history() {
     for from in "" "--archive=$archive"; do
         soon "history $from" ' 2 .*created +3 B.* 3 .*changed +6 B.* 6 .*deleted' c history /a/1 \
             $from
-        soon "a lease in the history $from" "KEY. +4 .*$lease +/a/2" c history --prefix /a/ \
+        soon "a lease in the history $from" "VALUE. +4 .*$lease +/a/2" c history --prefix /a/ \
             --from 4 $from
         same "diff $from" "$(lines "deleted /a/1" "deleted /a/2" "changed /b")" \
-            "$(c diff --from 5 --to 7 / $from | awk '{ print $1, $NF }')"
+            "$(c diff --from 5 --to 7 / $from | sed -E 's|^(\w+) [^/]*(\S+).*|\1 \2|')"
         like "a dry run $from" 'from revision 5.*put back +key +/a/1' \
             "$(c undelete /a/1 --dry-run $from)"
     done

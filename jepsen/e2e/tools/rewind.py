@@ -163,14 +163,15 @@ def compacted_source():
         ctl(member, "del", f"/{verb}/b")
         member.put("later")
         compact(member)
-        like("completes without its source", "is compacted.*exit 0", ctl(member, *words, "--yes"))
+        like("completes without its source", "unfinished run.*exit 0", ctl(member, *words, "--yes"))
         check("with the wanted value", keys(member)[f"/{verb}/b".encode()] == b"good")
         like("but only once", "compacted.*exit 1", ctl(member, *words, "--yes"))
     check("an undelete that replaces nothing leaves no file", not list(Path().glob("undelete-*")))
     member.put("/undelete/a", "precious")
-    member.put("/undelete/a", "bad")
+    lease = member.post("lease/grant", {"TTL": 3600})["ID"]
+    member.post("kv/put", {"key": b64("/undelete/a"), "value": b64("bad"), "lease": lease})
     overwrite = ["undelete", "/undelete/a", f"--at={revision(member) - 1}", "--overwrite"]
-    run([*undo_command(ctl(member, *overwrite)), "--yes"])
+    run([*undo_command(ctl(member, *overwrite, "--without-lease")), "--yes"])
     check("one that overwrites has an undo", keys(member)[b"/undelete/a"] == b"bad")
     member.stop()
 
@@ -277,6 +278,14 @@ def quota():
         ctl(member, "defrag")
         output = ctl(member, "rewind", f"--at={before}", "--yes", "/large/1")
     like("what fits is written", "Rewound 1 key.*exit 0", output)
+    before = revision(member)
+    flood = (
+        member.timed("kv/put", {"key": b64(f"/flood/{n}"), "value": b64(os.urandom(10**6))})
+        for n in range(30)
+    )
+    check("a flood fills the store", any("space exceeded" in error for _, error in flood))
+    output = ctl(member, "rewind", f"--at={before}", "--yes", "--ignore-quota", "/flood/")
+    like("deletions work even then", r"Rewound \d+ key.*exit 0", output)
     member.stop()
 
 

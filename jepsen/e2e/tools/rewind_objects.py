@@ -79,6 +79,13 @@ def scopes():
         (["/app/"], 1),
     ):
         like(f"{words} is one", f"total +0 +{count} +0.*exit 0", store.plan(good, *words))
+    narrow = store.plan(good, "-n", "shop", "/registry/configmaps/shop/a")
+    like("a key is no prefix beside -n either", "total +0 +1 +0", narrow)
+    like("a Namespace's key", "total +0 +3 +0", store.plan(good, "/registry/namespaces/shop"))
+    like("an unused -n", "ns/NAME.*exit 128", store.plan(good, "-n", "shop", "clusterrole/a"))
+    undelete = ["undelete", good, "--overwrite", "--dry-run", "--prefix"]
+    like("undelete needs one too", "several resources.*exit 1", ctl(store, *undelete, "/registry/"))
+    like("such as a resource", "total +0 +3", ctl(store, *undelete, "/registry/configmaps/"))
     like("a typo in a namespace", "in shpo.*exit 1", store.plan(good, "-n", "shop,shpo"))
     like("or in a name", "neither.*shop/b.*exit 1", store.plan(good, "-n", "shop", "cm/a", "cm/b"))
     like("a plan says how to keep its source", "snapshot save", store.plan(good, "-n", "shop"))
@@ -90,6 +97,16 @@ def scopes():
     like("nor for undelete", "an API server runs.*exit 1", ctl(store, *undelete))
     for word in "/registry/configmaps/shop/a", "/app/":
         like(f"except for {word}", "total +0 +1 +0.*exit 0", store.plan(good, "--raw", word))
+    output = ctl(store, "rewind", good, "--raw", "--yes", "/registry/configmaps/shop/a")
+    like("whose undo works", "Rewound 1 key.*exit 0", run(undo_command(output)))
+    like("a typo in an undo", "no write of such", run([*undo_command(output), "-n", "shpo"]))
+
+    store.put("/clusters/a/namespaces/kube-system", "k8s\0")
+    good = store.at_now()
+    for key in "/clusters/a/persistentvolumeclaims/shop/new", "/manifests/a/b/c":
+        store.put(key, '{"apiVersion": "v1"}')
+    like("a prefix of two parts", "uses /clusters/a/.*exit 1", store.plan(good, "/clusters/"))
+    like("manifests are plain keys", "total +0 +0 +1.*exit 0", store.plan(good, "/manifests/"))
     store.stop()
 
 
@@ -150,6 +167,8 @@ def protection():
     like("a claim disappears", "The volume lost .*kubectl patch.*unprotect-vol.*exit 1", output)
     check("its volume was protected before", at_first_write == [("Retain", "Delete")])
     check("another namespace's was not", store.policies("far") == ("Delete", None))
+    again = ctl(store, "rewind", good, "-n", "shop", "cm/a")
+    like("a repetition still says so", "No object needs.*The volume lost .*exit 1", again)
     like("the undo", "Rewound 1 object.*exit 0", run([*undo_command(output), "--yes"]))
     check("keeps the protection", store.policies("kept") == ("Retain", "Delete"))
     like("doctor reminds of it", "protects 2 of the volumes.*unprotect-vol", ctl(store, "doctor"))
@@ -185,8 +204,24 @@ def unfinished_definition():
     store.stop()
 
 
+def replaced_object():
+    store = Store()
+    store.add_volume("shop", "data")
+    store.add("statefulsets/shop/db", data="old")
+    store.delete("statefulsets/shop/db")
+    store.add("statefulsets/shop/db", metadata={"uid": "new"})
+    words = ["undelete", "sts/db", "-n", "shop"]
+    like("a new object is in the way", "delete that with kubectl.*exit 1", ctl(store, *words))
+    check("that advice is safe", store.policies("data") == ("Retain", "Delete"))
+    store.delete("statefulsets/shop/db")
+    like("after it, a repetition", "Put back 1 object.*exit 0", ctl(store, *words))
+    check("brings back the old one", store.get("statefulsets/shop/db").get("data") == "old")
+    store.stop()
+
+
 scopes()
 strange_values()
 protection()
 unfinished_definition()
+replaced_object()
 harness.end()

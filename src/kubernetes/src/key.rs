@@ -3,6 +3,8 @@
 /// The prefix of all keys, unless the API server has another `--etcd-prefix`.
 pub const DEFAULT_ROOT: &str = "/registry/";
 
+pub(super) const DEFINITION: &str = "customresourcedefinitions.apiextensions.k8s.io";
+
 /// The resources that are stored under another name for historical reasons, as
 /// `(key prefix, resource name)`.
 pub(super) const RENAMED: [(&str, &str); 5] = [
@@ -88,7 +90,7 @@ impl<'a> ObjectKey<'a> {
 
     /// Returns `true` for a CustomResourceDefinition.
     pub fn is_definition(&self) -> bool {
-        self.resource == "customresourcedefinitions.apiextensions.k8s.io"
+        self.resource == DEFINITION
     }
 
     /// Returns `true` for a custom resource, or an object of an aggregated API server.

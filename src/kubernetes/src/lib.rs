@@ -181,6 +181,10 @@ fn has_object_fields(tree: &Value) -> bool {
     tree["apiVersion"].is_string() && tree["kind"].is_string() && tree["metadata"].is_object()
 }
 
+pub fn is_encrypted(value: &[u8]) -> bool {
+    value.starts_with(ENCRYPTED)
+}
+
 /// Tells whether a key and its value look like those of Kubernetes. Unlike [`decode`], it reads
 /// only the first bytes.
 pub fn is_probable(key: &[u8], value: &[u8]) -> bool {

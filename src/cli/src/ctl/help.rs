@@ -51,7 +51,7 @@ pub(super) fn decorate(root: Command) -> Command {
         overview += &format!("\n\n{heading} commands:");
         for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().unwrap_or_default();
-            overview += &format!("\n  {:16}{about}", command.get_name());
+            overview += &format!("\n  {:19}{about}", command.get_name());
         }
     }
     let program = root.get_name().to_owned();

@@ -7,7 +7,7 @@ use mainstay_proto::mvccpb::KeyValue;
 
 use super::{Cluster, Entry};
 use crate::key::prefix_of_resource;
-use crate::{Content, decode};
+use crate::{Content, decode, is_encrypted};
 
 /// A way of storing a resource that some old objects use, and no present one.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ struct Resource {
 }
 
 fn encryption(kv: &KeyValue) -> Option<String> {
-    if !kv.value.starts_with(crate::ENCRYPTED) {
+    if !is_encrypted(&kv.value) {
         return None;
     }
     if let Content::Encrypted(how) = decode(&kv.value) { Some(how) } else { None }

@@ -4,12 +4,13 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
+use super::rules::{REPLACED, REPLACED_STORAGE};
 use crate::volumes::ANNOTATION;
 use crate::{Content, ObjectKey, Title, decode, items, string};
 
 /// The fields that a plan looks at. A whole object takes ten times the memory of its value.
-const METADATA_FIELDS: [&str; 5] =
-    ["name", "namespace", "uid", "ownerReferences", "deletionTimestamp"];
+const METADATA_FIELDS: [&str; 6] =
+    ["name", "namespace", "uid", "creationTimestamp", "ownerReferences", "deletionTimestamp"];
 const SPEC_FIELDS: [&str; 5] =
     ["clusterIPs", "ports", "healthCheckNodePort", "podCIDRs", "volumeName"];
 
@@ -121,6 +122,12 @@ impl Entry {
 
     pub fn is_write(&self) -> bool {
         matches!(self.action, Action::Put | Action::Delete)
+    }
+
+    /// Returns `true` if the user is told to delete the present object, which can take claims along.
+    pub fn is_to_be_deleted(&self) -> bool {
+        self.action == Action::Unwanted
+            || [REPLACED, REPLACED_STORAGE].contains(&self.action.reason())
     }
 
     pub fn is_left_out(&self) -> bool {

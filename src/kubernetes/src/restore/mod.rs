@@ -27,6 +27,7 @@ pub use self::inverse::Write;
 pub use self::needs::{Need, needs};
 pub use self::notices::{deletion_commands, notice, warnings};
 pub use self::order::{Step, steps};
+pub(crate) use self::owners::existing_owners;
 pub use self::rules::{LEASE_FLAGS, Leases, ONLY_BY_NAME, Options, decide, is_kept_current};
 pub use self::versions::{IntactVersions, LastDeletion, Scope, dependents, scope_of_dependents};
 use crate::{Content, ObjectKey, decode};

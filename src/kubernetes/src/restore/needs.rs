@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{Action, Cluster, Entry};
+use crate::key::DEFINITION;
 use crate::volumes::{CLAIMS, Storage, volume_key};
 use crate::{Content, DEFINITIONS, decode, items, string};
 
@@ -32,12 +33,14 @@ pub async fn needs<C: Cluster>(
     let mut by_definition = BTreeMap::<Bytes, Vec<&mut Entry>>::new();
     let objects = entries.iter().filter(|it| it.is_object);
     let planned = BTreeSet::from_iter(objects.map(|it| it.kv.key.clone()));
+    let puts = entries.iter().filter(|it| it.is_put_of(DEFINITION));
+    let going_back = BTreeSet::from_iter(puts.map(|it| it.kv.key.clone()));
     for entry in entries.iter_mut().filter(|it| it.is_put()) {
         let Some(key) = entry.key().filter(|key| key.is_custom()) else { continue };
         let definition = format!("{}{DEFINITIONS}/{}", key.root, key.resource);
         by_definition.entry(definition.into()).or_default().push(entry);
     }
-    for (key, objects) in by_definition.into_iter().filter(|(key, _)| !planned.contains(key)) {
+    for (key, objects) in by_definition.into_iter().filter(|(key, _)| !going_back.contains(key)) {
         match cluster.read(key.clone()).await?.map(|kv| decode(&kv.value)) {
             Some(definition) if !definition.is_terminating() => {
                 objects.into_iter().for_each(|object| check_version(object, &definition));

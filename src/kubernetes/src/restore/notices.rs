@@ -1,13 +1,13 @@
 //! What the user must be told about a plan for objects: the dangerous writes, what we cannot
 //! check, and how to delete what should not exist.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_types::text::quoted;
 use serde_json::Value;
 
 use super::{Action, Entry};
-use crate::volumes::{CLAIMS, VOLUMES, own_policy};
+use crate::volumes::{CLAIMS, Storage, VOLUMES, own_policy};
 use crate::{decode, items, string};
 
 /// The most objects in one `kubectl delete`.
@@ -60,6 +60,8 @@ pub fn warnings(entries: &[Entry]) -> Vec<String> {
             "the command cannot see the owners, addresses or volumes of encrypted objects, or \
              whether they are terminating. Check them with kubectl",
         );
+    } else if puts().any(|it| it.is_encrypted() && it.is_creation()) {
+        warnings.push("an encrypted object may come back terminating. Check that with kubectl");
     }
     let has_node_port =
         |it: &Entry| items(&it.spec()["ports"]).iter().any(|port| port["nodePort"].is_u64());
@@ -73,13 +75,16 @@ pub fn warnings(entries: &[Entry]) -> Vec<String> {
 }
 
 /// Returns the kubectl commands for the unwanted objects of `entries`, below their headings.
-pub fn deletion_commands(entries: &[Entry]) -> String {
+pub fn deletion_commands(entries: &[Entry], storage: &Storage) -> String {
+    let owners = owners_of_claims(entries, storage);
     let mut ordinary = BTreeMap::<_, Vec<String>>::new();
     let mut with_data = BTreeMap::<_, Vec<String>>::new();
-    for key in entries.iter().filter(|it| it.action == Action::Unwanted).filter_map(Entry::key) {
+    for entry in entries.iter().filter(|it| it.action == Action::Unwanted) {
+        let Some(key) = entry.key() else { continue };
         let has_data = key.is_namespace()
             || key.is_definition()
-            || [CLAIMS, VOLUMES].contains(&&*key.resource);
+            || [CLAIMS, VOLUMES].contains(&&*key.resource)
+            || entry.uid.as_deref().is_some_and(|uid| owners.contains(uid));
         let group = if has_data { &mut with_data } else { &mut ordinary };
         // kubectl waits for each deletion, and a volume goes only after its claim.
         let place = (key.namespace.is_none(), key.namespace);
@@ -88,8 +93,11 @@ pub fn deletion_commands(entries: &[Entry]) -> String {
 
     let mut text = String::new();
     for (heading, group) in [
-        ("These objects did not exist then, and stay. To delete them, run:", ordinary),
-        ("These objects did not exist then, and stay. Deleting them can erase data:", with_data),
+        ("These objects were missing or deleted then, and stay. To delete them, run:", ordinary),
+        (
+            "These objects were missing or deleted then, and stay. Deleting them can erase data:",
+            with_data,
+        ),
     ] {
         if !group.is_empty() {
             text += &format!("{heading}\n");
@@ -102,4 +110,19 @@ pub fn deletion_commands(entries: &[Entry]) -> String {
         }
     }
     text
+}
+
+/// Returns the UIDs of the objects that own a present claim, directly or through other `entries`.
+fn owners_of_claims<'a>(entries: &'a [Entry], storage: &'a Storage) -> BTreeSet<&'a str> {
+    let by_uid =
+        BTreeMap::from_iter(entries.iter().filter_map(|it| Some((it.uid.as_deref()?, it))));
+    let mut waiting = Vec::from_iter(storage.claims.values().flat_map(Entry::owner_uids));
+    let mut owners = BTreeSet::new();
+    while let Some(uid) = waiting.pop() {
+        let is_new = owners.insert(uid);
+        if is_new && let Some(owner) = by_uid.get(uid) {
+            waiting.extend(owner.owner_uids());
+        }
+    }
+    owners
 }

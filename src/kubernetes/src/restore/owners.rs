@@ -45,7 +45,7 @@ pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<Strin
 
 /// Returns the UIDs of the entries' owners that exist and are not terminating. An encrypted object
 /// has no readable UID, so it counts if its name, resource and namespace fit.
-pub(super) async fn existing_owners<C: Cluster>(
+pub(crate) async fn existing_owners<C: Cluster>(
     cluster: &C,
     entries: &[Entry],
 ) -> Result<BTreeSet<String>, C::Error> {

@@ -17,6 +17,11 @@ pub const LEASE_FLAGS: &str = "add --with-lease or --without-lease";
 /// undo takes back what a container does when it runs a second time.
 pub const ONLY_BY_NAME: &str = "it comes back only if you name it";
 
+pub(super) const REPLACED: &str =
+    "a new object has its name; delete that with kubectl to get the old one";
+pub(super) const REPLACED_STORAGE: &str =
+    "a new one has its name, and deleting that can erase its data";
+
 const KEPT_CURRENT: &str = "Kubernetes keeps it up to date";
 const CONTROLLED: &str = "its controller decides whether it exists";
 
@@ -269,9 +274,9 @@ fn action_for_replaced(entry: &Entry, key: &ObjectKey<'_>, present: &Entry) -> A
     } else if present.content.is_terminating() {
         Action::leave_out("a new object with its name is being deleted; repeat when it is gone")
     } else if [CLAIMS, VOLUMES].contains(&&*key.resource) {
-        Action::leave_out("a new one has its name, and deleting that can erase its data")
+        Action::leave_out(REPLACED_STORAGE)
     } else {
-        Action::leave_out("a new object has its name; delete that with kubectl to get the old one")
+        Action::leave_out(REPLACED)
     }
 }
 

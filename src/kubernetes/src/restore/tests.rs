@@ -115,7 +115,7 @@ pub(crate) fn roots() -> BTreeSet<String> {
     BTreeSet::from([crate::DEFAULT_ROOT.to_owned()])
 }
 
-fn immediately<T>(future: impl Future<Output = Result<T, ()>>) -> T {
+pub(crate) fn immediately<T>(future: impl Future<Output = Result<T, ()>>) -> T {
     let Poll::Ready(Ok(value)) = pin!(future).poll(&mut Context::from_waker(Waker::noop())) else {
         panic!("the cluster responds immediately")
     };
@@ -175,17 +175,17 @@ fn definitions_come_first_and_namespaces_and_volumes_last() {
 
 #[test]
 fn newer_objects_are_left_to_kubectl_with_what_has_data_apart() {
-    let new = "namespaces/m sets/m/web pods/m/p<web claims/m/c<web secrets/m/s events/m/e \
+    let new = "namespaces/m sets/m/web sets/m/db pods/m/p<db claims/m/c<p secrets/m/s events/m/e \
                serviceaccounts/m/default services/endpoints/m/web configmaps/m/going! roles/n/a:b";
-    let (_, entries) = plan(Role::Selected, "", "", new);
+    let (cluster, entries) = plan(Role::Selected, "", "", new);
     assert!(steps(&entries).is_empty());
     assert_eq!(
-        deletion_commands(&entries),
-        "These objects did not exist then, and stay. To delete them, run:
+        deletion_commands(&entries, &cluster.storage()),
+        "These objects were missing or deleted then, and stay. To delete them, run:
   kubectl delete -n m --ignore-not-found secrets/s sets/web
   kubectl delete -n n --ignore-not-found roles/a:b
-These objects did not exist then, and stay. Deleting them can erase data:
-  kubectl delete -n m --ignore-not-found persistentvolumeclaims/c
+These objects were missing or deleted then, and stay. Deleting them can erase data:
+  kubectl delete -n m --ignore-not-found persistentvolumeclaims/c sets/db
   kubectl delete --ignore-not-found namespaces/m
 "
     );
@@ -279,6 +279,10 @@ fn terminating_claims_and_volumes_are_rescued_but_not_pods() {
 #[test]
 fn a_definition_and_its_objects_keep_a_version_in_common() {
     assert_eq!(writes("", "crds/sets.a.b=v1", "crds/sets.a.b=v2"), "!sets.a.b");
+    let old = "crds/sets.a.b=v1 a.b/sets/n/s";
+    let (cluster, mut entries) = plan(Role::Named, "", old, "crds/sets.a.b=v2");
+    immediately(needs(&cluster, &cluster.storage(), &mut entries, &BTreeSet::new()));
+    assert_eq!(shown(&entries), "!s | !sets.a.b");
     for (definition, expected) in [("crds/sets.a.b=v1", "+s"), ("crds/sets.a.b=v2", "!s")] {
         let (cluster, mut entries) = plan(Role::Selected, definition, "a.b/sets/n/s", "");
         immediately(needs(&cluster, &cluster.storage(), &mut entries, &BTreeSet::new()));

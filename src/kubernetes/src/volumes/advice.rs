@@ -3,9 +3,12 @@
 use mainstay_types::text::{printable, quoted};
 use serde_json::{Value, json};
 
-use super::{ANNOTATION, Binding, RETAIN, Storage};
+use super::{ANNOTATION, Binding, RETAIN, Storage, created};
 use crate::restore::{Entry, namespace_key};
 use crate::{root_of, string};
+
+/// A claim's deletion waits for its pods. Scaling their StatefulSet to 0 would delete all its claims.
+const PODS: &str = "and meanwhile delete the pods that use the claim. Do not scale them down";
 
 /// Returns a shell command that protects all volumes. `annotate` keeps an existing annotation.
 pub fn protect_with_kubectl() -> String {
@@ -45,20 +48,27 @@ impl Storage {
         let reference = &volume.spec()["claimRef"];
         let namespace = string(&reference["namespace"]);
         let claim = string(&reference["name"]);
-        let intro = format!("The volume {name} belongs to the claim {namespace}/{claim}");
+        let age = created(volume).map(|time| format!(" (of {time})")).unwrap_or_default();
+        let intro = format!("The volume {name}{age} belongs to the claim {namespace}/{claim}");
 
         // Without the UID, the volume is reserved for the next claim with that name.
         let reservation = json!({"spec": {"claimRef": {"uid": null, "resourceVersion": null}}});
         let mut commands = vec![patch(name, &quoted(&reservation.to_string()))];
-        let deletion = format!("kubectl delete -n {} pvc/{}", quoted(namespace), quoted(claim));
+        let target = format!("-n {} pvc/{}", quoted(namespace), quoted(claim));
+        let deletion = format!("kubectl delete {target} --ignore-not-found");
         let situation = match self.binding(volume) {
             Binding::Unreadable => {
                 let text = format!("{intro}, which is encrypted. kubectl can check it");
                 return format!("{}:\n  {}\n", printable(&text), unprotect_with_kubectl());
             }
+            Binding::Orphaned => {
+                let patch = quoted(&json!({"metadata": {"ownerReferences": null}}).to_string());
+                let text = format!("{intro}, which will go with its owner. To keep it, run");
+                return format!("{}:\n  kubectl patch {target} -p {patch}\n", printable(&text));
+            }
             Binding::Terminating => {
-                commands.push(deletion + " --ignore-not-found");
-                "which is being deleted. `undelete` stops that. Or stop the pods that use it, and run"
+                commands.push(deletion);
+                &format!("which is being deleted. `undelete` stops that. Or run these, {PODS}")
             }
             Binding::Replaced => {
                 let other = self.claim_of(volume).map(|it| string(&it.spec()["volumeName"]));
@@ -66,7 +76,9 @@ impl Storage {
                     commands.push(patch(other, &retaining_patch()));
                 }
                 commands.push(deletion);
-                "but a new claim has that name. To use the old data, stop the pods that use it, and run"
+                &format!(
+                    "but a new claim has that name. To use this volume instead, run these, {PODS}"
+                )
             }
             _ => "which is gone. To bind it again, run",
         };

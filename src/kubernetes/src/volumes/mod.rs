@@ -16,7 +16,7 @@ use mainstay_proto::mvccpb::KeyValue;
 
 pub use self::advice::{protect_with_kubectl, unprotect_with_kubectl};
 use crate::edit::VolumeEdit;
-use crate::restore::{Action, Cluster, Entry, namespace_key};
+use crate::restore::{Action, Cluster, Entry, existing_owners, namespace_key};
 use crate::{ObjectKey, root_of, string};
 
 /// The annotation that holds the policy which a protected volume had before.
@@ -37,7 +37,7 @@ impl Reach {
     /// count.
     pub fn of(entries: &[Entry], roots: &BTreeSet<String>) -> Self {
         let mut reach = Self::default();
-        for entry in entries.iter().filter(|it| it.is_write() || it.action == Action::Unwanted) {
+        for entry in entries.iter().filter(|it| it.is_write() || it.is_to_be_deleted()) {
             let Some(key) = ObjectKey::parse(&entry.kv.key) else { continue };
             if roots.contains(key.root) {
                 let is_wide = entry.is_write() && (key.is_custom() || key.namespace.is_none());
@@ -61,7 +61,9 @@ impl Reach {
     }
 
     fn contains(&self, claim_key: &[u8]) -> bool {
-        self.0.iter().any(|prefix| claim_key.starts_with(prefix.as_bytes()))
+        // The prefixes end with a slash, and a key has only a few of those.
+        let Ok(key) = std::str::from_utf8(claim_key) else { return false };
+        key.match_indices('/').any(|(at, _)| self.0.contains(&key[..=at]))
     }
 }
 
@@ -79,6 +81,9 @@ pub struct Storage {
     pub(crate) claims: BTreeMap<Bytes, Entry>,
     /// The keys of the Namespace objects.
     namespaces: BTreeSet<Bytes>,
+    /// The keys of the claims that the garbage collector is about to delete. Only
+    /// [`Storage::find_orphans`] fills it.
+    orphans: BTreeSet<Bytes>,
 }
 
 /// The writes that change the policies of some volumes.
@@ -97,6 +102,8 @@ enum Binding {
     Intact,
     Missing,
     Terminating,
+    /// All its owners are missing or terminating.
+    Orphaned,
     Replaced,
     Unreadable,
 }
@@ -117,6 +124,20 @@ impl Storage {
             cluster.list(&format!("{root}namespaces/"), /* keys_only */ true, add).await?;
         }
         Ok(storage)
+    }
+
+    /// Looks for the owners of the claims, so that one which has lost them all does not pass for
+    /// intact. Its deletion may be only a moment away.
+    ///
+    /// # Errors
+    /// If a read of the cluster fails.
+    pub async fn find_orphans<C: Cluster>(&mut self, cluster: &C) -> Result<(), C::Error> {
+        let owned = self.claims.values().filter(|claim| !claim.owners().is_empty());
+        let mut owned = Vec::from_iter(owned.map(|claim| Entry::object(claim.kv.clone())));
+        let existing = existing_owners(cluster, &owned).await?;
+        owned.retain(|claim| !claim.owner_uids().any(|uid| existing.contains(uid)));
+        self.orphans = owned.into_iter().map(|claim| claim.kv.key).collect();
+        Ok(())
     }
 
     /// Returns the writes that protect the volumes within `reach`. That includes one which is not
@@ -167,10 +188,9 @@ impl Storage {
         policies
     }
 
-    /// Returns the way to bind each protected volume within `reach` again that has lost its claim.
-    pub fn stranded(&self, reach: &Reach) -> Vec<String> {
-        let stranded = self.protected(reach).filter(|it| self.is_stranded(it));
-        stranded.map(|volume| self.way_to_bind(volume)).collect()
+    /// Returns the keys of the claims that the protected volumes within `reach` have lost.
+    pub fn lost_claims(&self, reach: &Reach) -> BTreeSet<Bytes> {
+        self.protected(reach).filter(|it| self.is_stranded(it)).filter_map(claim_key).collect()
     }
 
     /// Returns the keys of the claims within `reach` that were intact in `before`, and are not now.
@@ -184,11 +204,14 @@ impl Storage {
         lost.map(|claim| claim.kv.key.clone()).collect()
     }
 
-    /// Returns the way to bind each volume again that has lost one of the claims at `keys`.
-    pub fn stranded_by(&self, keys: &BTreeSet<Bytes>) -> Vec<String> {
+    /// Returns the way to bind each volume again that has lost one of the claims at `keys`. The
+    /// oldest volume comes first, because a later one for the same claim is usually empty.
+    pub fn ways_to_bind(&self, keys: &BTreeSet<Bytes>) -> Vec<String> {
         let is_affected = |volume: &&Entry| claim_key(volume).is_some_and(|it| keys.contains(&it));
         let stranded = self.volumes.values().filter(is_affected).filter(|it| self.is_stranded(it));
-        stranded.map(|volume| self.way_to_bind(volume)).collect()
+        let mut stranded = Vec::from_iter(stranded);
+        stranded.sort_by_key(|volume| (created(volume), volume.kv.create_revision));
+        stranded.into_iter().map(|volume| self.way_to_bind(volume)).collect()
     }
 
     pub fn has_protected(&self, reach: &Reach) -> bool {
@@ -226,6 +249,7 @@ impl Storage {
             None => Binding::Unreadable,
             Some(uid) if *uid != string(&reference["uid"]) => Binding::Replaced,
             Some(_) if claim.content.is_terminating() => Binding::Terminating,
+            Some(_) if self.orphans.contains(&claim.kv.key) => Binding::Orphaned,
             Some(_) => Binding::Intact,
         }
     }
@@ -237,8 +261,9 @@ pub fn is_protected(kv: KeyValue) -> bool {
 }
 
 /// Protects the volumes below `roots` that `entries` write themselves. An object that cannot be
-/// edited is left out.
-pub fn protect_puts(entries: &mut [Entry], roots: &BTreeSet<String>) {
+/// edited is left out. Returns the number of such volumes that `--raw` writes as they are.
+pub fn protect_puts(entries: &mut [Entry], roots: &BTreeSet<String>) -> usize {
+    let mut opaque = 0;
     let is_volume = |entry: &Entry| {
         let key = ObjectKey::parse(&entry.kv.key);
         key.is_some_and(|key| key.resource == VOLUMES && roots.contains(key.root))
@@ -262,11 +287,14 @@ pub fn protect_puts(entries: &mut [Entry], roots: &BTreeSet<String>) {
                  `undelete --raw` for its key, and give it the policy Retain"
                     .to_owned(),
             );
+        } else {
+            opaque += 1;
         }
         if entry.now.as_ref().is_some_and(|now| now.value == entry.kv.value) {
             entry.action = Action::Keep;
         }
     }
+    opaque
 }
 
 /// Returns the policy that Kubernetes would apply to an old version of a volume without us.
@@ -283,6 +311,10 @@ fn protection(volume: &Entry) -> VolumeEdit<'_> {
 pub fn policy(volume: &Entry) -> Option<&str> {
     let spec = &volume.content.object()?.tree["spec"];
     Some(spec["persistentVolumeReclaimPolicy"].as_str().unwrap_or(RETAIN))
+}
+
+fn created(volume: &Entry) -> Option<&str> {
+    volume.content.object()?.metadata()["creationTimestamp"].as_str()
 }
 
 fn saved_policy(volume: &Entry) -> Option<&str> {

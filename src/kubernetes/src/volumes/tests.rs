@@ -3,7 +3,7 @@
 use super::*;
 use crate::decode;
 use crate::restore::Role;
-use crate::restore::tests::{Present, object, objects, plan, roots};
+use crate::restore::tests::{Present, immediately, object, objects, plan, roots};
 use crate::tests::{compressed, message, stored};
 
 fn names(entries: &[Entry]) -> String {
@@ -39,6 +39,7 @@ fn the_affected_namespaces_are_protected_or_all_after_a_custom_or_cluster_wide_w
         ("claims/n/e=free", "", "free named near"),
         ("a.b/things/n/t", "", "far free named near"),
         ("clusterroles/r", "", "far free named near"),
+        ("sets/n/replaced", "sets/n/replaced#2", "named near"),
         ("pods/n/skipped", "", ""),
     ] {
         let (cluster, entries) = plan(Role::Selected, volumes, old, new);
@@ -98,16 +99,18 @@ fn no_later_run_overwrites_the_saved_policy() {
 fn the_protection_ends_only_for_a_volume_with_an_intact_claim_and_depends_on_that() {
     let cluster = protected(
         "namespaces/n volumes/fine=n.a claims/n/a volumes/free volumes/going=n.b claims/n/b! \
-         volumes/hidden=n.c claims/n/c? volumes/lost=n.d volumes/replaced=n.e claims/n/e#2=other",
+         volumes/hidden=n.c claims/n/c? volumes/lost=n.d volumes/replaced=n.e claims/n/e#2=other \
+         volumes/owned=n.f claims/n/f<db sets/n/db volumes/w-doomed=n.g claims/n/g<p pods/n/p!",
     );
-    let storage = cluster.storage();
+    let mut storage = cluster.storage();
+    immediately(storage.find_orphans(&cluster));
     let writes = storage.unprotect(&everywhere()).writes;
-    assert_eq!(names(&writes), "fine free");
+    assert_eq!(names(&writes), "fine free owned");
     assert_eq!((policy(&writes[0]), saved_policy(&writes[0])), (Some("Delete"), None));
     assert_eq!(writes[0].witness.as_ref().unwrap().key, object("claims/n/a").key);
 
-    let stranded = storage.stranded(&everywhere());
-    assert_eq!(stranded.len(), 4);
+    let stranded = storage.ways_to_bind(&storage.lost_claims(&everywhere()));
+    assert_eq!(stranded.len(), 5);
     let retained = stranded[3].find("pv/other").expect("the new claim's volume is kept");
     assert!(retained < stranded[3].find("kubectl delete").unwrap());
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
 use mainstay_archive::RestorePoint;
-use mainstay_kubernetes::restore::{Entry, Leases, Options, Role, find, is_kept_current};
+use mainstay_kubernetes::restore::{Cluster, Entry, Leases, Options, Role, find, is_kept_current};
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode, root_of};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::text::printable;
@@ -87,16 +87,15 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     found.refusals.extend(restore::gap(shell, &source, point));
 
     let Rewind { job, scope, old, .. } = rewind;
-    let is_whole_root = |it: &Selection| {
-        found.roots.iter().any(|root| it.range == Selection::prefix(root.as_bytes()).range)
-    };
-    let is_partial = !scope.named.is_empty() || !scope.selection.iter().all(is_whole_root);
+    let is_partial = !scope.named.is_empty()
+        || scope.selection.as_ref().is_some_and(|it| !it.spans_one_of(&found.roots));
     let is_undo = matches!(source, Source::Undo(_));
     let options = Options {
         revision: old.revision,
         overwrites: true,
         needs_intact_versions: false,
-        leases: Leases::Never,
+        // An undo has shown that a key with a lease is as its own command has left it.
+        leases: if is_undo && at.is_none() { Leases::Keep } else { Leases::Never },
     };
     let draft = Draft {
         namespaces: if is_undo || matches.flag("raw") {
@@ -117,6 +116,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     if let Source::Undo(undone) = &source
         && result.is_ok()
         && !matches.flag("dry-run")
+        && matches.arguments().is_empty()
+        && !matches.contains_id("namespace")
     {
         // An undone rewind must not be continued. Best effort, because the file may be read-only.
         let _ = UndoWriter::reopen(&undone.path).and_then(UndoWriter::close);
@@ -167,6 +168,17 @@ async fn scope_of(
             None => named.insert(Bytes::from(key)),
         };
     }
+    let is_in_namespace =
+        |key: &Bytes| ObjectKey::parse(key).is_some_and(|it| it.namespace.is_some());
+    if matches.contains_id("namespace")
+        && namespaces.is_empty()
+        && !named.is_empty()
+        && !named.iter().any(is_in_namespace)
+    {
+        return Err(Failure::bad_args(
+            "these objects are in no namespace. To take one back beside them, name it as ns/NAME",
+        ));
+    }
     let selection = if !namespaces.is_empty() {
         Some(Selection { namespaces, ..Selection::prefix(DEFAULT_ROOT.as_bytes()) })
     } else {
@@ -202,15 +214,24 @@ impl Rewind<'_> {
     /// Makes an entry for each key of the scope that differs.
     async fn differences(&mut self) -> Outcome<Found> {
         let mut versions = self.compare().await?;
-        let kvs = versions.iter().flat_map(|it| it.old.iter().chain(&it.new));
+        let exact = self.exact_key(&versions).await?;
+        let kvs = versions.iter().flat_map(|it| it.old.iter().chain(&it.new)).chain(&exact);
         let mut roots = self.job.target.roots(kvs.collect(), self.scope.is_of_kubernetes()).await?;
         // Even a namespace in which nothing differs may need a volume.
         let selected = self.scope.selection.iter().filter(|it| !it.namespaces.is_empty());
         roots.extend(selected.filter_map(|it| root_of(&it.first_key()).map(str::to_owned)));
-        let doubt = restore::doubt(&self.job.target, &self.old, &self.now, &versions).await?;
-        if !roots.is_empty() && !self.scope.is_of_kubernetes() {
-            self.narrow_to_key(&mut versions).await?;
+
+        if let Some(kv) = &exact
+            && let Some(key) = ObjectKey::parse(&kv.key).filter(|key| roots.contains(key.root))
+        {
+            self.scope = if key.is_namespace() && !self.job.matches.flag("raw") {
+                Scope { selection: Some(Selection::namespace_at(&key)), named: BTreeSet::new() }
+            } else {
+                Scope { selection: None, named: BTreeSet::from([kv.key.clone()]) }
+            };
+            versions = self.compare().await?;
         }
+        let doubt = restore::doubt(&self.job.target, &self.old, &self.now, &versions).await?;
         self.add_terminating_namespaces(&mut versions).await?;
 
         let entry = |Versions { key, old, new }| {
@@ -266,19 +287,16 @@ impl Rewind<'_> {
         Ok(versions)
     }
 
-    /// If the prefix is the key of an object, takes it for the name of that one object.
-    async fn narrow_to_key(&mut self, versions: &mut Vec<Versions>) -> Outcome {
-        let [word] = &self.job.matches.arguments()[..] else { return Ok(()) };
-        if ObjectKey::parse(word).is_none() {
-            return Ok(());
-        }
+    /// Returns a version of the key that is equal to the prefix, if that may be the key of an object.
+    /// The user then means that one object, and not `web-canary` beside `web`.
+    async fn exact_key(&self, versions: &[Versions]) -> Outcome<Option<KeyValue>> {
+        let [word] = &self.job.matches.arguments()[..] else { return Ok(None) };
         let key = Bytes::from(word.clone());
-        let one = Selection::one(key.clone());
-        if versions.iter().any(|it| it.key == key) || self.job.target.has_selected(&one).await? {
-            versions.retain(|it| it.key == key);
-            self.scope = Scope { selection: None, named: BTreeSet::from([key]) };
+        if ObjectKey::parse(&key).is_none() || !self.scope.contains(&key) {
+            return Ok(None);
         }
-        Ok(())
+        let old = versions.iter().find(|it| it.key == key).and_then(|it| it.old.clone());
+        Ok(old.or(self.job.target.read(key).await?))
     }
 
     /// Adds the unchanged objects of the namespaces that Kubernetes is deleting, because it may
@@ -308,7 +326,18 @@ impl Rewind<'_> {
     async fn inverse(&self, undo: &Undo) -> Outcome<Found> {
         let Self { job, scope, old, now } = self;
         let mut writes = undo.writes();
+        let has_writes = !writes.is_empty();
         writes.retain(|write| scope.contains(&write.before.key));
+        if has_writes && writes.is_empty() {
+            return Err(failed("the undo file has no write of such keys"));
+        }
+        for key in undo.rewritten().filter(|key| scope.contains(key)) {
+            eprintln!(
+                "Note: {} had another version between two runs, which `history KEY --backup FILE` \
+                 lists. The undo takes the first",
+                shown(key)
+            );
+        }
         let keys = writes.iter().map(|write| write.before.key.clone()).collect();
         let present = now.values(job.shell, &keys).await?;
 

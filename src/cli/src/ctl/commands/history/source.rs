@@ -142,6 +142,11 @@ impl Selection {
         }
     }
 
+    /// Returns `true` if the range is exactly one of the prefixes `roots`.
+    pub(crate) fn spans_one_of(&self, roots: &BTreeSet<String>) -> bool {
+        roots.iter().any(|root| self.range == Self::prefix(root.as_bytes()).range)
+    }
+
     /// Returns the start of the range, which the user is allowed to read.
     pub(crate) fn first_key(&self) -> Bytes {
         let (key, _) = self.range.to_wire();

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use mainstay_archive::RestorePoint;
 use mainstay_command::KeyRange;
-use mainstay_kubernetes::restore::{Entry, Write as KeyWrite, is_object};
+use mainstay_kubernetes::restore::{Entry, Write as KeyWrite, have_same_content, is_object};
 use mainstay_proto::mvccpb::KeyValue;
 use rustix::fs::{FlockOperation, flock};
 
@@ -289,6 +289,20 @@ impl Undo {
         self.attempts.values().filter_map(of_key).collect()
     }
 
+    /// Returns the objects of which a repetition has replaced a version that [`Undo::writes`] passes
+    /// over, and that may be more than a controller's routine.
+    pub(crate) fn rewritten(&self) -> impl Iterator<Item = &Bytes> {
+        let is_rewritten = |attempts: &[Attempt]| {
+            let sent = Vec::from_iter(attempts.iter().filter(|it| it.is_sent).map(|it| &it.write));
+            sent.array_windows().any(|[first, second]| {
+                let is_routine = |it: &KeyValue| have_same_content(&it.value, &second.before.value);
+                let is_known = second.before == first.before || first.after.iter().any(is_routine);
+                is_object(&second.before) && !is_known
+            })
+        };
+        self.attempts.iter().filter(move |(_, it)| is_rewritten(it)).map(|(key, _)| key)
+    }
+
     /// Returns the versions that the rewind has wanted, sorted by key.
     pub(crate) fn wanted(&self) -> Vec<KeyValue> {
         self.attempts.values().filter_map(|it| it.last()?.write.after.clone()).collect()
@@ -309,11 +323,18 @@ impl Undo {
         all
     }
 
-    /// Returns the saved keys. `Latest` is the state that undoes the rewind.
+    /// Returns the saved keys. `Latest` is their state before the rewind.
     pub(crate) fn state(&self, point: RestorePoint) -> Outcome<State> {
         let Header { cluster_id, mut revision, .. } = self.header;
         let kvs = match point {
-            RestorePoint::Latest => self.writes().into_iter().map(|write| write.before).collect(),
+            RestorePoint::Latest => {
+                // A key without a write may be an object that the user was told to delete.
+                let saved = self.attempts.values().filter_map(|it| Some(it.last()?.write.clone()));
+                let saved = saved.filter(|write| write.before.version > 0).chain(self.writes());
+                let by_key =
+                    BTreeMap::from_iter(saved.map(|it| (it.before.key.clone(), it.before)));
+                by_key.into_values().collect()
+            }
             RestorePoint::Revision(wanted) => {
                 revision = wanted;
                 let reached = |attempts: &Vec<Attempt>| {

@@ -11,7 +11,6 @@ use aws_lc_rs::digest::{SHA256, digest};
 use clap::ArgMatches;
 use mainstay_archive::{RestorePoint, date, millis};
 use mainstay_kubernetes::restore::{Action, Entry};
-use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::text::{printable, quoted};
 use rustix::fs::{Access, access};
 
@@ -97,31 +96,55 @@ impl<'a> Journal<'a> {
         point
     }
 
+    /// Returns the versions that a recent unfinished run has wanted. A search for the last deletion
+    /// could find a later one by now, such as that of an object which was in the way.
+    pub(crate) fn recently_wanted(&self) -> Outcome<Option<State>> {
+        let Some(unfinished) = self.unfinished.as_ref().filter(|it| it.is_recent) else {
+            return Ok(None);
+        };
+        self.as_source(unfinished)
+    }
+
     /// Returns the versions that the unfinished run has wanted, if `failure` says that the source
     /// no longer has them. Otherwise, returns `failure`.
     pub(crate) fn instead_of_source(&self, failure: Failure) -> Outcome<State> {
-        let Some(Unfinished { path, header, .. }) = &self.unfinished else { return Err(failure) };
+        let Some(unfinished) = &self.unfinished else { return Err(failure) };
         if !failure.is_compacted() {
             return Err(failure);
         }
+        // Only a revision still means the same state in a later incident.
+        let is_revision = self.matches.string("at").parse::<i64>().is_ok();
+        if !unfinished.is_recent && !is_revision && !self.matches.flag("allow-other-time") {
+            let advice = format!(
+                "\nTo complete the unfinished run of {} instead, add --allow-other-time",
+                date(unfinished.header.began_ms)
+            );
+            return Err(failure.with_context("", &advice));
+        }
+        eprintln!("Note: the source is compacted");
+        self.as_source(unfinished)?.ok_or(failure)
+    }
+
+    /// Returns `None` for a file of 0.5.0, which lacks the wanted versions.
+    fn as_source(&self, Unfinished { path, header, .. }: &Unfinished) -> Outcome<Option<State>> {
         let wanted = Undo::open(path)?.wanted();
         if wanted.is_empty() {
-            return Err(failure);
+            return Ok(None);
         }
         eprintln!(
-            "Note: the source is compacted. This completes the unfinished run of {} from {}, and \
-             looks only at the keys of its plan",
+            "Note: this completes the unfinished run of {}, and looks only at the keys of its plan. \
+             To begin anew, move {} away",
             date(header.began_ms),
             printable(&path.to_string_lossy())
         );
         let _ = self.is_source.set(());
         let Header { target_revision, cluster_id, .. } = *header;
-        Ok(State { revision: target_revision, cluster_id, data: Data::Partial(wanted) })
+        Ok(Some(State { revision: target_revision, cluster_id, data: Data::Partial(wanted) }))
     }
 
-    pub(super) fn wanted_by_last_run(&self, target_revision: i64) -> Outcome<Vec<KeyValue>> {
-        let Some(path) = self.file_to_extend(target_revision) else { return Ok(Vec::new()) };
-        Ok(Undo::open(path)?.wanted())
+    /// Returns the file of the unfinished run that this one continues.
+    pub(super) fn last_run(&self, target_revision: i64) -> Outcome<Option<Undo>> {
+        self.file_to_extend(target_revision).map(Undo::open).transpose()
     }
 
     fn file_to_extend(&self, target_revision: i64) -> Option<&Path> {
@@ -130,16 +153,21 @@ impl<'a> Journal<'a> {
         (is_continued && header.target_revision == target_revision).then_some(path)
     }
 
-    /// Saves the keys of the plan, and prints how to undo it. Returns `None` if the plan needs no
-    /// file: it has no write, or is an `undelete` that creates one key.
+    /// Saves the keys of the plan, and prints how to undo it. Returns `None` if no undo and no
+    /// repetition could need a file.
     pub(super) fn begin(&self, draft: &Draft, plan: &Plan) -> Outcome<Option<UndoWriter>> {
         let overwrites = draft.entries.iter().any(|it| it.is_write() && it.now.is_some());
-        let is_kept = self.verb == Verb::REWIND || overwrites;
-        let is_atomic = draft.writes() + draft.left_out() == 1 && plan.to_stop.is_empty();
+        let has_undo =
+            self.verb == Verb::REWIND || overwrites || self.matches.contains_id("undo-file");
+        let is_kept = has_undo && draft.writes() > 0;
+        let has_pause = !plan.protection.writes.is_empty() || !plan.to_stop.is_empty();
+        let has_several_steps = draft.writes() > usize::from(!has_pause);
+        // The user may remove an obstacle, and repeat the command only after a compaction.
+        let may_be_repeated = draft.left_out() > 0 && !matches!(draft.old.data, Data::Partial(_));
 
         let mut undo = if let Some(path) = self.file_to_extend(draft.old.revision) {
             UndoWriter::reopen(path).map_err(|error| not_saved(path, &error))?
-        } else if draft.writes() == 0 || (is_atomic && !is_kept) {
+        } else if !is_kept && !has_several_steps && !may_be_repeated {
             return Ok(None);
         } else {
             let header = Header {
@@ -155,30 +183,38 @@ impl<'a> Journal<'a> {
         };
         undo.header.is_temporary &= !is_kept;
         save(&mut undo, draft, plan.revision)?;
-        self.print_undo_command(&undo)?;
+        self.print_undo_command(&undo, draft)?;
         Ok(Some(undo))
     }
 
-    pub(super) fn finish(&self, undo: UndoWriter) -> Outcome {
+    pub(super) fn finish(&self, undo: UndoWriter, is_complete: bool) -> Outcome {
         let path = undo.path.clone();
-        undo.close().map_err(|error| not_saved(&path, &error))
+        if is_complete {
+            return undo.close().map_err(|error| not_saved(&path, &error));
+        }
+        if undo.header.is_temporary {
+            let path = printable(&path.to_string_lossy());
+            eprintln!("Note: {path} keeps the values for a repetition, including any secrets");
+        }
+        Ok(())
     }
 
-    /// Closes the file of a run that was killed after its last write.
-    pub(super) fn finish_earlier_run(&self, target_revision: i64) -> Outcome {
-        let Some(path) = self.file_to_extend(target_revision) else { return Ok(()) };
-        let undo = UndoWriter::reopen(path).map_err(|error| not_saved(path, &error))?;
-        self.print_undo_command(&undo)?;
-        self.finish(undo)
-    }
-
-    fn print_undo_command(&self, undo: &UndoWriter) -> Outcome {
+    fn print_undo_command(&self, undo: &UndoWriter, draft: &Draft) -> Outcome {
         if undo.header.is_temporary {
             return Ok(());
         }
         let path = std::path::absolute(&undo.path).map_err(failed)?;
         let mut command = format!("rewind --backup {}", quoted(&path.to_string_lossy()));
-        let repeated = ["raw", "yes", "volumes-retained", "allow-undecodable"];
+        if let [key] = &self.matches.arguments()[..]
+            && self.matches.flag("raw")
+            && !key.is_empty()
+            && !draft.roots.is_empty()
+        {
+            // While Kubernetes runs, `--raw` needs the name of its key.
+            command += &format!(" {}", quoted(&String::from_utf8_lossy(key)));
+        }
+        // NB: Not `--volumes-retained`, because that protection may have ended before the undo.
+        let repeated = ["raw", "yes", "allow-undecodable"];
         for flag in repeated.into_iter().filter(|flag| self.matches.flag(flag)) {
             command += &format!(" --{flag}");
         }

@@ -106,12 +106,20 @@ impl Draft {
 
     /// Returns `true` if the plan writes a key, or tells the user to delete an object.
     fn has_effect(&self) -> bool {
-        self.entries.iter().any(|entry| entry.is_write() || entry.action == Action::Unwanted)
+        self.entries.iter().any(|entry| entry.is_write() || entry.is_to_be_deleted())
     }
 
     fn left_out(&self) -> usize {
         self.entries.iter().filter(|entry| entry.is_left_out()).count()
     }
+}
+
+/// The keys that are not as planned after the writes.
+#[derive(Default)]
+struct Failures {
+    rejected: usize,
+    /// The objects that Kubernetes has deleted since.
+    lost: BTreeSet<Bytes>,
 }
 
 pub(super) struct Job<'a> {
@@ -156,26 +164,38 @@ impl<'a> Job<'a> {
     }
 
     async fn carry_out(&self, draft: &mut Draft) -> Outcome {
-        self.add_unfinished(draft).await?;
+        let earlier = self.add_unfinished(draft).await?;
         let plan = self.plan(draft).await?;
-        let fits = quota::check(self, draft, &plan).await;
-        if fits.is_ok() {
-            refusals::leave_out_irreversible(&self.target, &mut draft.entries).await?;
-        }
+        refusals::leave_out_irreversible(&self.target, &mut draft.entries).await?;
         self.show(draft, &plan)?;
         refusals::check(self, draft, &plan).await?;
-        fits?;
+        quota::check(self, draft, &plan).await?;
 
-        let mut failures = 0;
-        let is_idle = draft.writes() == 0 && plan.protection.writes.is_empty();
-        let is_dry = self.matches.flag("dry-run");
-        if !is_dry && !is_idle {
-            self.confirm(draft, &plan)?;
-            failures = self.write(draft, &plan).await?;
-        } else if !is_dry && draft.left_out() == 0 {
-            self.journal.finish_earlier_run(draft.old.revision)?;
+        if self.matches.flag("dry-run") {
+            print(restore::deletion_commands(&draft.entries, &plan.storage).as_bytes())?;
+            return self.verdict(draft, 0);
         }
-        print(restore::deletion_commands(&draft.entries).as_bytes())?;
+        self.confirm(draft, &plan)?;
+        let mut undo = self.journal.begin(draft, &plan)?;
+        let guard = volumes::protect(self, draft, &plan.reach).await?;
+        if !plan.to_stop.is_empty() {
+            self.stop_deletions(draft, &plan, undo.as_mut()).await?;
+        }
+        let Failures { rejected, mut lost } = self.write(draft, &plan, undo.as_mut()).await?;
+
+        let has_created =
+            draft.entries.iter().chain(&earlier).any(|it| it.is_object && it.is_creation());
+        if has_created {
+            eprintln!(
+                "Note: restart kube-controller-manager. Its garbage collector remembers the objects \
+                 as deleted, and may delete what they own"
+            );
+        }
+        guard.conclude(self, draft, &earlier, &mut lost).await?;
+        let failures = rejected + lost.len();
+        if let Some(undo) = undo {
+            self.journal.finish(undo, /* is_complete */ failures + draft.left_out() == 0)?;
+        }
         self.verdict(draft, failures)
     }
 
@@ -200,7 +220,8 @@ impl<'a> Job<'a> {
     fn confirm(&self, draft: &Draft, plan: &Plan) -> Outcome {
         match draft.writes() {
             _ if self.matches.flag("yes") => Ok(()),
-            1 if !draft.always_asks => Ok(()),
+            0 if plan.protection.writes.is_empty() => Ok(()),
+            0 | 1 if !draft.always_asks => Ok(()),
             0 => prompt::confirm(&format!(
                 "Protect {}?",
                 counted(plan.protection.writes.len(), "volume")
@@ -213,16 +234,17 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Writes the plan, and checks that Kubernetes keeps the objects. Returns the number of keys
-    /// that are not as planned.
-    async fn write(&self, draft: &mut Draft, plan: &Plan) -> Outcome<usize> {
-        let mut undo = self.journal.begin(draft, plan)?;
-        let guard = volumes::protect(self, draft, &plan.reach).await?;
-        if !plan.to_stop.is_empty() {
-            self.stop_deletions(draft, plan, undo.as_mut()).await?;
+    /// Writes the plan, and checks that Kubernetes keeps the objects.
+    async fn write(
+        &self,
+        draft: &Draft,
+        plan: &Plan,
+        undo: Option<&mut UndoWriter>,
+    ) -> Outcome<Failures> {
+        if draft.writes() == 0 {
+            return Ok(Failures::default());
         }
-
-        let mut writer = Writer::new(self.shell, &self.target.client, undo.as_mut());
+        let mut writer = Writer::new(self.shell, &self.target.client, undo);
         let steps = restore::steps(&draft.entries);
         writer.write(&steps, draft.noun(), &self.verb.label()).await?;
         let Writer { written, rejected, .. } = writer;
@@ -233,17 +255,7 @@ impl<'a> Job<'a> {
         }
         let count = written.iter().filter(|it| !lost.contains(&it.entry.kv.key)).count();
         print(format!("{} {}.\n", self.verb.participle, counted(count, draft.noun())).as_bytes())?;
-        guard.check(self, draft, &mut lost).await?;
-
-        let failures = rejected.len() + lost.len();
-        // The advice must not delete a lost claim again that the user has just bound again.
-        draft.entries.retain(|it| it.action != Action::Unwanted || !lost.contains(&it.kv.key));
-        if let Some(undo) = undo
-            && failures + draft.left_out() == 0
-        {
-            self.journal.finish(undo)?;
-        }
-        Ok(failures)
+        Ok(Failures { rejected: rejected.len(), lost })
     }
 
     /// Stops Kubernetes from emptying the namespaces that come back, and plans their objects again,
@@ -285,15 +297,7 @@ impl<'a> Job<'a> {
         });
         let objects = written.iter().filter(|it| it.entry.is_object).copied();
         let objects = Vec::from_iter(objects.chain(survivors));
-        let lost = self.target.lost_of(&objects, &self.verb.label()).await?;
-
-        if written.iter().any(|it| it.entry.is_object && it.entry.is_creation()) {
-            eprintln!(
-                "Note: restart kube-controller-manager. Its garbage collector remembers the objects \
-                 as deleted, and may delete what they own"
-            );
-        }
-        Ok(lost)
+        self.target.lost_of(&objects, &self.verb.label()).await
     }
 
     /// Fails if the plan has left a key out, or if there were `failures` while it was written.

@@ -2,13 +2,14 @@
 //! the command before its first write, and has a flag that overrides it in a disaster.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches};
 use mainstay_archive::{RestorePoint, date, millis};
 use mainstay_kubernetes::restore::{self, Action, Entry, KeyUse};
-use mainstay_kubernetes::root_of;
 use mainstay_kubernetes::volumes::protect_with_kubectl;
+use mainstay_kubernetes::{is_probable, root_of};
 use mainstay_types::text::printable;
 
 use super::super::shown;
@@ -117,9 +118,7 @@ pub(super) async fn check(job: &Job<'_>, draft: &Draft, plan: &Plan) -> Outcome 
         }
         return Ok(());
     }
-    if job.matches.flag("raw") {
-        check_raw(job, draft).await?;
-    }
+    check_plain_writes(job, draft).await?;
     let mut refusals = unknown_keys(&job.target, &draft.entries).await?;
     refusals.extend(undecodable(&draft.entries));
     enforce(job.matches, draft.refusals.iter().chain(&refusals))?;
@@ -136,24 +135,45 @@ pub(super) async fn check(job: &Job<'_>, draft: &Draft, plan: &Plan) -> Outcome 
     Ok(())
 }
 
-/// Fails if `--raw` would write under a running API server, unless to one key that the user named.
-async fn check_raw(job: &Job<'_>, draft: &Draft) -> Outcome {
-    let writes = || draft.entries.iter().filter(|it| it.is_write()).map(|it| &it.kv.key);
+/// Fails if objects of Kubernetes would be written as plain keys. That happens with `--raw`, which
+/// is allowed for one named key or without an API server, and below a prefix that we cannot parse.
+async fn check_plain_writes(job: &Job<'_>, draft: &Draft) -> Outcome {
+    let is_raw = job.matches.flag("raw");
+    let writes = || draft.entries.iter().filter(|it| it.is_write() && !it.is_object);
     let named = job.matches.arguments();
-    if writes().all(|key| named.iter().any(|name| key == name)) {
+    if is_raw && writes().all(|entry| named.iter().any(|name| entry.kv.key == name)) {
         return Ok(());
     }
-    for root in &draft.roots {
-        let is_written = writes().any(|key| root_of(key) == Some(root));
-        if is_written && job.target.has_keys(&format!("{root}masterleases/")).await? {
+    let roots = BTreeSet::from_iter(writes().flat_map(|entry| possible_roots(entry, &draft.roots)));
+    for root in roots {
+        let sign = if is_raw { "masterleases/" } else { "namespaces/kube-system" };
+        let is_found = job.target.is_known_to_have(&format!("{root}{sign}")).await?;
+        let root = printable(root);
+        if is_found && is_raw {
             return Err(failed(format!(
-                "nothing was changed, because an API server runs on {}, and --raw would bypass all \
-                 that keeps its objects sound. Leave out --raw, name one key, or stop Kubernetes",
-                printable(root)
+                "nothing was changed, because an API server runs on {root}, and --raw would bypass \
+                 all that keeps its objects sound. Leave out --raw, name one key, or stop Kubernetes"
+            )));
+        } else if is_found && !draft.roots.contains(&root) {
+            return Err(failed(format!(
+                "nothing was changed, because Kubernetes uses {root}, and the command knows only an \
+                 --etcd-prefix that has one part or ends in /registry. Give the volumes the policy \
+                 Retain with kubectl, and use --raw"
             )));
         }
     }
     Ok(())
+}
+
+/// Returns the folders of a key that may be the prefix of an API server.
+fn possible_roots<'e>(entry: &'e Entry, known: &BTreeSet<String>) -> Vec<&'e str> {
+    let key = std::str::from_utf8(&entry.kv.key).unwrap_or_default();
+    let mut roots = Vec::from_iter(root_of(&entry.kv.key).filter(|root| known.contains(*root)));
+    if entry.now.iter().chain([&entry.kv]).any(|kv| is_probable(&[], &kv.value)) {
+        // The last folder is at most that of the resource.
+        roots.extend(key.rmatch_indices('/').skip(1).map(|(at, _)| &key[..=at]));
+    }
+    roots
 }
 
 /// Refuses ciphertext under a key that no present object of its resource uses, if there are
@@ -201,7 +221,7 @@ pub(super) async fn leave_out_irreversible(target: &Target<'_>, entries: &mut [E
     let mut large = Vec::from_iter(large);
     large.sort_by_key(|entry| Reverse(bytes(entry)));
     for entry in large {
-        let now = entry.now.clone().expect("it has bytes");
+        let now = entry.now.as_ref().expect("it has bytes");
         if !is_too_large(target, now).await? {
             break;
         }

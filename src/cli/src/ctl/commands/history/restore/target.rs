@@ -67,6 +67,14 @@ impl Target<'_> {
         self.has_selected(&Selection::prefix(prefix.as_bytes())).await
     }
 
+    /// Like [`Target::has_keys`], but returns `false` if the user may not read them.
+    pub(super) async fn is_known_to_have(&self, prefix: &str) -> Outcome<bool> {
+        match self.has_keys(prefix).await {
+            Err(failure) if failure.rejection == Some(Rejection::Denied) => Ok(false),
+            found => found,
+        }
+    }
+
     pub(crate) async fn has_selected(&self, selection: &Selection) -> Outcome<bool> {
         if !selection.namespaces.is_empty() {
             let mut found = false;
@@ -104,10 +112,7 @@ impl Target<'_> {
                 has_object
             } else {
                 let name = if has_object { "" } else { "kube-system" };
-                match self.has_keys(&format!("{root}namespaces/{name}")).await {
-                    Err(failure) if failure.rejection == Some(Rejection::Denied) => false,
-                    found => found?,
-                }
+                self.is_known_to_have(&format!("{root}namespaces/{name}")).await?
             };
             if is_kubernetes {
                 roots.insert(root.to_owned());

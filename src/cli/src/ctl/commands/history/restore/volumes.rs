@@ -1,12 +1,12 @@
 //! Begins and checks the protection of volumes, and has the only command that ends it:
 //! `unprotect-volumes`. `mainstay_kubernetes::volumes` says which volumes, and why.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
-use mainstay_kubernetes::restore::Entry;
+use mainstay_kubernetes::restore::{Action, Entry, deletion_commands};
 use mainstay_kubernetes::volumes::{ANNOTATION, Reach, Storage, policy, unprotect_with_kubectl};
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey};
 use mainstay_proto::mvccpb::KeyValue;
@@ -43,13 +43,16 @@ pub(super) async fn protect<'r>(
         let before = Storage::read(&job.target, &draft.roots).await?;
         let writes = before.protect(reach, &draft.entries).writes;
         let written = write_all(&job.target, &writes).await?;
-        for Written { entry, revision } in &written {
-            protected.insert(entry.kv.key.clone());
-            // The plan may write this volume too, and its guard must not stumble over our write.
-            if let Some(planned) = draft.entries.iter_mut().find(|it| it.now == entry.now) {
+        let by_key = BTreeMap::from_iter(written.iter().map(|it| (&it.entry.kv.key, it)));
+        protected.extend(by_key.keys().copied().cloned());
+        // The plan may write such a volume too, and its guard must not stumble over our write.
+        for planned in &mut draft.entries {
+            if let Some(&&Written { entry, revision }) = by_key.get(&planned.kv.key)
+                && planned.now == entry.now
+            {
                 let version = entry.kv.version + 1;
                 planned.now =
-                    Some(KeyValue { mod_revision: *revision, version, ..entry.kv.clone() });
+                    Some(KeyValue { mod_revision: revision, version, ..entry.kv.clone() });
             }
         }
         if written.len() == writes.len() {
@@ -71,18 +74,22 @@ async fn write_all<'e>(target: &Target<'_>, writes: &'e [Entry]) -> Outcome<Vec<
 
 impl Guard<'_> {
     /// Reports the claims that have disappeared and the volumes that have lost their protection,
-    /// and adds their keys to `lost`. Then says how the protection ends.
-    pub(super) async fn check(
+    /// and adds their keys to `lost`. `earlier` has the writes of an unfinished run. Then says what
+    /// is left to do.
+    pub(super) async fn conclude(
         self,
         job: &Job<'_>,
-        draft: &Draft,
+        draft: &mut Draft,
+        earlier: &[Entry],
         lost: &mut BTreeSet<Bytes>,
     ) -> Outcome {
-        if self.reach.is_empty() {
+        let earlier = Reach::of(earlier, &draft.roots);
+        if self.reach.is_empty() && earlier.is_empty() {
             return Ok(());
         }
         let after = Storage::read(&job.target, &draft.roots).await?;
         let mut gone = after.lost_since(&self.before, self.reach);
+        gone.extend(after.lost_claims(&earlier));
         // `--raw` may delete a claim on purpose.
         for entry in draft.entries.iter().filter(|it| it.is_write() && !it.is_put()) {
             gone.remove(&entry.kv.key);
@@ -92,7 +99,7 @@ impl Guard<'_> {
             eprintln!("The claim {claim} has been deleted meanwhile");
         }
         lost.append(&mut gone);
-        print(after.stranded_by(lost).concat().as_bytes())?;
+        print(after.ways_to_bind(lost).concat().as_bytes())?;
 
         for volume in after.protect(self.reach, &[]).writes {
             if self.protected.contains(&volume.kv.key) {
@@ -101,8 +108,16 @@ impl Guard<'_> {
             }
         }
 
-        if after.has_protected(self.reach) || job.matches.flag("volumes-retained") {
-            let mut text = "The volumes stay protected. Once all is well, run:\n".to_owned();
+        // The advice must not delete a lost claim again that the user has just bound again.
+        draft.entries.retain(|it| it.action != Action::Unwanted || !lost.contains(&it.kv.key));
+        print(deletion_commands(&draft.entries, &after).as_bytes())?;
+
+        // NB: This comes last, because any of those deletions can take a claim along.
+        let has_protected = after.has_protected(self.reach) || after.has_protected(&earlier);
+        if has_protected || job.matches.flag("volumes-retained") {
+            let mut text =
+                "The volumes stay protected. After any deletions, and once all is well, run:\n"
+                    .to_owned();
             for root in &draft.roots {
                 let prefix = if root == DEFAULT_ROOT { String::new() } else { quoted(root) };
                 let command =
@@ -135,7 +150,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         return Err(failed(format!("the cluster has no keys below {}", printable(&root))));
     }
     let roots = BTreeSet::from([root.clone()]);
-    let mut storage = Storage::read(&target, &roots).await?;
+    let mut storage = read_with_owners(&target, &roots).await?;
     let reach = reach_of(&storage, &root, &namespaces_of(matches)?)?;
 
     let mut policies = storage.unprotect(&reach);
@@ -155,7 +170,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
                 policies.writes.clear();
                 break;
             }
-            storage = Storage::read(&target, &roots).await?;
+            storage = read_with_owners(&target, &roots).await?;
             policies = storage.unprotect(&reach);
         }
         print(format!("Ended the protection of {}.\n", counted(count, "volume")).as_bytes())?;
@@ -163,7 +178,13 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
             return Err(failed("some volumes or their claims keep changing. Repeat the command"));
         }
     }
-    verdict(&storage.stranded(&reach), policies.opaque)
+    verdict(&storage.ways_to_bind(&storage.lost_claims(&reach)), policies.opaque)
+}
+
+async fn read_with_owners(target: &Target<'_>, roots: &BTreeSet<String>) -> Outcome<Storage> {
+    let mut storage = Storage::read(target, roots).await?;
+    storage.find_orphans(target).await?;
+    Ok(storage)
 }
 
 /// Fails for a namespace of which the cluster has no trace, because doing nothing would hide a typo.

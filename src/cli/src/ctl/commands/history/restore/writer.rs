@@ -320,11 +320,27 @@ fn is_as_planned(entry: &Entry, now: Option<&KeyValue>) -> bool {
     }
 }
 
-/// Asks the server whether a guarded put of `kv` exceeds its limit, with a guard that never holds.
-pub(super) async fn is_too_large(target: &Target<'_>, kv: KeyValue) -> Outcome<bool> {
+/// Asks the server whether a guarded put of `kv` exceeds its limit, with a transaction of that size
+/// whose guard never holds. The value is in a comparison, because a put would count against the
+/// quota even then, and could raise the alarm.
+pub(super) async fn is_too_large(target: &Target<'_>, kv: &KeyValue) -> Outcome<bool> {
     const NO_REVISION: i64 = -1;
-    let entry = Entry::new(kv, None, /* is_object */ false);
-    let txn = write_if(&[&entry], Some(NO_REVISION));
+    let ballast = Compare {
+        target: CompareTarget::Value.into(),
+        target_union: Some(TargetUnion::Value(kv.value.clone())),
+        ..unchanged(&kv.key, NO_REVISION)
+    };
+    let txn = TxnRequest {
+        compare: vec![unchanged(&kv.key, NO_REVISION), ballast],
+        success: vec![deletion(&kv.key)],
+        failure: vec![RequestOp {
+            request: Some(Request::RequestRange(RangeRequest {
+                key: kv.key.clone(),
+                count_only: true,
+                ..RangeRequest::default()
+            })),
+        }],
+    };
     let Err(error) = target.client.txn(txn, target.shell.limit()).await else { return Ok(false) };
     match error.rejection() {
         Some(Rejection::TooLarge) => Ok(true),

@@ -62,6 +62,9 @@ struct Found {
 }
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    if matches.arguments().len() > 1 {
+        return Err(Failure::bad_args("undelete takes one key or object; rewind takes several"));
+    }
     let mut selection = named::select(shell, matches, Selection::of_key).await?;
     let at = restore_point_of(shell, matches, "at")?;
     if matches.flag("raw") && named::only_namespace(matches)?.is_some() {
@@ -79,7 +82,12 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     let point = if source.is_saved_state() { at.or(Some(RestorePoint::Latest)) } else { at };
     let point = point.map(|point| job.journal.repeated(point));
     let search = Search { job: &job, source, selection };
-    let Found { old, entries, roots } = match search.find(point).await {
+    let unfinished = if point.is_none() { job.journal.recently_wanted()? } else { None };
+    let found = match unfinished {
+        Some(old) => search.all_of(old).await,
+        None => search.find(point).await,
+    };
+    let Found { old, entries, roots } = match found {
         Ok(found) => found,
         Err(failure) => search.all_of(job.journal.instead_of_source(failure)?).await?,
     };
@@ -93,11 +101,12 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         )));
     }
 
+    demand_scope(&selection, &entries)?;
+
     let now = job.target.state(&selection).await?;
     let mut refusals = Vec::from_iter(restore::doubt(&job.target, &old, &now, &[]).await?);
     refusals.extend(point.and_then(|point| restore::gap(shell, &source, point)));
     let is_one = matches!(selection.range, KeyRange::One(_));
-    let is_root = |root: &String| selection.range == Selection::prefix(root.as_bytes()).range;
     let options = Options {
         revision: old.revision,
         overwrites: matches.flag("overwrite"),
@@ -105,7 +114,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         leases,
     };
     let draft = Draft {
-        lacks_dependents: !roots.iter().any(is_root),
+        lacks_dependents: !selection.spans_one_of(&roots),
         always_asks: !is_one && entries.iter().any(|it| it.is_object),
         namespaces: selection.namespaces,
         entries,
@@ -115,6 +124,20 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         refusals,
     };
     job.run(draft).await
+}
+
+/// Fails if a prefix covers objects of several resources in no particular namespace. That would bring
+/// back whatever anybody has deleted on purpose, such as a revoked role binding.
+fn demand_scope(selection: &Selection, entries: &[Entry]) -> Outcome {
+    let mut resources = entries.iter().filter_map(Entry::key).map(|key| key.resource);
+    let first = resources.next();
+    if selection.namespaces.is_empty() && resources.any(|other| Some(other) != first) {
+        return Err(failed(
+            "nothing was changed, because the prefix covers several resources of Kubernetes. Add \
+             --namespace NAME, name an object as TYPE/NAME, or give the prefix of one resource",
+        ));
+    }
+    Ok(())
 }
 
 fn leases_of(matches: &ArgMatches) -> Outcome<Leases> {
