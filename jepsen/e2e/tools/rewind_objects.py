@@ -219,9 +219,26 @@ def replaced_object():
     store.stop()
 
 
+def deleted_on_advice():
+    store = Store()
+    store.add("configmaps/shop/a", data="good")
+    good = store.at_now()
+    store.add("configmaps/shop/a", data="bad")
+    store.add("secrets/shop/newer")
+    output = ctl(store, "rewind", good, "-n", "shop", "--yes")
+    like("a newer object", "kubectl delete -n shop .*secrets/newer.*exit 0", output)
+    store.delete("secrets/shop/newer")
+    undo = undo_command(output)
+    like("an undo names it once it is deleted", "shop/newer was deleted", run([*undo, "--dry-run"]))
+    undelete = ["undelete", "secret/newer", "-n", "shop", "--backup", undo[-2], "--dry-run"]
+    like("and the undo file has it", r"\+shop/newer.*exit 0", ctl(store, *undelete))
+    store.stop()
+
+
 scopes()
 strange_values()
 protection()
 unfinished_definition()
 replaced_object()
+deleted_on_advice()
 harness.end()

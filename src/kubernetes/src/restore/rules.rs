@@ -162,7 +162,8 @@ fn object_action(
 ) -> Action {
     let is_wanted = entry.kv.version > 0;
     let is_named_and_missing = entry.role == Role::Named && entry.now.is_none();
-    if entry.now.as_ref().map_or(!is_wanted, |now| is_wanted && now.value == entry.kv.value) {
+    let is_intact = is_wanted && !entry.content.is_terminating();
+    if entry.now.as_ref().map_or(!is_wanted, |now| is_intact && now.value == entry.kv.value) {
         return Action::Keep;
     } else if is_kept_current(key) && !is_named_and_missing {
         return Action::skip(KEPT_CURRENT);

@@ -272,6 +272,7 @@ fn terminating_claims_and_volumes_are_rescued_but_not_pods() {
     assert_eq!(writes("", "claims/n/c", "claims/n/c!"), "~c");
     assert_eq!(writes("", "volumes/v=n.c", "volumes/v=n.c!"), "~v");
     assert_eq!(writes("", "pods/n/p", "pods/n/p!"), "");
+    assert_eq!(writes_if_named("", "claims/n/c!", "claims/n/c!"), "!c");
     assert_eq!(writes("", "claims/n/c?", "claims/n/c=changed?"), "");
     assert_eq!(writes_if_named("", "claims/n/c?", "claims/n/c=changed?"), "~c");
 }

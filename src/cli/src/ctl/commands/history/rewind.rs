@@ -338,6 +338,16 @@ impl Rewind<'_> {
                 shown(key)
             );
         }
+        let unwanted = undo.unwanted();
+        let remaining = now.values(job.shell, &unwanted).await?;
+        for key in unwanted.iter().filter(|it| scope.contains(it) && find(&remaining, it).is_none())
+        {
+            eprintln!(
+                "Warning: {} was deleted after the rewind, and stays so. `undelete KEY --backup \
+                 FILE` brings it back from this undo file",
+                shown(key)
+            );
+        }
         let keys = writes.iter().map(|write| write.before.key.clone()).collect();
         let present = now.values(job.shell, &keys).await?;
 

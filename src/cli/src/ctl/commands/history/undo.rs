@@ -7,7 +7,7 @@
 //! that. Any bytes beyond `Header::file_bytes` are therefore from a killed process and mean
 //! nothing, but a shorter file is damaged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -301,6 +301,14 @@ impl Undo {
             })
         };
         self.attempts.iter().filter(move |(_, it)| is_rewritten(it)).map(|(key, _)| key)
+    }
+
+    /// Returns the keys of the objects that the rewind has told the user to delete.
+    pub(crate) fn unwanted(&self) -> BTreeSet<Bytes> {
+        let last = self.attempts.values().filter_map(|attempts| attempts.last());
+        let unsent = last.filter(|it| !it.is_sent).map(|it| &it.write);
+        let deletions = unsent.filter(|it| it.after.as_ref().is_some_and(|kv| kv.version == 0));
+        deletions.filter(|it| is_object(&it.before)).map(|it| it.before.key.clone()).collect()
     }
 
     /// Returns the versions that the rewind has wanted, sorted by key.
