@@ -114,11 +114,11 @@ like "a point during a deletion is too late" 'Thing .*name an earlier point.*can
 like "an object needs its owner" 'its owner Deployment other is gone' \
     "$(c undelete --prefix /registry/replicasets/default/other --at "$intact" --yes 2>&1)"
 like "a wide plan points out cluster-wide objects" \
-    'put back +ClusterRoleBinding +revoked +cluster-wide' \
-    "$(c undelete --prefix /registry/ --at "$intact" --dry-run 2>&1)"
+    'Check these writes:.*revoked: it grants the ClusterRole cluster-admin' \
+    "$(c undelete --prefix /registry/clusterrolebindings/ --at "$intact" --dry-run 2>&1)"
 like "without a terminal, it needs --yes" \
     'put back +StatefulSet +shop/db.*nothing was changed.*--yes' \
-    "$(c undelete --namespace shop 2>&1 </dev/null)"
+    "$(c undelete --namespace shop --verbose 2>&1 </dev/null)"
 like "at a terminal, it asks" 'Put back [0-9]+ objects\? .y/N.*nothing was changed' \
     "$(echo n | script -qec "'$mainstayctl' undelete --namespace shop" /dev/null)"
 # Recreate a namespace while `undelete` waits at its prompt. We use a different key prefix so that
@@ -141,16 +141,16 @@ same "nothing was written yet" 0 "$(k get secrets -o name | wc -l)"
 
 # -- Restoring
 
-c undelete --namespace shop --yes >shop.out 2>&1 &
+c undelete --namespace shop --verbose --yes >shop.out 2>&1 &
 shop=$!
 c undelete /registry/deployments/default/front --yes >front.out 2>&1
 code=$?
 same "after a deletion in the foreground, an object stays with its dependents" \
     "0 Put back 3 objects." "$code $(tail -n 1 front.out)"
-c undelete --namespace default --at "$intact" --overwrite --yes >default.out 2>&1
+c undelete --namespace default --at "$intact" --overwrite --verbose --yes >default.out 2>&1
 like "objects come back in a namespace that exists" 'put back +Deployment +default/other' \
     "$(cat default.out)"
-like "a replaced pod stays deleted" 'skip +Pod +default/kept[^ ]* +its controller exists' \
+like "a replaced pod stays deleted" 'skip +Pod +default/kept[^ ]* +its controller decides' \
     "$(cat default.out)"
 like "a new object is never overwritten" \
     'leave out +Secret +default/taken +a new object has its name' "$(cat default.out)"
@@ -159,8 +159,7 @@ code=$?
 same "the namespace comes back: $(tail -n 5 shop.out)" 0 $code
 like "a deletion that is going on is stopped" \
     'The deletion has stopped.*overwrite +Thing +shop/first' "$(cat shop.out)"
-like "events are left out" 'Events and other expiring objects, which are not put back: [1-9]' \
-    "$(cat shop.out)"
+like "events are left out" 'skip +Event +shop/' "$(cat shop.out)"
 sleep "${STAY:-0}"
 same "every object has its old UID" "$inside" "$(uids -n shop $kinds)"
 same "a Deployment and its ReplicaSet have their old UIDs" \
@@ -170,7 +169,7 @@ soon "the volumes are bound again" '^Bound Bound$' kubectl get pv \
 same "an encrypted object is readable" blue \
     "$(k get configmap settings -o 'jsonpath={.data.colour}')"
 like "a revoked binding stays deleted" NotFound "$(kubectl get clusterrolebinding revoked 2>&1)"
-like "a repetition changes nothing" 'No object of revision [0-9]+ is missing' \
+like "a repetition changes nothing" 'No object needs a write' \
     "$(c undelete --namespace shop --at "$intact" 2>&1)"
 
 # Run the next two undeletes concurrently, because each spends a while watching its result.
