@@ -86,6 +86,11 @@ upgrade-check *arguments:
 kubeadm-check *arguments:
     scripts/long/kubeadm-check "$@"
 
+# Rewind generated bad days under real control planes, and check that no volume is erased
+[group("long checks")]
+bad-days *arguments:
+    scripts/long/bad-days "$@"
+
 # Check the streamed lists and the watches of Kubernetes 1.38's API server library
 [group("long checks")]
 apiserver-check *arguments:

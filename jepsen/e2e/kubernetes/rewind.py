@@ -1,45 +1,52 @@
-"""Has a bad day under a real control plane, rewinds it, and undoes that. rewind.sh runs it."""
+"""Has bad days under a real control plane, and takes each back with one command. rewind.sh runs it.
+
+A rewind mostly waits, so those that do not protect the same volumes run concurrently.
+"""
 
 import json
 import os
 import re
-import shlex
-import subprocess
+import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import harness
 from apiserver import must, watch
+from applications import Database
+from commands import bindings, is_terminating, revision, run, succeed, volumes, wait
 from harness import check, until
+from storage_driver import StorageDriver, claim_spec
 
 OBJECTS = Path(__file__).parent / "objects"
 KINDS = "deployments,replicasets,statefulsets,pods,pvc,secrets,configmaps,services,rolebindings"
-hides_owners = "*" in os.environ["ENCRYPTED"]
+# What must come back in each namespace that loses objects.
+LOST_KINDS = {"shop": f"{KINDS},things", "tools": "gadgets,serviceaccounts", "stuck": KINDS}
+BACKUP = f"{harness.dir}/good.db"
+SUCCESS = r"\nRewound \d+ objects?\.\n.*exit 0$"
+encrypts_all = "*" in os.environ["ENCRYPTED"]
+if encrypts_all:
+    # The command cannot read an encrypted object's owners or its deletionTimestamp. Dependents and
+    # pods therefore stay missing, and a namespace's deletion cannot be stopped.
+    LOST_KINDS = {"shop": LOST_KINDS["shop"].replace("pods,", ""), "tools": "gadgets"}
 
 
-def run(line, text=None):
-    """Returns the output with the exit code on its last line."""
-    done = subprocess.run(
-        shlex.split(line),
-        input=text or "",
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
-    return f"{done.stdout}exit {done.returncode}"
+def kubectl(line, text=""):
+    return succeed(f"kubectl {line}", text)
 
 
-def kubectl(line, text=None):
-    output = run(f"kubectl {line}", text)
-    if not output.endswith("exit 0"):
-        raise OSError(output)
-    return output.removesuffix("exit 0")
+def helm(line):
+    return succeed(f"HOME={harness.dir} helm -n blog {line}")
 
 
 def like(what, pattern, text):
-    holds = re.search(pattern, text, re.S)
+    holds = re.search(pattern, str(text), re.S)
     check(what, holds, "" if holds else text)
+
+
+def same(what, expected, got):
+    check(what, expected == got, "" if expected == got else f"expected {expected}, got {got}")
 
 
 def uids(line):
@@ -48,33 +55,80 @@ def uids(line):
     return {
         f"{it['kind']} {it['metadata']['name']}": it["metadata"]["uid"]
         for it in items
-        if "deletionTimestamp" not in it["metadata"]
+        if not is_terminating(it)
     }
 
 
-def same(what, expected, got):
-    check(what, expected == got, "" if expected == got else f"expected {expected}, got {got}")
+def image(namespace, name):
+    deployment = must("GET", f"/apis/apps/v1/namespaces/{namespace}/deployments/{name}")
+    return deployment["spec"]["template"]["spec"]["containers"][0]["image"]
 
 
-def image():
-    return kubectl("get deployment front -o jsonpath={.spec.template.spec.containers[0].image}")
+def bindings_of(namespace):
+    return {claim: it for claim, it in bindings().items() if claim.startswith(f"{namespace}/")}
 
 
-def claim(name):
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "9Gi"}}}
-    return json.dumps(
-        {
-            "apiVersion": "v1",
-            "kind": "PersistentVolumeClaim",
-            "metadata": {"name": name},
-            "spec": spec,
-        }
-    )
+def await_claims(namespace, count):
+    def are_bound():
+        return sum(map(bool, bindings_of(namespace).values())) == count
+
+    wait(f"{namespace} has {count} bound claims", are_bound)
+
+
+def protected():
+    """Returns the claims whose volumes are protected against the policy Delete."""
+    found = volumes().values()
+    return {it.claim for it in found if it.policy == "Retain" and it.old_policy == "Delete"}
+
+
+def create_claim(namespace, name):
+    body = {"metadata": {"name": name}, "spec": claim_spec()}
+    must("POST", f"/api/v1/namespaces/{namespace}/persistentvolumeclaims", body)
+
+
+def create_gadget(name):
+    """Creates a custom resource that owns a ServiceAccount with the same name. The owner of an
+    encrypted ConfigMap would be unreadable."""
+    kind = {"apiVersion": "example.com/v1", "kind": "Gadget"}
+    body = {**kind, "metadata": {"name": name}}
+    owner = must("POST", "/apis/example.com/v1/namespaces/tools/gadgets", body)
+    reference = {**kind, "name": name, "uid": owner["metadata"]["uid"]}
+    owned = {"metadata": {"name": name, "ownerReferences": [reference]}}
+    return must("POST", "/api/v1/namespaces/tools/serviceaccounts", owned)
+
+
+def is_collected(name):
+    return f"ServiceAccount {name}" not in uids("-n tools serviceaccounts")
 
 
 def compact():
-    header = json.loads(run("mainstayctl get a -w json").removesuffix("exit 0"))["header"]
-    run(f"mainstayctl compaction {header['revision']}")
+    succeed(f"mainstayctl compaction {revision()}")
+
+
+def attempt(line):
+    result = run(line, directory=tempfile.mkdtemp(dir=harness.dir))
+    if os.environ.get("VERBOSE"):
+        print(result, flush=True)
+    return result
+
+
+def restore(line):
+    """Runs a rewind or an undo. If it cannot protect the volumes, we do that as it advises."""
+    result = attempt(line)
+    if encrypts_all and result.code == 1 and "--volumes-retained" in result.output:
+        [protect] = result.kubectl_lines()
+        succeed(protect)
+        result = attempt(f"{line} --volumes-retained")
+    return result
+
+
+def rewind(scope):
+    return restore(f"mainstayctl rewind {scope} --backup {BACKUP} --yes")
+
+
+def concurrently(*functions):
+    with ThreadPoolExecutor(len(functions)) as pool:
+        return [it.result() for it in [pool.submit(function) for function in functions]]
 
 
 class Informer:
@@ -127,58 +181,245 @@ def check_informers(when):
 
 def settle():
     """Waits until the controllers rest, because the rewind reports a key that they write."""
-    before = None
-    while (now := [dict(informer.cache) for informer in informers]) != before:
-        before = now
-        time.sleep(5)
 
+    def is_quiet():
+        before = [dict(it.cache) for it in informers]
+        time.sleep(3)
+        return before == [it.cache for it in informers]
 
-def create_thing(name):
-    """Creates a custom resource that owns a ConfigMap with the same name."""
-    kind = {"apiVersion": "example.com/v1", "kind": "Thing"}
-    owner = json.loads(
-        kubectl("create -o json -f -", json.dumps({**kind, "metadata": {"name": name}}))
-    )
-    reference = {**kind, "name": name, "uid": owner["metadata"]["uid"]}
-    owned = {"metadata": {"name": name, "ownerReferences": [reference]}}
-    must("POST", "/api/v1/namespaces/default/configmaps", owned)
-
-
-def is_collected(name):
-    return f"ConfigMap {name}" not in uids("configmaps")
+    wait("the controllers rest", is_quiet)
 
 
 def good_day():
-    kubectl(f"apply -f {OBJECTS}/cluster.yaml")
-    until(lambda: kubectl(f"-n shop apply -f {OBJECTS}/shop.yaml"), pause=1)
-    kubectl("create namespace office")
-    kubectl("-n office create deployment mail --image mail:1 --replicas 2")
+    kubectl(f"apply -f {OBJECTS}/cluster.yaml -f {OBJECTS}/gadgets.yaml")
+    for namespace in ["office", "blog", "tools", "grown", "stuck"]:
+        must("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+    wait("the shop is accepted", lambda: kubectl(f"-n shop apply -f {OBJECTS}/shop.yaml"))
+    wait("the definition is served", lambda: create_gadget("first"))
+    create_gadget("probe")
     kubectl("create deployment front --image front:1 --replicas 2")
-    kubectl("create secret generic login --from-literal password=old")
-    create_thing("outside")
-    # The garbage collector needs up to 30 s to learn of a new resource.
-    create_thing("probe")
-    kubectl("delete thing probe")
-    check("the garbage collector works", until(lambda: is_collected("probe"), 120, pause=1))
-    until(lambda: len(uids("pods -A")) == 8, pause=1)
-    until(lambda: kubectl("-n shop get pvc").count("Bound") == 2, pause=1)
+    kubectl("-n office create secret generic login --from-literal password=old")
+    kubectl("-n office create service clusterip mail --tcp 25")
+    helm(f"install blog {OBJECTS}/blog --set tag=1")
+    kubectl("-n stuck create deployment app --image app:1")
+    create_claim("stuck", "data")
+    # No controller removes this finalizer, so a deletion of the namespace never completes.
+    kubectl("""-n stuck patch pvc data --type merge -p '{"metadata": {"finalizers": ["a.b/c"]}}'""")
+    database = Database(
+        "grown", "db", size=1, when_scaled="Delete", when_deleted="Retain", is_autoscaled=True
+    )
+    for name, manifest in database.objects().items():
+        must("POST", name.collection(), {"metadata": {"name": name.name}, **manifest.fields})
+    wait("all pods exist", lambda: len(must("GET", "/api/v1/pods")["items"]) == 9)
+    for namespace, count in {"shop": 2, "stuck": 1, "grown": 1}.items():
+        await_claims(namespace, count)
 
 
-def bad_day():
-    kubectl("delete namespace shop office --wait=false")
-    kubectl("delete crd things.example.com")
+# -- Bad changes
+
+
+def make_bad_changes():
     kubectl("set image deployment/front front=front:2")
-    kubectl("delete secret login")
-    kubectl("create secret generic login --from-literal password=new")
-    kubectl("create clusterrolebinding intruder --clusterrole=cluster-admin --user=intruder")
-    kubectl("create namespace empty")
-    kubectl("create namespace young")
-    kubectl("-n young create deployment app --image app:1")
-    kubectl("-n young create -f -", claim("data"))
-    kubectl("wait --for=delete namespace/shop namespace/office --timeout=120s")
-    until(lambda: uids("-n young pods") and is_collected("outside"), pause=1)
+    helm(f"upgrade blog {OBJECTS}/blog --set tag=2,debug=true")
+    kubectl("""-n office patch secret login -p '{"stringData": {"password": "new"}}'""")
+    kubectl("-n office delete service mail")
+    kubectl("-n office create service clusterip mail --tcp 587")
+    kubectl("-n office create deployment young --image young:1")
+    create_claim("office", "young")
+    kubectl("""-n grown patch hpa db -p '{"spec": {"minReplicas": 3, "maxReplicas": 3}}'""")
+    await_claims("grown", 3)
+    await_claims("office", 1)
+    wait("the new pod exists", lambda: uids("-n office pods"))
 
 
+def no_scope():
+    result = attempt(f"mainstayctl rewind --backup {BACKUP} --yes")
+    for namespace in ["default", "blog", "office", "grown"]:
+        like(f"without a scope, it names {namespace}", rf"\b{namespace}\b.*exit 1$", result)
+    same("and takes nothing back", "front:2", image("default", "front"))
+    same("or protects anything", set(), protected())
+
+
+def bad_image():
+    result = rewind("deploy/front")
+    like("one command takes back a bad image", SUCCESS, result)
+    same("the Deployment has its old image", "front:1", image("default", "front"))
+    return result.undo()
+
+
+def bad_helm_upgrade():
+    def history():
+        return [(it["revision"], it["status"]) for it in json.loads(helm("history blog -o json"))]
+
+    result = rewind("-n blog")
+    like("one command takes back a Helm upgrade", SUCCESS, result)
+    same("the release has its old image", "blog:1", image("blog", "blog"))
+    same("its new Service stays", ["Service debug"], list(uids("-n blog services")))
+    for line in result.deletions():
+        succeed(line)
+    same("until the printed command deletes it", {}, uids("-n blog services"))
+    same("Helm then knows only the good release", [(1, "deployed")], history())
+    helm(f"upgrade blog {OBJECTS}/blog --set tag=3")
+    same("the next upgrade follows that", [(1, "superseded"), (2, "deployed")], history())
+    same("and sets its image", "blog:3", image("blog", "blog"))
+
+
+def newer_objects():
+    before = uids(f"-n office {KINDS}")
+    result = rewind("-n office --verbose")
+    if not encrypts_all:
+        like("an object with another UID is left out", "leave out +Service .*mail.*exit 1$", result)
+    same("no object is deleted or replaced", before, uids(f"-n office {KINDS}"))
+    secret = must("GET", "/api/v1/namespaces/office/secrets/login")
+    same("an encrypted Secret is the old one", harness.b64("old"), secret["data"]["password"])
+    check_deletions(result, harmless=r"deploy.*\byoung", dangerous=r"(pvc|volumeclaim).*\byoung")
+
+
+def check_deletions(result, harmless, dangerous):
+    first = result.deletions()
+    rest = [it for it in result.deletions(with_data=True) if it not in first]
+    like(f"it prints the deletion of {harmless}", harmless, "\n".join(first))
+    like(f"and apart from it, that of {dangerous}", dangerous, "\n".join(rest))
+    risky = [
+        it for it in first if re.search(r"(?<!-)\b(pvc|\w+volumeclaims?|ns|namespaces?)\b", it)
+    ]
+    same("no claim or namespace is among the harmless ones", [], risky)
+
+
+def old_autoscaler():
+    before = bindings_of("grown")
+    result = rewind("-n grown")
+    await_claims("grown", 1)
+    like("a rewind fails if Kubernetes deletes a claim", "exit 1$", result)
+    same("the volumes are protected", set(before), protected() & set(before))
+    if encrypts_all:
+        return
+    lost = {before["grown/data-db-1"], before["grown/data-db-2"]}
+    same("it has advice for each volume that lost its claim", lost, set(result.rebindings()))
+
+    refusal = attempt("mainstayctl unprotect-volumes -n grown --yes")
+    like("unprotect-volumes fails for such volumes", "exit 1$", refusal)
+    same("and has advice for them too", lost, set(refusal.rebindings()))
+    expected = {"grown/data-db-1", "grown/data-db-2"}
+    same("it skips only them", expected, protected() & set(before))
+    for lines in result.rebindings().values():
+        for line in lines:
+            succeed(line)
+    await_claims("grown", 3)
+    same("the advice binds them again", before, bindings_of("grown"))
+
+
+def undo_of_bad_image(undo):
+    result = restore(undo)
+    if encrypts_all:
+        # The controller has written the status, and ciphertext hides which field that was.
+        like("an undo leaves an encrypted object after any write", "leave out.*exit 1$", result)
+        return
+    like("the printed command undoes a rewind after a compaction", SUCCESS, result)
+    same("the Deployment has its new image", "front:2", image("default", "front"))
+
+
+# -- Deletions
+
+
+def make_deletions():
+    # The garbage collector needs up to 30 s to learn of a new resource.
+    kubectl("-n tools delete gadget probe")
+    wait("the garbage collector works", lambda: is_collected("probe"), 120)
+    succeed(f"mainstayctl snapshot save {BACKUP}")
+    before = {name: uids(f"-n {name} {kinds}") for name, kinds in LOST_KINDS.items()}
+
+    kubectl(f"delete namespace shop {'' if encrypts_all else 'stuck'} --wait=false")
+    kubectl("delete crd things.example.com gadgets.example.com --timeout=120s")
+    kubectl("delete clusterrolebinding revoked")
+    kubectl("wait --for=delete namespace/shop --timeout=120s")
+    wait("the dependent is gone", lambda: is_collected("first"))
+    if not encrypts_all:
+        kubectl("delete pv second --timeout=120s")
+        wait("the deletion is stuck", lambda: not uids("-n stuck deployments,pods,pvc"))
+    return before
+
+
+def check_objects(namespace):
+    line = f"-n {namespace} {LOST_KINDS[namespace]}"
+    got = wait(f"the API server serves the objects of {namespace}", lambda: uids(line), 30)
+    same(f"the objects of {namespace} are back with their UIDs", good[namespace], got)
+
+
+def encrypted_volumes():
+    result = attempt(f"mainstayctl rewind -n shop --backup {BACKUP} --yes")
+    like("encrypted volumes are a reason to refuse", "--volumes-retained.*exit 1$", result)
+    like("and nothing is written", "NotFound", run("kubectl get namespace shop"))
+
+
+def deleted_namespace():
+    result = rewind("-n shop")
+    like("one command brings back a namespace", SUCCESS, result)
+    check_objects("shop")
+    await_claims("shop", 2)
+    same("each claim has its retained volume", shop_bindings, bindings_of("shop"))
+    secret = must("GET", "/api/v1/namespaces/shop/secrets/login")
+    same("its encrypted Secret is readable", harness.b64("hunter2"), secret["data"]["password"])
+    like("a revoked binding stays so", "NotFound", run("kubectl get clusterrolebinding revoked"))
+    like("so does another definition", "NotFound", run("kubectl get crd gadgets.example.com"))
+    return result.undo()
+
+
+def deleted_definition():
+    like("one command brings back a definition", SUCCESS, rewind("crd/gadgets.example.com"))
+    check_objects("tools")
+
+
+def namespace_in_deletion():
+    result = rewind("-n stuck")
+    like("a deletion that is going on is stopped", f"The deletion has stopped.*{SUCCESS}", result)
+    check_objects("stuck")
+
+
+def undo_of_namespace(undo):
+    result = restore(undo)
+    like("the undo of a namespace's return succeeds", "exit 0$", result)
+    check_objects("shop")
+    check_deletions(result, harmless=r"deploy.*\bweb", dangerous=r"(ns|namespaces?)[ /]shop")
+    check_deletions(result, harmless=r"secret.*\blogin", dangerous="data-db-0")
+    if not encrypts_all:
+        check_deletions(result, harmless="services/web", dangerous="statefulsets/db")
+    return result.deletions()
+
+
+def completed_deletions(image_undo):
+    """Returns the harmless `kubectl delete` lines of the namespace's undo."""
+    # If `namespace_in_deletion` protected a volume concurrently, one command's guard would fail.
+    wait("all volumes are protected", lambda: "stuck/data" in protected())
+    undo, _ = concurrently(deleted_namespace, lambda: undo_of_bad_image(image_undo))
+    deletions, _ = concurrently(lambda: undo_of_namespace(undo), deleted_definition)
+    return deletions
+
+
+def end_of_protection():
+    claims = {it.claim for name, it in volumes().items() if name.startswith("pvc-")}
+    same("a cluster-wide object has made it protect all volumes", claims, protected())
+    same("those are the driver's", 5, len(claims))
+    if encrypts_all:
+        result = attempt("mainstayctl unprotect-volumes --yes")
+        like("unprotect-volumes cannot change encrypted volumes", "exit 1$", result)
+        [line] = result.kubectl_lines()
+        succeed(line)
+        same("its command skips the lost ones", {"grown/data-db-1", "grown/data-db-2"}, protected())
+        return
+    like("doctor reminds of that", "unprotect-volumes", attempt("mainstayctl doctor"))
+    like("a dry run", "exit 0$", attempt("mainstayctl unprotect-volumes --dry-run"))
+    same("changes nothing", claims, protected())
+    like("unprotect-volumes", "exit 0$", attempt("mainstayctl unprotect-volumes --yes"))
+    expected = {it: "Delete" if it.startswith("pvc-") else "Retain" for it in volumes()}
+    same("restores each policy", expected, {name: it.policy for name, it in volumes().items()})
+    same("and removes the annotations", {None}, {it.old_policy for it in volumes().values()})
+    report = attempt("mainstayctl doctor")
+    is_silent = "unprotect-volumes" not in report.output
+    check("doctor no longer reminds of it", is_silent, "" if is_silent else report)
+
+
+driver = StorageDriver()
 good_day()
 informers = [
     Informer(path)
@@ -187,65 +428,40 @@ informers = [
         *(f"/apis/apps/v1/{it}" for it in ["deployments", "replicasets"]),
     ]
 ]
-scopes = [f"-n shop {KINDS},things", f"-n office {KINDS}", "things,secrets,configmaps,deployments"]
-good = [uids(scope) for scope in scopes]
-like("the backup", "exit 0", run("mainstayctl snapshot save good.db"))
-bad_day()
-young = uids("-n young deployments,replicasets,pods,pvc")
-compact()
+shop_bindings = bindings_of("shop")
+succeed(f"mainstayctl snapshot save {BACKUP}")
 
+make_bad_changes()
+compact()
+settle()
+no_scope()
+image_undo, *_ = concurrently(bad_image, bad_helm_upgrade, newer_objects, old_autoscaler)
+if not encrypts_all:
+    check("the volume of another namespace is not protected", "stuck/data" not in protected())
+check_informers("after the bad changes")
+
+good = make_deletions()
+compact()
 settle()
 for informer in informers:
     informer.deleted.clear()
-output = run("mainstayctl rewind --backup good.db --yes")
-like("one command rewinds", r"Rewound \d+ keys.*exit 0$", output)
+if encrypts_all:
+    encrypted_volumes()
+    deletions = completed_deletions(image_undo)
+else:
+    deletions, _ = concurrently(lambda: completed_deletions(image_undo), namespace_in_deletion)
 time.sleep(int(os.environ.get("STAY", 0)))
-for scope, expected in zip(scopes, good):
-    got = until(lambda it=scope: uids(it), 30) or {}
-    if hides_owners:
-        # Nothing is deleted beside the new pods of the Deployment, so the new Secret stays.
-        got = {**got, **{name: uid for name, uid in expected.items() if name == "Secret login"}}
-    same(f"the old objects are back: {scope}", expected, got)
-same("the Deployment has its old image", "front:1", image())
-same(
-    "the claim and the pod stay, with their owners",
-    young,
-    uids("-n young deployments,replicasets,pods,pvc"),
-)
-check("a new namespace goes", "Namespace empty" not in uids("namespaces"))
-if not hides_owners:
-    like("so does a new binding", "NotFound", run("kubectl get clusterrolebinding intruder"))
-    same("a Secret is readable", "b2xk", kubectl("get secret login -o jsonpath={.data.password}"))
-returned = {uid for scope in good for uid in scope.values()}
-same(
-    "nothing that came back was deleted",
-    [],
-    [it for i in informers for it in i.deleted if it in returned],
-)
-check("the volumes are bound again", until(lambda: kubectl("get pv").count("Bound") == 2, pause=1))
-check_informers("after the rewind")
+returned = {uid for objects in good.values() for uid in objects.values()}
+lost = [uid for informer in informers for uid in informer.deleted if uid in returned]
+same("nothing that came back was deleted", [], lost)
+check_informers("after the deletions")
 
-compact()
-settle()
-output = run(re.search(r"To undo this rewind, run:\n(.*)", output)[1])
-like("the printed command undoes it", r"Rewound \d+ keys.*exit 0$", output)
-same("the Deployment has its new image", "front:2", image())
-same("a deleted namespace is empty", {}, uids(f"-n office {KINDS}"))
-check("and gone", "Namespace office" not in uids("namespaces"))
-check("claims stay even then", len(uids("-n shop pvc")) == 2)
-same("the Secret is the new one", "bmV3", kubectl("get secret login -o jsonpath={.data.password}"))
-if not hides_owners:
-    like("the definition is gone", "NotFound", run("kubectl get crd things.example.com"))
+end_of_protection()
+for line in deletions:
+    succeed(line)
+same("the undo's commands delete what came back", {}, uids("-n shop deployments,services,secrets"))
+check("but not the namespace", "Namespace shop" in uids("namespaces"))
 check_informers("after the undo")
-
-if not hides_owners:
-    # No controller removes this finalizer, so the namespace stays in Terminating.
-    kubectl("""-n young patch pvc data --type merge -p '{"metadata": {"finalizers": ["a.b/c"]}}'""")
-    run("mainstayctl snapshot save young.db")
-    kubectl("delete namespace young --wait=false")
-    until(lambda: not uids("-n young deployments,pods,pvc"), pause=1)
-    output = run("mainstayctl rewind --backup young.db --namespace young --yes")
-    like("a deletion that is going on is stopped", "The deletion has stopped.*exit 0$", output)
-    same("and its claim is rescued", young, uids("-n young deployments,replicasets,pods,pvc"))
-    check_informers("after that")
+same("no volume was erased", set(), driver.erased)
+same("the storage driver has worked throughout", [], driver.crashes)
 harness.end()
