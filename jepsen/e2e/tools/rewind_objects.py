@@ -231,7 +231,7 @@ def deleted_on_advice():
     undo = undo_command(output)
     like("an undo names it once it is deleted", "shop/newer was deleted", run([*undo, "--dry-run"]))
     undelete = ["undelete", "secret/newer", "-n", "shop", "--backup", undo[-2], "--dry-run"]
-    like("and the undo file has it", r"\+shop/newer.*exit 0", ctl(store, *undelete))
+    like("and the undo file has it", r"\+newer.*exit 0", ctl(store, *undelete))
     store.stop()
 
 

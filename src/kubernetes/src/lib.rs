@@ -1,8 +1,8 @@
 //! Reads the keys and values of a Kubernetes API server.
 //!
 //! A value is protobuf, JSON or CBOR, and it may be compressed and encrypted. [`decode`] gives the
-//! same tree for all but ciphertext: the JSON that `kubectl get -o json` shows, without the resource
-//! version, which is not stored. Nothing here decrypts a value.
+//! same tree for all but ciphertext: the JSON that `kubectl get -o json` shows, without the
+//! resource version, which is not stored. Nothing here decrypts a value.
 //!
 //! [`restore`] plans how old versions come back, and [`volumes`] protects the data meanwhile. This
 //! crate does no I/O of its own.

@@ -124,7 +124,8 @@ impl Entry {
         matches!(self.action, Action::Put | Action::Delete)
     }
 
-    /// Returns `true` if the user is told to delete the present object, which can take claims along.
+    /// Returns `true` if the user is told to delete the present object, which can take claims
+    /// along.
     pub fn is_to_be_deleted(&self) -> bool {
         self.action == Action::Unwanted
             || [REPLACED, REPLACED_STORAGE].contains(&self.action.reason())

@@ -20,8 +20,8 @@ const REWIND: Options = Options {
 
 /// Makes objects from words such as `pods/shop/a#2<web=v`: the pod `a` has the UID `a#2`, the
 /// controller `web` and the content `v`. A `!` at the end marks it as terminating, and a `?`
-/// encrypts it. The content is also the address of a Service or Node, the volume of a claim, and the
-/// claim of a volume, as `NAMESPACE.UID`.
+/// encrypts it. The content is also the address of a Service or Node, the volume of a claim, and
+/// the claim of a volume, as `NAMESPACE.UID`.
 pub(crate) fn objects(words: &str) -> Vec<KeyValue> {
     let mut kvs = Vec::from_iter(words.split_whitespace().map(object));
     kvs.sort_by(|a, b| a.key.cmp(&b.key));
@@ -139,7 +139,8 @@ pub(crate) fn plan(role: Role, same: &str, old: &str, new: &str) -> (Present, Ve
 }
 
 /// Shows the writes with `|` between steps and a comma between transactions. `+` is a creation, and
-/// `~` a change. Each key that cannot be rewound follows with a `!`, and each unwanted one with `-`.
+/// `~` a change. Each key that cannot be rewound follows with a `!`, and each unwanted one with
+/// `-`.
 fn shown(entries: &[Entry]) -> String {
     let word = |entry: &Entry| {
         let mark = match entry.action {

@@ -7,13 +7,15 @@ use super::{ANNOTATION, Binding, RETAIN, Storage, created};
 use crate::restore::{Entry, namespace_key};
 use crate::{root_of, string};
 
-/// A claim's deletion waits for its pods. Scaling their StatefulSet to 0 would delete all its claims.
+/// A claim's deletion waits for its pods. Scaling their StatefulSet to 0 would delete all its
+/// claims.
 const PODS: &str = "and meanwhile delete the pods that use the claim. Do not scale them down";
 
 /// Returns a shell command that protects all volumes. `annotate` keeps an existing annotation.
 pub fn protect_with_kubectl() -> String {
     let volumes = format!(
-        r#"{{range .items[?(@.spec.persistentVolumeReclaimPolicy!="{RETAIN}")]}}{{.metadata.name}} {{.spec.persistentVolumeReclaimPolicy}}{{"\n"}}{{end}}"#
+        "{{range .items[?(@.spec.persistentVolumeReclaimPolicy!=\"{RETAIN}\")]}}{{.metadata.name}} \
+         {{.spec.persistentVolumeReclaimPolicy}}{{\"\\n\"}}{{end}}"
     );
     format!(
         "kubectl get pv -o jsonpath={} | while read -r pv policy; do kubectl annotate pv \"$pv\" \
@@ -27,7 +29,8 @@ pub fn protect_with_kubectl() -> String {
 pub fn unprotect_with_kubectl() -> String {
     let saved = format!(".metadata.annotations.{ANNOTATION}");
     let volumes = format!(
-        r#"{{range .items[?(@{saved})]}}{{.metadata.name}} {{{saved}}} {{.spec.claimRef.namespace}} {{.spec.claimRef.name}} {{.spec.claimRef.uid}}{{"\n"}}{{end}}"#
+        "{{range .items[?(@{saved})]}}{{.metadata.name}} {{{saved}}} {{.spec.claimRef.namespace}} \
+         {{.spec.claimRef.name}} {{.spec.claimRef.uid}}{{\"\\n\"}}{{end}}"
     );
     let patch = format!(
         r#"'{{"metadata":{{"annotations":{{"{ANNOTATION}":null}}}},"spec":{{"persistentVolumeReclaimPolicy":"'"$policy"'"}}}}'"#

@@ -32,9 +32,9 @@ const RETAIN: &str = "Retain";
 pub struct Reach(BTreeSet<String>);
 
 impl Reach {
-    /// Returns the namespaces of what `entries` write, or tell the user to delete. A custom resource
-    /// or a cluster-wide object that is written can affect all namespaces. Only keys below `roots`
-    /// count.
+    /// Returns the namespaces of what `entries` write, or tell the user to delete. A custom
+    /// resource or a cluster-wide object that is written can affect all namespaces. Only keys below
+    /// `roots` count.
     pub fn of(entries: &[Entry], roots: &BTreeSet<String>) -> Self {
         let mut reach = Self::default();
         for entry in entries.iter().filter(|it| it.is_write() || it.is_to_be_deleted()) {

@@ -43,7 +43,8 @@ pub(super) fn split<'w>(matches: &ArgMatches, word: &'w [u8]) -> Option<(&'w str
 /// `states` may define a custom type.
 ///
 /// An ordinary key can have the same form. Without `--namespace`, `word` therefore names an object
-/// only if the first state belongs to Kubernetes, the type is known, and no key begins with `TYPE/`.
+/// only if the first state belongs to Kubernetes, the type is known, and no key begins with
+/// `TYPE/`.
 pub(super) async fn resolve(
     shell: &Shell,
     matches: &ArgMatches,

@@ -247,8 +247,8 @@ impl Rewind<'_> {
         Ok(Found { entries, roots, refusals: Vec::from_iter(doubt) })
     }
 
-    /// Returns the selected keys that differ, and all named ones. Fails for a part of the scope that
-    /// has no keys at all, because an empty plan would hide a typo.
+    /// Returns the selected keys that differ, and all named ones. Fails for a part of the scope
+    /// that has no keys at all, because an empty plan would hide a typo.
     async fn compare(&self) -> Outcome<Vec<Versions>> {
         let Self { job: Job { shell, matches, .. }, scope, old, now } = self;
         let is_complete = !matches!(old.data, Data::Partial(_));
@@ -287,8 +287,8 @@ impl Rewind<'_> {
         Ok(versions)
     }
 
-    /// Returns a version of the key that is equal to the prefix, if that may be the key of an object.
-    /// The user then means that one object, and not `web-canary` beside `web`.
+    /// Returns a version of the key that is equal to the prefix, if that may be the key of an
+    /// object. The user then means that one object, and not `web-canary` beside `web`.
     async fn exact_key(&self, versions: &[Versions]) -> Outcome<Option<KeyValue>> {
         let [word] = &self.job.matches.arguments()[..] else { return Ok(None) };
         let key = Bytes::from(word.clone());
@@ -380,7 +380,7 @@ fn demand_scope(entries: &[Entry]) -> Outcome {
     }
     Err(failed(format!(
         "nothing was changed, because these are objects of Kubernetes. Name what goes back, with \
-         --namespace NAME,… or as TYPE/NAME. `diff --decode` shows what differs. The number of such \
-         objects in each namespace is:{list}"
+         --namespace NAME,… or as TYPE/NAME. `diff --decode` shows what differs. The number of \
+         such objects in each namespace is:{list}"
     )))
 }

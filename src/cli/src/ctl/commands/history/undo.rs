@@ -289,8 +289,8 @@ impl Undo {
         self.attempts.values().filter_map(of_key).collect()
     }
 
-    /// Returns the objects of which a repetition has replaced a version that [`Undo::writes`] passes
-    /// over, and that may be more than a controller's routine.
+    /// Returns the objects of which a repetition has replaced a version that [`Undo::writes`]
+    /// passes over, and that may be more than a controller's routine.
     pub(crate) fn rewritten(&self) -> impl Iterator<Item = &Bytes> {
         let is_rewritten = |attempts: &[Attempt]| {
             let sent = Vec::from_iter(attempts.iter().filter(|it| it.is_sent).map(|it| &it.write));

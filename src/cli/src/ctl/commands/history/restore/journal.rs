@@ -132,8 +132,8 @@ impl<'a> Journal<'a> {
             return Ok(None);
         }
         eprintln!(
-            "Note: this completes the unfinished run of {}, and looks only at the keys of its plan. \
-             To begin anew, move {} away",
+            "Note: this completes the unfinished run of {}, and looks only at the keys of its \
+             plan. To begin anew, move {} away",
             date(header.began_ms),
             printable(&path.to_string_lossy())
         );

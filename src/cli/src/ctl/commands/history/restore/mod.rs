@@ -1,4 +1,5 @@
-//! The engine of `rewind` and `undelete`: it makes a plan from a [`Draft`], shows it, and writes it.
+//! The engine of `rewind` and `undelete`: it makes a plan from a [`Draft`], shows it, and writes
+//! it.
 //!
 //! Before the first write, it refuses what the user cannot have meant (`refusals`), saves the
 //! present and the wanted versions (`journal`), and protects the volumes (`volumes`). Each write is
@@ -187,8 +188,8 @@ impl<'a> Job<'a> {
             draft.entries.iter().chain(&earlier).any(|it| it.is_object && it.is_creation());
         if has_created {
             eprintln!(
-                "Note: restart kube-controller-manager. Its garbage collector remembers the objects \
-                 as deleted, and may delete what they own"
+                "Note: restart kube-controller-manager. Its garbage collector remembers the \
+                 objects as deleted, and may delete what they own"
             );
         }
         guard.conclude(self, draft, &earlier, &mut lost).await?;
@@ -306,8 +307,8 @@ impl<'a> Job<'a> {
         let participle = self.verb.participle.to_lowercase();
         if failures > 0 {
             Err(failed(format!(
-                "{keys} could not be {participle}, or did not stay. Repeat the command to see a new \
-                 plan"
+                "{keys} could not be {participle}, or did not stay. Repeat the command to see a \
+                 new plan"
             )))
         } else if draft.left_out() > 0 {
             Err(failed(format!("{keys} cannot be {participle}")))

@@ -73,8 +73,8 @@ impl Job<'_> {
     }
 
     /// Adds the objects that an unfinished run of the command has wanted. If that has brought back
-    /// their owner, nothing else would show that they belong to this plan. Returns that run's writes
-    /// of objects, whose effects it may not have checked.
+    /// their owner, nothing else would show that they belong to this plan. Returns that run's
+    /// writes of objects, whose effects it may not have checked.
     pub(super) async fn add_unfinished(&self, draft: &mut Draft) -> Outcome<Vec<Entry>> {
         if !draft.has_objects() {
             return Ok(Vec::new());
@@ -107,7 +107,8 @@ impl Job<'_> {
         self.add(draft, dependents).await
     }
 
-    /// Returns a warning if encrypted `candidates` are missing, because we cannot read their owners.
+    /// Returns a warning if encrypted `candidates` are missing, because we cannot read their
+    /// owners.
     async fn hidden_dependents(
         &self,
         draft: &Draft,

@@ -50,8 +50,8 @@ async fn check_writes(target: &Target<'_>, writes: Vec<&Entry>) -> Outcome {
     let used = used.max(counted_file_bytes);
     Err(failed(format!(
         "nothing was changed, because the writes need up to {}, and the store already uses {} of \
-         its quota of {}. Raise --quota-backend-bytes, select fewer keys, or defragment the store. If the \
-         values compress well, --ignore-quota goes on",
+         its quota of {}. Raise --quota-backend-bytes, select fewer keys, or defragment the store. \
+         If the values compress well, --ignore-quota goes on",
         size(needed),
         size(used),
         size(quota)

@@ -125,9 +125,9 @@ pub(super) async fn check(job: &Job<'_>, draft: &Draft, plan: &Plan) -> Outcome 
 
     if plan.protection.opaque > 0 && !job.matches.flag("volumes-retained") {
         return Err(failed(format!(
-            "nothing was changed, because the command cannot protect {}, which it cannot read. They \
-             are encrypted, or in another store. Give them the policy Retain with this line, and add \
-             --volumes-retained:\n  {}",
+            "nothing was changed, because the command cannot protect {}, which it cannot read. \
+             They are encrypted, or in another store. Give them the policy Retain with this line, \
+             and add --volumes-retained:\n  {}",
             counted(plan.protection.opaque, "volume"),
             protect_with_kubectl()
         )));
@@ -152,13 +152,14 @@ async fn check_plain_writes(job: &Job<'_>, draft: &Draft) -> Outcome {
         if is_found && is_raw {
             return Err(failed(format!(
                 "nothing was changed, because an API server runs on {root}, and --raw would bypass \
-                 all that keeps its objects sound. Leave out --raw, name one key, or stop Kubernetes"
+                 all that keeps its objects sound. Leave out --raw, name one key, or stop \
+                 Kubernetes"
             )));
         } else if is_found && !draft.roots.contains(&root) {
             return Err(failed(format!(
-                "nothing was changed, because Kubernetes uses {root}, and the command knows only an \
-                 --etcd-prefix that has one part or ends in /registry. Give the volumes the policy \
-                 Retain with kubectl, and use --raw"
+                "nothing was changed, because Kubernetes uses {root}, and the command knows only \
+                 an --etcd-prefix that has one part or ends in /registry. Give the volumes the \
+                 policy Retain with kubectl, and use --raw"
             )));
         }
     }

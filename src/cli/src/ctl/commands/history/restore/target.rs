@@ -91,8 +91,8 @@ impl Target<'_> {
     /// Returns the `--etcd-prefix` of each Kubernetes that has keys among `kvs`. With `is_certain`,
     /// the user has said that they belong to one.
     ///
-    /// Other programs may use `/registry/` too, or store objects elsewhere, so it takes two of these
-    /// signs: that prefix, an object among the values, and namespaces in the cluster.
+    /// Other programs may use `/registry/` too, or store objects elsewhere, so it takes two of
+    /// these signs: that prefix, an object among the values, and namespaces in the cluster.
     pub(crate) async fn roots(
         &self,
         kvs: Vec<&KeyValue>,

@@ -187,7 +187,8 @@ async fn read_with_owners(target: &Target<'_>, roots: &BTreeSet<String>) -> Outc
     Ok(storage)
 }
 
-/// Fails for a namespace of which the cluster has no trace, because doing nothing would hide a typo.
+/// Fails for a namespace of which the cluster has no trace, because doing nothing would hide a
+/// typo.
 fn reach_of(storage: &Storage, root: &str, namespaces: &BTreeSet<String>) -> Outcome<Reach> {
     let mut reach = Reach::default();
     if namespaces.is_empty() {
@@ -216,7 +217,8 @@ fn verdict(stranded: &[String], opaque: usize) -> Outcome {
     }
     Err(failed(format!(
         "{} without an intact claim must stay protected. Bind each one again, and repeat the \
-         command. If you no longer need its data, give it the policy in its annotation {ANNOTATION}",
+         command. If you no longer need its data, give it the policy in its annotation \
+         {ANNOTATION}",
         counted(stranded.len(), "volume")
     )))
 }

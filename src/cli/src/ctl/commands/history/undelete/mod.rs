@@ -126,8 +126,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     job.run(draft).await
 }
 
-/// Fails if a prefix covers objects of several resources in no particular namespace. That would bring
-/// back whatever anybody has deleted on purpose, such as a revoked role binding.
+/// Fails if a prefix covers objects of several resources in no particular namespace. That would
+/// bring back whatever anybody has deleted on purpose, such as a revoked role binding.
 fn demand_scope(selection: &Selection, entries: &[Entry]) -> Outcome {
     let mut resources = entries.iter().filter_map(Entry::key).map(|key| key.resource);
     let first = resources.next();
