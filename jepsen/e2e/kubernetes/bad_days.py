@@ -44,7 +44,10 @@ class Run:
         self.volumes = {}
         self.volume_definitions = {}
         self.keys = {}
-        self.rebound = []
+        # The printed `kubectl delete` lines that the user has run.
+        self.deletions = []
+        # The volumes that had no claim when the user began to end the protection.
+        self.orphans = []
 
     def play(self, previous):
         """Removes the `previous` run, if any, while its own applications start."""
@@ -142,8 +145,10 @@ class Run:
         result = self.command(line)
         is_explained = result.code == 1 and SETBACKS.search(result.output)
         self.expect(result.code == 0 or is_explained, f"the {name} exits with {result.code}")
-        has_summary = re.search(r"^Rewound \d+ objects?\.$", result.output, re.M)
-        self.expect(has_summary or not expected, f"the {name} has no summary")
+        has_written = re.search(r"^Rewound \d+ objects?\.$", result.output, re.M)
+        # If the rewind has only created objects, the later steps have nothing to write.
+        is_idle = name != "rewind" and "No object needs a write" in result.output
+        self.expect(has_written or is_idle, f"the {name} has no summary")
         contents = self.contents()
         for object, content in expected.items():
             is_right = contents[object] == content or self.races(object, result)
@@ -152,7 +157,8 @@ class Run:
             # Each namespace of the scope has some damage, so its volumes are protected from now on.
             self.operator.strike(self.story.scope, "unprovoked")
         if name == self.story.deletes_after:
-            for deletion in result.deletions(self.story.deletes_data):
+            self.deletions = result.deletions(self.story.deletes_data)
+            for deletion in self.deletions:
                 self.follow(deletion)
         settle(seconds=1)
         return result
@@ -169,14 +175,14 @@ class Run:
         return is_autoscaled and (object.resource == "statefulsets" or is_reported)
 
     def end_protection(self):
-        bound = {name: it for name, it in self.volumes.items() if it.phase == "Bound"}
+        bound = {name: it for name, it in self.volumes.items() if self.must_be_bound(it)}
         self.expect(bound, "the story has no bound volume")
 
         def lost():
             present = bindings()
             return sorted(name for name, it in bound.items() if present.get(it.claim) != name)
 
-        self.rebound = lost()
+        self.orphans = lost()
         result = self.unprotect()
         # A later volume may want the same claim as an original one, so the user has to choose.
         for name, lines in result.rebindings().items():
@@ -195,6 +201,18 @@ class Run:
             now = present.get(name)
             is_same = now and now.uid == before.uid and now.policy == before.policy
             self.expect(is_same and not now.old_policy, f"{name} was {before}, and is {now}")
+
+    def must_be_bound(self, volume):
+        """A volume that had the policy Retain anyway is not protected, so there is no advice for
+        it if the user has chosen to delete its claim."""
+        if volume.phase != "Bound":
+            return False
+        namespace, name = volume.claim.split("/")
+        is_given_up = any(
+            namespace in words and f"{CLAIMS}/{name}" in words
+            for words in map(str.split, self.deletions)
+        )
+        return volume.policy == "Delete" or not is_given_up
 
     def unprotect(self):
         result = self.command("mainstayctl unprotect-volumes --yes")
@@ -364,7 +382,7 @@ def try_seed(seed, driver, previous):
     if attempt.failures or os.environ.get("VERBOSE"):
         print(*attempt.story.changes, *attempt.transcript, sep="\n")
     summary = (
-        f"({len(attempt.volumes)} volumes, {len(attempt.rebound)} lost their claim, "
+        f"({len(attempt.volumes)} volumes, {len(attempt.orphans)} lost their claim, "
         f"{len(erased)} erased, {time.monotonic() - began:.0f} s)"
     )
     harness.check(f"seed {seed}", not attempt.failures, summary)
