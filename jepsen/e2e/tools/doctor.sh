@@ -199,7 +199,7 @@ lost_quorum() {
 nobody_responds() {
     patient 1
     crash 1
-    finds "nobody responds" 'does not respond.* 0 of 15 checks passed.*exit 2' --supervisor=systemd
+    finds "nobody responds" 'does not respond.* 0 of 16 checks passed.*exit 2' --supervisor=systemd
     obey 'it is down'
     recovered
 }
@@ -566,7 +566,7 @@ unchecked() {
     finds "what was skipped" \
         'SKIPPED \[backup\].*SKIPPED \[clocks\]|SKIPPED \[clocks\].*SKIPPED \[backup\]' --verbose \
         --skip=clocks
-    like "the summary" 'No problem found. [0-9]+ of 15 checks passed, [0-9] skipped.*exit 0' "$got"
+    like "the summary" 'No problem found. [0-9]+ of 16 checks passed, [0-9] skipped.*exit 0' "$got"
     save backup.db
     gzip backup.db
     finds "a check that could not run" \

@@ -77,7 +77,7 @@ fn a_check_that_could_not_run_changes_the_exit_code_and_a_skipped_one_only_the_s
     assert!(text.contains("UNKNOWN [disk] m1 has finished no sync meanwhile.\n"), "{text}");
     assert!(
         text.ends_with(
-            "The examination is incomplete. 7 of 15 checks passed, 1 could not run, 7 skipped.\n"
+            "The examination is incomplete. 7 of 16 checks passed, 1 could not run, 8 skipped.\n"
         ),
         "{text}"
     );
@@ -87,7 +87,7 @@ fn a_check_that_could_not_run_changes_the_exit_code_and_a_skipped_one_only_the_s
     );
     let report = examine(&facts, &["disk"]);
     assert_eq!((report.exit_code(), report.text(false).as_str()), (0, ""));
-    assert!(report.text(true).ends_with("No problem found. 7 of 15 checks passed, 8 skipped.\n"));
+    assert!(report.text(true).ends_with("No problem found. 7 of 16 checks passed, 9 skipped.\n"));
 }
 
 #[test]
