@@ -146,7 +146,7 @@ shop=$!
 c undelete /registry/deployments/default/front --yes >front.out 2>&1
 code=$?
 same "after a deletion in the foreground, an object stays with its dependents" \
-    "0 Put back 3 objects." "$code $(tail -n 1 front.out)"
+    "0 Put back 3 objects." "$code $(grep '^Put back' front.out)"
 c undelete --namespace default --at "$intact" --overwrite --verbose --yes >default.out 2>&1
 like "objects come back in a namespace that exists" 'put back +Deployment +default/other' \
     "$(cat default.out)"

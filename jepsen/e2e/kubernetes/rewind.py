@@ -380,10 +380,11 @@ def undo_of_namespace(undo):
     result = restore(undo)
     like("the undo of a namespace's return succeeds", "exit 0$", result)
     check_objects("shop")
-    check_deletions(result, harmless=r"deploy.*\bweb", dangerous=r"(ns|namespaces?)[ /]shop")
-    check_deletions(result, harmless=r"secret.*\blogin", dangerous="data-db-0")
+    check_deletions(result, harmless="services/web", dangerous="namespaces/shop")
+    check_deletions(result, harmless="secrets/login", dangerous="claims/data-db-0")
+    # An undo leaves out an encrypted object whose status a controller has written.
     if not encrypts_all:
-        check_deletions(result, harmless="services/web", dangerous="statefulsets/db")
+        check_deletions(result, harmless="deployments/web", dangerous="statefulsets/db")
     return result.deletions()
 
 
@@ -459,7 +460,7 @@ check_informers("after the deletions")
 end_of_protection()
 for line in deletions:
     succeed(line)
-same("the undo's commands delete what came back", {}, uids("-n shop deployments,services,secrets"))
+same("the undo's commands delete what came back", {}, uids("-n shop services,secrets,things"))
 check("but not the namespace", "Namespace shop" in uids("namespaces"))
 check_informers("after the undo")
 same("no volume was erased", set(), driver.erased)
