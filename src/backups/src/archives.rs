@@ -11,11 +11,12 @@ use mainstay_archive::{
 };
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::silence::Silence;
 use mainstay_types::text::printable;
 
-use super::failure::{Failure, Outcome, failed};
-use super::probe::Silence;
-use super::{Shell, buckets};
+use super::buckets;
 
 /// The time between two lines about the progress of long work.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);

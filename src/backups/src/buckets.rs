@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mainstay_archive::{Bucket, Object};
 use mainstay_runtime::{Runtime, timeout};
+use mainstay_shell::failure::{Failure, Outcome, failed};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
@@ -17,8 +18,6 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
-
-use super::failure::{Failure, Outcome, failed};
 
 /// A request fails if no data arrives for this long. With a timeout for the whole request instead,
 /// a large object could never be transferred over a slow link.

@@ -15,6 +15,9 @@ use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url,
 use mainstay_etcdfile::rows::MetaBucket;
 use mainstay_etcdfile::{Image, status};
 use mainstay_runtime::{Disk, Lock, OpenMode, Runtime, timestamp};
+use mainstay_shell::cli::{Args, integer, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::text::quote;
 use mainstay_storage::{BulkLoader, StorageOptions};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::owner::KeepOwner;
@@ -26,9 +29,6 @@ use mainstay_types::text::printable;
 use mainstay_wal::{WalOptions, is_without_data};
 
 use self::bump::Seen;
-use super::cli::{Args, integer, switch, text};
-use super::failure::{Failure, Outcome, failed};
-use super::text::quote;
 use super::unfinished::{Removals, Unfinished};
 
 /// Adds the flags that describe the new member.

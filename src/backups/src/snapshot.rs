@@ -7,12 +7,13 @@ use aws_lc_rs::digest::{self, SHA256};
 use clap::{ArgMatches, Command};
 use mainstay_proto::etcdserverpb::SnapshotResponse;
 use mainstay_runtime::{DiskFile, Instant, OpenMode, timeout};
+use mainstay_shell::cli::{Args, arguments, command};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::text::size;
+use mainstay_shell::{Shell, print};
 
-use crate::ctl::cli::{Args, arguments, command};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::text::size;
-use crate::ctl::unfinished::Unfinished;
-use crate::ctl::{Shell, archives, print};
+use crate::archives;
+use crate::unfinished::Unfinished;
 
 /// The length of the SHA-256 checksum at the end of a backup.
 const HASH_BYTES: usize = 32;
@@ -24,7 +25,7 @@ const SECTOR_BYTES: u64 = 512;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn group() -> Command {
-    super::super::cli::group("snapshot", "Manages backups; see also mainstayutl snapshot")
+    mainstay_shell::cli::group("snapshot", "Manages backups; see also mainstayutl snapshot")
         .subcommand(
             command("save", "Stores a backup of the endpoint's store to a file")
                 .arg(arguments("filename")),

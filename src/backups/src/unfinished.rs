@@ -9,9 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mainstay_runtime::tokio::{hangup_signal, stop_signal};
 use mainstay_runtime::{Executor, Runtime};
+use mainstay_shell::failure::{Outcome, failed};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-
-use super::failure::{Outcome, failed};
 
 /// How many times a removal is tried. Removing a directory can fail if the command, which is still
 /// running, has just added a file to it.

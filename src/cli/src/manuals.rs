@@ -6,9 +6,8 @@ use std::{fs, io};
 use clap::{Arg, Command, ValueHint};
 use clap_complete::{Shell, generate};
 use mainstay_config as config;
-
-use crate::ctl::{cli, globals};
-use crate::utl;
+use mainstay_shell::{cli, globals};
+use mainstay_utl as utl;
 
 /// Writes the folders `man`, `bash`, `zsh` and `fish` into `dir`. The completions also exist under
 /// etcd's names.
@@ -23,7 +22,7 @@ pub fn write(dir: &Path) -> io::Result<()> {
     let visible = |ctl: Command, name| {
         ctl.mut_arg(name, |flag| flag.hide(false).help_heading("Global options"))
     };
-    let ctl = globals::names().into_iter().fold(cli::root(), visible);
+    let ctl = globals::names().into_iter().fold(crate::ctl::parse::root(), visible);
     for (program, alias) in [(server(), "etcd"), (ctl, "etcdctl"), (utl::definition(), "etcdutl")] {
         clap_mangen::generate_to(program.clone(), dir.join("man"))?;
         write_completions(dir, &program)?;

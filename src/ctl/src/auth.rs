@@ -5,12 +5,11 @@ use mainstay_client::{Client, Rejection};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb::*;
-
-use super::lossy;
-use crate::ctl::cli::{Args, arguments, command, group, switch, text};
-use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::printer::auth::{Done, RolePermissions, UserRoles};
-use crate::ctl::{Shell, print, prompt};
+use mainstay_shell::cli::{Args, arguments, command, group, switch, text};
+use mainstay_shell::failure::{Failure, Outcome};
+use mainstay_shell::printer::auth::{Done, RolePermissions, UserRoles};
+use mainstay_shell::words::lossy;
+use mainstay_shell::{Shell, print, prompt};
 
 pub(super) const ROOT: &str = "root";
 
@@ -305,7 +304,7 @@ fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)>
     if end.is_some() && from_key {
         return bad("unexpected endkey argument with --from-key flag");
     }
-    Ok(super::range(key.clone(), end, prefix, from_key))
+    Ok(mainstay_shell::words::range(key.clone(), end, prefix, from_key))
 }
 
 pub(super) async fn run_grant_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {

@@ -7,15 +7,14 @@ use mainstay_client::Client;
 use mainstay_command::{Certificate, RevocationChange};
 use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::admin::{RevocationStatusRequest, UpgradeStatusRequest};
+use mainstay_shell::cli::{Args, arguments, command, group};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::words::lossy;
+use mainstay_shell::{Shell, print};
 use mainstay_types::FormatLevel;
 use mainstay_types::text::printable;
 use serde_json::json;
 use x509_parser::parse_x509_certificate;
-
-use super::lossy;
-use crate::ctl::cli::{Args, arguments, command, group};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, print};
 
 /// The server rejects a longer name. A character may have four bytes.
 const NAME_CHARS_MAX: usize = 64;

@@ -21,12 +21,13 @@ use mainstay_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use mainstay_runtime::{Executor, Instant};
+use mainstay_shell::cli::{Args, command, group, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::words::prefix_range;
+use mainstay_shell::{Shell, print};
 use tokio::sync::mpsc;
 
-use super::{defrag, prefix_range};
-use crate::ctl::cli::{Args, command, group, switch, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::{Shell, print};
+use super::defrag;
 
 /// How long `check perf` writes.
 const PERF_SECONDS: u64 = 60;

@@ -10,14 +10,13 @@ use mainstay_proto::etcdserverpb::{
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
     StatusRequest,
 };
+use mainstay_shell::cli::{Args, arguments, command, group, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::printer::cluster::{Changed, Downgraded, LeaderMoved};
+use mainstay_shell::text::quote;
+use mainstay_shell::words::{hex_id, lossy};
+use mainstay_shell::{Shell, print};
 use mainstay_types::text::{printable, quoted};
-
-use super::{hex_id, lossy};
-use crate::ctl::cli::{Args, arguments, command, group, switch, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::printer::cluster::{Changed, Downgraded, LeaderMoved};
-use crate::ctl::text::quote;
-use crate::ctl::{Shell, print};
 
 pub(super) fn member() -> Command {
     let peer_urls = || text("peer-urls", "comma separated peer URLs for the member.");

@@ -13,12 +13,11 @@ use mainstay_client::{Client, WatchSpec};
 use mainstay_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeResponse};
 use mainstay_proto::mvccpb::event::EventType;
 use mainstay_runtime::Executor;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{Args, arguments, command, integer, switch};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::text::quote;
 use tokio::sync::oneshot;
-
-use crate::ctl::Shell;
-use crate::ctl::cli::{Args, arguments, command, integer, switch};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::text::quote;
 
 /// The TTL of the session's lease for `elect`, and for `lock` if `--ttl` is not positive.
 const TTL_SECONDS: i64 = 60;
@@ -273,7 +272,7 @@ async fn print_proposals(shell: &Shell, client: &Client, key: Bytes, revision: i
 /// cancelled.
 async fn wait_for_candidate(client: &Client, name: &[u8], revision: i64) -> Outcome {
     let key = [name, b"/"].concat();
-    let range_end = super::prefix_end(&key).into();
+    let range_end = mainstay_shell::words::prefix_end(&key).into();
     let spec = WatchSpec { key: key.into(), range_end, revision, ..WatchSpec::default() };
     let mut watcher = client.watch(spec);
     loop {

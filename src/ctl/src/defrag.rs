@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use mainstay_config::goflag::format_duration;
 use mainstay_proto::etcdserverpb::DefragmentRequest;
+use mainstay_shell::cli::{Args, arguments, command, switch};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::{Shell, print};
 
 use super::endpoint::endpoints;
-use crate::ctl::cli::{Args, arguments, command, switch};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::{Shell, print};
 
 pub(super) fn definition() -> Command {
     command("defrag", "Defragments the storage of the members with given endpoints")

@@ -5,15 +5,15 @@ use mainstay_client::Client;
 use mainstay_config::goflag::format_duration;
 use mainstay_proto::etcdserverpb::{HashKvRequest, MemberListRequest, RangeRequest, StatusRequest};
 use mainstay_runtime::Executor;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{Args, arguments, command, group as group_of, integer, switch};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::printer::cluster::alarm_name;
+use mainstay_shell::printer::endpoint::{EndpointHash, EndpointStatus, Health};
 use tokio::sync::mpsc;
 use tonic::Code;
 
 use super::cluster::alarms;
-use crate::ctl::Shell;
-use crate::ctl::cli::{Args, arguments, command, group as group_of, integer, switch};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::printer::cluster::alarm_name;
-use crate::ctl::printer::endpoint::{EndpointHash, EndpointStatus, Health};
 
 pub(super) fn group() -> Command {
     group_of("endpoint", "Endpoint related commands")
@@ -151,7 +151,7 @@ fn ended(last: Option<Failure>) -> Outcome {
 
 /// Prints the cause of a connection failure, and nothing for other errors.
 fn explain(error: &mainstay_client::Error) {
-    if let Some(problem) = crate::ctl::failure::connection_problem(error) {
+    if let Some(problem) = mainstay_shell::failure::connection_problem(error) {
         eprintln!("{problem}");
     }
 }

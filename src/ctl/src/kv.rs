@@ -8,14 +8,13 @@ use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
 };
-
-use super::{decimal, hex_lease, range};
-use crate::ctl::cli::{Args, arguments, command, integer, switch, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::printer::Format;
-use crate::ctl::printer::kv::ValuesOnly;
-use crate::ctl::text::quote;
-use crate::ctl::{Shell, print};
+use mainstay_shell::cli::{Args, arguments, command, integer, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::printer::Format;
+use mainstay_shell::printer::kv::ValuesOnly;
+use mainstay_shell::text::quote;
+use mainstay_shell::words::{decimal, hex_lease, range};
+use mainstay_shell::{Shell, print};
 
 pub(super) fn get() -> Command {
     command("get", "Gets the key or a range of keys")
@@ -213,7 +212,7 @@ pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest
 
 pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let mut request = range_request(matches)?;
-    let decoder = super::history::Decoder::of(matches)?;
+    let decoder = mainstay_history::Decoder::of(matches)?;
     if decoder.is_some()
         && ["keys-only", "count-only", "print-value-only"].iter().any(|it| matches.flag(it))
     {
@@ -224,7 +223,7 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
 
     let has_namespace = matches.contains_id("namespace");
     let object = if has_namespace || decoder.is_some() {
-        super::history::object_key(shell, matches).await?
+        mainstay_history::object_key(shell, matches).await?
     } else {
         None
     };
@@ -237,7 +236,7 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let client = shell.client()?;
     let is_historic = ["at", "archive", "backup"].into_iter().any(|id| matches.contains_id(id));
     let response = if is_historic {
-        super::history::get(shell, matches, request).await?
+        mainstay_history::get(shell, matches, request).await?
     } else if matches.flag("stream") {
         client.range_stream(request, shell.limit()).await?
     } else {
@@ -246,7 +245,7 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if let Some(key) = object
         && response.count == 0
     {
-        return Err(crate::ctl::failure::failed(format!("the object {key} does not exist")));
+        return Err(mainstay_shell::failure::failed(format!("the object {key} does not exist")));
     }
 
     match decoder {

@@ -5,12 +5,11 @@ use mainstay_client as client;
 use mainstay_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
-
-use super::{decimal, hex_lease};
-use crate::ctl::cli::{Args, arguments, command, group as group_of, switch};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::printer::lease::{Revoked, TimeToLive};
-use crate::ctl::{Shell, print};
+use mainstay_shell::cli::{Args, arguments, command, group as group_of, switch};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::printer::lease::{Revoked, TimeToLive};
+use mainstay_shell::words::{decimal, hex_lease};
+use mainstay_shell::{Shell, print};
 
 pub(super) fn group() -> Command {
     group_of("lease", "Lease related commands")

@@ -1,7 +1,7 @@
 //! Parses the lines that a user types in `txn` and `watch -i`. They have words with quotes and Go's
 //! escapes.
 
-use super::failure::{Failure, Outcome, exit};
+use mainstay_shell::failure::{Failure, Outcome, exit};
 
 /// Returns a line without its surrounding white space, and without the byte order mark that an
 /// editor may have put before a file's first line.

@@ -28,12 +28,11 @@ use mainstay_proto::etcdserverpb::{
 use mainstay_proto::mvccpb::event::EventType;
 use mainstay_proto::mvccpb::{Event, KeyValue};
 use mainstay_runtime::Executor;
+use mainstay_shell::cli::{Args, arguments, command, integer, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::words::prefix_range;
+use mainstay_shell::{Security, Shell, print, prompt};
 use tonic::Code;
-
-use super::prefix_range;
-use crate::ctl::cli::{Args, arguments, command, integer, switch, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::{Security, Shell, print, prompt};
 
 /// The error of a request for a revision that was compacted.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -81,7 +80,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let prefix = matches.string("prefix");
     let keeps_prefix = other.is_empty() && !matches.flag("no-dest-prefix");
     let mirror = Mirror {
-        to: connect(shell, matches, &super::lossy(destination))?,
+        to: connect(shell, matches, &mainstay_shell::words::lossy(destination))?,
         from: shell.client()?,
         prefix: prefix.to_owned(),
         dest_prefix: if keeps_prefix { prefix } else { other }.to_owned(),

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_backups::restore;
 use mainstay_client::recover::{Members, Ordered, Pending, Silent, Survey};
 use mainstay_config::texts;
 use mainstay_identity::{Choice, Holds, Plan, Report, plan};
 use mainstay_metrics::stats::units;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_runtime::Runtime;
+use mainstay_shell::cli::{Args, command, list, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::text::table;
+use mainstay_shell::{print, prompt};
 use mainstay_types::text::{printable, quoted};
-
-use crate::ctl::cli::{Args, command, list, switch, text};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::text::table;
-use crate::ctl::{print, prompt, restore};
 
 const PAUSE: Duration = Duration::from_millis(500);
 

@@ -26,13 +26,13 @@ use mainstay_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, StatusRequest,
 };
+use mainstay_shell::cli::{Args, arguments, command, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::words::{hex_id, lossy};
+use mainstay_shell::{Shell, print};
 use mainstay_types::text::{printable, quoted};
 
 use super::cluster::settings;
-use super::{hex_id, lossy};
-use crate::ctl::cli::{Args, arguments, command, switch, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::{Shell, print};
 
 /// How long to retry `member add` after "unhealthy cluster". A member returns that error until it
 /// has applied the removal and has been connected to its peers for five seconds.

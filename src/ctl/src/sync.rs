@@ -13,13 +13,13 @@ use mainstay_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest,
     StatusRequest,
 };
+use mainstay_shell::cli::{Args, arguments, command, duration, switch};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::words::lossy;
+use mainstay_shell::{Shell, print, prompt};
 use mainstay_types::text::printable;
 
-use super::lossy;
 use super::replace::{Liveness, liveness};
-use crate::ctl::cli::{Args, arguments, command, duration, switch};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, print, prompt};
 
 /// A member that the cluster should have.
 #[derive(Debug, PartialEq)]

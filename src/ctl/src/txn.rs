@@ -19,13 +19,15 @@ use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Target
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use mainstay_runtime::timeout;
+use mainstay_shell::cli::{self, Args, arguments, command};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::text::quote;
+use mainstay_shell::words::{decimal, lossy};
+use mainstay_shell::{Shell, print};
 
-use super::{decimal, kv, lossy};
-use crate::ctl::cli::{Args, arguments, command};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::lines::{quoted, trimmed, words};
-use crate::ctl::text::quote;
-use crate::ctl::{Shell, cli, print, unused};
+use super::kv;
+use crate::lines::{quoted, trimmed, words};
+use crate::unused;
 
 /// How long the command waits for the end of its input after the transaction. A program may keep
 /// the pipe open until it has the result.

@@ -11,10 +11,9 @@ use std::ffi::OsString;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use mainstay_client::Endpoint;
-
-use super::cli::Args;
-use super::failure::{Failure, Outcome, exit};
-use super::text::quote;
+use mainstay_shell::cli::Args;
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::text::quote;
 
 /// The commands and groups that etcdctl has too.
 const OF_ETCDCTL: &str = "alarm,auth,check,compaction,completion,defrag,del,downgrade,elect,\
@@ -125,8 +124,9 @@ fn is_given(matches: &ArgMatches, flag: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_cli::ctl::parse::{parse, path_of, root};
+
     use super::*;
-    use crate::ctl::cli::{parse, path_of, root};
 
     fn refusal(line: &str) -> Option<String> {
         let words = Vec::from_iter(["ctl"].into_iter().chain(line.split(' ')).map(OsString::from));

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use clap::Command;
 use mainstay_proto::admin::{FinalizeUpgradeRequest, UpgradeStatusRequest};
-
-use crate::ctl::Shell;
-use crate::ctl::cli::{command, group};
-use crate::ctl::failure::{Outcome, failed};
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{command, group};
+use mainstay_shell::failure::{Outcome, failed};
 
 /// The server waits this long for an unresponsive member before reporting it, so the command's
 /// timeout is extended by as much.

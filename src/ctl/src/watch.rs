@@ -11,16 +11,17 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_client::{Client, WatchSpec};
 use mainstay_proto::etcdserverpb::WatchResponse;
 use mainstay_runtime::{Executor, Runtime, Worker};
+use mainstay_shell::cli::{Args, arguments, command, integer, sentence, switch};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::printer::watch::kind;
+use mainstay_shell::printer::{Style, render};
+use mainstay_shell::text::quote;
+use mainstay_shell::words::range;
+use mainstay_shell::{Shell, print};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
-use super::range;
-use crate::ctl::cli::{Args, arguments, command, integer, sentence, switch};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::lines::{trimmed, words};
-use crate::ctl::printer::watch::kind;
-use crate::ctl::printer::{Style, render};
-use crate::ctl::text::quote;
-use crate::ctl::{Shell, print, unused};
+use crate::lines::{trimmed, words};
+use crate::unused;
 
 pub(super) fn definition() -> Command {
     command("watch", "Watches events stream on keys or prefixes")

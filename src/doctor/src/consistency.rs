@@ -12,9 +12,10 @@ use futures_util::future::join_all;
 use mainstay_client::{Client, Rejection};
 use mainstay_metrics::stats::Verdict;
 use mainstay_proto::etcdserverpb::{HashKvRequest, RangeRequest};
+use mainstay_shell::silence::Silence;
 use mainstay_types::NodeId;
 
-use super::probe::{Probe, Prober, Silence};
+use super::probe::{Probe, Prober};
 
 /// The minimum timeout for HashKV. A longer `--command-timeout` takes precedence.
 const HASH_LIMIT: Duration = Duration::from_secs(120);

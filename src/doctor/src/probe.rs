@@ -14,11 +14,11 @@ use mainstay_client::{Client, Error};
 use mainstay_metrics::stats::{Repair, Scrape, Stats};
 use mainstay_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use mainstay_runtime::Instant;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::list;
+use mainstay_shell::failure::Outcome;
+use mainstay_shell::silence::Silence;
 use tonic::Code;
-
-use super::Shell;
-use super::cli::list;
-use super::failure::Outcome;
 
 /// Defines `--metrics-endpoints`, which is needed if the members' client URLs do not serve
 /// `/metrics`.
@@ -47,14 +47,6 @@ pub(super) struct Seen {
     pub endpoint: String,
     pub status: Result<StatusResponse, Silence>,
     pub metrics: Option<Reading>,
-}
-
-/// The reason why a request to a member failed.
-#[derive(Clone)]
-pub(super) struct Silence {
-    pub reason: String,
-    /// Whether the member is running, but denied access to this user.
-    pub is_denied: bool,
 }
 
 /// The metrics of one member.
@@ -530,26 +522,4 @@ async fn read(client: &Client, limit: Duration) -> Option<Reading> {
         None => page.date.map(|date| offset(date.as_secs_f64(), date.as_secs_f64() + 1.0)),
     };
     Some(Reading { at, time: runtime.wall(), scrape, clock_ahead })
-}
-
-impl Silence {
-    fn because(reason: &str) -> Self {
-        Self { reason: reason.to_owned(), is_denied: false }
-    }
-}
-
-impl From<Error> for Silence {
-    fn from(error: Error) -> Self {
-        // The server returns `InvalidArgument` for a missing user name or a wrong password.
-        let is_denied = matches!(
-            error.code(),
-            Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument
-        );
-        let reason = match &error {
-            Error::Deadline(Some(reason)) => reason,
-            Error::Deadline(None) => "no response in time",
-            Error::Status(status) | Error::Authenticate(status) => status.message(),
-        };
-        Self { reason: mainstay_types::text::printable(reason), is_denied }
-    }
 }

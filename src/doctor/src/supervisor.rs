@@ -10,10 +10,9 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::RangeRequest;
+use mainstay_shell::NAME;
+use mainstay_shell::cli::text;
 use mainstay_types::text::quoted;
-
-use super::NAME;
-use super::cli::text;
 
 /// The manifest of kubeadm's static pod.
 const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";

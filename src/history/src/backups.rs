@@ -14,14 +14,14 @@ use mainstay_etcdfile::rows::{self, MetaBucket, RowKey};
 use mainstay_etcdfile::{FileError, FileRow, Image, key_row};
 use mainstay_proto::etcdserverpb::MemberListRequest;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::text::size;
 use mainstay_store::machine::backup::BackupName;
 use mainstay_types::text::printable;
 
 use super::shown;
 use super::source::{Meter, Selection};
-use crate::ctl::Shell;
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::text::size;
 
 /// The hash of a smaller file takes too little time to be worth a progress line.
 const LARGE_BYTES: u64 = 500_000_000;

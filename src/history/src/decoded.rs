@@ -8,15 +8,15 @@ use mainstay_kubernetes::{
 };
 use mainstay_metrics::stats::units::UNKNOWN;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{Args, switch};
+use mainstay_shell::failure::{Failure, Outcome};
+use mainstay_shell::text::{base64, size};
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use super::output::{Item, print_items};
 use super::shown;
-use crate::ctl::Shell;
-use crate::ctl::cli::{Args, switch};
-use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::text::{base64, size};
 
 /// Text output truncates a changed value to this many characters. JSON output does not.
 const VALUE_CHARS_MAX: usize = 100;
@@ -24,7 +24,7 @@ const VALUE_CHARS_MAX: usize = 100;
 /// How many characters of a truncated value are shown before its first difference.
 const CONTEXT_CHARS: usize = 20;
 
-pub(in crate::ctl) fn with_decoding(command: Command) -> Command {
+pub(crate) fn with_decoding(command: Command) -> Command {
     command
         .arg(switch("decode", "show the values of Kubernetes as objects"))
         .arg(switch("show-secrets", "with --decode, also show the data of Secrets"))
@@ -32,7 +32,7 @@ pub(in crate::ctl) fn with_decoding(command: Command) -> Command {
 
 /// Shows values as Kubernetes objects, for `--decode`.
 #[derive(Clone, Copy)]
-pub(in crate::ctl) struct Decoder {
+pub(crate) struct Decoder {
     shows_secrets: bool,
 }
 

@@ -13,15 +13,15 @@ use mainstay_kubernetes::{ObjectKey, is_probable};
 use mainstay_metrics::stats::units::percent;
 use mainstay_proto::etcdserverpb::{StatusRequest, StatusResponse};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::cli::{Args, arguments, command, integer, text};
+use mainstay_shell::failure::{Failure, Outcome};
+use mainstay_shell::text::{base64, columns, size};
+use mainstay_shell::{Shell, print};
 use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use super::source::{Selection, Source};
 use super::{namespace, shown};
-use crate::ctl::cli::{Args, arguments, command, integer, text};
-use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::text::{base64, columns, size};
-use crate::ctl::{Shell, print};
 
 /// The scan starts again if a compaction interrupts it, up to this many times in all.
 const ATTEMPTS: u32 = 3;
@@ -32,7 +32,7 @@ const KEYS_SHOWN: usize = 5;
 /// How many groups the first table shows, unless `--top` is given.
 const GROUPS_SHOWN: usize = 15;
 
-pub(in crate::ctl) fn definition() -> Command {
+pub(crate) fn definition() -> Command {
     command(
         "du",
         "Shows what fills the store: live data and history by resource, namespace or prefix",
@@ -155,7 +155,7 @@ impl<'a> Layout<'a> {
     }
 }
 
-pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let selection = super::named::select(shell, matches, Selection::of_prefix).await?;
     let wants_json = shell.wants_json();
     let layout = Layout::of(matches, wants_json)?;

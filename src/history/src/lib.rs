@@ -1,6 +1,8 @@
 //! `history`, `diff`, `get --at`, `du`, `undelete`, `rewind` and `unprotect-volumes`: find out what
 //! has happened to keys, and put them back.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod backups;
 mod decoded;
 mod du;
@@ -38,12 +40,12 @@ use self::source::{Selection, Source};
 use self::spill::{Values, scratch_failed};
 use self::state::{Compare, Versions, compare};
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
-use super::lossy;
-use crate::ctl::archives::{RESTORE_POINT_HELP, restore_point_of};
-use crate::ctl::cli::{arguments, command, list, switch, text};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::text::{base64, size};
-use crate::ctl::{Shell, print};
+use mainstay_backups::archives::{RESTORE_POINT_HELP, restore_point_of};
+use mainstay_shell::cli::{arguments, command, list, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::text::{base64, size};
+use mainstay_shell::words::lossy;
+use mainstay_shell::{Shell, print};
 
 /// The most output of `history --decode`, all of which stays in memory until it is sorted.
 const DECODED_BYTES_MAX: usize = 128_000_000;

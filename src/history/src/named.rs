@@ -5,19 +5,16 @@ use mainstay_archive::RestorePoint;
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, DEFINITIONS, Resource, decode};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::Args;
+use mainstay_shell::failure::{Failure, Outcome, failed};
 
 use super::source::{Selection, Source, namespaces_of};
 use super::state::State;
-use crate::ctl::Shell;
-use crate::ctl::cli::Args;
-use crate::ctl::failure::{Failure, Outcome, failed};
 
 /// If the command's argument names a Kubernetes object as `TYPE/NAME`, returns that object's key.
 /// Returns `None` if the argument is an ordinary key.
-pub(in crate::ctl) async fn object_key(
-    shell: &Shell,
-    matches: &ArgMatches,
-) -> Outcome<Option<String>> {
+pub(crate) async fn object_key(shell: &Shell, matches: &ArgMatches) -> Outcome<Option<String>> {
     let [word] = &matches.arguments()[..] else { return Ok(None) };
     if split(matches, word).is_none() {
         return Ok(None);

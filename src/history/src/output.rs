@@ -1,7 +1,7 @@
 //! Prints a long result while it is made, so that the memory holds only a part of it.
 
-use crate::ctl::failure::{Outcome, failed};
-use crate::ctl::print;
+use mainstay_shell::failure::{Outcome, failed};
+use mainstay_shell::print;
 
 /// How much is collected for one write.
 const WRITE_BYTES: usize = 64 << 10;

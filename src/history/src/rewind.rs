@@ -6,9 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
 use mainstay_archive::RestorePoint;
+use mainstay_backups::archives::restore_point_of;
 use mainstay_kubernetes::restore::{Cluster, Entry, Leases, Options, Role, find, is_kept_current};
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode, root_of};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{Args, arguments, command};
+use mainstay_shell::failure::{Failure, Outcome, failed};
 use mainstay_types::text::printable;
 
 use super::restore::{self, Draft, Job, Verb};
@@ -16,15 +20,11 @@ use super::source::{Selection, Source};
 use super::state::{Compare, Data, State, Versions, compare};
 use super::undo::{Undo, UndoWriter};
 use super::{named, namespace, shown, with_restore_point};
-use crate::ctl::Shell;
-use crate::ctl::archives::restore_point_of;
-use crate::ctl::cli::{Args, arguments, command};
-use crate::ctl::failure::{Failure, Outcome, failed};
 
 /// How many namespaces the error about a missing scope lists.
 const NAMESPACES_SHOWN: usize = 30;
 
-pub(in crate::ctl) fn definition() -> Command {
+pub(crate) fn definition() -> Command {
     let about = "Takes keys back to an earlier state, while the cluster runs";
     with_restore_point(command("rewind", about))
         .arg(arguments("prefix or TYPE/NAME…"))
@@ -65,7 +65,7 @@ struct Rewind<'a> {
     now: State,
 }
 
-pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let at = restore_point_of(shell, matches, "at")?;
     let source = Source::open(shell, matches).await?;
     let selection = selection_of(matches, &source)?;

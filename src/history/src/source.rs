@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::ArgMatches;
 use mainstay_archive::{Archive, Change, LogEnd, RestorePoint, compact_revision, date, millis};
+use mainstay_backups::archives;
 use mainstay_client::{self as client, Client, Rejection, WatchSpec};
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
@@ -22,14 +23,14 @@ use mainstay_proto::etcdserverpb::{
 };
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::{Instant, timeout};
+use mainstay_shell::Shell;
+use mainstay_shell::cli::Args;
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::words::range;
 
-use super::super::range;
 use super::backups::Backups;
 use super::state::{Data, State};
 use super::undo::{Undo, is_undo_file};
-use crate::ctl::cli::Args;
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, archives};
 
 /// The number of keys in the first page of a range. Later pages are sized to hold about
 /// `PAGE_BYTES`.

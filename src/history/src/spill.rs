@@ -8,9 +8,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::swap::{RESERVE_BYTES, Spool, Swap};
+use mainstay_shell::failure::{Failure, failed};
 use prost::Message;
-
-use crate::ctl::failure::{Failure, failed};
 
 /// How much a [`Sorter`] keeps on the heap. [`Values`] keeps a quarter of that, or up to four times
 /// as much if the disk is full.

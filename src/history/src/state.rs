@@ -13,12 +13,12 @@ use futures_util::{StreamExt, stream};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Outcome, failed};
 
 use super::backups::Backup;
 use super::source::{Meter, Selection, explained, server_pages, server_values};
 use super::spill::{Sorted, Sorter, Values, scratch_failed};
-use crate::ctl::Shell;
-use crate::ctl::failure::{Outcome, failed};
 
 /// How many keys are read from a server at the same time.
 const READS: usize = 8;

@@ -18,13 +18,13 @@ use mainstay_archive::RestorePoint;
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::restore::{Entry, Write as KeyWrite, have_same_content, is_object};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::failure::{Failure, Outcome};
 use rustix::fs::{FlockOperation, flock};
 
 use super::backups::unreadable;
 use super::source::Selection;
 use super::spill::{Values, read_record, write_record};
 use super::state::{Data, State};
-use crate::ctl::failure::{Failure, Outcome};
 
 const MAGIC: &[u8] = b"mainstay undo 2\n";
 /// The files of 0.5.0 have neither the wanted versions, nor the progress of the writes.
@@ -417,7 +417,7 @@ mod tests {
     /// 0.5.0 has changed the first key, deleted the second, and created the third.
     #[test]
     fn a_file_of_format_1_undoes_its_rewind() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/ctl/commands/history/fixtures/1.undo");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/fixtures/1.undo");
         assert!(is_undo_file(Path::new(path)));
         let present = [
             Some(KeyValue { version: 3, create_revision: 2, ..kv("changed", "good") }),

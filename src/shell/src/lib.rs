@@ -1,37 +1,19 @@
-//! `mainstayctl`: the command line client. Its commands, output and exit codes are those of
-//! etcdctl.
-//!
-//! ```text
-//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response ──printer──→ stdout
-//!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit code
-//! ```
-//!
-//! The results on stdout, the line `Error: …` on stderr and the exit code are byte for byte those
-//! of etcdctl 3.7. Scripts depend on them. Only the help texts come from clap, which makes them
-//! from the same definitions that parse and complete commands.
+//! What all commands of `mainstayctl` and `mainstayutl` share: the global flags and the client that
+//! they describe ([`Shell`]), the output formats, and errors with their exit codes. It has no command.
 
-mod archives;
-mod buckets;
-pub(crate) mod cli;
-pub(crate) mod commands;
-pub(crate) mod completion;
-mod consistency;
-pub(crate) mod failure;
-pub(crate) mod globals;
-mod help;
-mod lines;
-mod pasted;
-pub(crate) mod printer;
-mod probe;
-mod prompt;
-pub(crate) mod restore;
-mod supervisor;
-pub(crate) mod text;
-pub(crate) mod unfinished;
-mod unused;
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
+pub mod cli;
+pub mod completion;
+pub mod failure;
+pub mod globals;
+pub mod pasted;
+pub mod printer;
+pub mod prompt;
+pub mod silence;
+pub mod text;
+pub mod words;
+
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -40,7 +22,6 @@ use std::time::Duration;
 use mainstay_client::{Client, Credentials, Options};
 use mainstay_net::tls::ClientTlsOptions;
 use mainstay_runtime::{BoxFuture, Runtime};
-use mainstay_types::text::printable_lines;
 
 use self::failure::{Failure, Outcome, exit};
 use self::globals::Globals;
@@ -51,51 +32,6 @@ pub const NAME: &str = "mainstayctl";
 /// Installs handlers for the stop signals, and returns a future that waits for one. After the call,
 /// these signals no longer end the process.
 pub type Signals = Box<dyn Fn() -> std::io::Result<BoxFuture<'static, &'static str>> + Send + Sync>;
-
-/// Runs a command line and returns the exit code. The first argument is the name of the program.
-pub fn run(
-    runtime: Runtime,
-    args: Vec<OsString>,
-    environment: BTreeMap<String, String>,
-    signals: Signals,
-) -> BoxFuture<'static, u8> {
-    // NB: Boxing makes the compiler generate the code of all commands in this library. With an
-    // `async fn`, it would do so in the binary crate.
-    Box::pin(execute(runtime, args, environment, signals))
-}
-
-async fn execute(
-    runtime: Runtime,
-    args: Vec<OsString>,
-    environment: BTreeMap<String, String>,
-    signals: Signals,
-) -> u8 {
-    let matches = match cli::parse(&args) {
-        Ok(matches) => matches,
-        Err(stop) => {
-            let mut stream: Box<dyn Write> = if stop.code == 0 {
-                Box::new(std::io::stdout().lock())
-            } else {
-                Box::new(std::io::stderr().lock())
-            };
-            // If this fails, there is no way to report it.
-            let _ = stream.write_all(stop.text.as_bytes());
-            return stop.code;
-        }
-    };
-    match commands::dispatch(runtime, &args, &environment, &matches, signals).await {
-        Ok(code) => code,
-        Err(failure) => {
-            if let Some(detail) = &failure.detail {
-                eprintln!("{}", printable_lines(detail));
-            }
-            if !failure.text.is_empty() {
-                eprintln!("Error: {}", printable_lines(&failure.text));
-            }
-            failure.code
-        }
-    }
-}
 
 /// The context of every command that talks to a server: global flags, output style and credentials.
 pub(crate) struct Shell {

@@ -6,15 +6,15 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_config::LogLevel;
 use mainstay_config::goflag::format_duration;
 use mainstay_runtime::{Disk, Runtime};
+use mainstay_shell::cli::{Args, switch, text};
+use mainstay_shell::failure::{Failure, Outcome};
+use mainstay_shell::text::{quote, size};
 use mainstay_storage::Storage;
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::exchange::belongs_to_etcd;
 use mainstay_store::mvcc::{CompactionProgress, Store};
 
 use super::{failed, log, member_store};
-use crate::ctl::cli::{Args, switch, text};
-use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::text::{quote, size};
 
 /// The number of rows in one step of a compaction.
 const COMPACTION_ROWS: usize = 160_000;

@@ -7,14 +7,14 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_command::Rejection;
 use mainstay_etcdfile::{FileHash, hash_kv};
 use mainstay_runtime::Disk;
+use mainstay_shell::cli::{Args, integer};
+use mainstay_shell::failure::Outcome;
+use mainstay_shell::printer::{Lines, Object, Printable, Style};
+use mainstay_shell::text::table;
 use mainstay_store::mvcc::{HashKv, Store};
 use serde_json::Value;
 
 use super::{failed, member_store, open, shown};
-use crate::ctl::cli::{Args, integer};
-use crate::ctl::failure::Outcome;
-use crate::ctl::printer::{Lines, Object, Printable, Style};
-use crate::ctl::text::table;
 
 pub(super) fn definition() -> Command {
     let paths =
@@ -99,9 +99,10 @@ impl Printable for Hash {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_shell::failure::exit;
+    use mainstay_shell::printer::{Format, render};
+
     use super::*;
-    use crate::ctl::failure::exit;
-    use crate::ctl::printer::{Format, render};
 
     #[test]
     fn the_hash_is_printed_as_etcdutl_prints_it() {

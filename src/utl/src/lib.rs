@@ -23,6 +23,8 @@
 //! because the store is behind the log. `hashkv` includes them after the member has started again.
 //! A member that was stopped has stored everything.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod defrag;
 mod hashkv;
 mod rebuild;
@@ -33,16 +35,15 @@ use std::io::Write;
 use std::path::Path;
 
 use clap::{ArgMatches, ColorChoice, Command};
+use mainstay_backups::restore::log;
 use mainstay_runtime::{Disk, Runtime};
+use mainstay_shell::cli::{self, Args, duration, text};
+use mainstay_shell::completion;
+use mainstay_shell::failure::{Failure, Outcome, exit, failed};
+use mainstay_shell::printer::{Format, Printable, Style, render};
 use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_store::datadir::owner::KeepOwner;
 use mainstay_store::datadir::{self, DataDirPaths};
-
-use crate::ctl::cli::{self, Args, duration, text};
-use crate::ctl::completion;
-use crate::ctl::failure::{Failure, Outcome, exit, failed};
-use crate::ctl::printer::{Format, Printable, Style, render};
-use crate::ctl::restore::log;
 
 pub const NAME: &str = "mainstayutl";
 
@@ -108,7 +109,7 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
             _ => Ok(help_of(&definition, ["snapshot"])),
         },
         Some(("rebuild", sub_matches)) => rebuild::run(disk, sub_matches),
-        Some(("version", _)) => Ok(crate::ctl::text::version("etcdutl", args).into_bytes()),
+        Some(("version", _)) => Ok(mainstay_shell::text::version("etcdutl", args).into_bytes()),
         Some(("completion", sub_matches)) => completion::script(sub_matches, self::definition()),
         Some(("help", sub_matches)) => {
             Ok(help_of(&definition, sub_matches.get_raw("arguments").into_iter().flatten()))

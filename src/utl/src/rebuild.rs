@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_runtime::Disk;
+use mainstay_shell::failure::{Failure, Outcome};
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::owner::KeepOwner;
 use mainstay_store::datadir::rebuild::request;
 
 use super::failed;
-use crate::ctl::failure::{Failure, Outcome};
 
 pub(super) fn definition() -> Command {
     let paths =

@@ -5,9 +5,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_backups::restore::{Restore, with_flags};
+use mainstay_backups::unfinished::Unfinished;
 use mainstay_config::LogLevel;
 use mainstay_etcdfile::{FileStatus, Image, status};
 use mainstay_runtime::{Disk, OpenMode, Runtime};
+use mainstay_shell::cli::{Args, integer, switch, text};
+use mainstay_shell::failure::{Failure, Outcome};
+use mainstay_shell::printer::{Lines, Object, Printable, Style};
+use mainstay_shell::text::{size, table};
+use mainstay_shell::words::etcd_minor;
 use mainstay_store::cluster::Version;
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::exchange::belongs_to_etcd;
@@ -16,13 +23,6 @@ use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{failed, log, open, shown};
-use crate::ctl::cli::{Args, integer, switch, text};
-use crate::ctl::commands::switch::etcd_minor;
-use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::printer::{Lines, Object, Printable, Style};
-use crate::ctl::restore::{Restore, with_flags};
-use crate::ctl::text::{size, table};
-use crate::ctl::unfinished::Unfinished;
 
 pub(super) fn definition() -> Command {
     let file =
@@ -304,8 +304,9 @@ fn unsalvaged(path: &Path, error: impl std::fmt::Display) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_shell::printer::{Format, render};
+
     use super::*;
-    use crate::ctl::printer::{Format, render};
 
     #[test]
     fn stats_are_printed_as_etcdutl_prints_them() {

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Depth, Error, Expired, Keys, RestorePoint, Verified, date};
+use mainstay_shell::cli::{Args, OPTIONS_HINT, arguments, command, switch};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::{Shell, print};
 use mainstay_types::text::printable;
 use serde_json::json;
 
 use super::{hash_sentence, period, url};
-use crate::ctl::cli::{Args, OPTIONS_HINT, arguments, command, switch};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, archives, print};
+use crate::archives;
 
 pub(super) fn definitions() -> [Command; 4] {
     [

@@ -8,9 +8,9 @@ mod status;
 use clap::{Arg, ArgMatches, Command};
 
 pub(super) use self::run::init;
-use crate::ctl::Shell;
-use crate::ctl::cli::{Args, group, text};
-use crate::ctl::failure::Outcome;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{Args, group, text};
+use mainstay_shell::failure::Outcome;
 
 pub(super) fn definition() -> Command {
     let commands = care::definitions().into_iter().chain(run::definitions());

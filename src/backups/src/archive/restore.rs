@@ -11,15 +11,15 @@ use std::path::Path;
 use clap::{ArgMatches, Command};
 use mainstay_archive::{RestorePoint, Spool, State, Written, date};
 use mainstay_etcdfile::Image;
+use mainstay_shell::cli::{Args, command, integer, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::text::hex_digits;
+use mainstay_shell::{Shell, print};
 
 use super::url;
-use crate::ctl::archives::{self, RESTORE_POINT_HELP};
-use crate::ctl::cli::{Args, command, integer, switch, text};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::restore::{Overrides, Restore, is_given, with_flags};
-use crate::ctl::text::hex_digits;
-use crate::ctl::unfinished::Unfinished;
-use crate::ctl::{Shell, print};
+use crate::archives::{self, RESTORE_POINT_HELP};
+use crate::restore::{Overrides, Restore, is_given, with_flags};
+use crate::unfinished::Unfinished;
 
 pub(super) fn definition() -> Command {
     with_flags(

@@ -9,15 +9,16 @@ use mainstay_archive::Archive;
 use mainstay_archive::archiver::{Archiver, Metrics, Options};
 use mainstay_net as net;
 use mainstay_runtime::Address;
+use mainstay_shell::cli::{Args, command, integer, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::silence::Silence;
+use mainstay_shell::{Shell, print};
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use super::{Metric, period, prometheus, url};
-use crate::ctl::cli::{Args, command, integer, switch, text};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::probe::Silence;
-use crate::ctl::{Shell, archives, buckets, print};
+use crate::{archives, buckets};
 
 pub(super) fn definitions() -> [Command; 2] {
     let run = command(

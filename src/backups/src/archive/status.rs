@@ -6,12 +6,13 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Depth, Inventory, Problem, Report, date, millis};
 use mainstay_metrics::stats::units;
+use mainstay_shell::cli::{Args, OPTIONS_HINT, command, switch};
+use mainstay_shell::failure::{Failure, Outcome};
+use mainstay_shell::{Shell, print};
 use serde_json::json;
 
 use super::{Metric, period, prometheus, url};
-use crate::ctl::cli::{Args, OPTIONS_HINT, command, switch};
-use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::{Shell, archives, print};
+use crate::archives;
 
 pub(super) fn definition() -> Command {
     command(

@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 
 use mainstay_config::LogLevel;
 use mainstay_runtime::{Disk, Runtime};
+use mainstay_shell::failure::{Outcome, failed};
 use mainstay_storage::{Storage, StorageOptions};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_wal as wal;
 
 use super::log;
-use crate::ctl::failure::{Outcome, failed};
 
 /// The default `--bump-revision` with `--config-file`. It covers more than a week at 1,500 writes
 /// per second. Larger bumps are multiples of it, so that members whose old revisions differ a

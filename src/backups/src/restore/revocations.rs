@@ -6,13 +6,13 @@ use mainstay_command::Certificate;
 use mainstay_config::LogLevel;
 use mainstay_etcdfile::Image;
 use mainstay_runtime::Runtime;
+use mainstay_shell::NAME;
+use mainstay_shell::failure::{Outcome, failed};
 use mainstay_store::datadir::{BootError, DataDirPaths, lost_revocations};
 use mainstay_store::machine::backup::revoked_in;
 use mainstay_types::text::{printable, quoted};
 
 use super::log;
-use crate::ctl::NAME;
-use crate::ctl::failure::{Outcome, failed};
 
 /// Returns the certificates that `image` admits, although the stopped member at `paths` has revoked
 /// them or still reports them from an earlier restore. `is_replaced` says that there is such a

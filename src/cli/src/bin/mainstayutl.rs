@@ -1,9 +1,9 @@
-//! The tool for data directories and backups. See `utl` in `mainstay_cli`.
+//! The tool for data directories and backups. See `mainstay_utl`.
 
 use std::process::ExitCode;
 
-use mainstay_cli::utl;
 use mainstay_runtime::tokio::{Settings, Tokio};
+use mainstay_utl as utl;
 
 /// Uses mimalloc, because a restore allocates several times for each row. That saves a fifth of a
 /// restore's CPU time.

@@ -1,10 +1,11 @@
 //! The commands that need no server: `version`, `help` and `options`.
 
 use clap::{ArgMatches, Command};
+use mainstay_shell::cli::{Args, arguments, command};
+use mainstay_shell::failure::Outcome;
+use mainstay_shell::{NAME, globals, print};
 
-use crate::ctl::cli::{Args, arguments, command, root};
-use crate::ctl::failure::Outcome;
-use crate::ctl::{NAME, globals, print};
+use crate::ctl::parse::root;
 
 pub(super) fn version() -> Command {
     command("version", "Prints the version").arg(arguments(""))

@@ -88,7 +88,7 @@ pub(super) fn suggestion(parent: &Command, word: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::cli::{parse, root};
+    use crate::ctl::parse::{parse, root};
 
     #[test]
     fn each_command_is_in_one_group_and_each_example_parses() {

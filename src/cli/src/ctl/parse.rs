@@ -3,10 +3,11 @@
 use std::ffi::OsString;
 
 use clap::{ArgMatches, ColorChoice, Command};
-pub(crate) use mainstay_config::cli::*;
 use mainstay_config::goflag;
+use mainstay_shell::cli::{OPTIONS_HINT, Stop, command_first, stop};
+use mainstay_shell::{NAME, globals};
 
-use super::{NAME, commands, globals, help};
+use super::{commands, help};
 
 pub(crate) fn root() -> Command {
     let root = Command::new(NAME)
@@ -22,10 +23,6 @@ pub(crate) fn root() -> Command {
         .subcommands(commands::all());
     help::decorate(root)
 }
-
-/// The last line of every help text.
-pub(crate) const OPTIONS_HINT: &str = "Use \"mainstayctl options\" for a list of global \
-    command-line options (applies to all commands).";
 
 /// Parses a command line. `Err(Stop)` means that no command should run: it holds a help text or an
 /// error message, and the exit code.
@@ -71,20 +68,11 @@ pub(crate) fn path_of(mut matches: &ArgMatches) -> (String, &ArgMatches) {
     (names.join(" "), matches)
 }
 
-/// Defines a command whose help text ends with `OPTIONS_HINT`.
-pub(crate) fn command(name: &'static str, about: &'static str) -> Command {
-    Command::new(name).about(about).after_help(OPTIONS_HINT)
-}
-
-/// Defines a command that only groups subcommands, such as `member`. clap accepts unknown
-/// subcommands here, so that `parse` can handle them.
-pub(crate) fn group(name: &'static str, about: &'static str) -> Command {
-    command(name, about).allow_external_subcommands(true)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use mainstay_shell::cli::Args;
+
+    use mainstay_shell::cli::*;
 
     fn read(line: &str) -> Result<ArgMatches, Stop> {
         parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>())

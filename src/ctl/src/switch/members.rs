@@ -10,11 +10,10 @@ use mainstay_identity::switch::{
     Attempt, Login, ORDER_PATH, Reply, Request, STATUS_PATH, Status, Wish,
 };
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::text::{size, table};
 use mainstay_types::text::printable;
-
-use crate::ctl::Shell;
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::text::{size, table};
 
 pub(super) const STATUS_LIMIT: Duration = Duration::from_secs(2);
 

@@ -17,10 +17,12 @@ use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::etcdserverpb::{AlarmRequest, AlarmType, AuthStatusRequest};
 
 pub(super) use self::members::status_beside;
+use mainstay_shell::cli::{Args, command, integer, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::words::etcd_minor;
+use mainstay_shell::{Shell, print};
+
 use self::members::{Members, STATUS_LIMIT, Statuses};
-use crate::ctl::cli::{Args, command, integer, switch, text};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, print};
 
 /// A member's checks try each link, and may measure its store.
 const CHECK_LIMIT: Duration = Duration::from_secs(60);
@@ -36,15 +38,6 @@ pub(super) fn definition() -> Command {
         .arg(switch("back", "replace Mainstay with etcd"))
         .arg(text("etcd-version", "with --back: 3.5, 3.6 or 3.7; by default, the earlier one"))
         .arg(integer("port-offset", "the members' --switch-port-offset").default_value("113"))
-}
-
-/// Parses "3.6" or "v3.6.5" as 6. An empty `version` gives `None`.
-pub(crate) fn etcd_minor(version: &str) -> Outcome<Option<u64>> {
-    match Vec::from_iter(version.trim_start_matches('v').split('.')).as_slice() {
-        [""] => Ok(None),
-        ["3", minor @ ("5" | "6" | "7"), ..] => Ok(minor.parse().ok()),
-        _ => Err(Failure::bad_args("--etcd-version must be 3.5, 3.6 or 3.7")),
-    }
 }
 
 pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {

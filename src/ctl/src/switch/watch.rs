@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use mainstay_command::FenceChange;
 use mainstay_identity::switch::{Attempt, Promise, STATUS_PATH, Stage, Status, Trial};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_shell::failure::{Outcome, failed};
+use mainstay_shell::print;
 
 use super::members::{Members, STATUS_LIMIT, Statuses};
-use crate::ctl::failure::{Outcome, failed};
-use crate::ctl::print;
 
 const POLL: Duration = Duration::from_millis(200);
 

@@ -6,12 +6,12 @@ use mainstay_client::Client;
 use mainstay_proto::authpb::Permission;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Outcome, failed};
+use mainstay_shell::words::prefix_range;
 use serde::{Deserialize, Serialize};
 
-use super::super::prefix_range;
 use super::api::{Api, entry, text};
-use crate::ctl::Shell;
-use crate::ctl::failure::{Outcome, failed};
 
 #[derive(Deserialize)]
 pub(super) struct Accounts {

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use base64::prelude::*;
+use mainstay_shell::failure::{Failure, Outcome, failed};
 use reqwest::{Certificate, Client, Method, StatusCode};
 use serde_json::Value;
-
-use crate::ctl::failure::{Failure, Outcome, failed};
 
 pub(super) struct Api {
     pub client: Client,

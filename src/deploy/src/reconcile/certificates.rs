@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstay_runtime::Runtime;
+use mainstay_shell::failure::{Outcome, failed};
 use mainstay_types::text::quoted;
 use rcgen::{Issuer, KeyPair};
 use serde_json::{Value, json};
@@ -11,7 +12,6 @@ use super::super::setup::authority::{Usage, ca_params, leaf_params};
 use super::api::{Api, entry};
 use super::courier::{Content, ISSUED_FOR, Orders};
 use super::ledger::Ledger;
-use crate::ctl::failure::{Outcome, failed};
 
 const DAYS: u32 = 3650;
 

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use base64::prelude::*;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Outcome, failed};
 use mainstay_types::text::printable;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -16,8 +18,6 @@ use serde_json::{Value, json};
 
 use super::PAUSE;
 use super::api::{Api, entry};
-use crate::ctl::Shell;
-use crate::ctl::failure::{Outcome, failed};
 
 /// The annotation that says for what we have issued a certificate. A secret without it stays.
 pub(super) const ISSUED_FOR: &str = "mainstay/issued-for";

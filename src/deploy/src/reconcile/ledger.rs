@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 
 use mainstay_command::{Certificate, RevocationChange};
+use mainstay_ctl::certificate::{change, has_set, of_pem};
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Outcome, failed};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::super::certificate::{change, has_set, of_pem};
 use super::api::{Api, entry, text};
-use crate::ctl::Shell;
-use crate::ctl::failure::{Outcome, failed};
 
 #[derive(Deserialize)]
 pub(super) struct Clients {

@@ -19,11 +19,16 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use clap::{ArgMatches, Command};
 use mainstay_archive::Archive;
+use mainstay_backups::{archives, buckets};
 use mainstay_client::Rejection;
+use mainstay_ctl::sync::{self, Step, Survey, Wanted};
 use mainstay_identity::pods::{Facts, Layout, Pod, Start, lay_out, next_restart};
 use mainstay_net as net;
 use mainstay_proto::etcdserverpb::Member;
 use mainstay_runtime::{Address, Instant, timeout};
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{self, Args};
+use mainstay_shell::failure::{Failure, Outcome, failed};
 use mainstay_types::text::printable;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -32,10 +37,6 @@ use serde_json::{Value, json};
 use self::api::{Api, entry, text};
 use self::ledger::Ledger;
 use super::setup::authority::{read, write};
-use super::sync::{self, Step, Survey, Wanted};
-use crate::ctl::cli::{self, Args};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, archives, buckets};
 
 /// The chart's schema has the same limit.
 const MEMBERS_MAX: usize = 7;
@@ -622,8 +623,11 @@ impl<'a> Round<'a> {
             accounts = auth.apply(shell, api, &mut record.accounts).await;
         }
         if !plan.archive.is_empty() && plan.archive != record.archive {
-            let begun =
-                timeout(&shell.runtime, IDLE_PAUSE, super::archive::init(shell, &plan.archive));
+            let begun = timeout(
+                &shell.runtime,
+                IDLE_PAUSE,
+                mainstay_backups::archive::init(shell, &plan.archive),
+            );
             begun.await.map_err(|_| failed(format!("{} does not respond", plan.archive)))??;
             record.archive = plan.archive.clone();
         }

@@ -2,9 +2,8 @@
 //! These members never vote, so Kubernetes may start and stop their pods as it likes.
 
 use mainstay_proto::etcdserverpb::{MemberAddRequest, MemberListRequest, MemberRemoveRequest};
-
-use crate::ctl::Shell;
-use crate::ctl::failure::Outcome;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::Outcome;
 
 /// The chart's schema has the same limit, which leaves one of its six learners for a new voter.
 const REPLICAS_MAX: usize = 5;

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use clap::ArgMatches;
+use mainstay_ctl::auth::ROOT;
 use mainstay_types::text::{printable, quoted};
 
 use super::address::{Address, Port};
 use super::cluster::Cluster;
 use super::config::{Change, File, Files};
 use super::request::{is_given, values};
-use crate::ctl::commands::auth::ROOT;
 
 /// Returns the instructions for getting the members from the old cluster to the new one.
 pub(super) fn next_steps(change: &Change<'_>, files: &Files) -> String {

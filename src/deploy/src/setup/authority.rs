@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mainstay_runtime::Runtime;
+use mainstay_shell::failure::{Failure, Outcome, failed};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::pki_types::CertificateDer;
 use x509_parser::parse_x509_certificate;
 
 use super::cluster::Cluster;
-use crate::ctl::failure::{Failure, Outcome, failed};
 
 const DAY: Duration = Duration::from_secs(86_400);
 

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use mainstay_command::Certificate;
 use mainstay_runtime::Runtime;
+use mainstay_shell::failure::{Outcome, failed};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::address::{Address, Port};
 use super::authority::{self, read, serial, write};
 use super::shared::Entries;
-use crate::ctl::failure::{Outcome, failed};
 
 /// The content of `setup.json`.
 #[derive(Clone, Default, Serialize, Deserialize)]

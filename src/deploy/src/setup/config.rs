@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use mainstay_config::{Config, Exit, LOADED_FILE};
+use mainstay_shell::failure::{Outcome, failed};
 use mainstay_types::text::printable;
 use serde_json::json;
 
@@ -12,7 +13,6 @@ use super::authority::read;
 use super::cluster::Cluster;
 use super::inherit::{Inheritance, Member};
 use super::shared::{self, Changes, Entries, PLAIN_FORM};
-use crate::ctl::failure::{Outcome, failed};
 
 /// The settings that are added to an existing file if it lacks them.
 const ADDED: [&str; 2] = ["initial-cluster-state: unanimous", "peer-cert-names-member: true"];

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use mainstay_runtime::Runtime;
+use mainstay_shell::failure::Outcome;
 
 use super::authority::{Authority, Usage, write};
 use super::config::{Change, Files};
-use crate::ctl::failure::Outcome;
 
 /// New certificates are valid for `days`. With `renews`, all are issued again.
 pub(super) fn write_all(

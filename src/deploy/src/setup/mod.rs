@@ -30,6 +30,9 @@ use std::path::Path;
 
 use clap::{ArgAction, ArgMatches, Command};
 use mainstay_runtime::Runtime;
+use mainstay_shell::cli::{Args, arguments, command, integer, list, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::print;
 use mainstay_types::text::printable;
 
 use self::authority::write;
@@ -38,9 +41,6 @@ use self::config::{Change, Files};
 use self::request::{is_given, values};
 use self::running::Running;
 use self::settings::Settings;
-use crate::ctl::cli::{Args, arguments, command, integer, list, switch, text};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::print;
 
 pub(super) fn definition() -> Command {
     command("setup", "Writes the certificates and configuration files of a cluster with TLS")

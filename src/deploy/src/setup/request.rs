@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use mainstay_ctl::auth::ROOT;
+use mainstay_shell::cli::Args;
+use mainstay_shell::failure::{Failure, Outcome};
+use mainstay_shell::words::lossy;
 
 use super::address::{Address, is_host};
 use super::cluster::{Cluster, certificate_files};
-use crate::ctl::cli::Args;
-use crate::ctl::commands::auth::ROOT;
-use crate::ctl::commands::lossy;
-use crate::ctl::failure::{Failure, Outcome};
 
 impl Cluster {
     /// Returns a copy of this cluster with the command line's changes applied. Fails if the result

@@ -6,6 +6,8 @@ use std::time::Duration;
 use clap::ArgMatches;
 use mainstay_client::{Client, Credentials};
 use mainstay_command::RevocationChange;
+use mainstay_ctl::auth::{self, ROOT};
+use mainstay_ctl::certificate;
 use mainstay_net::tls::certificate_id;
 use mainstay_proto::admin::UpgradeStatusRequest;
 use mainstay_proto::authpb::Permission;
@@ -15,6 +17,10 @@ use mainstay_proto::etcdserverpb::{
     AuthUserGetRequest, AuthUserListRequest,
 };
 use mainstay_runtime::{Runtime, timeout};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::globals::{self, Globals, Merged};
+use mainstay_shell::words::prefix_range;
+use mainstay_shell::{Security, Shell, print};
 use mainstay_types::text::quoted;
 use tonic::Code;
 
@@ -22,11 +28,6 @@ use super::advice::{ENABLE, setup_command};
 use super::authority;
 use super::cluster::{Cluster, Grant, certificate_files};
 use super::config::Files;
-use crate::ctl::commands::auth::{self, ROOT};
-use crate::ctl::commands::{certificate, prefix_range};
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::globals::{self, Globals, Merged};
-use crate::ctl::{Security, Shell, print};
 
 const LISTING_LIMIT: Duration = Duration::from_secs(3);
 

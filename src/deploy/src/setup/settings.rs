@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use mainstay_shell::failure::{Outcome, failed};
+
 use super::authority::read;
 use super::cluster::Cluster;
 use super::config::config_of;
 use super::shared::{self, Changes, PLAIN_FORM};
-use crate::ctl::failure::{Outcome, failed};
 
 /// The shared settings of a new cluster.
 const DEFAULTS: &str = "auto-compaction-retention: 12h\nrequire-auth: true";

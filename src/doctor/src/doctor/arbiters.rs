@@ -4,8 +4,8 @@ use mainstay_metrics::stats::units;
 
 use super::Severity::Warning;
 use super::{Check, Facts, runbook};
-use crate::ctl::probe::Seen;
-use crate::ctl::supervisor::Action;
+use crate::probe::Seen;
+use crate::supervisor::Action;
 
 /// Leases, users and roles should take at most this part of an arbiter's memory budget.
 const TABLES_SHARE_MAX: f64 = 0.5;

@@ -10,18 +10,20 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use mainstay_archive::{Depth, Problem};
+use mainstay_backups::archives;
 use mainstay_client::{Client, Rejection};
 use mainstay_etcdfile::{FileError, FileRow, Image, key_row, rows};
 use mainstay_metrics::stats::units;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_runtime::OpenMode;
+use mainstay_shell::Shell;
+use mainstay_shell::silence::Silence;
 
-use super::Severity::{Error, Warning};
-use super::{Check, Facts, Gap, Severity, quoted, runbook};
-use crate::ctl::probe::{Probe, Seen, Silence};
-use crate::ctl::supervisor::Action;
-use crate::ctl::{Shell, archives};
+use super::Severity::{self, Error, Warning};
+use super::{Check, Facts, Gap, quoted, runbook};
+use crate::probe::{Probe, Seen};
+use crate::supervisor::Action;
 
 /// Files with these extensions are ignored in the search for the newest backup. Backup jobs leave
 /// them beside their backups.

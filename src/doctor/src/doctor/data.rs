@@ -4,8 +4,8 @@ use mainstay_metrics::stats::{Verdict, units};
 
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, runbook};
-use crate::ctl::probe::{Alarm, Seen};
-use crate::ctl::supervisor::Action;
+use crate::probe::{Alarm, Seen};
+use crate::supervisor::Action;
 
 /// Reports the members whose keys differ from the others', and those that could not be compared.
 pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {

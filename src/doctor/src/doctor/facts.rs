@@ -14,24 +14,25 @@ use clap::ArgMatches;
 use futures_util::future::join_all;
 use mainstay_client::Endpoint;
 use mainstay_client::recover::Survey;
+use mainstay_ctl::cluster::alarms;
+use mainstay_ctl::switch::status_beside;
 use mainstay_metrics::stats::{Scrape, Stats, Verdict, WINDOW};
 use mainstay_net::tls::Validity;
 use mainstay_proto::admin::{ClientMemory, HeaviestClientsRequest};
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_runtime::timeout;
+use mainstay_shell::failure::Outcome;
+use mainstay_shell::globals::Globals;
+use mainstay_shell::pasted::access_flags;
+use mainstay_shell::silence::Silence;
+use mainstay_shell::{NAME, Shell};
 use mainstay_types::NodeId;
 
 use super::backups::Backups;
 use super::{Gap, peer_ports, quoted, revocations, variable, volumes};
-use crate::ctl::commands::cluster::alarms;
-use crate::ctl::commands::switch::status_beside;
-use crate::ctl::consistency::{Comparison, compare};
-use crate::ctl::failure::Outcome;
-use crate::ctl::globals::Globals;
-use crate::ctl::pasted::access_flags;
-use crate::ctl::probe::{Probe, Prober, Seen, Silence};
-use crate::ctl::supervisor::{Supervisor, variable_of};
-use crate::ctl::{NAME, Shell};
+use crate::consistency::{Comparison, compare};
+use crate::probe::{Probe, Prober, Seen};
+use crate::supervisor::{Supervisor, variable_of};
 
 /// The time between the two probes.
 const OBSERVATION: Duration = Duration::from_secs(2);

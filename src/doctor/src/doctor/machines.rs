@@ -6,10 +6,10 @@ use mainstay_metrics::stats::units;
 use mainstay_net::tls::Validity;
 use mainstay_runtime::timestamp;
 
-use super::Severity::{Error, Warning};
-use super::{Check, Facts, Finding, Gap, Severity, revocations, runbook};
-use crate::ctl::probe::{ClockOffset, Seen};
-use crate::ctl::supervisor::{Action, Supervisor};
+use super::Severity::{self, Error, Warning};
+use super::{Check, Facts, Finding, Gap, revocations, runbook};
+use crate::probe::{ClockOffset, Seen};
+use crate::supervisor::{Action, Supervisor};
 
 /// The largest difference between two clocks without a warning, in seconds. etcd's log has the same
 /// limit.

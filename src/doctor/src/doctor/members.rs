@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 
 use mainstay_identity::{CASES, Step, Wait};
 use mainstay_metrics::stats::{Scrape, Stats, units};
+use mainstay_shell::NAME;
+use mainstay_shell::silence::Silence;
 
 use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, arbiters, peer_ports, quoted, runbook, variable};
-use crate::ctl::NAME;
-use crate::ctl::probe::{Probe, Seen, Silence};
-use crate::ctl::supervisor::{Action, Supervisor, as_peer_in_pod, doctor_without_service};
+use crate::probe::{Probe, Seen};
+use crate::supervisor::{Action, Supervisor, as_peer_in_pod, doctor_without_service};
 
 /// A member counts as lagging if it is more than this many entries behind. Its current applied
 /// index is compared with that of the most up-to-date member at the first probe.

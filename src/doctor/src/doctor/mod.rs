@@ -37,15 +37,15 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
 use clap::{ArgMatches, Command};
+use mainstay_shell::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};
+use mainstay_shell::failure::Outcome;
+use mainstay_shell::{Shell, print};
 use mainstay_types::text::quoted;
 
 use self::facts::Facts;
 use self::report::{Check, Finding, Gap, Report, Severity};
-use crate::ctl::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};
-use crate::ctl::failure::Outcome;
-use crate::ctl::probe::metrics_flag;
-use crate::ctl::supervisor::Supervisor;
-use crate::ctl::{Shell, print};
+use crate::probe::metrics_flag;
+use crate::supervisor::Supervisor;
 
 type RunCheck = fn(&Facts, &mut Check) -> Result<(), Gap>;
 

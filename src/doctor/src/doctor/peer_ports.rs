@@ -9,11 +9,11 @@ use mainstay_client::recover::{Members, Survey};
 use mainstay_identity::Report;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_runtime::timeout;
+use mainstay_shell::Shell;
 
 use super::Severity::{Note, Warning};
 use super::{Check, Facts, runbook};
-use crate::ctl::Shell;
-use crate::ctl::probe::{Probe, Seen};
+use crate::probe::{Probe, Seen};
 
 /// Enough for two rounds of calls that time out.
 const TIMEOUT: Duration = Duration::from_secs(12);

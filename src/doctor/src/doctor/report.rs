@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::Facts;
 use super::runbook::Runbook;
-use crate::ctl::probe::Seen;
-use crate::ctl::supervisor::{Action, Supervisor};
+use crate::probe::Seen;
+use crate::supervisor::{Action, Supervisor};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {

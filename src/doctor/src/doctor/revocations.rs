@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use mainstay_command::Certificate;
 use mainstay_proto::admin::RevocationStatusRequest;
+use mainstay_shell::Shell;
 
 use super::Severity::Warning;
 use super::{Check, Facts, quoted, runbook};
-use crate::ctl::Shell;
-use crate::ctl::probe::{Probe, Prober, Seen};
+use crate::probe::{Probe, Prober, Seen};
 
 /// The certificates by the id of the member that reports them.
 pub(super) type Lost = BTreeMap<u64, Vec<Certificate>>;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Severity::{Error, Warning};
 use super::{Check, Facts, Gap, runbook};
-use crate::ctl::supervisor::Action;
+use crate::supervisor::Action;
 
 pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let mut by_flag = BTreeMap::new();

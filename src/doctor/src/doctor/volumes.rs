@@ -2,13 +2,13 @@
 //! Kubernetes keeps each of their disks after its claim is deleted.
 
 use mainstay_client::{Client, Rejection};
+use mainstay_history::each_key;
 use mainstay_kubernetes::DEFAULT_ROOT;
 use mainstay_kubernetes::volumes::is_protected;
+use mainstay_shell::Shell;
 
 use super::Severity::Warning;
 use super::{Check, Facts, Gap, runbook};
-use crate::ctl::Shell;
-use crate::ctl::commands::history::each_key;
 
 /// Counts the protected volumes. A user who may not read Kubernetes' keys finds none.
 pub(super) async fn count(shell: &Shell, client: &Client) -> Result<usize, Gap> {

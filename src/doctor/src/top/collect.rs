@@ -18,13 +18,14 @@ use mainstay_metrics::stats::{Budget, Busy, Prefixes, Stats, Verdict, WINDOW};
 use mainstay_proto::admin::{ClientMemory, HeaviestClientsRequest};
 use mainstay_proto::etcdserverpb::LeaseLeasesRequest;
 use mainstay_runtime::Instant;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::Args;
+use mainstay_shell::failure::Outcome;
+use mainstay_shell::silence::Silence;
+use mainstay_shell::words::prefix_range;
 
-use crate::ctl::Shell;
-use crate::ctl::cli::Args;
-use crate::ctl::commands::prefix_range;
-use crate::ctl::consistency::{Comparison, compare};
-use crate::ctl::failure::Outcome;
-use crate::ctl::probe::{Probe, Prober, Seen, Silence};
+use crate::consistency::{Comparison, compare};
+use crate::probe::{Probe, Prober, Seen};
 
 /// How long to wait before comparing the members' keys again, after all were found equal. A
 /// member's restart triggers an earlier comparison.

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use mainstay_shell::cli::{Args, command, duration, switch, text};
+use mainstay_shell::failure::{Failure, Outcome, exit};
+use mainstay_shell::{Shell, print};
 use ratatui::DefaultTerminal;
 
 use self::collect::{Collector, View};
 use self::screen::Screen;
-use crate::ctl::cli::{Args, command, duration, switch, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::probe::metrics_flag;
-use crate::ctl::{Shell, print};
+use crate::probe::metrics_flag;
 
 /// The shortest time between two updates. Each update scrapes the metrics of every member.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);

@@ -10,7 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Row, Table, Widget};
 
 use super::collect::View;
-use crate::ctl::probe::{Alarm, Probe, Seen};
+use crate::probe::{Alarm, Probe, Seen};
 
 /// From this terminal width on, two tables of prefixes fit side by side: by writes and by bytes.
 const WIDE: u16 = 130;

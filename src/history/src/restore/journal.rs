@@ -11,6 +11,10 @@ use aws_lc_rs::digest::{SHA256, digest};
 use clap::ArgMatches;
 use mainstay_archive::{RestorePoint, date, millis};
 use mainstay_kubernetes::restore::{Action, Entry};
+use mainstay_shell::cli::Args;
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::text::hex_digits;
+use mainstay_shell::{Shell, print};
 use mainstay_types::text::{printable, quoted};
 use rustix::fs::{Access, access};
 
@@ -18,10 +22,6 @@ use super::super::source::namespaces_of;
 use super::super::state::{Data, State};
 use super::super::undo::{Header, Undo, UndoWriter, read_header};
 use super::{Draft, Plan, Verb, pasted};
-use crate::ctl::cli::Args;
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::text::hex_digits;
-use crate::ctl::{Shell, print};
 
 /// For this long after an unfinished run has begun, the same command continues it. A later one is
 /// probably for another incident, whose undo must not go back to before the first.

@@ -30,15 +30,16 @@ use self::planning::Plan;
 pub(super) use self::refusals::{Refusal, check_request, gap};
 pub(super) use self::table::counted;
 pub(super) use self::target::Target;
-pub(in crate::ctl) use self::volumes::{definition as unprotect, run as run_unprotect};
+pub(crate) use self::volumes::{definition as unprotect, run as run_unprotect};
+use mainstay_shell::cli::{Args, switch, text};
+use mainstay_shell::failure::{Outcome, failed};
+use mainstay_shell::pasted::access_flags;
+use mainstay_shell::{NAME, Shell, print, prompt};
+
 use self::writer::{Writer, Written};
 use super::source::Selection;
 use super::state::{Data, State};
 use super::undo::UndoWriter;
-use crate::ctl::cli::{Args, switch, text};
-use crate::ctl::failure::{Outcome, failed};
-use crate::ctl::pasted::access_flags;
-use crate::ctl::{NAME, Shell, print, prompt};
 
 /// The flags that both commands have.
 pub(super) fn flags() -> impl Iterator<Item = Arg> {

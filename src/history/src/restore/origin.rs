@@ -7,12 +7,12 @@ use mainstay_client::Rejection;
 use mainstay_kubernetes::restore::find;
 use mainstay_proto::etcdserverpb::{MemberListRequest, RangeRequest};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::failure::Outcome;
 
 use super::super::shown;
 use super::super::source::Selection;
 use super::super::state::{Data, State, Versions};
 use super::{Refusal, Target};
-use crate::ctl::failure::Outcome;
 
 /// How many keys of the whole store are compared, because the selected ones may prove nothing.
 const SAMPLE_KEYS: usize = 200;

@@ -7,11 +7,11 @@ use mainstay_kubernetes::is_encrypted;
 use mainstay_kubernetes::restore::{self, Entry, Role, Scope, Write, find};
 use mainstay_kubernetes::volumes::{self, Policies, Reach, Storage};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::failure::Outcome;
 
 use super::super::shown;
 use super::super::source::{Selection, server_pages};
 use super::{Draft, Job, Target};
-use crate::ctl::failure::Outcome;
 
 /// How many keys a warning names.
 const EXAMPLES: usize = 5;

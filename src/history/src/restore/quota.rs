@@ -3,12 +3,12 @@
 use mainstay_kubernetes::restore::Entry;
 use mainstay_metrics::stats::Scrape;
 use mainstay_proto::etcdserverpb::StatusRequest;
+use mainstay_shell::cli::Args;
+use mainstay_shell::failure::{Outcome, failed};
+use mainstay_shell::text::size;
 use tonic::Code;
 
 use super::{Draft, Job, Plan, Target, way_to_keep};
-use crate::ctl::cli::Args;
-use crate::ctl::failure::{Outcome, failed};
-use crate::ctl::text::size;
 
 /// What a revision of a key takes in a store besides its key and value.
 const ROW_OVERHEAD_BYTES: u64 = 100;

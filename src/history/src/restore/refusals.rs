@@ -10,15 +10,15 @@ use mainstay_archive::{RestorePoint, date, millis};
 use mainstay_kubernetes::restore::{self, Action, Entry, KeyUse};
 use mainstay_kubernetes::volumes::protect_with_kubectl;
 use mainstay_kubernetes::{is_probable, root_of};
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{Args, switch};
+use mainstay_shell::failure::{Outcome, failed};
 use mainstay_types::text::printable;
 
 use super::super::shown;
 use super::super::source::Source;
 use super::writer::is_too_large;
 use super::{Draft, Job, Plan, Target, counted};
-use crate::ctl::Shell;
-use crate::ctl::cli::{Args, switch};
-use crate::ctl::failure::{Outcome, failed};
 
 /// A backup is too old if it lies further before the wanted time than that lies before now. These
 /// are the bounds of that allowance.

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_kubernetes::restore::{Action, Entry, ONLY_BY_NAME, notice};
+use mainstay_shell::text::columns;
 use mainstay_types::text::printable;
 
 use super::super::du::prefix_of;
 use super::super::shown;
 use super::{counted, table};
-use crate::ctl::text::columns;
 
 /// The most lines in one table. That is enough for all resources of a usual cluster.
 const ROWS_MAX: usize = 80;

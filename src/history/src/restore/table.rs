@@ -2,9 +2,8 @@
 
 use mainstay_kubernetes::Title;
 use mainstay_kubernetes::restore::{Action, Entry};
+use mainstay_shell::text::columns;
 use mainstay_types::text::printable;
-
-use crate::ctl::text::columns;
 
 /// Formats a count with its noun, such as "1 key" or "2 keys".
 pub(in super::super) fn counted(count: usize, noun: &str) -> String {

@@ -10,13 +10,13 @@ use mainstay_kubernetes::restore::{Cluster, find, have_same_content, is_object};
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode};
 use mainstay_proto::etcdserverpb::{RangeRequest, TxnRequest};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Failure, Outcome, failed};
 
 use super::super::shown;
 use super::super::source::{Selection, Source, server_pages};
 use super::super::state::State;
 use super::writer::{Written, deletion, unchanged};
-use crate::ctl::Shell;
-use crate::ctl::failure::{Failure, Outcome, failed};
 
 /// How long to wait before checking that Kubernetes has kept the objects. The namespace controller,
 /// which is the slowest, acts after 5 s.

@@ -10,16 +10,16 @@ use mainstay_kubernetes::restore::{Action, Entry, deletion_commands};
 use mainstay_kubernetes::volumes::{ANNOTATION, Reach, Storage, policy, unprotect_with_kubectl};
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::cli::{Args, arguments, command, switch};
+use mainstay_shell::failure::{Failure, Outcome, failed};
+use mainstay_shell::words::lossy;
+use mainstay_shell::{Shell, print, prompt};
 use mainstay_types::text::{printable, quoted};
 
 use super::super::source::namespaces_of;
 use super::super::{namespace, shown};
 use super::writer::{STEP_PAUSE, Writer, Written};
 use super::{Draft, Job, Target, counted, pasted};
-use crate::ctl::cli::{Args, arguments, command, switch};
-use crate::ctl::commands::lossy;
-use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::{Shell, print, prompt};
 
 /// How many times the volumes are read and written, if others write them or their claims meanwhile.
 const ATTEMPTS: usize = 10;
@@ -130,7 +130,7 @@ impl Guard<'_> {
     }
 }
 
-pub(in crate::ctl) fn definition() -> Command {
+pub(crate) fn definition() -> Command {
     let about = "Gives volumes the reclaim policies that they had before a rewind or an undelete";
     command("unprotect-volumes", about)
         .arg(arguments("the API server's --etcd-prefix (default: /registry)"))
@@ -139,7 +139,7 @@ pub(in crate::ctl) fn definition() -> Command {
         .arg(switch("yes", "do not ask, even at a terminal"))
 }
 
-pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let root = match &matches.arguments()[..] {
         [] => DEFAULT_ROOT.to_owned(),
         [root] if root.starts_with(b"/") => format!("{}/", lossy(root).trim_end_matches('/')),

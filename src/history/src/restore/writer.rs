@@ -18,14 +18,14 @@ use mainstay_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::failure::{Failure, Outcome};
 use tonic::Code;
 
 use super::super::source::Meter;
 use super::super::undo::{Progress, UndoWriter};
 use super::journal::not_saved;
 use super::{Target, counted};
-use crate::ctl::Shell;
-use crate::ctl::failure::{Failure, Outcome};
 
 /// This pause lets the controllers see one step before the next is written.
 pub(super) const STEP_PAUSE: Duration = Duration::from_secs(2);

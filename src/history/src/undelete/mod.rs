@@ -15,21 +15,21 @@ use std::collections::BTreeSet;
 
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint};
+use mainstay_backups::archives::restore_point_of;
 use mainstay_command::KeyRange;
 use mainstay_kubernetes::restore::{Entry, LEASE_FLAGS, Leases, Options, Role, find};
 use mainstay_kubernetes::{DEFAULT_ROOT, ObjectKey, decode};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::Shell;
+use mainstay_shell::cli::{Args, arguments, command, switch};
+use mainstay_shell::failure::{Failure, Outcome, failed};
 
 use super::restore::{self, Draft, Job, Verb};
 use super::source::{Selection, Source};
 use super::state::State;
 use super::{named, namespace, with_restore_point};
-use crate::ctl::Shell;
-use crate::ctl::archives::restore_point_of;
-use crate::ctl::cli::{Args, arguments, command, switch};
-use crate::ctl::failure::{Failure, Outcome, failed};
 
-pub(in crate::ctl) fn definition() -> Command {
+pub(crate) fn definition() -> Command {
     with_restore_point(command(
         "undelete",
         "Puts back the keys of the last deletion, or with --at, all missing keys of that time",
@@ -61,7 +61,7 @@ struct Found {
     roots: BTreeSet<String>,
 }
 
-pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub(crate) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if matches.arguments().len() > 1 {
         return Err(Failure::bad_args("undelete takes one key or object; rewind takes several"));
     }

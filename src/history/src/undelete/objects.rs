@@ -4,12 +4,12 @@ use mainstay_archive::{Change, RestorePoint};
 use mainstay_kubernetes::restore::{IntactVersions, LastDeletion, namespace_key};
 use mainstay_kubernetes::{DEFAULT_ROOT, decode, root_of};
 use mainstay_proto::mvccpb::KeyValue;
+use mainstay_shell::failure::{Outcome, failed};
+use mainstay_shell::print;
 use mainstay_types::text::{printable, quoted};
 
 use super::{Found, Search};
-use crate::ctl::commands::history::source::{Selection, Source};
-use crate::ctl::failure::{Outcome, failed};
-use crate::ctl::print;
+use crate::source::{Selection, Source};
 
 impl Search<'_> {
     /// Returns a restore point at which the namespace `name` was intact. That is `at`, if it is

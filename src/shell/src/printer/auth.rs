@@ -10,7 +10,7 @@ use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{Lines, Object, Printable, Style, encoded, quote};
-use crate::ctl::commands::prefix_end;
+use crate::words::prefix_end;
 
 /// The result of changing a user or a role, with the sentence that reports it. One type serves for
 /// all these commands, because their responses contain only a header.

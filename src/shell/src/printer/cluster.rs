@@ -9,7 +9,7 @@ use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{Lines, Object, Printable, Style, encoded, quote};
-use crate::ctl::text::table;
+use crate::text::table;
 
 /// Converts a member to JSON. With `--hex`, its id is a hex string, and is included even if it is
 /// zero.

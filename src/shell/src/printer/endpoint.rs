@@ -5,7 +5,7 @@ use mainstay_types::text::printable;
 use serde_json::Value;
 
 use super::{Lines, Object, Printable, Style, quote};
-use crate::ctl::text::{size, table};
+use crate::text::{size, table};
 
 pub(crate) struct Health {
     pub endpoint: String,

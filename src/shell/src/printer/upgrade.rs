@@ -5,7 +5,7 @@ use mainstay_types::text::printable;
 use serde_json::{Value, json};
 
 use super::{Printable, Style};
-use crate::ctl::text::columns;
+use crate::text::columns;
 
 /// Tells whether an upgrade is under way and can still be rolled back: some member supports a
 /// higher format level than the cluster's, but no store uses one yet.
