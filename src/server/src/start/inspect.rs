@@ -241,7 +241,7 @@ impl Recovery<'_> {
         let is_news = |it: &u64| *it != recorded && (recorded == 0 || *it != EMPTY_ORIGIN.0);
         // Hashing a large restored store can take longer than a supervisor waits. A quick start
         // answers no probes, because their server closes the connections of early gRPC clients.
-        let mut hashing = pin!(report::origin(reader));
+        let mut hashing = pin!(mainstay_store::machine::origin(reader));
         let origin = match timeout(self.runtime, Duration::from_secs(1), &mut hashing).await {
             Ok(origin) => origin,
             Err(_) => {

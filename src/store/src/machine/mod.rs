@@ -49,6 +49,7 @@
 mod apply;
 pub mod backup;
 mod conf;
+mod origin;
 mod reader;
 pub mod snapshot;
 mod tables;
@@ -59,6 +60,7 @@ pub mod verify;
 
 use std::sync::Arc;
 
+pub use self::origin::origin;
 use bytes::Bytes;
 pub use conf::{bootstrap_entries, conf_change, conf_change_by};
 use mainstay_command::{Event, Outcome, Rejection, RequestId};

@@ -23,7 +23,6 @@ use super::super::backup::{
 use super::super::{Machine, MachineOptions};
 use super::properties::{any_log, physical_compaction};
 use super::{CLUSTER, World, bytes};
-use crate::datadir::report;
 use crate::mvcc::Store;
 
 const ETCD_3_4: &[u8] = include_bytes!("../../../../etcdfile/src/fixtures/etcd-3.4.db");
@@ -110,7 +109,7 @@ fn checked_backup(world: &mut World) -> Vec<u8> {
 fn origin_of(file: &[u8]) -> HistoryName {
     let (mut machine, _dir) = made_of(file, 0);
     machine.apply(&[Entry { term: Term(1), index: Index(1), payload: Payload::Empty }]);
-    let mut hashing = pin!(report::origin(machine.reader()));
+    let mut hashing = pin!(crate::machine::origin(machine.reader()));
     loop {
         if let Poll::Ready(name) = hashing.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             return name.expect("no leader has changed the data");
