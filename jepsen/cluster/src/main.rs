@@ -86,7 +86,7 @@ enum Command {
 
 /// Returns `false` if the store has no value to change.
 fn corrupt(data_dir: &Path) -> anyhow::Result<bool> {
-    let stores = mainstay_store::datadir::DataDirPaths::new(data_dir, None).stores;
+    let stores = mainstay_datadir::DataDirPaths::new(data_dir, None).stores;
     let dir = generations::current(&Files, &stores)?;
     let storage = Storage::open(&dir, StorageOptions::default())?;
     let row = mainstay_store::mvcc::corrupt::alter_value(&storage)?;

@@ -4,7 +4,7 @@
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
-fixtures=$repository/src/store/src/datadir/format/fixtures
+fixtures=$repository/src/datadir/src/format/fixtures
 
 metric() { curl -s "${clients[$1]}/metrics" | awk -v name="$2" '$1 == name { print $2 }'; }
 # levels: prints the cluster's level, and then each member's supported level and that of its store.

@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use mainstay_datadir::quarantine::QUARANTINE;
 use mainstay_storage::{Storage, StorageOptions, Table};
-use mainstay_store::datadir::quarantine::QUARANTINE;
 
 pub(super) const REAL_FILES: &str = "the run's temporary directory is usable";
 

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mainstay_datadir::{self as datadir, BootError, DataDirPaths, NewMember};
 use mainstay_etcdfile::Image;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_store::cluster::identity::bootstrap_member_id;
-use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::machine::{backup, bootstrap_entries};
 use mainstay_wal::WalOptions;
 use operator::{Action, Address, Flag, Pace, Part, Source, Step};

@@ -20,7 +20,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use mainstay_store::datadir::{self, DataDirPaths};
+use mainstay_datadir::{self as datadir, DataDirPaths};
 use mainstay_store::machine::Machine;
 use mainstay_store::mvcc::CompactionProgress;
 

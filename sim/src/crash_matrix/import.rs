@@ -14,12 +14,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use mainstay_command::{Command, Fence, FenceChange, Op, RequestId};
+use mainstay_datadir::import::{self, ImportError, Options};
+use mainstay_datadir::{self as datadir, DataDirPaths, exchange, export};
 use mainstay_identity::switch::{Attempt, Stage};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::files::Files;
 use mainstay_runtime::{Disk, Memory};
-use mainstay_store::datadir::import::{self, ImportError, Options};
-use mainstay_store::datadir::{self, DataDirPaths, exchange, export};
 use mainstay_store::machine::Reader;
 use mainstay_types::{FormatLevel, NodeId};
 

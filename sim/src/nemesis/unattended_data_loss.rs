@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use madsim::task::JoinHandle;
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::findings::Record;
 use mainstay_runtime::files::Files;
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::findings::Record;
 use tokio::sync::oneshot;
 
 use super::{Injection, Nemesis};

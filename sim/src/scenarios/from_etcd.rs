@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
+use mainstay_datadir::{self as datadir, DataDirPaths, exchange};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
-use mainstay_store::datadir::{self, DataDirPaths, exchange};
 use pb::alarm_request::AlarmAction;
 
 use super::switch_order::{self, restart};

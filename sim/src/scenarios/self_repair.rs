@@ -5,11 +5,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::findings::Record;
+use mainstay_datadir::quarantine::QUARANTINE;
 use mainstay_runtime::files::Files;
 use mainstay_storage::generations;
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::findings::Record;
-use mainstay_store::datadir::quarantine::QUARANTINE;
 
 use super::slow_links::limit;
 use super::{Act, Held, Scene, calm, must, play};

@@ -10,10 +10,10 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 use mainstay_command::{Fence, FenceChange};
+use mainstay_datadir::{DataDirPaths, exchange, live_etcd};
 use mainstay_etcdfile::{EtcdWal, ReadOptions};
 use mainstay_identity::switch::{Attempt, Stage};
 use mainstay_runtime::files::Files;
-use mainstay_store::datadir::{DataDirPaths, exchange, live_etcd};
 use serde_json::json;
 
 use super::switch_order::{self, restart};

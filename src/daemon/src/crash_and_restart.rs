@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::findings::{self, CRASH_MARK_OFFSET};
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::findings::{self, CRASH_MARK_OFFSET};
 
 const PROCESS_NAME: &str = "/proc/self/comm";
 

@@ -11,10 +11,10 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use mainstay_config::{Config, Url, texts};
+use mainstay_datadir::{self as datadir, DataDirPaths};
 use mainstay_member::maintenance::auto_backup::saved;
 use mainstay_runtime::files::Files;
 use mainstay_runtime::{Runtime, timeout};
-use mainstay_store::datadir::{self, DataDirPaths};
 
 /// A founder raises the restored revision by the first multiple of this above the revision of its
 /// newest backup in `--backup-dir`.

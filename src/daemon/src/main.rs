@@ -24,14 +24,14 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput};
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::owner::KeepOwner;
 use mainstay_gateway as gateway;
 use mainstay_member::common::StopReason;
 use mainstay_member::common::audit::Audit;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
 use mainstay_server::{StartError, start_with};
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::owner::KeepOwner;
 
 #[global_allocator]
 static ALLOCATOR: memory::Allocator = memory::Allocator;

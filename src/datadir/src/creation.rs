@@ -6,6 +6,8 @@ use std::path::Path;
 use mainstay_raft::HardState;
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_store::codec::records;
+use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_wal::{self as wal, Wal, WalOptions};
 
 use super::error::BootError;
@@ -16,8 +18,6 @@ use super::{
     DataDirPaths, LOG_MARK, Mark, NO_MARK, NewMember, RESTORE_MARK, RESTORED_MARK, exists,
     findings, io, read_mark,
 };
-use crate::codec::records;
-use crate::machine::{Machine, MachineOptions};
 
 /// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime. The
 /// first result of `random` becomes the store id.

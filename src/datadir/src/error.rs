@@ -2,14 +2,13 @@
 
 use std::path::PathBuf;
 
-use mainstay_raft::{self as raft};
+use mainstay_raft as raft;
 use mainstay_storage::StorageError;
+use mainstay_store::codec::messages;
+use mainstay_store::machine::{MachineError, UnknownEntry};
 use mainstay_types::text::printable;
 use mainstay_types::{Index, LogPosition};
 use mainstay_wal::WalError;
-
-use crate::codec::messages;
-use crate::machine::{MachineError, UnknownEntry};
 
 /// Why a member cannot start from its disk.
 #[derive(Debug, thiserror::Error)]

@@ -7,15 +7,15 @@ use mainstay_etcdfile::Beginning;
 use mainstay_identity::switch::{Attempt, Promise, Stage};
 use mainstay_proto::raftpb;
 use mainstay_runtime::Disk;
+use mainstay_store::cluster::{Membership, alarms};
+use mainstay_store::machine::backup::Backup;
+use mainstay_store::machine::{Reader, terms};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 use serde_json::json;
 use twox_hash::XxHash3_64;
 
 use super::import::{ImportError, check_space};
 use super::{BootError, DataDirPaths, exchange, salvage};
-use crate::cluster::{Membership, alarms};
-use crate::machine::backup::Backup;
-use crate::machine::{Reader, terms};
 
 /// etcd's quota when `--quota-backend-bytes` is 0.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;

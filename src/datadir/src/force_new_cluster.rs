@@ -16,6 +16,9 @@ use mainstay_command::{Command, Op, RequestId};
 use mainstay_raft::{Entry, HardState, Payload, Restored};
 use mainstay_runtime::Disk;
 use mainstay_storage::StorageError;
+use mainstay_store::cluster::{Change, Member, Membership};
+use mainstay_store::codec::records;
+use mainstay_store::machine::{ApplyError, Machine, conf_change, terms};
 use mainstay_types::{NodeId, Revision, StoreId};
 use mainstay_wal::{self as wal, Wal, WalBatch, WalOptions};
 use tracing::warn;
@@ -23,9 +26,6 @@ use tracing::warn;
 use super::identity::{self, DirectoryId};
 use super::quarantine::{self, Tag};
 use super::{BootError, Booted, DataDirPaths, LOG_MARK, io, report};
-use crate::cluster::{Change, Member, Membership};
-use crate::codec::records;
-use crate::machine::{ApplyError, Machine, conf_change, terms};
 
 /// How many terms [`lead`] skips. Members that it has left behind may elect leaders of their own,
 /// and without a format level, only different terms reveal that fork.
@@ -278,10 +278,10 @@ impl From<ApplyError> for BootError {
 #[cfg(test)]
 mod tests {
     use mainstay_runtime::files::Files;
+    use mainstay_store::machine::bootstrap_entries;
 
     use super::super::{NewMember, boot, create, replay, take};
     use super::*;
-    use crate::machine::bootstrap_entries;
 
     #[test]
     fn a_member_whose_log_ends_with_its_removal_goes_on_under_another_id() {

@@ -18,17 +18,17 @@ use mainstay_identity::switch::{Attempt, Promise, Stage};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::{Disk, Lock, Memory, OpenMode};
 use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_store::cluster::alarms;
+use mainstay_store::machine::backup::{
+    Conversion, EtcdMember, Outline, Pass, RestoreError, TakeoverError, Workspace,
+};
+use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_types::{FormatLevel, Index, LogPosition, NodeId, Term};
 use mainstay_wal::{HardState, Owner, Wal, WalOptions};
 
 use super::force_new_cluster::flush;
 use super::identity::{self, DirectoryId};
 use super::{BootError, DataDirPaths, LOG_MARK, exchange, io, live_etcd, replay};
-use crate::cluster::alarms;
-use crate::machine::backup::{
-    Conversion, EtcdMember, Outline, Pass, RestoreError, TakeoverError, Workspace,
-};
-use crate::machine::{Machine, MachineOptions};
 
 /// The size of the first WAL segment. It is small, because clients wait while it is written.
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
@@ -499,10 +499,10 @@ mod tests {
         Ok((member, wal))
     }
 
-    const DATABASE_35: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.5.db");
-    const LOG_35: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.5.wal");
-    const DATABASE_36: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.6.db");
-    const LOG_36: &[u8] = include_bytes!("../../../etcdfile/src/fixtures/etcd-3.6.wal");
+    const DATABASE_35: &[u8] = include_bytes!("../../etcdfile/src/fixtures/etcd-3.5.db");
+    const LOG_35: &[u8] = include_bytes!("../../etcdfile/src/fixtures/etcd-3.5.wal");
+    const DATABASE_36: &[u8] = include_bytes!("../../etcdfile/src/fixtures/etcd-3.6.db");
+    const LOG_36: &[u8] = include_bytes!("../../etcdfile/src/fixtures/etcd-3.6.wal");
 
     /// The members wrote keys, granted a lease, and added and removed a learner. etcd 3.5 publishes
     /// a member with a request of its first API.

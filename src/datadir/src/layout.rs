@@ -26,7 +26,7 @@ use super::{BootError, LOG_MARK, RESTORED_MARK, findings, io, is_unused, quarant
 /// The small files that describe the member's data, and must never be applied to other data.
 pub(super) const RECORDS: [&str; 4] = [findings::FILE, "rebuild", "scrub", SPANS_FILE];
 
-/// The file in `snap` for [`Store::take_spans_file`](crate::mvcc::Store::take_spans_file).
+/// The file in `snap` for [`Store::take_spans_file`](mainstay_store::mvcc::Store::take_spans_file).
 const SPANS_FILE: &str = "spans";
 
 /// The paths of a data directory.

@@ -62,6 +62,9 @@
 //! If another process uses the directory, the lock makes the start fail. etcd waits for ever in
 //! this case, without a message.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod creation;
 mod error;
 pub mod exchange;
@@ -103,9 +106,10 @@ pub use self::error::BootError;
 pub use self::format::check_format;
 pub use self::identity::{NO_BACKUP, claim_log, is_db_file, is_mixed, log_owner};
 pub use self::layout::{DataDirPaths, has_member_files};
+use mainstay_store::codec::records;
+use mainstay_store::machine::{Machine, MachineOptions};
+
 use self::open_log::OpenedLog;
-use crate::codec::records;
-use crate::machine::{Machine, MachineOptions};
 
 /// A fresh member's identity and its cluster.
 #[derive(Clone, Debug)]
@@ -256,7 +260,7 @@ fn open_machine(dir: &Path, cluster_id: ClusterId, unsynced: bool) -> Result<Mac
     let storage = Storage::open(dir, StorageOptions { unsynced, ..StorageOptions::default() })?;
     info!(path = %dir.display(), "opened backend db");
     let machine = Machine::open(storage, MachineOptions { cluster_id })?;
-    crate::machine::verify::at_start(&machine.reader()).map_err(StorageError::from)?;
+    mainstay_store::machine::verify::at_start(&machine.reader()).map_err(StorageError::from)?;
     let applied = machine.applied();
     info!(index = applied.index.0, term = applied.term.0, "restore consistentIndex");
     Ok(machine)
@@ -375,9 +379,9 @@ pub fn check_owner(
 mod tests {
     use mainstay_runtime::OpenMode;
     use mainstay_runtime::mem_disk::{MemDisk, Survives};
+    use mainstay_store::cluster::{Change, Member, Membership};
 
     use super::*;
-    use crate::cluster::{Change, Member, Membership};
 
     /// Checks the directory of member `own` against a name and peer URLs. The cluster has the
     /// members 1 (`m1` at `a`) and 2 (`m2` at `b`). Member 3 was added at `c` and `d` and has not

@@ -5,13 +5,13 @@ use mainstay_etcdfile::{EtcdWal, FileError, Image, ReadOptions, rows};
 use mainstay_identity::Seat;
 use mainstay_runtime::{Disk, FileId, OpenMode};
 use mainstay_storage::Table;
+use mainstay_store::auth::Auth;
+use mainstay_store::machine::Reader;
+use mainstay_store::machine::backup::{Conversion, Outline, Pass, Workspace};
 use mainstay_types::{ClusterId, NodeId, Revision};
 
 use super::import::{self, ImportError, Options};
 use super::{BootError, DataDirPaths, report};
-use crate::auth::Auth;
-use crate::machine::Reader;
-use crate::machine::backup::{Conversion, Outline, Pass, Workspace};
 
 /// How many times a short read is repeated if etcd commits during it.
 const ATTEMPTS: usize = 100;

@@ -3,12 +3,12 @@
 
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_types::{ClusterId, LogPosition};
 use mainstay_wal::{Recovered, Suffix, Wal, WalError, WalOptions};
 use tracing::warn;
 
 use super::DataDirPaths;
-use crate::machine::{Machine, MachineOptions};
 
 pub(super) struct OpenedLog {
     pub(super) log: Wal,

@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_storage::{Storage, StorageOptions, generations};
+use mainstay_store::machine::{Machine, MachineOptions, verify};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 use mainstay_wal::{Wal, WalOptions};
 
 use super::quarantine::{self, Tag};
 use super::{BootError, DataDirPaths};
-use crate::machine::{Machine, MachineOptions, verify};
 
 /// What the log says about a member whose state is replaced.
 #[derive(Clone, Copy, Debug)]

@@ -5,13 +5,13 @@ use mainstay_identity::{History, Place, Report, Seat, Span};
 use mainstay_raft::{Entry, Payload};
 use mainstay_runtime::Disk;
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
+use mainstay_store::cluster::{Member, Membership};
+use mainstay_store::codec::records;
+use mainstay_store::machine::{Machine, MachineOptions, Reader, terms};
 use mainstay_types::{ClusterId, HistoryName, LogPosition, NodeId, StoreId, Term};
 use mainstay_wal::{self as wal, Recovered, Wal, WalOptions};
 
 use super::{BootError, Booted, DataDirPaths, io};
-use crate::cluster::{Member, Membership};
-use crate::codec::records;
-use crate::machine::{Machine, MachineOptions, Reader, terms};
 
 /// Returns the member list.
 pub fn seats(members: &Membership) -> Vec<Seat> {

@@ -16,16 +16,16 @@ use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
+use mainstay_store::cluster::Version;
+use mainstay_store::codec::records;
+use mainstay_store::machine::backup::{Backup, BackupError, Piece};
+use mainstay_store::machine::{Machine, MachineError, MachineOptions};
+use mainstay_store::mvcc::StoreError;
 use mainstay_types::Index;
 use mainstay_wal::{self as wal, WalError};
 
 use super::quarantine::{QUARANTINE, Tag};
 use super::{BootError, DataDirPaths, check_format, has_member_files, io};
-use crate::cluster::Version;
-use crate::codec::records;
-use crate::machine::backup::{Backup, BackupError, Piece};
-use crate::machine::{Machine, MachineError, MachineOptions};
-use crate::mvcc::StoreError;
 
 pub(super) const DATA_FILE: &str = "data.mdb";
 
@@ -381,7 +381,7 @@ mod tests {
         let paths = DataDirPaths::new(dir.path(), Some(&closed));
         generations::fresh(&Files, &paths.stores).expect("a store");
         for error in [
-            crate::datadir::check_fresh(&Files, &paths).expect_err("no log"),
+            crate::check_fresh(&Files, &paths).expect_err("no log"),
             io(&paths.stores)(generations::current(&Files, &closed).expect_err("no name")),
             Storage::open(&closed, StorageOptions::default()).expect_err("no store").into(),
         ] {

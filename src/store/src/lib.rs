@@ -1,7 +1,7 @@
-//! The replicated state of a member: the MVCC store, the tables of users, members and leases, the
-//! state machine above them, and the data directory that holds them together with the WAL.
+//! The replicated state of a member: the MVCC store, the tables of users, members and leases, and the
+//! state machine above them.
 //!
-//! No module here knows gRPC, sockets or flags. ARCHITECTURE.md has the map of all modules.
+//! No module here knows gRPC, sockets or flags. `mainstay-datadir` has the files around it.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -9,7 +9,6 @@
 pub mod auth;
 pub mod cluster;
 pub mod codec;
-pub mod datadir;
 pub mod lease;
 pub mod machine;
 pub mod mvcc;

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_config::LogLevel;
 use mainstay_config::goflag::format_duration;
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::exchange::belongs_to_etcd;
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_shell::cli::{Args, switch, text};
 use mainstay_shell::failure::{Failure, Outcome};
 use mainstay_shell::text::{quote, size};
 use mainstay_storage::Storage;
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::exchange::belongs_to_etcd;
 use mainstay_store::mvcc::{CompactionProgress, Store};
 
 use super::{failed, log, member_store};

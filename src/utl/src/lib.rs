@@ -36,14 +36,14 @@ use std::path::Path;
 
 use clap::{ArgMatches, ColorChoice, Command};
 use mainstay_backups::restore::log;
+use mainstay_datadir::owner::KeepOwner;
+use mainstay_datadir::{self as datadir, DataDirPaths};
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_shell::cli::{self, Args, duration, text};
 use mainstay_shell::completion;
 use mainstay_shell::failure::{Failure, Outcome, exit, failed};
 use mainstay_shell::printer::{Format, Printable, Style, render};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_store::datadir::owner::KeepOwner;
-use mainstay_store::datadir::{self, DataDirPaths};
 
 pub const NAME: &str = "mainstayutl";
 

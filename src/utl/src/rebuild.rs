@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::owner::KeepOwner;
+use mainstay_datadir::rebuild::request;
 use mainstay_runtime::Disk;
 use mainstay_shell::failure::{Failure, Outcome};
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::owner::KeepOwner;
-use mainstay_store::datadir::rebuild::request;
 
 use super::failed;
 

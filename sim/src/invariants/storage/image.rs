@@ -1,16 +1,15 @@
 //! Reads a stopped member's disk into plain data structures.
 
 use std::collections::BTreeMap;
-
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_datadir::{self as datadir, DataDirPaths};
 use mainstay_raft::ConfState;
 use mainstay_storage::{Storage, StorageOptions, Table, generations};
 use mainstay_store::cluster::Membership;
 use mainstay_store::cluster::revocations::Revocations;
-use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::lease::{self, Leases};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::{StoredFacts, StoredKey, StoredRow, stored_count};

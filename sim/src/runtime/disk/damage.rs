@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mainstay_store::datadir::quarantine::QUARANTINE;
+use mainstay_datadir::quarantine::QUARANTINE;
 
 use super::HostDisk;
 use crate::runtime::trace::lock;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use mainstay_archive::millis;
 use mainstay_client::Client;
+use mainstay_datadir::{self as datadir, BootError, DataDirPaths, NewMember};
 use mainstay_etcdfile::Image;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_runtime::DiskFile;
 use mainstay_store::cluster::identity::bootstrap_member_id;
-use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::machine::backup::restore;
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_wal::WalOptions;

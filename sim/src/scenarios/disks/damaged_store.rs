@@ -4,7 +4,7 @@
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
-use mainstay_store::datadir::findings::Finding;
+use mainstay_datadir::findings::Finding;
 
 use crate::invariants::Violation;
 use crate::run::Options;

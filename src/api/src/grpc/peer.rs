@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::stream::{self, StreamExt};
 use mainstay_config::ETCD_VERSION;
+use mainstay_datadir::report::seats;
 use mainstay_member::common::ServeError;
 use mainstay_member::driver::event::{Event, Forwarder};
 use mainstay_member::frontend::{HashOf, Levels, LocalMember, PeerHash};
@@ -26,7 +27,6 @@ use mainstay_proto::internal::peer_server::Peer;
 use mainstay_runtime::Executor;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::UnsafeChange;
-use mainstay_store::datadir::report::seats;
 use mainstay_types::{Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::{mpsc, oneshot};
 use tonic::codegen::tokio_stream::Stream;

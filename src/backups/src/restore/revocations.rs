@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use mainstay_command::Certificate;
 use mainstay_config::LogLevel;
+use mainstay_datadir::{BootError, DataDirPaths, lost_revocations};
 use mainstay_etcdfile::Image;
 use mainstay_runtime::Runtime;
 use mainstay_shell::NAME;
 use mainstay_shell::failure::{Outcome, failed};
-use mainstay_store::datadir::{BootError, DataDirPaths, lost_revocations};
 use mainstay_store::machine::backup::revoked_in;
 use mainstay_types::text::{printable, quoted};
 

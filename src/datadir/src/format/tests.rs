@@ -8,9 +8,9 @@ use mainstay_wal::WalOptions;
 use tempfile::TempDir;
 
 use super::*;
-use crate::datadir::exchange::belongs_to_etcd;
-use crate::datadir::salvage::Source;
-use crate::datadir::{boot, check_fresh, is_restorable, lock, rebuild, replay, take};
+use crate::exchange::belongs_to_etcd;
+use crate::salvage::Source;
+use crate::{boot, check_fresh, is_restorable, lock, rebuild, replay, take};
 
 /// A path within the data directory, and its content. A path that ends with a slash is a folder.
 type File = (&'static str, &'static [u8]);

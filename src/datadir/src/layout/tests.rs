@@ -5,9 +5,9 @@ use mainstay_runtime::mem_disk::{MemDisk, Survives};
 use mainstay_types::{ClusterId, NodeId};
 
 use super::*;
-use crate::datadir::findings::{Finding, Record};
-use crate::datadir::salvage::Loss;
-use crate::datadir::{NO_MARK, NewMember, boot, check_fresh, create, exists, replay, take};
+use crate::findings::{Finding, Record};
+use crate::salvage::Loss;
+use crate::{NO_MARK, NewMember, boot, check_fresh, create, exists, replay, take};
 
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 64 << 10, unsynced: false };
 

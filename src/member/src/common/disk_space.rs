@@ -61,10 +61,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use mainstay_command::{AlarmAction, Command, Op};
+use mainstay_datadir::DataDirPaths;
 use mainstay_raft::Payload;
 use mainstay_runtime::Disk;
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
-use mainstay_store::datadir::DataDirPaths;
 use mainstay_types::NodeId;
 use tokio::sync::Notify;
 

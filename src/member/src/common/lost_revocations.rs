@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mainstay_command::Certificate;
+use mainstay_datadir::{DataDirPaths, lost_revocations};
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::cluster::revocations::Revocations;
-use mainstay_store::datadir::{DataDirPaths, lost_revocations};
 use tracing::warn;
 
 pub struct LostRevocations {

@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::findings::{Finding, Record, Repair};
+use mainstay_datadir::quarantine::{self, Folder};
 use mainstay_identity::{Conflict, Instruction, Orders, Permit, Report, Scope, Wait, obey};
 use mainstay_net::tls::ClientTls;
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime};
 use mainstay_storage::Storage;
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::findings::{Finding, Record, Repair};
-use mainstay_store::datadir::quarantine::{self, Folder};
 use mainstay_store::machine::snapshot::Chunk;
 use mainstay_types::text::quoted;
 use mainstay_types::{ClusterId, HistoryName};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use mainstay_datadir::findings::Finding;
 use mainstay_raft::{ConfChangeItem, ConfChangeKind, Payload};
 use mainstay_runtime::{Instant, timeout};
-use mainstay_store::datadir::findings::Finding;
 use mainstay_types::NodeId;
 use tokio::sync::oneshot;
 use tracing::warn;

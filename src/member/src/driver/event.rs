@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use mainstay_datadir::findings::Finding;
 use mainstay_raft::Envelope;
 use mainstay_runtime::Instant;
 use mainstay_storage::{FlushJob, StorageError};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin, Term};
 use tokio::sync::oneshot;

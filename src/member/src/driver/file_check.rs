@@ -4,9 +4,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::presence::Presence;
 use mainstay_runtime::{Instant, Runtime, Worker};
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::presence::Presence;
 use tokio::sync::mpsc;
 
 use super::event::Event;

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_config::Backups;
+use mainstay_datadir::quarantine;
 use mainstay_etcdfile::Image;
 use mainstay_runtime::{Disk, DiskFile, OpenMode, Worker};
-use mainstay_store::datadir::quarantine;
 use mainstay_store::machine::backup::{BackupName, Piece};
 use mainstay_types::Origin;
 use tracing::{info, warn};

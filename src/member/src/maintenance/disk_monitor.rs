@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_command::{AlarmAction, Op};
+use mainstay_datadir::{DataDirPaths, quarantine};
 use mainstay_raft::Role;
 use mainstay_runtime::{Disk, Instant, Runtime, Worker};
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
-use mainstay_store::datadir::{DataDirPaths, quarantine};
 use mainstay_types::NodeId;
 use tracing::{error, info, warn};
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use mainstay_command::Op;
+use mainstay_datadir::findings::Finding;
+use mainstay_datadir::report::of_state;
 use mainstay_identity::{Clock, History, Report, Settings, Step, decide};
 use mainstay_runtime::Runtime;
-use mainstay_store::datadir::findings::Finding;
-use mainstay_store::datadir::report::of_state;
 use mainstay_types::NodeId;
 
 use super::Periodic;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mainstay_store::datadir::quarantine;
+use mainstay_datadir::quarantine;
 use tracing::warn;
 
 use super::Periodic;

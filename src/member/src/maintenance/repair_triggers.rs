@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mainstay_datadir::findings::{Finding, Repair};
 use mainstay_metrics::stats::Verdict;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::datadir::findings::{Finding, Repair};
 use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
 

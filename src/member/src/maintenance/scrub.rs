@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mainstay_command::{AlarmAction, Op};
+use mainstay_datadir::findings::Repair;
 use mainstay_runtime::{Disk, DiskFile, OpenMode, Worker, is_media_error};
 use mainstay_storage::{Damage, Storage};
-use mainstay_store::datadir::findings::Repair;
 use mainstay_store::machine::verify::Verification;
 use mainstay_wal::{Wal, WalError};
 use tracing::{error, info, warn};

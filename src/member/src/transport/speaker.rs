@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use mainstay_config::Url;
+use mainstay_datadir::report::seats;
 use mainstay_identity::Seat;
 use mainstay_net::ConnectionInfo;
 use mainstay_store::cluster::Membership;
-use mainstay_store::datadir::report::seats;
 use mainstay_types::NodeId;
 use tonic::{Request, Status};
 

@@ -10,6 +10,7 @@ use mainstay_api::grpc::forward::Forward;
 use mainstay_budget::Budget;
 use mainstay_command::Rejection;
 use mainstay_config::{Config, Feature, texts};
+use mainstay_datadir::{self as datadir, Booted};
 use mainstay_member::common::{
     Authentication, DiskSpace, NodeStatus, Repairs, Shares, TokenKind, disk_space,
 };
@@ -22,7 +23,6 @@ use mainstay_member::transport::grpc::Silence;
 use mainstay_member::transport::{Hello, Inbox, Transport};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
-use mainstay_store::datadir::{self, Booted};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
 use mainstay_types::{FormatLevel, Revision};

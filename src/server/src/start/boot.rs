@@ -1,14 +1,14 @@
 //! Turns the data directory into a member that may run, as the flags ask.
 
 use mainstay_config::Config;
+use mainstay_datadir::findings::Finding;
+use mainstay_datadir::force_new_cluster::stand_alone;
+use mainstay_datadir::{Booted, DataDirPaths};
 use mainstay_member::common::Repairs;
 use mainstay_member::driver::log_changes;
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_storage::Storage;
 use mainstay_store::cluster::Membership;
-use mainstay_store::datadir::findings::Finding;
-use mainstay_store::datadir::force_new_cluster::stand_alone;
-use mainstay_store::datadir::{Booted, DataDirPaths};
 use tracing::{info, warn};
 
 use super::recovery::{Opened, Recovery};

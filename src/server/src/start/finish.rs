@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use mainstay_datadir::findings::Record;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_storage::generations;
-use mainstay_store::datadir::findings::Record;
 use tracing::{info, warn};
 
 use super::hex;

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use mainstay_config::{Config, texts};
+use mainstay_datadir::import::{Import, ImportError, Options};
+use mainstay_datadir::{self as datadir, exchange};
 use mainstay_identity::switch::Stage;
 use mainstay_member::common::StopReason;
 use mainstay_runtime::{LogLimit, Runtime, Worker};
-use mainstay_store::datadir::import::{Import, ImportError, Options};
-use mainstay_store::datadir::{self, exchange};
 use mainstay_store::machine::backup::{EtcdMember, Pass};
 use tracing::info;
 

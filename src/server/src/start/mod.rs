@@ -14,6 +14,8 @@
 use std::sync::Arc;
 
 use mainstay_config::{Config, ETCD_VERSION, Feature, texts};
+use mainstay_datadir::salvage::has_store;
+use mainstay_datadir::{self as datadir, BootError, Booted, DataDirPaths, exchange};
 use mainstay_member::common::audit::Audit;
 use mainstay_member::common::{Repairs, StopReason, TokenKind};
 use mainstay_member::frontend::LocalMember;
@@ -21,8 +23,6 @@ use mainstay_member::maintenance::settings;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_runtime::{BoxFuture, Disk, Runtime};
 use mainstay_store::auth::ROOT;
-use mainstay_store::datadir::salvage::has_store;
-use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths, exchange};
 use tracing::{info, warn};
 
 use self::assemble::{Assembled, assemble};

@@ -9,6 +9,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mainstay_datadir::BootError;
+use mainstay_datadir::findings::{Finding, Record, Repair};
+use mainstay_datadir::quarantine::{self, Tag};
+use mainstay_datadir::rebuild::{self, LogOutline};
 use mainstay_identity::Comparison::Forked;
 use mainstay_identity::{History, Report};
 use mainstay_member::common::Shares;
@@ -20,10 +24,6 @@ use mainstay_proto::internal::{CopyStateRequest, SnapshotChunk};
 use mainstay_runtime::timeout;
 use mainstay_storage::{Storage, generations};
 use mainstay_store::codec::chunks::decode_chunk;
-use mainstay_store::datadir::BootError;
-use mainstay_store::datadir::findings::{Finding, Record, Repair};
-use mainstay_store::datadir::quarantine::{self, Tag};
-use mainstay_store::datadir::rebuild::{self, LogOutline};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::terms;
 use mainstay_types::Index;

@@ -19,6 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_config::{ClusterState, Config, texts};
+use mainstay_datadir::findings::{self, Finding, Record, Repair};
+use mainstay_datadir::{self as datadir, BootError, Booted, rebuild};
 use mainstay_identity::{
     Clock, Commit, Decision, Intent, Notes, Place, Report, Settings, Step, decide,
 };
@@ -26,8 +28,6 @@ use mainstay_member::common::{Repairs, Shares, StopReason};
 use mainstay_member::maintenance::auto_backup;
 use mainstay_runtime::{Instant, Lock, Runtime, timeout};
 use mainstay_store::cluster::identity::token_hash;
-use mainstay_store::datadir::findings::{self, Finding, Record, Repair};
-use mainstay_store::datadir::{self, BootError, Booted, rebuild};
 use mainstay_types::NodeId;
 use mainstay_wal::WalOptions;
 use tracing::{info, warn};

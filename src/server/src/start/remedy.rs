@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_config::{Config, texts};
+use mainstay_datadir::salvage::Loss;
 use mainstay_member::common::{REPLACE, RecoverCommand};
-use mainstay_store::datadir::salvage::Loss;
 use mainstay_types::text::quoted;
 
 use super::StartError;

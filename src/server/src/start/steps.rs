@@ -1,11 +1,11 @@
 //! Carries out the step that the table has named. [`new_member`](super::new_member) and
 //! [`rebuild`](super::rebuild) have the long ones.
 
+use mainstay_datadir::findings::{Finding, Record, Repair};
+use mainstay_datadir::force_new_cluster::{Address, Binding, Led, lead, restart_log};
+use mainstay_datadir::rebuild;
 use mainstay_identity::{Files, Order, Peer, Refusal, Report, Seat, Step, Wait};
 use mainstay_member::common::Shares;
-use mainstay_store::datadir::findings::{Finding, Record, Repair};
-use mainstay_store::datadir::force_new_cluster::{Address, Binding, Led, lead, restart_log};
-use mainstay_store::datadir::rebuild;
 use mainstay_types::{Revision, StoreId};
 use tracing::warn;
 

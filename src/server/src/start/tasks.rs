@@ -1,6 +1,7 @@
 //! Starts the background tasks of a member.
 
 use mainstay_config::{AutoCompaction, Config, Feature};
+use mainstay_datadir::DataDirPaths;
 use mainstay_identity::Settings;
 use mainstay_member::driver::Driver;
 use mainstay_member::frontend::LocalMember;
@@ -12,7 +13,6 @@ use mainstay_member::maintenance::{
     health_monitor, identity, old_files, repair_triggers, settings,
 };
 use mainstay_runtime::{Executor, Runtime};
-use mainstay_store::datadir::DataDirPaths;
 
 use super::assemble;
 

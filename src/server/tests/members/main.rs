@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mainstay_client::{Client, Options};
 use mainstay_config::{Config, parse};
+use mainstay_datadir::{self as datadir, DataDirPaths};
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::tls::ServerTlsOptions;
 use mainstay_net::{Channel, ChannelOptions};
@@ -20,7 +21,6 @@ use mainstay_runtime::files::Files;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_server::{Server, StartError, start};
-use mainstay_store::datadir::{self, DataDirPaths};
 use tonic::Code;
 
 mod access;

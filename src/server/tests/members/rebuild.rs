@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use mainstay_command::{AlarmAction, Op};
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::findings::{Record, Repair};
 use mainstay_runtime::files::Files;
 use mainstay_storage::generations;
 use mainstay_store::cluster::alarms::CORRUPT;
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::findings::{Record, Repair};
 
 use super::*;
 
@@ -51,7 +51,7 @@ fn a_store_that_has_lost_its_end_is_rebuilt() {
     let file = std::fs::File::options().write(true).open(store.join("data.mdb")).expect("opened");
     file.set_len(2 << 12).expect("shortened");
     let paths = DataDirPaths::new(&dir.join("b"), None);
-    mainstay_store::datadir::rebuild::request(&Files, &paths).expect("requested");
+    mainstay_datadir::rebuild::request(&Files, &paths).expect("requested");
     run(|rt| async move {
         let (a, b) = start_both(&rt, dir).await;
         assert!(!b.local().reader().is_corrupt(b.local().id()));

@@ -1,8 +1,8 @@
 //! The metrics of repairs. A member has them even while it has no store.
 
+use mainstay_datadir::findings::Repair;
+use mainstay_datadir::quarantine::State;
 use mainstay_member::common::Repairs;
-use mainstay_store::datadir::findings::Repair;
-use mainstay_store::datadir::quarantine::State;
 
 use super::page::Page;
 

@@ -24,10 +24,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_datadir::{DataDirPaths, quarantine};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, Worker, buggify};
 use mainstay_storage::{Copied, Storage, StorageError, StorageOptions, closing, generations};
-use mainstay_store::datadir::{DataDirPaths, quarantine};
 use mainstay_store::machine::Reader;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_datadir::findings::Finding;
 use mainstay_raft::Envelope;
 use mainstay_runtime::{LogLimit, Runtime};
 use mainstay_store::cluster::Membership;
-use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tokio::sync::mpsc;

@@ -11,11 +11,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_datadir::findings::Finding;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Node, SoftState};
 use mainstay_runtime::{Instant, latest};
 use mainstay_store::cluster::Membership;
-use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::Reader;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 use tracing::{error, info, warn};

@@ -1,7 +1,7 @@
 //! Replaces this member's state with a snapshot that has arrived.
 
+use mainstay_datadir::findings::Finding;
 use mainstay_runtime::buggify;
-use mainstay_store::datadir::findings::Finding;
 use mainstay_store::machine::terms;
 
 use super::{Arrived, Opened, Staged};

@@ -35,11 +35,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mainstay_datadir::quarantine;
 use mainstay_metrics::{Metrics, Transfer};
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
 use mainstay_runtime::{Disk, Executor, LogLimit, Runtime, Worker, buggify};
 use mainstay_storage::{Storage, StorageOptions, generations};
-use mainstay_store::datadir::quarantine;
 use mainstay_store::machine::snapshot::{Chunk, Decoded, ReceiveError, Receiver, Sender};
 use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};

@@ -1,13 +1,13 @@
 //! Clears the alarm of a switch in the way that a follower of etcd forwards a request: as a Raft
 //! message to a peer port. That needs no password, so it works after the command has died.
 
+use mainstay_datadir::live_etcd::Inspection;
 use mainstay_identity::switch::Attempt;
 use mainstay_member::transport::grpc::target;
 use mainstay_net::request;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::{etcdserverpb as pb, raftpb};
 use mainstay_runtime::timeout;
-use mainstay_store::datadir::live_etcd::Inspection;
 use prost::Message as _;
 
 use super::{Board, PEER_TIMEOUT};

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use mainstay_command::{Fence, FenceChange, Op};
 use mainstay_config::Config;
+use mainstay_datadir::report::seats;
+use mainstay_datadir::{exchange, export};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{Attempt, Promise, Stage, Status, Step, way_back};
 use mainstay_member::frontend::LocalMember;
@@ -18,8 +20,6 @@ use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_net::{Serving, tls};
 use mainstay_runtime::{BoxFuture, Executor, Instant, Worker, timeout};
 use mainstay_store::auth::Auth;
-use mainstay_store::datadir::report::seats;
-use mainstay_store::datadir::{exchange, export};
 use mainstay_types::{Index, NodeId};
 use tracing::info;
 

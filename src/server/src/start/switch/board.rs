@@ -9,6 +9,7 @@ use axum::routing::get;
 use futures_util::future::join_all;
 use mainstay_api::http::origins::Origins;
 use mainstay_config::{Config, Url};
+use mainstay_datadir::{BootError, DataDirPaths, exchange};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{
     Attempt, Ballot, CHECK_PATH, Facts, Objection, Poll, STATUS_PATH, Status, Trial,
@@ -18,7 +19,6 @@ use mainstay_net::fetch;
 use mainstay_net::tls::ClientTls;
 use mainstay_runtime::{Address, BoxFuture, Executor, Instant, LogLimit, Runtime, timeout};
 use mainstay_store::auth::Auth;
-use mainstay_store::datadir::{BootError, DataDirPaths, exchange};
 use mainstay_types::Index;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tracing::warn;

@@ -5,9 +5,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_datadir::live_etcd::Preparation;
 use mainstay_identity::switch::Status;
 use mainstay_runtime::{LogLimit, Worker};
-use mainstay_store::datadir::live_etcd::Preparation;
 use mainstay_store::machine::backup::Pass;
 use tracing::{info, warn};
 

@@ -3,12 +3,12 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_datadir::DataDirPaths;
+use mainstay_datadir::live_etcd::{self, Inspection};
 use mainstay_identity::Seat;
 use mainstay_member::common::StopReason;
 use mainstay_runtime::{BoxFuture, Disk, Instant, Worker};
 use mainstay_store::auth::Auth;
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::live_etcd::{self, Inspection};
 use mainstay_store::machine::backup::Outline;
 use mainstay_types::Index;
 

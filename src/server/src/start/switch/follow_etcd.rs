@@ -6,14 +6,14 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mainstay_datadir::report::seats;
+use mainstay_datadir::{exchange, export};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::may_follow_etcd;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::identity::report;
 use mainstay_runtime::LogLimit;
-use mainstay_store::datadir::report::seats;
-use mainstay_store::datadir::{exchange, export};
 use mainstay_types::Index;
 use tracing::warn;
 

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_datadir::exchange;
 use mainstay_identity::switch::Stage;
 use mainstay_member::maintenance::Periodic;
-use mainstay_store::datadir::exchange;
 use tracing::{info, warn};
 
 use super::Board;

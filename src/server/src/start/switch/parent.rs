@@ -10,6 +10,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_config::{ClusterState, Config, texts};
+use mainstay_datadir::import::{self, Import, ImportError};
+use mainstay_datadir::live_etcd::{Inspection, Preparation};
+use mainstay_datadir::report::of_remains;
+use mainstay_datadir::{self as datadir, DataDirPaths, exchange};
 use mainstay_identity::Seat;
 use mainstay_identity::switch::{
     Attempt, Ballot, Facts, INDEX_GAP, Promise, Stage, Status, Step, way_in,
@@ -17,10 +21,6 @@ use mainstay_identity::switch::{
 use mainstay_net::Serving;
 use mainstay_runtime::{Disk, LogLimit, Runtime};
 use mainstay_store::cluster::Version;
-use mainstay_store::datadir::import::{self, Import, ImportError};
-use mainstay_store::datadir::live_etcd::{Inspection, Preparation};
-use mainstay_store::datadir::report::of_remains;
-use mainstay_store::datadir::{self, DataDirPaths, exchange};
 use mainstay_store::machine::backup::Outline;
 use mainstay_types::Index;
 use mainstay_wal::WalOptions;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use mainstay_datadir::live_etcd;
 use mainstay_identity::switch::Stage;
-use mainstay_store::datadir::live_etcd;
 
 use super::Board;
 use super::etcd_view::{View, Viewer};

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use mainstay_datadir::exchange;
+use mainstay_datadir::report::seats;
 use mainstay_identity::Seat;
 use mainstay_identity::switch::Trial;
 use mainstay_member::common::Repairs;
@@ -16,8 +18,6 @@ use mainstay_member::common::audit::Audit;
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::fetch;
 use mainstay_runtime::{Address, timeout};
-use mainstay_store::datadir::exchange;
-use mainstay_store::datadir::report::seats;
 use mainstay_types::NodeId;
 use tracing::info;
 
