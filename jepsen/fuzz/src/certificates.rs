@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::LazyLock;
 
-use mainstay_net::tls::{Allowed, ServerTls, ServerTlsOptions};
+use mainstay_tls::{Allowed, ServerTls, ServerTlsOptions};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -13,8 +13,8 @@ use super::tokens::PLATFORM;
 const AUTHORITY: &[u8] = include_bytes!("corpus/ca.pem");
 const KEY: &[u8] = include_bytes!("corpus/alice.key");
 const REVOKED: &[u8] = include_bytes!("corpus/revoked.der");
-const OLD_AUTHORITY: &[u8] = include_bytes!("../../../src/net/src/tls/fixtures/v1-ca.pem");
-const P521_AUTHORITY: &[u8] = include_bytes!("../../../src/net/src/tls/fixtures/p521-ca.pem");
+const OLD_AUTHORITY: &[u8] = include_bytes!("../../../src/tls/src/fixtures/v1-ca.pem");
+const P521_AUTHORITY: &[u8] = include_bytes!("../../../src/tls/src/fixtures/p521-ca.pem");
 const ALICE: &[u8] = include_bytes!("corpus/alice.pem");
 const DEEP: &[u8] = include_bytes!("corpus/deep.pem");
 const MIDDLE: &[u8] = include_bytes!("corpus/middle.pem");
@@ -25,8 +25,8 @@ const CHAINS: [&[&[u8]]; 6] = [
     &[DEEP, MIDDLE],
     &[include_bytes!("corpus/ed.pem")],
     &[include_bytes!("corpus/rsa.pem")],
-    &[include_bytes!("../../../src/net/src/tls/fixtures/v1-client.pem")],
-    &[include_bytes!("../../../src/net/src/tls/fixtures/p521.pem")],
+    &[include_bytes!("../../../src/tls/src/fixtures/v1-client.pem")],
+    &[include_bytes!("../../../src/tls/src/fixtures/p521.pem")],
 ];
 
 fn der(pem: &[u8]) -> CertificateDer<'static> {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use mainstay_net::tls::Platform;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_store::auth::jwt::Jwt;
 use mainstay_store::auth::{Requester, token_index};
+use mainstay_tls::Platform;
 
 const RSA: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/rsa.pem");
 const RSA_PUBLIC: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/rsa.pub");

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use checker::op::{Operation, Reply};
 use checker::wire;
-use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::admin::certificates_client::CertificatesClient;
 use mainstay_proto::admin::upgrade_client::UpgradeClient;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::v3lockpb::lock_client::LockClient;
 use mainstay_runtime::{Address, Runtime};
+use mainstay_tls::{ClientTls, ClientTlsOptions, Platform};
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;

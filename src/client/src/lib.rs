@@ -72,9 +72,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform, TlsError};
 use mainstay_net::{Change, Channel, ChannelOptions, Http2, Page, was_not_sent};
 use mainstay_runtime::{Instant, Runtime, timeout};
+use mainstay_tls::{ClientTls, ClientTlsOptions, Platform, TlsError};
 use tokio::sync::watch as latest;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Response, Status};

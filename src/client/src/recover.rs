@@ -12,11 +12,11 @@ use futures_util::future::join_all;
 use mainstay_identity::{
     Choice, Instruction, NoPlan, Order, Plan, Report, Scope, has_doubtful_leader, plan,
 };
-use mainstay_net::tls::ClientTls;
 use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::internal::ReportRequest;
 use mainstay_proto::internal::identity_client::IdentityClient;
 use mainstay_runtime::{Runtime, timeout};
+use mainstay_tls::ClientTls;
 use mainstay_types::text::quoted;
 use mainstay_types::{HistoryName, Revision};
 use tonic::{Code, Status};

@@ -5,12 +5,12 @@ use std::io::ErrorKind;
 use clap::{ArgMatches, Command};
 use mainstay_client::Client;
 use mainstay_command::{Certificate, RevocationChange};
-use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::admin::{RevocationStatusRequest, UpgradeStatusRequest};
 use mainstay_shell::cli::{Args, arguments, command, group};
 use mainstay_shell::failure::{Failure, Outcome, failed};
 use mainstay_shell::words::lossy;
 use mainstay_shell::{Shell, print};
+use mainstay_tls::PeerIdentity;
 use mainstay_types::FormatLevel;
 use mainstay_types::text::printable;
 use serde_json::json;
@@ -137,7 +137,7 @@ fn find(argument: &str) -> Outcome<Vec<Certificate>> {
     let shown = printable(argument);
     match std::fs::read(argument) {
         Ok(file) => holders(&file).map_err(|why| failed(format!("{shown} {why}"))),
-        Err(_) if mainstay_net::tls::is_certificate_id(argument) => {
+        Err(_) if mainstay_tls::is_certificate_id(argument) => {
             Ok(vec![Certificate { id: argument.to_owned(), name: String::new() }])
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {

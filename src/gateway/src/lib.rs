@@ -18,9 +18,9 @@ use std::time::Duration;
 use clap::{ColorChoice, Command};
 use mainstay_client::{Endpoint, servers};
 use mainstay_config::cli::{self, Args, duration, list, switch, text};
-use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_net::{Change, Channel, ChannelOptions};
 use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Service};
+use mainstay_tls::{ClientTls, ClientTlsOptions, Platform};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use http::request::Parts;
 use http::{Extensions, HeaderValue};
 use mainstay_budget::{Account, Budget, Claim, Pool, RequestKind, Shortage};
+use mainstay_tls::PeerIdentity;
 use mainstay_types::{ConnectionId, Origin};
 
 use crate::connections::Slot;
 use crate::http2::pipelining::Pipeline;
 use crate::http2::stream_executor::Starter;
 use crate::lock;
-use crate::tls::PeerIdentity;
 
 /// The estimated size of the HTTP and TLS buffers of an idle connection.
 const CONNECTION_BYTES: usize = 38 << 10;

@@ -35,6 +35,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use mainstay_runtime::{Address, Executor, Instant, Runtime, latest, timeout};
+use mainstay_tls::{self as tls, ClientTls};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -47,7 +48,6 @@ use super::http2::frames::{Frames, SETTINGS};
 use super::http2::hyper_rt::{Clock, Tasks};
 use super::options::{Http2, WINDOW_MIN};
 use super::silence::Watched;
-use super::tls::{self, ClientTls};
 
 /// The size limit for the body of a fetched HTTP page.
 const PAGE_BYTES_MAX: usize = 1 << 20;

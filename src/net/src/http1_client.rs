@@ -7,9 +7,8 @@ use std::io;
 use std::sync::Arc;
 
 use mainstay_runtime::{Address, Runtime};
+use mainstay_tls::ClientTls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-
-use super::tls::ClientTls;
 
 /// The longest response that is read.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;

@@ -6,8 +6,7 @@
 //!   ([`Serving`]). [`serve_on()`] does the same on several [`Threads`].
 //! - [`Channel`] sends the requests of generated clients, and [`fetch()`] fetches a page from a
 //!   member of etcd.
-//! - [`tls`] configures TLS for both sides from files. [`ConnectionInfo`] and [`tls::PeerIdentity`]
-//!   describe the sender of a request.
+//! - [`ConnectionInfo`] and [`mainstay_tls::PeerIdentity`] describe the sender of a request.
 //! - [`grpc::traces`] makes spans of gRPC calls for a collector.
 //! - [`grpc`] adds deadlines, size limits, and errors for unknown methods and other content types
 //!   to gRPC services. [`grpc::encoded`] has responses that a service has encoded itself, and
@@ -29,7 +28,6 @@ mod http2;
 mod listener;
 mod options;
 mod silence;
-pub mod tls;
 
 pub use caller::{ConnectionInfo, ConnectionMemory, origin};
 pub use channel::{Change, Channel, ChannelOptions, Page, was_not_sent};

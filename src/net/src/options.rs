@@ -6,10 +6,10 @@ use std::time::Duration;
 use http::request::Parts;
 use mainstay_budget::{Account, Budget, Pool, RequestKind};
 use mainstay_metrics::Rejections;
+use mainstay_tls::ServerTls;
 
 use super::caller::ConnectionInfo;
 use super::connections::Connections;
-use super::tls::ServerTls;
 
 #[derive(Clone)]
 pub struct Options {

@@ -20,8 +20,8 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use mainstay_client::{Client, Credentials, Options};
-use mainstay_net::tls::ClientTlsOptions;
 use mainstay_runtime::{BoxFuture, Runtime};
+use mainstay_tls::ClientTlsOptions;
 
 use self::failure::{Failure, Outcome, exit};
 use self::globals::Globals;

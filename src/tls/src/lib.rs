@@ -23,11 +23,14 @@
 //!   warning if a flag asks for one.
 //! - Generated certificates with P-521 keys, as etcd makes them. Ours have P-256 keys.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod bundle;
 mod chain;
 mod crl;
 mod followed;
-pub(super) mod generate;
+mod generate;
 mod identity;
 mod load;
 mod revocation;
@@ -36,8 +39,10 @@ mod validity;
 mod verify;
 mod withdrawal;
 
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -49,12 +54,12 @@ use bundle::Bundles;
 use chain::Usage;
 use crl::RevocationList;
 pub use crl::{Serials, is_der_list, revoked_serials};
-pub use generate::generate;
+pub use generate::{Generated, generate};
 pub use identity::{Allowed, PeerIdentity, certificate_id, is_certificate_id};
 pub use load::has_block_that_go_skips;
 use load::{Pair, Roots};
 use mainstay_runtime::Runtime;
-pub(crate) use revocation::Revocable;
+pub use revocation::Revocable;
 pub use revocation::RevokedIds;
 use revocation::{Revocation, Shown};
 use rustls::client::Resumption;
@@ -68,7 +73,7 @@ use rustls::{
     SupportedCipherSuite, SupportedProtocolVersion,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-pub(crate) use server_name::Masking;
+pub use server_name::Masking;
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};

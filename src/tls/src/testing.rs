@@ -1,6 +1,8 @@
-//! Certificates for tests.
+//! Certificates for the tests of this crate and of `mainstay-net`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -8,27 +10,27 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-use super::ServerTlsOptions;
+use crate::tests::{Platform, ServerTlsOptions};
 
 /// A certificate authority and the directory for its certificates.
-pub(crate) struct Authority {
-    pub(crate) dir: TempDir,
-    pub(crate) params: CertificateParams,
-    pub(crate) key: KeyPair,
+pub struct Authority {
+    pub dir: TempDir,
+    pub params: CertificateParams,
+    pub key: KeyPair,
 }
 
 /// The properties of a requested certificate.
 #[derive(Clone, Default)]
-pub(crate) struct Ask {
-    pub(crate) cn: &'static str,
-    pub(crate) hosts: Vec<String>,
-    pub(crate) usages: Vec<ExtendedKeyUsagePurpose>,
-    pub(crate) is_ca: bool,
-    pub(crate) serial: Option<u64>,
+pub struct Ask {
+    pub cn: &'static str,
+    pub hosts: Vec<String>,
+    pub usages: Vec<ExtendedKeyUsagePurpose>,
+    pub is_ca: bool,
+    pub serial: Option<u64>,
 }
 
 impl Authority {
-    pub(crate) fn new(cn: &str) -> Self {
+    pub fn new(cn: &str) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, cn);
@@ -41,12 +43,12 @@ impl Authority {
         Self { dir, params, key }
     }
 
-    pub(crate) fn ca_file(&self) -> PathBuf {
+    pub fn ca_file(&self) -> PathBuf {
         self.dir.path().join("ca.pem")
     }
 
     /// Signs a certificate and writes `<name>.pem` and `<name>.key`.
-    pub(crate) fn sign(&self, name: &str, ask: &Ask) -> (PathBuf, PathBuf) {
+    pub fn sign(&self, name: &str, ask: &Ask) -> (PathBuf, PathBuf) {
         let mut params = CertificateParams::new(ask.hosts.clone()).expect("hosts");
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, ask.cn);
@@ -66,7 +68,7 @@ impl Authority {
     }
 
     /// Signs a revocation list with one serial number.
-    pub(crate) fn revoke(&self, serial: u64) -> PathBuf {
+    pub fn revoke(&self, serial: u64) -> PathBuf {
         let list = rcgen::CertificateRevocationListParams {
             this_update: rcgen::date_time_ymd(2029, 1, 1),
             next_update: rcgen::date_time_ymd(2031, 1, 1),
@@ -87,10 +89,30 @@ impl Authority {
     }
 
     /// Signs a server certificate for loopback addresses.
-    pub(crate) fn server(&self) -> ServerTlsOptions {
+    pub fn server(&self) -> ServerTlsOptions {
         let hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let (cert_file, key_file) =
             self.sign("server", &Ask { cn: "server", hosts, ..Ask::default() });
         ServerTlsOptions { cert_file, key_file, ..ServerTlsOptions::default() }
     }
+}
+
+/// A platform whose clock shows January 1, 2030.
+pub fn platform() -> Platform {
+    Platform {
+        wall: Arc::new(|| Duration::from_secs(1_893_456_000)),
+        bundles: Arc::default(),
+        cryptography: Arc::new(mainstay_runtime::crypto_provider()),
+    }
+}
+
+/// Returns the path of a client certificate with X.509 version 1, of its key or of its CA. OpenSSL
+/// 3.0 made these files.
+pub fn version_1(file: &str) -> PathBuf {
+    fixture(file)
+}
+
+/// Returns the path of a file that OpenSSL 3.0 made.
+pub(crate) fn fixture(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/fixtures").join(file)
 }

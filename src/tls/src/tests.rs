@@ -13,30 +13,9 @@ use super::chain::{self, NoChain, Usage};
 use super::generate::Generated;
 use super::*;
 
-pub(crate) mod authority;
 mod rotation;
 
-use authority::{Ask, Authority};
-
-/// A platform whose clock shows January 1, 2030.
-pub(crate) fn platform() -> Platform {
-    Platform {
-        wall: Arc::new(|| Duration::from_secs(1_893_456_000)),
-        bundles: Arc::default(),
-        cryptography: Arc::new(mainstay_runtime::crypto_provider()),
-    }
-}
-
-/// Returns the path of a client certificate with X.509 version 1, of its key or of its CA. OpenSSL
-/// 3.0 made these files.
-pub(crate) fn version_1(file: &str) -> PathBuf {
-    fixture(file)
-}
-
-/// Returns the path of a file that OpenSSL 3.0 made.
-fn fixture(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tls/fixtures").join(file)
-}
+use crate::testing::{Ask, Authority, fixture, platform, version_1};
 
 fn der(path: &Path) -> CertificateDer<'static> {
     mainstay_pem::chain(&std::fs::read(path).expect("read")).expect("PEM").remove(0)

@@ -1,10 +1,10 @@
 //! `mainstay.admin.Certificates`: the client certificates that no member accepts.
 
 use mainstay_command::RevocationChange;
-use mainstay_net::tls::{PeerIdentity, is_certificate_id};
 use mainstay_proto::admin::certificates_server::Certificates;
 use mainstay_proto::admin::{RevocationStatusRequest, RevocationStatusResponse, Revocations};
 use mainstay_store::cluster::revocations;
+use mainstay_tls::{PeerIdentity, is_certificate_id};
 use tonic::{Request, Response, Status};
 
 use super::{Api, ServedBy, fail};

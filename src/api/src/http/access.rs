@@ -7,8 +7,8 @@ use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::health_monitor::REPEAT_INTERVAL;
-use mainstay_net::tls::PeerIdentity;
 use mainstay_runtime::LogLimit;
+use mainstay_tls::PeerIdentity;
 
 const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 

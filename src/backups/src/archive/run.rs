@@ -136,7 +136,7 @@ fn log_to_stderr() -> tracing_appender::non_blocking::WorkerGuard {
         tracing_subscriber::fmt::layer().with_writer(lines).with_ansi(false).with_target(false);
     let targets = Targets::new()
         .with_target("mainstay_archive", Level::INFO)
-        .with_target("mainstay_net::tls", Level::INFO);
+        .with_target("mainstay_tls", Level::INFO);
     tracing_subscriber::registry().with(log).with(targets).init();
     guard
 }

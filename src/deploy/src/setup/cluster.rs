@@ -109,7 +109,7 @@ impl Cluster {
         let mut revoked = Vec::new();
         for (file, serials) in self.issued.iter().filter(|(file, _)| !file.contains('/')) {
             for serial in serials.intersection(&self.revoked) {
-                let id = mainstay_net::tls::certificate_id(&issuer, &format!("{serial:x}"));
+                let id = mainstay_tls::certificate_id(&issuer, &format!("{serial:x}"));
                 let name = file.trim_end_matches(".crt").to_owned();
                 revoked.push(Certificate { id, name });
             }

@@ -8,7 +8,6 @@ use mainstay_client::{Client, Credentials};
 use mainstay_command::RevocationChange;
 use mainstay_ctl::auth::{self, ROOT};
 use mainstay_ctl::certificate;
-use mainstay_net::tls::certificate_id;
 use mainstay_proto::admin::UpgradeStatusRequest;
 use mainstay_proto::authpb::Permission;
 use mainstay_proto::authpb::permission::Type;
@@ -21,6 +20,7 @@ use mainstay_shell::failure::{Failure, Outcome, failed};
 use mainstay_shell::globals::{self, Globals, Merged};
 use mainstay_shell::words::prefix_range;
 use mainstay_shell::{Security, Shell, print};
+use mainstay_tls::certificate_id;
 use mainstay_types::text::quoted;
 use tonic::Code;
 

@@ -17,7 +17,6 @@ use mainstay_client::recover::Survey;
 use mainstay_ctl::cluster::alarms;
 use mainstay_ctl::switch::status_beside;
 use mainstay_metrics::stats::{Scrape, Stats, Verdict, WINDOW};
-use mainstay_net::tls::Validity;
 use mainstay_proto::admin::{ClientMemory, HeaviestClientsRequest};
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_runtime::timeout;
@@ -26,6 +25,7 @@ use mainstay_shell::globals::Globals;
 use mainstay_shell::pasted::access_flags;
 use mainstay_shell::silence::Silence;
 use mainstay_shell::{NAME, Shell};
+use mainstay_tls::Validity;
 use mainstay_types::NodeId;
 
 use super::backups::Backups;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mainstay_metrics::stats::units;
-use mainstay_net::tls::Validity;
 use mainstay_runtime::timestamp;
+use mainstay_tls::Validity;
 
 use super::Severity::{self, Error, Warning};
 use super::{Check, Facts, Finding, Gap, revocations, runbook};

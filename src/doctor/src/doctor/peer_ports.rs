@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use mainstay_client::recover::{Members, Survey};
 use mainstay_identity::Report;
-use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_runtime::timeout;
 use mainstay_shell::Shell;
+use mainstay_tls::{ClientTls, ClientTlsOptions, Platform};
 
 use super::Severity::{Note, Warning};
 use super::{Check, Facts, runbook};

@@ -12,6 +12,7 @@ use axum::BoxError;
 use bytes::{Bytes, BytesMut};
 use mainstay_metrics::Protocol;
 use mainstay_runtime::{Elapsed, Runtime, Stream, latest, timeout};
+use mainstay_tls::{HandshakeError, Masking, Revocable, ServerTls};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 
@@ -23,7 +24,6 @@ use crate::caller::{ConnectionInfo, ConnectionMemory};
 use crate::http2::cork::{cork_reading, read_from};
 use crate::http2::stream_executor::Streams;
 use crate::options::{Options, Protocols, Security};
-use crate::tls::{HandshakeError, Masking, Revocable, ServerTls};
 
 /// The size of the buffer for the first bytes of a connection.
 const SNIFF_BUFFER: usize = 1024;

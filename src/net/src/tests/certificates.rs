@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_runtime::{Address, Runtime, Stream};
+use mainstay_tls::Generated;
+use mainstay_tls::testing::{Ask, Authority, platform, version_1};
+use mainstay_tls::{Allowed, ClientTlsOptions, ServerTls, ServerTlsOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
 
 use super::{GET_HELLO, channel, raw, run, secure, secure_channel, who};
-use crate::tls::generate::Generated;
-use crate::tls::tests::authority::{Ask, Authority};
-use crate::tls::tests::{platform, version_1};
-use crate::tls::{Allowed, ClientTlsOptions, ServerTls, ServerTlsOptions};
 use crate::*;
 
 #[test]

@@ -17,6 +17,8 @@ use mainstay_metrics::{CODES, Calls, Counter, Protocol, Rejections, Streams};
 use mainstay_proto::Codec;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_runtime::{Address, BoxFuture, Executor, Runtime, Stream, timeout};
+use mainstay_tls::testing::{Authority, platform};
+use mainstay_tls::{ClientTls, ClientTlsOptions, PeerIdentity, ServerTls, ServerTlsOptions};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tonic::codec::CompressionEncoding;
@@ -27,9 +29,6 @@ use self::certificates::handshake;
 use super::grpc::fast_path::FastPath;
 use super::grpc::{Grpc, Split};
 use super::http2::frames::{DATA, END_HEADERS, END_STREAM, HEAD_LEN, HEADERS, Head, PREFACE};
-use super::tls::tests::authority::Authority;
-use super::tls::tests::platform;
-use super::tls::{ClientTls, ClientTlsOptions, PeerIdentity, ServerTls, ServerTlsOptions};
 use super::*;
 
 mod certificates;

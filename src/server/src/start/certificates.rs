@@ -13,12 +13,9 @@ use mainstay_config::{Config, TlsSettings, TlsVersion, Url};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_net::Security;
-use mainstay_net::tls::{
-    self, Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls,
-    ServerTlsOptions,
-};
 use mainstay_runtime::{Executor, Runtime, latest};
 use mainstay_store::cluster::Membership;
+use mainstay_tls::{Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls, ServerTlsOptions, self as tls};
 
 use super::StartError;
 

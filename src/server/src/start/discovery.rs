@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use mainstay_client::{Client, Credentials, Error, Options, WatchSpec};
 use mainstay_config::{Discovery, Url, parse_initial_cluster};
-use mainstay_net::tls::ClientTlsOptions;
 use mainstay_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use mainstay_runtime::Runtime;
+use mainstay_tls::ClientTlsOptions;
 use mainstay_types::NodeId;
 use tracing::{info, warn};
 

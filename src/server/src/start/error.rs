@@ -6,9 +6,9 @@ use mainstay_datadir::BootError;
 use mainstay_datadir::import::ImportError;
 use mainstay_datadir::salvage::Loss;
 use mainstay_member::common::StopReason;
-use mainstay_net::tls::TlsError;
 use mainstay_raft as raft;
 use mainstay_store::cluster::Version;
+use mainstay_tls::TlsError;
 
 /// The reasons why a member could not start.
 #[derive(Debug, thiserror::Error)]

@@ -12,12 +12,12 @@ use mainstay_config::Config;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_metrics::Metrics;
-use mainstay_net::tls::{Platform, ServerTls, Validity};
 use mainstay_runtime::{Executor, LogLimit, Runtime, timestamp};
+use mainstay_tls::{Platform, ServerTls, Validity};
 use tracing::warn;
 
-use super::shared_settings::HashedLists;
-use super::{Certificates, shared_settings};
+use super::Certificates;
+use super::shared_settings::{HashedLists, self};
 
 /// The time between two reads of the files.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mainstay_config::{AuditSettings, AutoCompaction, Config};
 use mainstay_member::common::TokenKind;
 use mainstay_member::common::agreement::{Agreement, FINGERPRINT, QUOTA};
-use mainstay_net::tls::{Serials, ServerTls, fingerprint};
+use mainstay_tls::{Serials, ServerTls, fingerprint};
 
 use super::Certificates;
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use mainstay_config::{TlsSettings, Url};
 use mainstay_net::Security;
-use mainstay_net::tls::ServerTlsOptions;
 use mainstay_runtime::tokio::{Settings, Tokio};
+use mainstay_tls::ServerTlsOptions;
 
 use self::authority::Authority;
-use super::client_ports::{ClientPort, client_ports};
 use super::*;
+use super::client_ports::{ClientPort, client_ports};
 
 #[allow(dead_code, reason = "other tests use the rest")]
 #[path = "../../../net/src/tls/tests/authority.rs"]

@@ -5,9 +5,9 @@ use std::time::Duration;
 use mainstay_config::cli::read_duration;
 use mainstay_config::{AuthToken, Config};
 use mainstay_member::common::TokenKind;
-use mainstay_net::tls::Platform;
 use mainstay_runtime::Runtime;
 use mainstay_store::auth::jwt::Jwt;
+use mainstay_tls::Platform;
 use tracing::{error, warn};
 
 use super::StartError;

@@ -228,7 +228,7 @@ fn the_name_in_a_certificate_is_the_user() {
         let [root, alice] = pairs.map(|pair| {
             let options = mainstay_client::Options {
                 endpoints: vec![format!("https://{}", server.client_addresses()[0])],
-                tls: mainstay_net::tls::ClientTlsOptions {
+                tls: mainstay_tls::ClientTlsOptions {
                     trusted_ca_file: Some(authority.ca_file()),
                     cert_and_key_files: Some(pair),
                     ..Default::default()

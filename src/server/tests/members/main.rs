@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use mainstay_client::{Client, Options};
 use mainstay_config::{Config, parse};
-use mainstay_datadir::{self as datadir, DataDirPaths};
+use mainstay_datadir::{DataDirPaths, self as datadir};
 use mainstay_member::frontend::LocalMember;
-use mainstay_net::tls::ServerTlsOptions;
 use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
@@ -21,6 +20,7 @@ use mainstay_runtime::files::Files;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_server::{Server, StartError, start};
+use mainstay_tls::ServerTlsOptions;
 use tonic::Code;
 
 mod access;

@@ -2,7 +2,7 @@
 
 use authority::{Ask, Authority};
 use mainstay_client::WatchSpec;
-use mainstay_net::tls::{ClientTlsOptions, Protocol, Version};
+use mainstay_tls::{ClientTlsOptions, Protocol, Version};
 
 use super::*;
 

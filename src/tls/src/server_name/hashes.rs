@@ -11,7 +11,7 @@ use rustls::{SupportedCipherSuite, Tls12CipherSuite, Tls13CipherSuite};
 use super::unmasked;
 
 /// Returns a copy of `usual` whose cipher suites unmask the server name.
-pub(in crate::tls) fn provider(usual: &CryptoProvider) -> CryptoProvider {
+pub(crate) fn provider(usual: &CryptoProvider) -> CryptoProvider {
     let twin = |usual: &SupportedCipherSuite| {
         SUITES.iter().copied().find(|twin| twin.suite() == usual.suite())
     };

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use mainstay_budget::Claim;
 use mainstay_command::{Command, KeyRange, Op, Rejection, Txn};
-use mainstay_net::tls::PeerIdentity;
 use mainstay_runtime::timeout;
 use mainstay_store::auth::{Auth, Principal, ROOT, Requester};
+use mainstay_tls::PeerIdentity;
 use mainstay_types::Origin;
 
 use super::Handle;

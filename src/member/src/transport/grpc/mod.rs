@@ -41,7 +41,6 @@ use std::time::Duration;
 use mainstay_budget::Budget;
 use mainstay_config::Url;
 use mainstay_metrics::{Metrics, PeerMetrics};
-use mainstay_net::tls::ClientTls;
 use mainstay_net::{Channel, ChannelOptions, Http2};
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
@@ -51,6 +50,7 @@ use mainstay_runtime::{
 };
 use mainstay_store::cluster::level;
 use mainstay_store::codec::messages::{self, CodecError};
+use mainstay_tls::ClientTls;
 use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};

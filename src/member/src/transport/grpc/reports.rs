@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use mainstay_identity::Report;
-use mainstay_net::tls::ClientTls;
 use mainstay_proto::internal::ReportRequest;
 use mainstay_proto::internal::identity_client::IdentityClient;
 use mainstay_runtime::Runtime;
+use mainstay_tls::ClientTls;
 use tonic::{Code, Status};
 
 use super::{Silence, describe, dial, in_time, resolve};

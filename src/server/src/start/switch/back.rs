@@ -17,15 +17,16 @@ use mainstay_identity::switch::{Attempt, Promise, Stage, Status, Step, way_back}
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_net::{Serving, tls};
+use mainstay_net::Serving;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Worker, timeout};
 use mainstay_store::auth::Auth;
+use mainstay_tls as tls;
 use mainstay_types::{Index, NodeId};
 use tracing::info;
 
+use crate::start::certificates::Certificates;
 use super::board::{Findings, Host};
 use super::{Board, Launcher, PEER_TIMEOUT, POLL, follow_etcd, old_files, side_ports};
-use crate::start::certificates::Certificates;
 
 /// How often a member looks for a fence.
 const GLANCE: Duration = Duration::from_millis(250);
