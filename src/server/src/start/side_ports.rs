@@ -4,49 +4,47 @@
 //! A port is tried only once, because a later attempt could take it from a neighbour that is
 //! restarting.
 
-use std::sync::Arc;
-
 use axum::Router;
-use mainstay_config::Url;
+use mainstay_config::{Config, Url};
 use mainstay_net::{Connections, Endpoint, Options, Serving, serve};
+use mainstay_runtime::Runtime;
 use tracing::warn;
 
-use super::Board;
-use crate::start::certificates::Certificates;
-use crate::start::client_ports::{Traffic, client_ports};
-use crate::start::ports::listen;
-use crate::start::services::http_service;
+use super::certificates::Certificates;
+use super::client_ports::{Traffic, client_ports};
+use super::ports::listen;
+use super::services::http_service;
 
 /// The limit on connections to each port.
 const CONNECTIONS_MAX: usize = 64;
 
-pub(super) async fn open_for_peers(board: &Arc<Board>, tls: &Certificates) -> Vec<Serving> {
+pub async fn open_for_peers(config: &Config, runtime: &Runtime, tls: &Certificates, routes: Router) -> Vec<Serving> {
     let mut ports = Vec::new();
-    for url in &board.config.listen_peer_urls {
+    for url in &config.listen_peer_urls {
         let options = Options::new(Endpoint::Peer, tls.peer_security(url));
-        ports.extend(open_beside(board, url, options, board.routes()).await);
+        ports.extend(open_beside(config, runtime, url, options, routes.clone()).await);
     }
     ports
 }
 
-pub(super) async fn open_for_clients(board: &Arc<Board>, tls: &Certificates) -> Vec<Serving> {
+pub async fn open_for_clients(config: &Config, runtime: &Runtime, tls: &Certificates, routes: Router) -> Vec<Serving> {
     let mut ports = Vec::new();
-    for port in client_ports(&board.config, tls) {
+    for port in client_ports(config, tls) {
         if port.traffic != Traffic::Http {
-            let options = port.options(&board.config);
-            ports.extend(open_beside(board, &port.url, options, board.client_routes()).await);
+            let options = port.options(config);
+            ports.extend(open_beside(config, runtime, &port.url, options, routes.clone()).await);
         }
     }
     ports
 }
 
 async fn open_beside(
-    board: &Board,
+    config: &Config,
+    runtime: &Runtime,
     url: &Url,
     mut options: Options,
     routes: Router,
 ) -> Option<Serving> {
-    let Board { config, runtime, .. } = board;
     let beside = url.beside(config.switch_port_offset)?;
     let usual = [
         &config.listen_peer_urls,
