@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use mainstay_runtime::{Address, Executor, Runtime};
-use mainstay_server::Launcher;
+use mainstay_switch::Launcher;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 

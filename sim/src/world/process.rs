@@ -236,8 +236,14 @@ async fn serve(
     in_process: InProcess,
     workload_rng: Rng,
 ) -> End {
-    let launcher = etcd.map(|child| Arc::new(SimLauncher { runtime: runtime.clone(), child }) as _);
-    let starting = mainstay_server::start_with(config, runtime, launcher, audit);
+    let starting = async move {
+        let Some(child) = etcd else {
+            let checked = mainstay_server::Checked::new(config, &runtime)?;
+            return mainstay_server::start_with(checked, runtime, audit, None).await;
+        };
+        let launcher = Arc::new(SimLauncher { runtime: runtime.clone(), child });
+        mainstay_switch::start(config, runtime, launcher, audit).await
+    };
     let mut stopped = std::pin::pin!(async {
         // Only an explicit send is a stop request. A dropped sender is not.
         if stopped.await.is_err() {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use mainstay_config::{Config, texts};
 use mainstay_runtime::{Address, Runtime};
-use mainstay_server::Launcher;
+use mainstay_switch::Launcher;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 

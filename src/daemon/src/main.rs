@@ -31,7 +31,7 @@ use mainstay_member::common::StopReason;
 use mainstay_member::common::audit::Audit;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
-use mainstay_server::{StartError, start_with};
+use mainstay_server::StartError;
 
 #[global_allocator]
 static ALLOCATOR: memory::Allocator = memory::Allocator;
@@ -316,7 +316,7 @@ async fn run(
         config.wal_dir.as_deref(),
     ));
     let banner = banner(&config);
-    let starting = start_with(config, runtime.clone(), Some(etcd.clone()), audit);
+    let starting = mainstay_switch::start(config, runtime.clone(), etcd.clone(), audit);
     let mut server = tokio::select! {
         biased;
         name = &mut signal => {

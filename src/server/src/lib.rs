@@ -37,4 +37,4 @@
 
 mod start;
 
-pub use start::{Launcher, Server, StartError, check_config, start, start_with};
+pub use start::{Certificates, Checked, Companion, Pages, Server, StartError, check_config, files_that_etcd_reads_differently, import_options, place, read_etcd, run_staged, side_ports, start, start_with, token_kind};

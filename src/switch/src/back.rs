@@ -19,14 +19,14 @@ use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_net::Serving;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Worker, timeout};
+use mainstay_server::{Certificates, side_ports};
 use mainstay_store::auth::Auth;
 use mainstay_tls as tls;
 use mainstay_types::{Index, NodeId};
 use tracing::info;
 
-use crate::start::certificates::Certificates;
 use super::board::{Findings, Host};
-use super::{Board, Launcher, PEER_TIMEOUT, POLL, follow_etcd, old_files, side_ports};
+use super::{Board, Launcher, PEER_TIMEOUT, POLL, follow_etcd, old_files};
 
 /// How often a member looks for a fence.
 const GLANCE: Duration = Duration::from_millis(250);
@@ -38,7 +38,7 @@ const STALL: Duration = Duration::from_secs(15);
 const BYTES_PER_MILLI: u64 = 70_000;
 
 /// Publishes the member's status, and starts its tasks.
-pub(in crate::start) fn start(
+pub(crate) fn start(
     local: &LocalMember,
     board: &Arc<Board>,
     tls: &Certificates,
@@ -111,7 +111,9 @@ impl Host for Running {
         Box::pin(async {
             let mut ports = self.side_ports.lock().await;
             if ports.is_empty() {
-                *ports = side_ports::open_for_peers(board, &self.tls).await;
+                let Board { config, runtime, .. } = &**board;
+                *ports =
+                    side_ports::open_for_peers(config, runtime, &self.tls, board.routes()).await;
             }
         })
     }

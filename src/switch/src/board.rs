@@ -11,19 +11,20 @@ use mainstay_api::http::origins::Origins;
 use mainstay_config::{Config, Url};
 use mainstay_datadir::{BootError, DataDirPaths, exchange};
 use mainstay_identity::Seat;
-use mainstay_identity::switch::{Attempt, Ballot, CHECK_PATH, Facts, Objection, Poll, STATUS_PATH, Status, Trial};
+use mainstay_identity::switch::{
+    Attempt, Ballot, CHECK_PATH, Facts, Objection, Poll, STATUS_PATH, Status, Trial,
+};
 use mainstay_member::transport::grpc::target;
 use mainstay_net::fetch;
 use mainstay_runtime::{Address, BoxFuture, Executor, Instant, LogLimit, Runtime, timeout};
+use mainstay_server::{Pages, check_config, files_that_etcd_reads_differently};
 use mainstay_store::auth::Auth;
 use mainstay_tls::ClientTls;
 use mainstay_types::Index;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tracing::warn;
 
-use crate::start::certificates::files_that_etcd_reads_differently;
-use crate::start::check_config;
-use super::orders::{Orders, self};
+use super::orders::{self, Orders};
 use super::{PATIENCE, PEER_TIMEOUT, REPEAT, locked};
 
 /// What the board needs to know about the program that serves: etcd or Mainstay.
@@ -57,7 +58,7 @@ struct LastCheck {
     is_reused_until: Instant,
 }
 
-pub(in crate::start) struct Board {
+pub(crate) struct Board {
     pub(super) config: Config,
     pub(super) runtime: Runtime,
     pub(super) paths: DataDirPaths,
@@ -71,7 +72,7 @@ pub(in crate::start) struct Board {
 }
 
 impl Board {
-    pub(in crate::start) fn new(
+    pub(crate) fn new(
         config: &Config,
         runtime: &Runtime,
         dial: Option<Arc<ClientTls>>,
@@ -93,8 +94,10 @@ impl Board {
         locked(&self.status)
     }
 
-    pub(in crate::start) fn is_on_trial(&self) -> bool {
-        self.status().trial != Trial::NotBegun
+    /// Returns what a running member serves for the switch.
+    pub(super) fn pages(self: &Arc<Self>) -> Pages {
+        let is_on_trial = self.status().trial != Trial::NotBegun;
+        Pages { for_peers: self.routes(), for_clients: self.client_routes(), is_on_trial }
     }
 
     /// Changes the ballot on the disk, and only then in the status, because peers rely on it.
@@ -130,7 +133,7 @@ impl Board {
     }
 
     /// Returns the pages for peers.
-    pub(in crate::start) fn routes(self: &Arc<Self>) -> Router {
+    pub(crate) fn routes(self: &Arc<Self>) -> Router {
         let json = |status: &Status| serde_json::to_string(status).expect("it is a plain record");
         let board = self.clone();
         let status = move || async move { json(&board.status()) };
@@ -140,7 +143,7 @@ impl Board {
     }
 
     /// Returns the pages for the command.
-    pub(in crate::start) fn client_routes(self: &Arc<Self>) -> Router {
+    pub(crate) fn client_routes(self: &Arc<Self>) -> Router {
         Origins::of(&self.config).restrict(self.routes().merge(orders::routes(self)))
     }
 

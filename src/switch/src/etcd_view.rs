@@ -8,15 +8,13 @@ use mainstay_datadir::live_etcd::{self, Inspection};
 use mainstay_identity::Seat;
 use mainstay_member::common::StopReason;
 use mainstay_runtime::{BoxFuture, Disk, Instant, Worker};
+use mainstay_server::{StartError, import_options, place};
 use mainstay_store::auth::Auth;
 use mainstay_store::machine::backup::Outline;
 use mainstay_types::Index;
 
 use super::board::{Board, Findings, Host};
 use super::{Launcher, fitting_minor, locked};
-use crate::start::StartError;
-use crate::start::import::options;
-use crate::start::recovery::place;
 
 /// How soon the log is read again if it has shown an obstacle.
 const RETRY: Duration = Duration::from_secs(10);
@@ -129,7 +127,7 @@ impl Viewer {
         }
 
         let outline = outline.clone();
-        let options = options(&board.config, &board.runtime);
+        let options = import_options(&board.config, &board.runtime);
         let read =
             self.on_worker(move |disk, paths| live_etcd::inspect(disk, paths, &outline, &options));
         let read = read.await?;
@@ -177,7 +175,7 @@ impl Host for Viewer {
                 obstacles.push(format!("the program of its etcd is gone or replaced. {advice}"));
             }
 
-            let options = options(&board.config, &board.runtime);
+            let options = import_options(&board.config, &board.runtime);
             let data = self.on_worker(move |disk, paths| {
                 outline.iter().try_for_each(Outline::check_stoppable)?;
                 live_etcd::check_memory(disk, paths, &options)

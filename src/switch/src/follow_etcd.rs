@@ -14,12 +14,12 @@ use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::maintenance::identity::report;
 use mainstay_runtime::LogLimit;
+use mainstay_server::read_etcd;
 use mainstay_types::Index;
 use tracing::warn;
 
 use super::board::Survey;
 use super::{Board, Launcher, PATIENCE, PEER_TIMEOUT, REPEAT, replace_advice};
-use crate::start::survey::read_etcd;
 
 pub(super) async fn run(mut member: Periodic, board: Arc<Board>, launcher: Arc<dyn Launcher>) {
     let runtime = &board.runtime;

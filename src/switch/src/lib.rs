@@ -10,31 +10,35 @@
 //! In each phase, the [`Board`] shows the member's status to the others and fetches theirs, and
 //! [`orders`] takes the command's requests.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod alarm;
-pub(super) mod back;
+mod back;
 mod board;
 mod conversion;
 mod etcd_view;
 mod follow_etcd;
 mod old_files;
 mod orders;
-pub(super) mod parent;
+mod parent;
 mod pending;
 mod required_auth;
-mod side_ports;
 mod trial;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mainstay_config::Config;
+use mainstay_datadir::{DataDirPaths, exchange};
 use mainstay_member::common::StopReason;
-use mainstay_runtime::Address;
+use mainstay_member::common::audit::Audit;
+use mainstay_runtime::{Address, BoxFuture, Disk, Runtime};
+use mainstay_server::{Checked, Companion, Server, StartError, start_with};
 
-pub(super) use self::board::Board;
-use super::StartError;
+use self::board::Board;
 
 /// The pause between two decisions while an attempt is open.
 const POLL: Duration = Duration::from_millis(25);
@@ -73,6 +77,65 @@ pub trait Launcher: Send + Sync {
 
     /// Kills the child, if there is one, and waits until it has released its files and ports.
     fn kill(&self);
+}
+
+/// Starts a member that can take part in `mainstayctl switch`. On etcd's directory, this runs etcd
+/// instead. After a switch, it fails with [`StopReason::Repair`], and the caller must start it again
+/// in a new process.
+pub fn start(
+    config: Config,
+    runtime: Runtime,
+    launcher: Arc<dyn Launcher>,
+    audit: Audit,
+) -> BoxFuture<'static, Result<Server, StartError>> {
+    let disk = runtime.disk();
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+    Box::pin(async move {
+        let was_etcds = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
+        match run_etcd_or_start(config, runtime, launcher, audit).await {
+            Err(error) if was_etcds => Err(say_who_can_start(error, &*disk, &paths)),
+            result => result,
+        }
+    })
+}
+
+async fn run_etcd_or_start(
+    config: Config,
+    runtime: Runtime,
+    launcher: Arc<dyn Launcher>,
+    audit: Audit,
+) -> Result<Server, StartError> {
+    let checked = Checked::new(config, &runtime)?;
+    parent::run(checked.config(), &runtime, &launcher).await?;
+
+    let own_runtime = runtime.clone();
+    let way_back: Companion = Box::new(move |config, local, tls| {
+        let board = Board::new(config, &own_runtime, tls.dial.clone());
+        back::start(local, &board, tls, launcher);
+        board.pages()
+    });
+    start_with(checked, runtime, audit, Some(way_back)).await
+}
+
+/// Adds to an error on a directory of etcd whether etcd can still use that directory.
+fn say_who_can_start(error: StartError, disk: &dyn Disk, paths: &DataDirPaths) -> StartError {
+    let is_regular_end = matches!(
+        error,
+        StartError::Stopped(StopReason::Repair(_))
+            | StartError::Removed(_)
+            | StartError::EtcdExited
+    );
+    if is_regular_end {
+        return error;
+    }
+    let is_still_etcds = exchange::belongs_to_etcd(disk, paths).unwrap_or(false);
+    let is_locked = exchange::barrier(disk, paths).is_ok_and(|it| it.is_some());
+    let advice = if is_still_etcds && !is_locked {
+        "The files of etcd are unchanged, so etcd can start again"
+    } else {
+        "etcd is locked out, and Mainstay has all data. Start Mainstay again"
+    };
+    StartError::OnEtcdData(Box::new(error), advice)
 }
 
 /// Returns the installed etcd for a directory of etcd 3.`wanted`. If the directory does not tell

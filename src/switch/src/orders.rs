@@ -16,12 +16,12 @@ use mainstay_identity::switch::{Attempt, Login, ORDER_PATH, Reply, Request, Wish
 use mainstay_member::common::{Authentication, Credentials};
 use mainstay_net::ConnectionInfo;
 use mainstay_runtime::Instant;
+use mainstay_server::token_kind;
 use mainstay_types::Origin;
 use tracing::{info, warn};
 
 use super::board::{Board, Host};
 use super::locked;
-use crate::start::tokens::token_kind;
 
 /// How long after its last request the command counts as waiting, and its order is valid.
 const VALIDITY: Duration = Duration::from_secs(20);

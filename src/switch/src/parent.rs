@@ -20,6 +20,7 @@ use mainstay_identity::switch::{
 };
 use mainstay_net::Serving;
 use mainstay_runtime::{Disk, LogLimit, Runtime};
+use mainstay_server::{Certificates, StartError, import_options, read_etcd, side_ports};
 use mainstay_store::cluster::Version;
 use mainstay_store::machine::backup::Outline;
 use mainstay_types::Index;
@@ -31,12 +32,8 @@ use super::etcd_view::{View, Viewer};
 use super::pending::{self, Pending};
 use super::{
     Board, Launcher, POLL, REPEAT, alarm, conversion, fitting_minor, locked, replace_advice,
-    required_auth, restart, side_ports,
+    required_auth, restart,
 };
-use crate::start::StartError;
-use crate::start::certificates::Certificates;
-use crate::start::import::options;
-use crate::start::survey::read_etcd;
 
 /// How often the parent looks at etcd's database. etcd commits at the same rate.
 const GLANCE: Duration = Duration::from_millis(100);
@@ -49,7 +46,7 @@ const IDLE: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// [`StartError::EtcdExited`] if the child has exited, and a request to restart after a verdict.
-pub(in crate::start) async fn run(
+pub(crate) async fn run(
     config: &Config,
     runtime: &Runtime,
     launcher: &Arc<dyn Launcher>,
@@ -129,8 +126,9 @@ async fn open_side_ports(
             return Vec::new();
         }
     };
-    let mut ports = side_ports::open_for_peers(board, tls).await;
-    ports.extend(side_ports::open_for_clients(board, tls).await);
+    let Board { config, runtime, .. } = &**board;
+    let mut ports = side_ports::open_for_peers(config, runtime, tls, board.routes()).await;
+    ports.extend(side_ports::open_for_clients(config, runtime, tls, board.client_routes()).await);
     ports
 }
 
@@ -316,7 +314,7 @@ impl Parent<'_> {
             return Err(StartError::Bootstrap(format!("etcd cannot be started: {error}")));
         }
 
-        let options = options(config, runtime);
+        let options = import_options(config, runtime);
         let run = runtime.random_u64();
         *locked(&self.preparation) = Some(Preparation::new(&*runtime.disk(), paths, options, run));
         self.board.status().preparing = "starting etcd".to_owned();
@@ -447,7 +445,7 @@ impl Parent<'_> {
         info!(attempt = attempt.0, "stopping etcd for the switch");
         let places = self.board.status().places.clone();
         let switch = import::Switch { attempt, places, run: self.kill_etcd().await? };
-        let options = options(&self.board.config, &self.board.runtime);
+        let options = import_options(&self.board.config, &self.board.runtime);
         let runtime = self.board.runtime.clone();
         let staged = self.viewer.on_worker(move |disk, paths| {
             let mut import = Import::open(disk, paths, options, Some(&switch))?;

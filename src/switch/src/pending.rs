@@ -15,14 +15,13 @@ use mainstay_identity::Seat;
 use mainstay_identity::switch::{Facts, Promise, Stage, Status, Step, Trial, once_promised};
 use mainstay_member::common::StopReason;
 use mainstay_runtime::{BoxFuture, LogLimit};
+use mainstay_server::{StartError, import_options};
 use mainstay_types::Revision;
 use tracing::{info, warn};
 
 use super::board::{Survey, dialled};
 use super::etcd_view::View;
 use super::{Board, Launcher, PATIENCE, POLL, REPEAT, locked, restart, trial};
-use crate::start::StartError;
-use crate::start::import::options;
 
 /// How long a member still shows its status after the verdict, for peers that do not know it yet.
 const LINGER: Duration = Duration::from_millis(75);
@@ -260,7 +259,7 @@ pub(super) fn forget_earlier_switches(board: &Board, survey: &mut Survey) {
 /// Retires the files of the stopped etcd, for an empty store that the others will fill.
 pub(super) async fn follow(board: &Board, promise: Promise) -> Result<(), StartError> {
     warn!("the cluster has switched without this member, which now gets a copy of its state");
-    let options = options(&board.config, &board.runtime);
+    let options = import_options(&board.config, &board.runtime);
     let runtime = board.runtime.clone();
     let paths = board.paths.clone();
     let worker = runtime.worker("switch");

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mainstay_datadir::live_etcd;
 use mainstay_identity::switch::Stage;
+use mainstay_server::StartError;
 
 use super::Board;
 use super::etcd_view::{View, Viewer};
-use crate::start::StartError;
 
 const PAUSE: Duration = Duration::from_millis(500);
 

@@ -7,29 +7,21 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use mainstay_datadir::exchange;
 use mainstay_datadir::report::seats;
 use mainstay_identity::Seat;
 use mainstay_identity::switch::Trial;
-use mainstay_member::common::Repairs;
-use mainstay_member::common::audit::Audit;
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::fetch;
 use mainstay_runtime::{Address, timeout};
+use mainstay_server::{StartError, read_etcd, run_staged};
 use mainstay_types::NodeId;
 use tracing::info;
 
 use super::board::dialled;
 use super::pending::Pending;
-use super::{Board, PEER_TIMEOUT, POLL};
-use crate::start::assemble::assemble;
-use crate::start::boot::boot;
-use crate::start::ports::{Listeners, Services};
-use crate::start::recovery::{Opened, Recovery, place};
-use crate::start::survey::read_etcd;
-use crate::start::{Prepared, StartError, remedy, tasks, unless_stopped};
+use super::{PEER_TIMEOUT, POLL};
 
 /// What a program on trial says about its state.
 struct Found {
@@ -76,60 +68,23 @@ pub(super) async fn of_mainstay(pending: &Pending<'_>) -> Result<Infallible, Str
     Err(format!("Mainstay has failed on trial: {error}"))
 }
 
-/// Stops a member when its trial ends.
-struct Candidate(LocalMember);
-
-impl Drop for Candidate {
-    fn drop(&mut self) {
-        self.0.driver().restart("the trial has ended");
-    }
-}
-
-/// Takes the steps of a real start, up to the peer ports. It starts no task that repairs, compacts
-/// or makes backups.
 async fn run_mainstay(pending: &Pending<'_>) -> Result<Infallible, StartError> {
     let board = pending.board;
-    let Board { runtime, config: real, .. } = &**board;
-    let Prepared { tls, tokens, .. } = Prepared::load(real, runtime)?;
-    let listeners = Listeners::bind(real, runtime, &tls).await?.only_for_peers();
+    run_staged(&board.config, &board.runtime, board.pages(), |local| examine(pending, local)).await
+}
 
-    let paths = exchange::staged_paths(&board.paths);
-    let mut config = real.clone();
-    config.data_dir = exchange::staging(&board.paths);
-    config.wal_dir = None;
-    config.force_new_cluster = false;
-    config.auto_repair = false;
-    let recover = remedy::recover_command(real);
-    let dial = tls.dial.clone();
-    let repairs =
-        Repairs::new(runtime, &paths, config.auto_repair, dial, recover, Audit::default());
-    let repairs = Arc::new(repairs);
-    let ports = listeners.into_ports(&config, runtime, &tls, &repairs);
-    let mut recovery = Recovery::new(&config, runtime, &repairs, Vec::new())?;
-    // The state says where the directory will lie.
-    recovery.place = place(real, runtime);
-    let Opened { booted, .. } = boot(recovery).await?;
-
-    let (member, driver) = assemble(&config, runtime, booted, &repairs, tokens)?;
-    let candidate = Candidate(member.local[0].clone());
-    let local = &candidate.0;
-    tasks::start_driver(runtime, driver);
-    let services = Services { config: &config, runtime, member: &member, board };
-    let _peers = services.serve_peers(ports.peers).await;
-
+async fn examine(pending: &Pending<'_>, local: LocalMember) -> Result<Infallible, StartError> {
+    let runtime = &pending.board.runtime;
     let is_learner = local.reader().members().learners().any(|id| id == local.id());
-    let examination = async {
-        while !has_quorum(local, is_learner).await {
-            runtime.sleep(POLL).await;
-        }
-        loop {
-            let reader = local.reader();
-            let found = Found { seats: seats(&reader.members()), revision: reader.revision().0 };
-            judge(pending, &found).map_err(StartError::Bootstrap)?;
-            runtime.sleep(2 * POLL).await;
-        }
-    };
-    unless_stopped(&member, examination).await
+    while !has_quorum(&local, is_learner).await {
+        runtime.sleep(POLL).await;
+    }
+    loop {
+        let reader = local.reader();
+        let found = Found { seats: seats(&reader.members()), revision: reader.revision().0 };
+        judge(pending, &found).map_err(StartError::Bootstrap)?;
+        runtime.sleep(2 * POLL).await;
+    }
 }
 
 async fn has_quorum(local: &LocalMember, is_learner: bool) -> bool {

@@ -1,6 +1,6 @@
 //! Imports etcd's data directory at the start, if no installed etcd can run it, and if that needs
 //! no agreement with peers: the member is the only one, or it has just been restored. In all other
-//! cases, only a [switch](super::switch) takes the directory over.
+//! cases, only a switch takes the directory over.
 
 use std::time::Duration;
 

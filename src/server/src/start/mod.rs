@@ -13,21 +13,22 @@
 
 use std::sync::Arc;
 
+use axum::Router;
 use mainstay_config::{Config, ETCD_VERSION, Feature, texts};
 use mainstay_datadir::salvage::has_store;
-use mainstay_datadir::{self as datadir, BootError, Booted, DataDirPaths, exchange};
+use mainstay_datadir::{self as datadir, BootError, Booted, DataDirPaths};
 use mainstay_member::common::audit::Audit;
 use mainstay_member::common::{Repairs, StopReason, TokenKind};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::settings;
 use mainstay_net::grpc::traces::Tracer;
-use mainstay_runtime::{BoxFuture, Disk, Runtime};
+use mainstay_runtime::{BoxFuture, Runtime};
 use mainstay_store::auth::ROOT;
 use tracing::{info, warn};
 
 use self::assemble::{Assembled, assemble};
 use self::boot::boot;
-use self::certificates::Certificates;
+pub use self::certificates::{Certificates, files_that_etcd_reads_differently};
 use self::corrupt_check::corrupt_check;
 pub use self::error::StartError;
 use self::ports::{Listeners, Services};
@@ -35,8 +36,11 @@ use self::publish::publish;
 use self::recovery::{Opened, Recovery};
 pub use self::running::Server;
 use self::running::{MemberName, stop_of};
-pub use self::switch::Launcher;
-use self::tokens::token_kind;
+pub use self::staged::run_staged;
+pub use self::tokens::token_kind;
+pub use self::import::options as import_options;
+pub use self::recovery::place;
+pub use self::survey::read_etcd;
 
 mod addresses;
 mod assemble;
@@ -60,11 +64,12 @@ mod remedy;
 mod running;
 mod services;
 mod shared_settings;
+pub mod side_ports;
 mod srv;
+mod staged;
 mod startup_log;
 mod steps;
 mod survey;
-mod switch;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -81,48 +86,51 @@ mod waiting;
 /// NB: The future is boxed so that the server's code is generated in this crate. An `async fn`
 /// would be compiled in the crate that uses its future.
 pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Server, StartError>> {
-    start_with(config, runtime, None, Audit::default())
-}
-
-/// Like [`start`]. With a `launcher`, the member can take part in `mainstayctl switch`. On etcd's
-/// directory, this then runs etcd. After a switch, it fails with [`StopReason::Repair`], and the
-/// caller must start it again in a new process.
-pub fn start_with(
-    config: Config,
-    runtime: Runtime,
-    launcher: Option<Arc<dyn Launcher>>,
-    audit: Audit,
-) -> BoxFuture<'static, Result<Server, StartError>> {
-    let disk = runtime.disk();
-    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
-    Box::pin(async move {
-        let was_etcds = exchange::belongs_to_etcd(&*disk, &paths).unwrap_or(false);
-        match start_member(config, runtime, launcher, audit).await {
-            Err(error) if was_etcds => Err(say_who_can_start(error, &*disk, &paths)),
-            result => result,
-        }
-    })
-}
-
-/// Adds to an error on a directory of etcd whether etcd can still use that directory.
-fn say_who_can_start(error: StartError, disk: &dyn Disk, paths: &DataDirPaths) -> StartError {
-    let is_regular_end = matches!(
-        error,
-        StartError::Stopped(StopReason::Repair(_))
-            | StartError::Removed(_)
-            | StartError::EtcdExited
-    );
-    if is_regular_end {
-        return error;
+    match Checked::new(config, &runtime) {
+        Ok(checked) => start_with(checked, runtime, Audit::default(), None),
+        Err(error) => Box::pin(async { Err(error) }),
     }
-    let is_still_etcds = exchange::belongs_to_etcd(disk, paths).unwrap_or(false);
-    let is_locked = exchange::barrier(disk, paths).is_ok_and(|it| it.is_some());
-    let advice = if is_still_etcds && !is_locked {
-        "The files of etcd are unchanged, so etcd can start again"
-    } else {
-        "etcd is locked out, and Mainstay has all data. Start Mainstay again"
-    };
-    StartError::OnEtcdData(Box::new(error), advice)
+}
+
+/// Like [`start`], with an audit log, and with further pages on the member's ports.
+pub fn start_with(
+    checked: Checked,
+    runtime: Runtime,
+    audit: Audit,
+    companion: Option<Companion>,
+) -> BoxFuture<'static, Result<Server, StartError>> {
+    Box::pin(start_member(checked.0, runtime, audit, companion))
+}
+
+/// The settings of a member whose directory has a format that this release opens. That is checked
+/// first, because a switch and `--auto-tls` write into the directory.
+pub struct Checked(Config);
+
+impl Checked {
+    /// # Errors
+    /// If the directory is of another format.
+    pub fn new(mut config: Config, runtime: &Runtime) -> Result<Self, StartError> {
+        let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+        datadir::check_format(&*runtime.disk(), &paths)?;
+        addresses::use_default_host(&mut config, runtime);
+        Ok(Self(config))
+    }
+
+    pub fn config(&self) -> &Config {
+        &self.0
+    }
+}
+
+/// Starts tasks beside a member whose driver runs, before that serves its peers.
+pub type Companion = Box<dyn FnOnce(&Config, &LocalMember, &Certificates) -> Pages + Send>;
+
+/// What a member serves besides its own API.
+#[derive(Default)]
+pub struct Pages {
+    pub for_peers: Router,
+    pub for_clients: Router,
+    /// Whether the member's state may still be discarded, so that no other member may rejoin.
+    pub is_on_trial: bool,
 }
 
 /// Checks the restrictions, certificates, keys and revocation lists of a configuration, and the
@@ -157,17 +165,10 @@ fn check_restrictions(config: &Config) -> Result<(), StartError> {
 async fn start_member(
     mut config: Config,
     runtime: Runtime,
-    launcher: Option<Arc<dyn Launcher>>,
     audit: Audit,
+    companion: Option<Companion>,
 ) -> Result<Server, StartError> {
-    // This comes first, because a switch and `--auto-tls` write into the directory.
     let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
-    datadir::check_format(&*runtime.disk(), &paths)?;
-    addresses::use_default_host(&mut config, &runtime);
-    if let Some(launcher) = &launcher {
-        switch::parent::run(&config, &runtime, launcher).await?;
-    }
-
     let Prepared { mut tls, tokens, tracer } = Prepared::load(&config, &runtime)?;
     let listeners = Listeners::bind(&config, &runtime, &tls).await?;
     let exists = datadir::exists(&*runtime.disk(), &paths);
@@ -202,12 +203,9 @@ async fn start_member(
     expiry::monitor(&config, &tls, &local);
     tasks::start_corruption_checks(&config, &runtime, &local);
     tasks::start_repair_tasks(&local, settings);
-    let board = switch::Board::new(&config, &runtime, tls.dial.clone());
-    if let Some(launcher) = launcher {
-        switch::back::start(&local, &board, &tls, launcher);
-    }
+    let pages = companion.map(|start| start(&config, &local, &tls)).unwrap_or_default();
 
-    let services = Services { config: &config, runtime: &runtime, member: &member, board: &board };
+    let services = Services { config: &config, runtime: &runtime, member: &member, pages: &pages };
     let peers = services.serve_peers(ports.peers).await;
     let metrics = services.serve_metrics(ports.metrics, &tls).await;
     log_serving(&config, &local);

@@ -25,7 +25,7 @@ use super::certificates::Certificates;
 use super::client_ports::{ClientPort, Traffic, client_ports};
 use super::early_ports::Port;
 use super::services::{client_api, client_grpc, client_http, http_service, peer_service};
-use super::switch::Board;
+use super::Pages;
 
 /// The file descriptors reserved for peer connections and files, out of reach of clients. The
 /// number is etcd's.
@@ -129,7 +129,7 @@ pub(super) struct Services<'a> {
     pub(super) config: &'a Config,
     pub(super) runtime: &'a Runtime,
     pub(super) member: &'a Assembled,
-    pub(super) board: &'a Arc<Board>,
+    pub(super) pages: &'a Pages,
 }
 
 impl Services<'_> {
@@ -139,9 +139,9 @@ impl Services<'_> {
         for (url, port) in self.config.listen_peer_urls.iter().zip(ports) {
             let (listener, mut options) = port.hand_over().await;
             self.account(&mut options);
-            let pages = self.board.routes();
+            let pages = self.pages.for_peers.clone();
             let service =
-                peer_service(&runtime, self.local(), self.member, pages, self.board.is_on_trial());
+                peer_service(&runtime, self.local(), self.member, pages, self.pages.is_on_trial);
             info!(address = url.address(), "serving peer traffic");
             servers.push(serve(&runtime, listener, options, service));
         }
@@ -214,8 +214,8 @@ impl Services<'_> {
     fn pages_for(&self, traffic: Traffic, http: &axum::Router) -> axum::Router {
         match traffic {
             Traffic::Http => http.clone(),
-            Traffic::Grpc => self.board.client_routes(),
-            Traffic::Both => http.clone().merge(self.board.client_routes()),
+            Traffic::Grpc => self.pages.for_clients.clone(),
+            Traffic::Both => http.clone().merge(self.pages.for_clients.clone()),
         }
     }
 
