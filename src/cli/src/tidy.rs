@@ -1,16 +1,37 @@
 //! Tests that check the rules about the source that neither cargo nor clippy can enforce (see
 //! `src/clippy.toml`).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The layers within a crate. A module may import only from those after it. Cargo enforces the
 /// layers between crates.
 const LAYERS: &[(&str, &str)] = &[
     ("api", "http grpc"),
-    ("cli", "manuals utl ctl"),
+    ("cli", "manuals ctl"),
+    ("deploy", "reconcile setup"),
+    ("doctor", "doctor top consistency probe supervisor"),
     ("member", "maintenance frontend driver transport common"),
-    ("net", "listener grpc channel silence http1_client options caller connections http2 tls"),
-    ("store", "datadir codec machine auth cluster lease mvcc"),
+    ("net", "listener grpc channel silence http1_client options caller connections http2"),
+    ("store", "codec machine auth cluster lease mvcc"),
+];
+
+/// The modules of a crate that import each other. Each other crate has no circle, and none may be
+/// added or grow.
+const CIRCLES: &[&str] = &[
+    "config: environment flags legacy",
+    "datadir: creation exchange format identity layout lost_revocations",
+    "datadir: force_new_cluster replay report",
+    "datadir: import live_etcd",
+    "history: backups source state undo",
+    "kubernetes: edit restore volumes",
+    "raft: input message ready",
+    "runtime: process tokio",
+    "storage: lmdb neighbours overlay spilled",
+    "switch: board orders",
+    "switch: pending trial",
+    "watch: awaited catch_up hub publish",
+    "watch: bulk spec",
 ];
 
 fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
@@ -140,25 +161,69 @@ fn lmdb_does_not_know_the_packed_format() {
     }
 }
 
-#[test]
-fn imports_point_one_way() {
-    let mut violations = Vec::new();
+/// For each top-level module of a crate, the others that it imports.
+type Imports = BTreeMap<String, BTreeSet<String>>;
+
+fn imports_by_crate() -> BTreeMap<String, Imports> {
+    let mut crates = BTreeMap::<String, Imports>::new();
     for (name, text) in production_files() {
         let path: Vec<&str> = module_of(&name).split('/').collect();
-        let Some((_, layers)) = LAYERS.iter().find(|(it, _)| *it == path[0]) else { continue };
-        let Some(module) = path.get(1).filter(|it| !["bin", "tests"].contains(*it)) else {
+        let Some(module) = path.get(1).filter(|it| !["bin", "main", "tests"].contains(*it)) else {
             continue;
         };
-        assert!(layers.split(' ').any(|it| it == *module), "{name} is in no layer");
         let code: String = code(&text).into_iter().map(|(_, line)| line).collect();
         let roots = ["crate::".to_owned(), "super::".repeat(path.len() - 1)];
-        let imported: Vec<&str> = roots.iter().flat_map(|root| imports(&code, root)).collect();
-        let above = layers.split(' ').take_while(|layer| layer != module);
-        for layer in above.filter(|layer| imported.contains(layer)) {
-            violations.push(format!("{name} imports {layer}"));
+        let imported = roots.iter().flat_map(|root| imports(&code, root));
+        let modules = crates.entry(path[0].to_owned()).or_default();
+        let others = imported.filter(|it| it != module).map(str::to_owned);
+        modules.entry((*module).to_owned()).or_default().extend(others);
+    }
+    crates
+}
+
+#[test]
+fn imports_point_one_way() {
+    let crates = imports_by_crate();
+    let mut violations = Vec::new();
+    for (name, layers) in LAYERS {
+        for (module, imported) in &crates[*name] {
+            assert!(layers.split(' ').any(|it| it == module), "{name}/{module} is in no layer");
+            let above = layers.split(' ').take_while(|layer| layer != module);
+            for layer in above.filter(|layer| imported.contains(*layer)) {
+                violations.push(format!("{name}/{module} imports {layer}"));
+            }
         }
     }
     assert!(violations.is_empty(), "imports against the order:\n{}", violations.join("\n"));
+}
+
+/// Returns the modules that `start` imports, directly or through others.
+fn reached_from<'i>(modules: &'i Imports, start: &str) -> BTreeSet<&'i str> {
+    let mut reached = BTreeSet::new();
+    let mut waiting = Vec::from_iter(&modules[start]);
+    while let Some(name) = waiting.pop() {
+        let Some(imported) = modules.get(name) else { continue };
+        let is_new = reached.insert(name.as_str());
+        if is_new {
+            waiting.extend(imported);
+        }
+    }
+    reached
+}
+
+#[test]
+fn no_crate_has_a_new_circle_of_imports() {
+    let mut circles = BTreeSet::new();
+    for (name, modules) in imports_by_crate() {
+        for module in modules.keys() {
+            let mut circle = reached_from(&modules, module);
+            circle.retain(|other| reached_from(&modules, other).contains(module.as_str()));
+            if !circle.is_empty() {
+                circles.insert(format!("{name}: {}", Vec::from_iter(circle).join(" ")));
+            }
+        }
+    }
+    assert_eq!(Vec::from_iter(circles), CIRCLES);
 }
 
 #[test]

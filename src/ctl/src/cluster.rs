@@ -18,7 +18,8 @@ use mainstay_shell::words::{hex_id, lossy};
 use mainstay_shell::{Shell, print};
 use mainstay_types::text::{printable, quoted};
 
-pub(super) fn member() -> Command {
+/// Defines `member`, with etcdctl's subcommands and `further` ones.
+pub(super) fn member(further: [Command; 2]) -> Command {
     let peer_urls = || text("peer-urls", "comma separated peer URLs for the member.");
     group("member", "Membership related commands")
         .subcommand(
@@ -40,8 +41,7 @@ pub(super) fn member() -> Command {
             command("remove", "Removes a member from the cluster")
                 .arg(arguments("memberID or name")),
         )
-        .subcommand(super::replace::definition())
-        .subcommand(super::sync::definition())
+        .subcommands(further)
         .subcommand(
             command("update", "Updates a member in the cluster")
                 .arg(arguments("memberID"))

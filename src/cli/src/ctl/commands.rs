@@ -49,7 +49,7 @@ pub(crate) fn all() -> Vec<Command> {
         lease::group(),
         concurrency::lock(),
         mirror::definition(),
-        cluster::member(),
+        cluster::member([replace::definition(), sync::definition()]),
         cluster::move_leader(),
         basic::options(),
         kv::put(),
