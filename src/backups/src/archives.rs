@@ -22,7 +22,7 @@ use super::buckets;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The forms of a restore point, for help texts.
-pub(super) const RESTORE_POINT_HELP: &str =
+pub const RESTORE_POINT_HELP: &str =
     "a revision, a time such as 2026-01-31T03:00:00Z, or '10m ago'";
 
 /// Parses a restore point: a revision, an RFC 3339 time, or an age such as `10m ago`, which counts
@@ -55,7 +55,7 @@ fn parse_age(text: &str, now: Duration) -> Option<u64> {
 
 /// Parses the value of `flag` as a restore point. Returns `None` if the flag is absent. An empty
 /// value is an error, because it usually comes from an unset shell variable.
-pub(super) fn restore_point_of(
+pub fn restore_point_of(
     shell: &Shell,
     matches: &clap::ArgMatches,
     flag: &str,
@@ -67,13 +67,13 @@ pub(super) fn restore_point_of(
 }
 
 /// Returns a factory for anonymous files in `TMPDIR`, which cannot outlive the process.
-pub(super) fn scratch() -> Scratch {
+pub fn scratch() -> Scratch {
     Arc::new(|| Ok(Spool::new(tempfile::tempfile()?)))
 }
 
 /// Reads an archive's encryption keys from `--archive-key-file`. They are optional only for a local
 /// archive, or with `--allow-unencrypted`.
-pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
+pub fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
     let Some(path) = &shell.globals.archive_key_file else {
         let is_bucket = ["s3://", "gs://", "az://"].iter().any(|scheme| url.starts_with(scheme));
         return if is_bucket && !shell.globals.allows_unencrypted {
@@ -98,7 +98,7 @@ pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
 
 /// Builds the report of `archive status`: examines an archive, and compares it with the cluster if
 /// the cluster is reachable.
-pub(super) async fn examine(
+pub async fn examine(
     shell: &Shell,
     url: &str,
     depth: Depth,
@@ -124,7 +124,7 @@ pub(super) async fn living_cluster(shell: &Shell) -> Outcome<Option<Client>> {
 }
 
 /// Opens an archive that must exist. With `shows_progress`, long work reports on standard error.
-pub(super) async fn open(shell: &Shell, url: &str, shows_progress: bool) -> Outcome<Archive> {
+pub async fn open(shell: &Shell, url: &str, shows_progress: bool) -> Outcome<Archive> {
     let keys = keys(shell, url)?;
     let archive =
         Archive::open(buckets::open(&shell.runtime, url, false)?, keys).await.map_err(failed)?;
@@ -147,14 +147,14 @@ pub(super) async fn open(shell: &Shell, url: &str, shows_progress: bool) -> Outc
 
 /// Fetches a response header, to learn the cluster's id and current revision. It does so with a
 /// count-only read of `key`, so the user must be allowed to read that key.
-pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outcome<ResponseHeader> {
+pub async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outcome<ResponseHeader> {
     let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
     Ok(client.range(request, shell.limit()).await?.header.unwrap_or_default())
 }
 
 /// Fetches the archived state at `point`. If that fails, the error names the archive's unusable
 /// objects, and the restore points that are still available.
-pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
+pub async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
     archive.wait_for(&shell.runtime, point).await.map_err(failed)?;
     explain(archive, point, archive.state(point, &scratch()).await).await
 }
@@ -183,7 +183,7 @@ pub(super) async fn explain<T>(
     Err(failed(archive.explain_missing(point, &reason).await.join("\n  ")))
 }
 
-pub(super) fn warn_of_problems(archive: &Archive) {
+pub fn warn_of_problems(archive: &Archive) {
     archive.problems().iter().for_each(|problem| eprintln!("Warning: {}", printable(problem)));
 }
 

@@ -1,6 +1,6 @@
-//! The tools' work on backups and archives: `snapshot save`, the `archive` commands, and the restore
-//! that both programs share. `mainstay-archive` has an archive's format and its rules, and this crate
-//! connects it to flags, buckets and files.
+//! The tools' work on backups and archives: `snapshot save`, the `archive` commands, and the
+//! restore that both programs share. `mainstay-archive` has an archive's format and its rules, and
+//! this crate connects it to flags, buckets and files.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

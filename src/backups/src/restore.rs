@@ -32,7 +32,7 @@ use self::bump::Seen;
 use super::unfinished::{Removals, Unfinished};
 
 /// Adds the flags that describe the new member.
-pub(crate) fn with_flags(command: Command) -> Command {
+pub fn with_flags(command: Command) -> Command {
     command
         .arg(text(
             "config-file",
@@ -96,7 +96,7 @@ enum MakeError {
 pub(crate) type Overrides = BTreeMap<&'static str, String>;
 
 /// A planned restore. Its flags are validated, and its target directories were found usable.
-pub(crate) struct Restore {
+pub struct Restore {
     config: Config,
     /// `--bump-revision`, or `None` if the restore chooses.
     requested_bump: Option<u64>,
@@ -113,7 +113,7 @@ pub(crate) struct Restore {
 
 impl Restore {
     /// Validates the flags of [`with_flags`] and the target directories, without writing anything.
-    pub(crate) fn plan(
+    pub fn plan(
         runtime: &Runtime,
         matches: &ArgMatches,
         overrides: &Overrides,
@@ -165,7 +165,7 @@ impl Restore {
     /// Makes `digest`, which identifies the restored data, and the bump part of the cluster token.
     /// That changes the cluster id, so neither an old member nor one restored from other data can
     /// join.
-    pub(crate) fn tied_to(self, digest: String) -> Self {
+    pub fn tied_to(self, digest: String) -> Self {
         Self { digest: Some(digest), ..self }
     }
 
@@ -194,13 +194,13 @@ impl Restore {
     }
 
     /// Tells whether the new cluster has only this member.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub fn is_alone(&self) -> bool {
         self.config.initial_cluster.len() == 1
     }
 
     /// Makes the data directory, and reports the steps on standard error. The directory stays
     /// locked as long as `unfinished` exists.
-    pub(crate) fn run(
+    pub fn run(
         mut self,
         runtime: &Runtime,
         image: &Image,
@@ -295,7 +295,7 @@ pub(crate) fn is_given(matches: &ArgMatches, flag: &str) -> bool {
 }
 
 /// Parses `flags` with the server's own parser, ignoring the environment.
-pub(crate) fn parse(flags: impl IntoIterator<Item = String>) -> Outcome<Config> {
+pub fn parse(flags: impl IntoIterator<Item = String>) -> Outcome<Config> {
     let args = Vec::from_iter(["mainstay".to_owned()].into_iter().chain(flags));
     let parsed = config::parse(&args, &BTreeMap::new()).map_err(|exit| {
         let logged = exit.log.last().map(|line| line.render(LogFormat::Text, ""));
@@ -545,7 +545,7 @@ fn restore_and_check(
 
 /// Prints a log line on standard error, with etcdutl's columns. `fields` is a JSON object.
 #[track_caller]
-pub(crate) fn log(runtime: &Runtime, level: LogLevel, message: &str, fields: &serde_json::Value) {
+pub fn log(runtime: &Runtime, level: LogLevel, message: &str, fields: &serde_json::Value) {
     let line = LogLine::new(level, message, Vec::new());
     eprintln!(
         "{}\t{}",

@@ -18,11 +18,11 @@ const ATTEMPTS: usize = 3;
 
 /// A cleanup guard for the files that a command creates. They are removed when it is dropped or a
 /// stop signal arrives, unless [`Unfinished::keep`] was called.
-pub(crate) struct Unfinished(Arc<Mutex<Removals>>);
+pub struct Unfinished(Arc<Mutex<Removals>>);
 
 /// The steps that remove the files. They run in reverse order.
 #[derive(Default)]
-pub(crate) struct Removals {
+pub struct Removals {
     steps: Vec<Box<dyn Fn() -> bool + Send>>,
     /// Whether the files were already kept or removed. Later signals are ignored.
     is_over: bool,
@@ -31,7 +31,7 @@ pub(crate) struct Removals {
 impl Unfinished {
     /// Installs the signal handlers. Call it early, because PID 1 of a container ignores signals
     /// for which it has no handler.
-    pub(crate) fn new(runtime: &Runtime) -> Outcome<Self> {
+    pub fn new(runtime: &Runtime) -> Outcome<Self> {
         let (signal, hangup) = stop_signal()
             .and_then(|stop| Ok((stop, hangup_signal()?)))
             .map_err(|error| failed(format!("signals cannot be received: {error}")))?;
@@ -59,12 +59,12 @@ impl Unfinished {
 
     /// Blocks the signal handler's cleanup until the guard is dropped. Hold the guard while
     /// creating a file and registering its removal.
-    pub(crate) fn hold(&self) -> MutexGuard<'_, Removals> {
+    pub fn hold(&self) -> MutexGuard<'_, Removals> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Marks the command as successful, so that its files are kept.
-    pub(crate) fn keep(self) {
+    pub fn keep(self) {
         *self.hold() = Removals { steps: Vec::new(), is_over: true };
     }
 }
@@ -78,7 +78,7 @@ impl Drop for Unfinished {
 impl Removals {
     /// Registers a cleanup step. Its errors are not reported, because its files may be gone
     /// already.
-    pub(crate) fn add<E>(&mut self, remove: impl Fn() -> Result<(), E> + Send + 'static) {
+    pub fn add<E>(&mut self, remove: impl Fn() -> Result<(), E> + Send + 'static) {
         self.steps.push(Box::new(move || remove().is_ok()));
     }
 

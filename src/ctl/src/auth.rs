@@ -11,7 +11,7 @@ use mainstay_shell::printer::auth::{Done, RolePermissions, UserRoles};
 use mainstay_shell::words::lossy;
 use mainstay_shell::{Shell, print, prompt};
 
-pub(super) const ROOT: &str = "root";
+pub const ROOT: &str = "root";
 
 pub(super) fn auth() -> Command {
     group("auth", "Enable or disable authentication")
@@ -110,7 +110,7 @@ pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
 }
 
 /// Enables authentication unless it is on, and first adds the user `root` if that is missing.
-pub(super) async fn enable_with_root(shell: &Shell, client: &Client) -> Outcome {
+pub async fn enable_with_root(shell: &Shell, client: &Client) -> Outcome {
     if is_enabled(shell, client).await? {
         return Ok(());
     }
@@ -121,7 +121,7 @@ pub(super) async fn enable_with_root(shell: &Shell, client: &Client) -> Outcome 
     enable(shell, client).await
 }
 
-pub(super) async fn is_enabled(shell: &Shell, client: &Client) -> Outcome<bool> {
+pub async fn is_enabled(shell: &Shell, client: &Client) -> Outcome<bool> {
     match client.auth_status(AuthStatusRequest {}, shell.limit()).await {
         Ok(status) => Ok(status.enabled),
         // etcd 3.5 tells only root, and it rejects nobody while authentication is off.
@@ -142,7 +142,7 @@ async fn enable(shell: &Shell, client: &Client) -> Outcome {
 }
 
 /// Adds a user without a password, unless it exists.
-pub(super) async fn add_certificate_user(shell: &Shell, client: &Client, name: &str) -> Outcome {
+pub async fn add_certificate_user(shell: &Shell, client: &Client, name: &str) -> Outcome {
     let options = Some(UserAddOptions { no_password: true });
     let request = AuthUserAddRequest { name: name.to_owned(), options, ..Default::default() };
     match client.user_add(request, shell.limit()).await {
@@ -152,7 +152,7 @@ pub(super) async fn add_certificate_user(shell: &Shell, client: &Client, name: &
 }
 
 /// Adds `role` unless it exists, and grants it to `user`.
-pub(super) async fn grant_role(shell: &Shell, client: &Client, user: &str, role: &str) -> Outcome {
+pub async fn grant_role(shell: &Shell, client: &Client, user: &str, role: &str) -> Outcome {
     let added = client.role_add(AuthRoleAddRequest { name: role.to_owned() }, shell.limit()).await;
     if let Err(error) = added
         && error.rejection() != Some(Rejection::RoleExists)

@@ -103,7 +103,7 @@ async fn check_effect(shell: &Shell, client: &Client, named: &[Certificate]) -> 
 }
 
 /// Returns `true` if the cluster's program and format level can replicate revocations.
-pub(super) async fn has_set(shell: &Shell, client: &Client) -> Outcome<bool> {
+pub async fn has_set(shell: &Shell, client: &Client) -> Outcome<bool> {
     match client.upgrade_status(UpgradeStatusRequest {}, shell.limit()).await {
         Ok(status) => Ok(FormatLevel::new(status.cluster_level) >= FormatLevel::FIVE),
         Err(error) if error.code() == tonic::Code::Unimplemented => Ok(false),
@@ -112,7 +112,7 @@ pub(super) async fn has_set(shell: &Shell, client: &Client) -> Outcome<bool> {
 }
 
 /// Makes a change, and returns all revoked certificates.
-pub(super) async fn change(
+pub async fn change(
     shell: &Shell,
     client: &Client,
     change: RevocationChange,
@@ -148,7 +148,7 @@ fn find(argument: &str) -> Outcome<Vec<Certificate>> {
 }
 
 /// Describes the first of the [`holders`] in `text`.
-pub(super) fn of_pem(text: &str) -> Result<Certificate, String> {
+pub fn of_pem(text: &str) -> Result<Certificate, String> {
     Ok(holders(text.as_bytes())?.swap_remove(0))
 }
 

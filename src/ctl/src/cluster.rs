@@ -244,7 +244,7 @@ pub(super) async fn run_downgrade(shell: &Shell, matches: &ArgMatches, action: &
 }
 
 /// Lists all alarms of all members.
-pub(super) async fn alarms(
+pub async fn alarms(
     client: &Client,
     shell_limit: Option<std::time::Duration>,
 ) -> Result<AlarmResponse, mainstay_client::Error> {

@@ -23,7 +23,7 @@ use super::replace::{Liveness, liveness};
 
 /// A member that the cluster should have.
 #[derive(Debug, PartialEq)]
-pub(super) struct Wanted {
+pub struct Wanted {
     pub name: String,
     pub peer_urls: Vec<String>,
 }
@@ -43,7 +43,7 @@ pub(super) fn definition() -> Command {
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum Step<'a> {
+pub enum Step<'a> {
     Add(&'a Wanted),
     /// Remove `member`. If it is the leader, first transfer the leadership to `successor`.
     Remove {
@@ -58,7 +58,7 @@ pub(super) enum Step<'a> {
 /// Chooses the next step from the current `members` towards the `wanted` ones. `alive` has the ids
 /// of those that respond and know a leader. With `waits_for_all`, the result is `Done` only once
 /// all wanted members are healthy voters.
-pub(super) fn next_step<'a>(
+pub fn next_step<'a>(
     members: &'a [Member],
     alive: &BTreeSet<u64>,
     wanted: &'a [Wanted],
@@ -161,7 +161,7 @@ async fn advance(
     Ok(changed.map_or_else(Progress::Blocked, |()| Progress::Changed))
 }
 
-pub(super) fn unhealthy(names: &[&str]) -> Failure {
+pub fn unhealthy(names: &[&str]) -> Failure {
     failed(format!("these are not healthy voters: {}", names.join(", ")))
 }
 
@@ -171,14 +171,14 @@ fn parse(list: &str) -> Outcome<Vec<Wanted>> {
     Ok(members.into_iter().map(|(name, urls)| Wanted { name, peer_urls: texts(&urls) }).collect())
 }
 
-pub(super) struct Survey {
+pub struct Survey {
     /// The members, except for running read replicas.
     pub members: Vec<Member>,
     /// The ids of the members that respond and know a leader.
     pub alive: BTreeSet<u64>,
 }
 
-pub(super) async fn survey(shell: &Shell) -> Outcome<Survey> {
+pub async fn survey(shell: &Shell) -> Outcome<Survey> {
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await;
     let mut members = listed
@@ -189,7 +189,7 @@ pub(super) async fn survey(shell: &Shell) -> Outcome<Survey> {
     Ok(Survey { members, alive })
 }
 
-pub(super) async fn add(shell: &Shell, Wanted { name, peer_urls }: &Wanted) -> Outcome {
+pub async fn add(shell: &Shell, Wanted { name, peer_urls }: &Wanted) -> Outcome {
     let request = MemberAddRequest { peer_urls: peer_urls.clone(), is_learner: true };
     shell.client()?.member_add(request, shell.limit()).await?;
     print(
@@ -199,7 +199,7 @@ pub(super) async fn add(shell: &Shell, Wanted { name, peer_urls }: &Wanted) -> O
 }
 
 /// Removes `member`. If it is the leader, first transfers the leadership to `successor`.
-pub(super) async fn remove(shell: &Shell, member: &Member, successor: u64) -> Outcome {
+pub async fn remove(shell: &Shell, member: &Member, successor: u64) -> Outcome {
     let client = shell.client()?;
     let limit = shell.limit();
     if client.status(StatusRequest {}, limit).await?.leader == member.id {

@@ -62,7 +62,7 @@ fn the_server_starts_serves_and_ends() {
 
 #[test]
 fn the_environment_names_the_cas_of_the_system_and_there_may_be_none() {
-    let fixture = |name| format!("{}/../net/src/tls/fixtures/{name}", env!("CARGO_MANIFEST_DIR"));
+    let fixture = |name| format!("{}/../tls/src/fixtures/{name}", env!("CARGO_MANIFEST_DIR"));
     for (file, has_none) in [("missing", true), ("p521-ca.pem", false)] {
         let log = serve(&[
             ("ETCD_PEER_CERT_FILE", &fixture("p521.pem")),

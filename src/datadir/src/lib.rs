@@ -138,7 +138,7 @@ pub struct Booted {
     pub skipped_damage: Option<String>,
 }
 
-pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
+pub(crate) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
     move |error| BootError::Io { path: path.to_path_buf(), error }
 }
 
@@ -296,10 +296,10 @@ fn finish_installation(
 }
 
 /// A state tag beside the store id. It decides whether a directory without a log counts as fresh.
-pub(super) type Mark = [u8; 4];
+pub(crate) type Mark = [u8; 4];
 
 /// The member is still being created: only the store id is sure to exist.
-pub(super) const NO_MARK: &Mark = b"---\n";
+pub(crate) const NO_MARK: &Mark = b"---\n";
 
 /// The log has been created, so a missing log means lost data.
 const LOG_MARK: &Mark = b"log\n";

@@ -8,7 +8,7 @@ use mainstay_storage::{Storage, StorageError, StorageOptions, generations};
 use mainstay_store::cluster::{Member, Membership};
 use mainstay_store::codec::records;
 use mainstay_store::machine::{Machine, MachineOptions, Reader, terms};
-use mainstay_types::{ClusterId, HistoryName, LogPosition, NodeId, StoreId, Term};
+use mainstay_types::{ClusterId, LogPosition, NodeId, StoreId, Term};
 use mainstay_wal::{self as wal, Recovered, Wal, WalOptions};
 
 use super::{BootError, Booted, DataDirPaths, io};

@@ -24,7 +24,7 @@ const VALUE_CHARS_MAX: usize = 100;
 /// How many characters of a truncated value are shown before its first difference.
 const CONTEXT_CHARS: usize = 20;
 
-pub(crate) fn with_decoding(command: Command) -> Command {
+pub fn with_decoding(command: Command) -> Command {
     command
         .arg(switch("decode", "show the values of Kubernetes as objects"))
         .arg(switch("show-secrets", "with --decode, also show the data of Secrets"))
@@ -32,13 +32,13 @@ pub(crate) fn with_decoding(command: Command) -> Command {
 
 /// Shows values as Kubernetes objects, for `--decode`.
 #[derive(Clone, Copy)]
-pub(crate) struct Decoder {
+pub struct Decoder {
     shows_secrets: bool,
 }
 
 impl Decoder {
     /// Returns `None` without `--decode`.
-    pub(crate) fn of(matches: &ArgMatches) -> Outcome<Option<Self>> {
+    pub fn of(matches: &ArgMatches) -> Outcome<Option<Self>> {
         let shows_secrets = matches.flag("show-secrets");
         if shows_secrets && !matches.flag("decode") {
             return Err(Failure::bad_args("--show-secrets needs --decode"));
@@ -47,7 +47,7 @@ impl Decoder {
     }
 
     /// Prints the result of a `get`: as YAML documents, or as one list in JSON.
-    pub(crate) fn print_values(self, shell: &Shell, kvs: &[KeyValue]) -> Outcome {
+    pub fn print_values(self, shell: &Shell, kvs: &[KeyValue]) -> Outcome {
         if shell.wants_json() {
             return print_items(kvs.iter().map(|kv| self.json(kv)), /* is_json */ true);
         }

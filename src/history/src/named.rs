@@ -14,7 +14,7 @@ use super::state::State;
 
 /// If the command's argument names a Kubernetes object as `TYPE/NAME`, returns that object's key.
 /// Returns `None` if the argument is an ordinary key.
-pub(crate) async fn object_key(shell: &Shell, matches: &ArgMatches) -> Outcome<Option<String>> {
+pub async fn object_key(shell: &Shell, matches: &ArgMatches) -> Outcome<Option<String>> {
     let [word] = &matches.arguments()[..] else { return Ok(None) };
     if split(matches, word).is_none() {
         return Ok(None);

@@ -37,4 +37,8 @@
 
 mod start;
 
-pub use start::{Certificates, Checked, Companion, Pages, Server, StartError, check_config, files_that_etcd_reads_differently, import_options, place, read_etcd, run_staged, side_ports, start, start_with, token_kind};
+pub use start::{
+    Certificates, Checked, Companion, Pages, Server, StartError, check_config,
+    files_that_etcd_reads_differently, import_options, place, read_etcd, run_staged, side_ports,
+    start, start_with, token_kind,
+};

@@ -12,13 +12,13 @@ use super::text::quote;
 
 const SHELLS: [&str; 4] = ["bash", "fish", "powershell", "zsh"];
 
-pub(crate) fn definition() -> Command {
+pub fn definition() -> Command {
     command("completion", "Generate the autocompletion script for the specified shell")
         .arg(arguments("bash|fish|powershell|zsh"))
 }
 
 /// Returns the script for a shell. `program` is the definition of the whole command line.
-pub(crate) fn script(matches: &ArgMatches, mut program: Command) -> Outcome<Vec<u8>> {
+pub fn script(matches: &ArgMatches, mut program: Command) -> Outcome<Vec<u8>> {
     let name = program.get_name().to_owned();
     let shell =
         shell(&matches.arguments(), &name).map_err(|text| Failure::new(exit::ERROR, text))?;

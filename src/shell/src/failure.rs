@@ -6,7 +6,7 @@ use mainstay_client::{self as client, ConnectError, Rejection};
 
 /// An error that ends a command.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     pub code: u8,
     /// The message after `Error: `. Empty if everything was already printed.
     pub text: String,
@@ -16,40 +16,40 @@ pub(crate) struct Failure {
     pub rejection: Option<Rejection>,
 }
 
-pub(crate) mod exit {
+pub mod exit {
     /// Any error without its own code.
-    pub(crate) const ERROR: u8 = 1;
+    pub const ERROR: u8 = 1;
     /// The client could not connect or authenticate.
-    pub(crate) const BAD_CONNECTION: u8 = 2;
+    pub const BAD_CONNECTION: u8 = 2;
     /// The input from the terminal is invalid.
-    pub(crate) const INVALID_INPUT: u8 = 3;
+    pub const INVALID_INPUT: u8 = 3;
     /// The output format or a flag's value is not supported.
-    pub(crate) const BAD_FEATURE: u8 = 4;
+    pub const BAD_FEATURE: u8 = 4;
     /// A stream, such as a watch or a backup, was interrupted.
-    pub(crate) const INTERRUPTED: u8 = 5;
+    pub const INTERRUPTED: u8 = 5;
     /// There are too few, too many or invalid arguments.
-    pub(crate) const BAD_ARGS: u8 = 128;
+    pub const BAD_ARGS: u8 = 128;
 }
 
 impl Failure {
-    pub(crate) fn new(code: u8, text: impl Into<String>) -> Self {
+    pub fn new(code: u8, text: impl Into<String>) -> Self {
         Self { code, text: text.into(), detail: None, rejection: None }
     }
 
-    pub(crate) fn bad_args(text: impl Into<String>) -> Self {
+    pub fn bad_args(text: impl Into<String>) -> Self {
         Self::new(exit::BAD_ARGS, text)
     }
 
-    pub(crate) fn compacted(text: impl Into<String>) -> Self {
+    pub fn compacted(text: impl Into<String>) -> Self {
         Self { rejection: Some(Rejection::Compacted), ..Self::new(exit::ERROR, text) }
     }
 
-    pub(crate) fn is_compacted(&self) -> bool {
+    pub fn is_compacted(&self) -> bool {
         self.rejection == Some(Rejection::Compacted)
     }
 
     /// Adds a prefix and a suffix to the message.
-    pub(crate) fn with_context(mut self, before: &str, after: &str) -> Self {
+    pub fn with_context(mut self, before: &str, after: &str) -> Self {
         self.text = format!("{before}{}{after}", self.text);
         self
     }
@@ -82,7 +82,7 @@ impl From<client::Error> for Failure {
 
 /// Explains why a call could not connect, or returns `None` for any other error. The explanation is
 /// printed on separate lines, because scripts match etcdctl's error message, which omits the cause.
-pub(crate) fn connection_problem(error: &client::Error) -> Option<String> {
+pub fn connection_problem(error: &client::Error) -> Option<String> {
     let client::Error::Deadline(Some(reason)) = error else { return None };
     let advice = if reason.contains("the certificate of this client") {
         "The certificate may be revoked, or its name not allowed. The member's log has the reason."
@@ -108,8 +108,8 @@ impl From<ConnectError> for Failure {
 }
 
 /// Returns a failure with the general exit code.
-pub(crate) fn failed(error: impl std::fmt::Display) -> Failure {
+pub fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(exit::ERROR, error.to_string())
 }
 
-pub(crate) type Outcome<T = ()> = Result<T, Failure>;
+pub type Outcome<T = ()> = Result<T, Failure>;

@@ -17,7 +17,7 @@ use super::cli::{duration, integer, list, read_bool, read_duration, read_integer
 use super::failure::{Failure, Outcome, exit};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Globals {
+pub struct Globals {
     /// The servers for most commands: those of `--endpoints`, or those that DNS lists.
     pub endpoints: Vec<String>,
     /// The value of `--endpoints`. Unlike `endpoints`, it is not affected by DNS discovery.
@@ -104,7 +104,7 @@ pub(crate) fn flags() -> Vec<Arg> {
 
 /// The values from the command line. If a flag is missing there, the value comes from the
 /// environment.
-pub(crate) struct Merged<'a> {
+pub struct Merged<'a> {
     matches: &'a ArgMatches,
     environment: &'a BTreeMap<String, String>,
 }
@@ -112,7 +112,7 @@ pub(crate) struct Merged<'a> {
 impl<'a> Merged<'a> {
     /// Combines the command line and the environment. `names` are the flags that have an
     /// `ETCDCTL_*` variable. Warns of any other such variable.
-    pub(crate) fn new(
+    pub fn new(
         matches: &'a ArgMatches,
         environment: &'a BTreeMap<String, String>,
         names: &[&str],
@@ -214,7 +214,7 @@ impl<'a> Merged<'a> {
 }
 
 impl Globals {
-    pub(crate) fn read(merged: &Merged<'_>) -> Outcome<Self> {
+    pub fn read(merged: &Merged<'_>) -> Outcome<Self> {
         let from_environment = merged
             .variable("endpoints")
             .map(|it| it.split(',').map(str::to_owned).collect::<Vec<_>>());
@@ -303,7 +303,7 @@ fn setting(variable: &str, value: &str) -> String {
 }
 
 /// Returns the names of the global flags that etcdctl has too.
-pub(crate) fn names() -> Vec<String> {
+pub fn names() -> Vec<String> {
     let named = |flag: Arg| flag.get_id().to_string();
     flags()
         .into_iter()

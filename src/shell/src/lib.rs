@@ -1,5 +1,6 @@
 //! What all commands of `mainstayctl` and `mainstayutl` share: the global flags and the client that
-//! they describe ([`Shell`]), the output formats, and errors with their exit codes. It has no command.
+//! they describe ([`Shell`]), the output formats, and errors with their exit codes. It has no
+//! command.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
@@ -34,17 +35,17 @@ pub const NAME: &str = "mainstayctl";
 pub type Signals = Box<dyn Fn() -> std::io::Result<BoxFuture<'static, &'static str>> + Send + Sync>;
 
 /// The context of every command that talks to a server: global flags, output style and credentials.
-pub(crate) struct Shell {
-    runtime: Runtime,
-    globals: Globals,
-    style: Style,
+pub struct Shell {
+    pub runtime: Runtime,
+    pub globals: Globals,
+    pub style: Style,
     /// The credentials, kept so that the terminal prompts only once.
     credentials: OnceLock<Credentials>,
     signals: Signals,
 }
 
 impl Shell {
-    fn new(runtime: Runtime, globals: Globals, signals: Signals) -> Outcome<Self> {
+    pub fn new(runtime: Runtime, globals: Globals, signals: Signals) -> Outcome<Self> {
         let format = Format::of(&globals.write_out)
             .ok_or_else(|| Failure::new(exit::BAD_FEATURE, "unsupported output format"))?;
         let style = Style { format, hex: globals.hex };
@@ -53,14 +54,14 @@ impl Shell {
 
     /// Installs handlers for the stop signals, and returns a future that completes when one
     /// arrives.
-    fn signal(&self) -> Outcome<BoxFuture<'static, &'static str>> {
+    pub fn signal(&self) -> Outcome<BoxFuture<'static, &'static str>> {
         (self.signals)().map_err(|error| {
             Failure::new(exit::ERROR, format!("signals cannot be received: {error}"))
         })
     }
 
     /// Returns the credentials. Prompts at the terminal for a missing password.
-    fn credentials(&self) -> Outcome<Credentials> {
+    pub fn credentials(&self) -> Outcome<Credentials> {
         if let Some(known) = self.credentials.get() {
             return Ok(known.clone());
         }
@@ -89,12 +90,12 @@ impl Shell {
     }
 
     /// Makes a client for all endpoints.
-    fn client(&self) -> Outcome<Client> {
+    pub fn client(&self) -> Outcome<Client> {
         self.client_of(self.globals.endpoints.clone())
     }
 
     /// Makes a client for these endpoints.
-    fn client_of(&self, endpoints: Vec<String>) -> Outcome<Client> {
+    pub fn client_of(&self, endpoints: Vec<String>) -> Outcome<Client> {
         let credentials = self.credentials()?;
 
         let globals = &self.globals;
@@ -114,7 +115,7 @@ impl Shell {
 
     /// Makes a client with explicit credentials and TLS settings, which may be for another cluster.
     /// Timeouts and size limits still come from the global flags.
-    fn connect(
+    pub fn connect(
         &self,
         endpoints: Vec<String>,
         credentials: Credentials,
@@ -164,41 +165,41 @@ impl Shell {
     }
 
     /// Returns `--command-timeout`, as the timeout argument of the client's calls.
-    fn limit(&self) -> Option<Duration> {
+    pub fn limit(&self) -> Option<Duration> {
         Some(self.globals.command_timeout)
     }
 
     /// Prints a result on stdout.
-    fn print(&self, response: &(impl Printable + ?Sized)) -> Outcome {
+    pub fn print(&self, response: &(impl Printable + ?Sized)) -> Outcome {
         print(&printer::render(response, &self.style)?)
     }
 
     /// Tells whether the output format is `json`. [`unused`] has rejected those that a command
     /// lacks.
-    fn wants_json(&self) -> bool {
+    pub fn wants_json(&self) -> bool {
         self.style.format == Format::Json
     }
 
-    fn is_simple(&self) -> bool {
+    pub fn is_simple(&self) -> bool {
         self.style.format == Format::Simple
     }
 }
 
 /// The flags for TLS to one cluster.
-struct Security {
-    cert: Option<PathBuf>,
-    key: Option<PathBuf>,
-    cacert: Option<PathBuf>,
-    insecure_transport: bool,
-    insecure_skip_tls_verify: bool,
+pub struct Security {
+    pub cert: Option<PathBuf>,
+    pub key: Option<PathBuf>,
+    pub cacert: Option<PathBuf>,
+    pub insecure_transport: bool,
+    pub insecure_skip_tls_verify: bool,
     /// If set, the servers' certificates are verified against this name instead of their host
     /// names.
-    domain: Option<String>,
+    pub domain: Option<String>,
 }
 
 /// Writes to stdout and flushes immediately, because the reader of a pipe may be waiting for the
 /// output.
-fn print(bytes: &[u8]) -> Outcome {
+pub fn print(bytes: &[u8]) -> Outcome {
     let mut stdout = std::io::stdout().lock();
     stdout
         .write_all(bytes)

@@ -8,7 +8,7 @@ use super::cli::Args;
 
 /// Returns this invocation's TLS and user flags, for use in suggested commands. NB: Passwords and
 /// tokens are left out, because reports end up in emails and tickets.
-pub(super) fn access_flags(matches: &ArgMatches) -> String {
+pub fn access_flags(matches: &ArgMatches) -> String {
     let names = ["cacert", "cert", "key", "user", "insecure-transport", "insecure-skip-tls-verify"];
     let mut flags = String::new();
     for name in names {

@@ -7,7 +7,7 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use super::failure::{Failure, Outcome, failed};
 
 /// Asks for a password. A terminal does not echo it.
-pub(super) fn password(question: &str) -> Outcome<String> {
+pub fn password(question: &str) -> Outcome<String> {
     let failed = |error| Failure::bad_args(format!("failed to ask password: {error}"));
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(question.as_bytes()).and_then(|()| stdout.flush()).map_err(failed)?;
@@ -25,7 +25,7 @@ pub(super) fn password(question: &str) -> Outcome<String> {
 }
 
 /// Asks twice for a user's new password.
-pub(super) fn new_password(user: &str) -> Outcome<String> {
+pub fn new_password(user: &str) -> Outcome<String> {
     let first = password(&format!("Password of {user}: "))?;
     if first.is_empty() {
         return Err(Failure::bad_args("empty password"));
@@ -39,7 +39,7 @@ pub(super) fn new_password(user: &str) -> Outcome<String> {
 
 /// Asks whether the command may go on. It fails unless the user says yes, and if there is no
 /// terminal to ask at.
-pub(super) fn confirm(question: &str) -> Outcome {
+pub fn confirm(question: &str) -> Outcome {
     if !std::io::stdin().is_terminal() {
         return Err(failed(
             "nothing was changed, because there is no terminal to ask at: add --yes to go on",
@@ -56,7 +56,7 @@ pub(super) fn confirm(question: &str) -> Outcome {
 }
 
 /// Reads a new password without a prompt. It is the whole line, including any spaces.
-pub(super) fn piped_password() -> Outcome<String> {
+pub fn piped_password() -> Outcome<String> {
     only_line(std::io::stdin().lock())
 }
 

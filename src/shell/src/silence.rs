@@ -12,7 +12,7 @@ pub struct Silence {
 }
 
 impl Silence {
-    fn because(reason: &str) -> Self {
+    pub fn because(reason: &str) -> Self {
         Self { reason: reason.to_owned(), is_denied: false }
     }
 }

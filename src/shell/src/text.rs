@@ -5,11 +5,11 @@ use comfy_table::{
     Cell, CellAlignment, ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle,
 };
 use mainstay_config::goflag;
-pub(crate) use mainstay_metrics::stats::units::size;
+pub use mainstay_metrics::stats::units::size;
 use mainstay_types::text::printable;
 
 /// Quotes bytes like Go's `%q`. Bytes that are not valid UTF-8 become `\x…`.
-pub(crate) fn quote(bytes: &[u8]) -> String {
+pub fn quote(bytes: &[u8]) -> String {
     let mut quoted = String::from("\"");
     for chunk in bytes.utf8_chunks() {
         let valid = goflag::quote(chunk.valid());
@@ -28,12 +28,12 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 }
 
 /// Writes each byte as `6b`.
-pub(crate) fn hex_digits(bytes: &[u8]) -> String {
+pub fn hex_digits(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Encodes as standard base64 with padding.
-pub(crate) fn base64(bytes: &[u8]) -> String {
+pub fn base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(bytes)
 }
 
@@ -47,7 +47,7 @@ const LIGHT: TableStyle = TableStyle::new()
 
 /// Draws a table with thin lines. The headers are in capital letters and centred, and the cells are
 /// aligned to the right.
-pub(crate) fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
+pub fn table(heads: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = Table::new();
     table.load_style(LIGHT).set_content_arrangement(ContentArrangement::Disabled);
     let width_of = |text: &str| text.chars().count();
@@ -75,7 +75,7 @@ const CELL_CHARS_MAX: usize = 500;
 
 /// Formats rows as a table without borders. `numbers` has the indexes of the numeric columns, which
 /// are aligned to the right.
-pub(crate) fn columns<const N: usize>(
+pub fn columns<const N: usize>(
     rows: impl Iterator<Item = [String; N]>,
     numbers: std::ops::Range<usize>,
 ) -> String {
@@ -104,7 +104,7 @@ fn shortened(mut cell: String) -> String {
 
 /// Returns the output of `version` in the format of `tool`, which is etcdctl or etcdutl. Scripts
 /// parse it, so Mainstay's own version is omitted if the program was invoked under that name.
-pub(crate) fn version(tool: &str, args: &[std::ffi::OsString]) -> String {
+pub fn version(tool: &str, args: &[std::ffi::OsString]) -> String {
     let etcd = mainstay_config::ETCD_VERSION;
     let api = etcd.rsplit_once('.').map_or(etcd, |(api, _)| api);
     let mut text = format!("{tool} version: {etcd}\nAPI version: {api}\n");

@@ -1,5 +1,5 @@
-//! The replicated state of a member: the MVCC store, the tables of users, members and leases, and the
-//! state machine above them.
+//! The replicated state of a member: the MVCC store, the tables of users, members and leases, and
+//! the state machine above them.
 //!
 //! No module here knows gRPC, sockets or flags. `mainstay-datadir` has the files around it.
 

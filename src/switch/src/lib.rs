@@ -80,8 +80,8 @@ pub trait Launcher: Send + Sync {
 }
 
 /// Starts a member that can take part in `mainstayctl switch`. On etcd's directory, this runs etcd
-/// instead. After a switch, it fails with [`StopReason::Repair`], and the caller must start it again
-/// in a new process.
+/// instead. After a switch, it fails with [`StopReason::Repair`], and the caller must start it
+/// again in a new process.
 pub fn start(
     config: Config,
     runtime: Runtime,

@@ -100,10 +100,10 @@ impl From<TlsError> for io::Error {
 }
 
 /// A failed handshake of a server.
-pub(crate) struct HandshakeError<S> {
-    pub(crate) error: io::Error,
+pub struct HandshakeError<S> {
+    pub error: io::Error,
     /// The stream if it is still usable, so that it can be closed without losing the TLS alert.
-    pub(crate) stream: Option<S>,
+    pub stream: Option<S>,
 }
 
 /// The parts of the runtime that TLS needs: the cryptography, and the wall clock for the validity
@@ -243,7 +243,7 @@ impl ServerTls {
     }
 
     /// Watches for the revocation of a new connection's client certificate.
-    pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
+    pub fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
         let ids = self.revoked_ids.get();
         Shown::new(state, Usage::Client, &self.platform)?.watch(&self.trust, ids, runtime)
     }
@@ -266,7 +266,7 @@ impl ServerTls {
     /// Does the handshake.
     ///
     /// If the handshake fails, the TLS alert has already been sent.
-    pub(super) async fn accept<S>(
+    pub async fn accept<S>(
         &self,
         stream: S,
         prefers_http1: bool,
@@ -341,7 +341,7 @@ impl ServerTls {
     /// client without a certificate, if none is required.
     ///
     /// Fails with etcd's message if the peer may not connect.
-    pub(super) async fn check_peer(
+    pub async fn check_peer(
         &self,
         runtime: &Runtime,
         connection: &ServerConnection,
@@ -494,7 +494,7 @@ impl ClientTls {
     ///
     /// # Errors
     /// If the handshake fails, if the server is not allowed, or if it does not choose HTTP/2.
-    pub(super) async fn connect<S>(
+    pub async fn connect<S>(
         &self,
         host: &str,
         stream: S,
@@ -512,7 +512,7 @@ impl ClientTls {
     }
 
     /// Like [`Self::connect`], without offering HTTP/2.
-    pub(super) async fn connect_http1<S: AsyncRead + AsyncWrite + Unpin>(
+    pub async fn connect_http1<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,
         stream: S,
@@ -545,11 +545,11 @@ impl ClientTls {
     }
 
     /// Watches for the revocation of a new connection's server certificate.
-    pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
+    pub fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
         Shown::new(state, Usage::Server, &self.platform)?.watch(&self.trust, None, runtime)
     }
 
-    pub(super) fn presents_certificate(&self) -> bool {
+    pub fn presents_certificate(&self) -> bool {
         self.options.cert_and_key_files.is_some()
     }
 
@@ -575,7 +575,7 @@ impl ClientTls {
 
 /// Explains an error if it means that the server has rejected the client's certificate. The alert
 /// with the reason arrives during the handshake with TLS 1.2, and later with TLS 1.3.
-pub(super) fn rejection(error: &io::Error) -> Option<String> {
+pub fn rejection(error: &io::Error) -> Option<String> {
     let Some(rustls::Error::AlertReceived(alert)) = error.get_ref()?.downcast_ref() else {
         return None;
     };

@@ -130,24 +130,24 @@ async fn until_contained(ids: Option<Arc<RevokedIds>>, id: &str) {
 }
 
 /// A stream whose reads and writes fail once the remote side's certificate is revoked.
-pub(crate) struct Revocable<S> {
+pub struct Revocable<S> {
     stream: S,
     revocation: Revocation,
     is_revoked: bool,
 }
 
 impl<S: Unpin> Revocable<S> {
-    pub(crate) fn new(revocation: Revocation, stream: S) -> Self {
+    pub fn new(revocation: Revocation, stream: S) -> Self {
         Self { stream, revocation, is_revoked: false }
     }
 
-    pub(crate) fn get_ref(&self) -> &S {
+    pub fn get_ref(&self) -> &S {
         &self.stream
     }
 
     /// Returns the stream, or an error if the remote certificate was revoked. Also asks for a
     /// wakeup when that happens.
-    pub(crate) fn checked(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
+    pub fn checked(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
         if let Some(revocation) = &mut self.revocation
             && revocation.poll_unpin(cx).is_ready()
         {

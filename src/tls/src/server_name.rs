@@ -50,7 +50,7 @@ const HELD_BYTES_MAX: usize = 64 << 10;
 const READ_BYTES: usize = 4096;
 
 /// A client's stream, in which a server name that rustls would reject is masked.
-pub(crate) struct Masking<S> {
+pub struct Masking<S> {
     stream: S,
     /// Bytes that have been inspected, and that rustls reads next.
     released: Bytes,

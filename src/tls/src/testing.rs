@@ -1,4 +1,4 @@
-//! Certificates for the tests of this crate and of `mainstay-net`.
+//! Certificates for the tests of this crate and of those above it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-use crate::tests::{Platform, ServerTlsOptions};
+use crate::{Platform, ServerTlsOptions};
 
 /// A certificate authority and the directory for its certificates.
 pub struct Authority {

@@ -7,7 +7,7 @@ mod status;
 
 use clap::{Arg, ArgMatches, Command};
 
-pub(super) use self::run::init;
+pub use self::run::init;
 use mainstay_shell::Shell;
 use mainstay_shell::cli::{Args, group, text};
 use mainstay_shell::failure::Outcome;

@@ -82,7 +82,7 @@ async fn prepare(shell: &Shell, url: &str, options: Options) -> Outcome<Archiver
 
 /// Runs `archive init`: creates the archive unless it exists, and checks that it belongs to this
 /// cluster.
-pub(crate) async fn init(shell: &Shell, url: &str) -> Outcome {
+pub async fn init(shell: &Shell, url: &str) -> Outcome {
     let archiver = prepare(shell, url, Options { may_init: true, ..Options::default() }).await?;
     let own = archiver.init().await.map_err(failed)?.cluster_id().unwrap_or(0);
     let found = archives::present(shell, &shell.client()?, "health".into()).await?.cluster_id;

@@ -66,7 +66,7 @@ async fn status_at(
 }
 
 /// Returns the status of the parent of the etcd at `url`, if it has one at the default port.
-pub(crate) async fn status_beside(shell: &Shell, url: &str, member: u64) -> Option<Status> {
+pub async fn status_beside(shell: &Shell, url: &str, member: u64) -> Option<Status> {
     status_at(shell, &beside(url, PORT_OFFSET)?, member, STATUS_PATH, STATUS_LIMIT).await.ok()
 }
 

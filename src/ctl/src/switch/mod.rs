@@ -16,7 +16,7 @@ use mainstay_identity::switch::{Attempt, CHECK_PATH, STATUS_PATH, Status};
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::etcdserverpb::{AlarmRequest, AlarmType, AuthStatusRequest};
 
-pub(super) use self::members::status_beside;
+pub use self::members::status_beside;
 use mainstay_shell::cli::{Args, command, integer, switch, text};
 use mainstay_shell::failure::{Failure, Outcome, failed};
 use mainstay_shell::words::etcd_minor;

@@ -15,7 +15,10 @@ use mainstay_member::maintenance::Periodic;
 use mainstay_net::Security;
 use mainstay_runtime::{Executor, Runtime, latest};
 use mainstay_store::cluster::Membership;
-use mainstay_tls::{Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls, ServerTlsOptions, self as tls};
+use mainstay_tls::{
+    self as tls, Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, RevokedIds, ServerTls,
+    ServerTlsOptions,
+};
 
 use super::StartError;
 
@@ -24,15 +27,15 @@ const REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS settings for the client ports, the peer ports and outgoing calls. `None` means no TLS.
 #[derive(Clone)]
-pub(super) struct Certificates {
+pub struct Certificates {
     pub(super) client: Option<Arc<ServerTls>>,
     pub(super) peer: Option<Arc<ServerTls>>,
     /// TLS for calls to peers.
-    pub(super) dial: Option<Arc<ClientTls>>,
+    pub dial: Option<Arc<ClientTls>>,
 }
 
 impl Certificates {
-    pub(super) fn load(config: &Config, runtime: &Runtime) -> Result<Self, StartError> {
+    pub fn load(config: &Config, runtime: &Runtime) -> Result<Self, StartError> {
         Self::load_for(config, runtime, None)
     }
 
@@ -151,7 +154,7 @@ pub(super) fn check_revocation_lists(config: &Config) -> Result<(), tls::TlsErro
 
 /// Returns a message for each file of CAs or certificates in which etcd misses a block. A switch
 /// would then change who gets in, and its trial would not notice.
-pub(super) fn files_that_etcd_reads_differently(config: &Config) -> Vec<String> {
+pub fn files_that_etcd_reads_differently(config: &Config) -> Vec<String> {
     let mut files = BTreeSet::new();
     for side in [&config.client_tls, &config.peer_tls] {
         files.extend(side.trusted_ca_file.iter().chain(&side.cert_file));

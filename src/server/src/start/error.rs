@@ -87,7 +87,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    pub(super) fn needs_etcd(version: Option<Version>) -> Self {
+    pub fn needs_etcd(version: Option<Version>) -> Self {
         Self::NeedsEtcd(version.map_or("etcd".to_owned(), |it| format!("etcd 3.{}", it.minor)))
     }
 

@@ -17,7 +17,7 @@ use mainstay_tls::{Platform, ServerTls, Validity};
 use tracing::warn;
 
 use super::Certificates;
-use super::shared_settings::{HashedLists, self};
+use super::shared_settings::{self, HashedLists};
 
 /// The time between two reads of the files.
 const INTERVAL: Duration = Duration::from_secs(5);

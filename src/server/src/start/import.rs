@@ -18,7 +18,7 @@ use super::recovery::Recovery;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) fn options(config: &Config, runtime: &Runtime) -> Options {
+pub fn options(config: &Config, runtime: &Runtime) -> Options {
     Options {
         quota_bytes: config.quota_backend_bytes,
         drops_v2_keys: config.drops_v2_keys,

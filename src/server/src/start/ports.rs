@@ -19,13 +19,13 @@ use mainstay_net::{Connections, Endpoint, Options, Serving, Threads, serve, serv
 use mainstay_runtime::{Address, Listener, LogLimit, Runtime};
 use tracing::info;
 
+use super::Pages;
 use super::StartError;
 use super::assemble::{Assembled, silence};
 use super::certificates::Certificates;
 use super::client_ports::{ClientPort, Traffic, client_ports};
 use super::early_ports::Port;
 use super::services::{client_api, client_grpc, client_http, http_service, peer_service};
-use super::Pages;
 
 /// The file descriptors reserved for peer connections and files, out of reach of clients. The
 /// number is etcd's.

@@ -379,7 +379,7 @@ async fn may_have_backup(config: &Config, runtime: &Runtime) -> bool {
 }
 
 /// Says where the member's directories lie.
-pub(super) fn place(config: &Config, runtime: &Runtime) -> Place {
+pub fn place(config: &Config, runtime: &Runtime) -> Place {
     let dirs = [&config.data_dir].into_iter().chain(&config.wal_dir);
     Place::of(&Vec::from_iter(dirs.map(|dir| runtime.disk().place(dir))))
 }

@@ -18,7 +18,12 @@ use super::services::http_service;
 /// The limit on connections to each port.
 const CONNECTIONS_MAX: usize = 64;
 
-pub async fn open_for_peers(config: &Config, runtime: &Runtime, tls: &Certificates, routes: Router) -> Vec<Serving> {
+pub async fn open_for_peers(
+    config: &Config,
+    runtime: &Runtime,
+    tls: &Certificates,
+    routes: Router,
+) -> Vec<Serving> {
     let mut ports = Vec::new();
     for url in &config.listen_peer_urls {
         let options = Options::new(Endpoint::Peer, tls.peer_security(url));
@@ -27,7 +32,12 @@ pub async fn open_for_peers(config: &Config, runtime: &Runtime, tls: &Certificat
     ports
 }
 
-pub async fn open_for_clients(config: &Config, runtime: &Runtime, tls: &Certificates, routes: Router) -> Vec<Serving> {
+pub async fn open_for_clients(
+    config: &Config,
+    runtime: &Runtime,
+    tls: &Certificates,
+    routes: Router,
+) -> Vec<Serving> {
     let mut ports = Vec::new();
     for port in client_ports(config, tls) {
         if port.traffic != Traffic::Http {

@@ -201,7 +201,7 @@ impl Recovery<'_> {
 
 /// Parses etcd's response to `/members`, whose headers carry the cluster id. Returns `None` if the
 /// response is from Mainstay, which may have begun to serve just after the gRPC call failed.
-pub(super) fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<Report> {
+pub fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<Report> {
     let field = |wanted: &str| {
         let mut fields = head.lines().filter_map(|line| line.split_once(':'));
         fields.find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim())

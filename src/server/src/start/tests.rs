@@ -8,14 +8,10 @@ use mainstay_config::{TlsSettings, Url};
 use mainstay_net::Security;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_tls::ServerTlsOptions;
+use mainstay_tls::testing::Authority;
 
-use self::authority::Authority;
-use super::*;
 use super::client_ports::{ClientPort, client_ports};
-
-#[allow(dead_code, reason = "other tests use the rest")]
-#[path = "../../../net/src/tls/tests/authority.rs"]
-mod authority;
+use super::*;
 
 pub(super) fn config(dir: &Path, flags: &[&str]) -> Config {
     let dir = format!("--data-dir={}", dir.display());

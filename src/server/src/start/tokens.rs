@@ -21,7 +21,7 @@ const SIMPLE_TTL: Duration = Duration::from_secs(300);
 const KNOWN: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
 /// Interprets `--auth-token`. For JWTs, this also loads the keys.
-pub(super) fn token_kind(config: &Config, runtime: &Runtime) -> Result<TokenKind, StartError> {
+pub fn token_kind(config: &Config, runtime: &Runtime) -> Result<TokenKind, StartError> {
     let options = match &config.auth_token {
         AuthToken::Simple => {
             let ttl = config.auth_token_ttl;

@@ -12,8 +12,8 @@ use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Request, Status};
 
-use super::authority::Authority;
 use super::*;
+use mainstay_tls::testing::Authority;
 
 /// The permissions that a caller has or a method needs. Each level includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

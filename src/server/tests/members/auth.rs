@@ -1,10 +1,10 @@
 //! Authentication, seen by clients over real sockets.
 
-use authority::{Ask, Authority};
 use mainstay_client::{Client, Credentials, Error, WatchSpec};
 use mainstay_proto::v3electionpb::LeaderRequest;
 use mainstay_proto::v3electionpb::election_client::ElectionClient;
 use mainstay_proto::{authpb, etcdserverpb as pb};
+use mainstay_tls::testing::{Ask, Authority};
 use rcgen::ExtendedKeyUsagePurpose;
 use tonic::{Code, Request};
 

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use authority::Authority;
+use mainstay_tls::testing::Authority;
 
 use super::*;
 

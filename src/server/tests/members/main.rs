@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_client::{Client, Options};
 use mainstay_config::{Config, parse};
-use mainstay_datadir::{DataDirPaths, self as datadir};
+use mainstay_datadir::{self as datadir, DataDirPaths};
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -25,8 +25,6 @@ use tonic::Code;
 
 mod access;
 mod auth;
-#[path = "../../../net/src/tls/tests/authority.rs"]
-mod authority;
 mod budget;
 mod defragment;
 mod gateway;

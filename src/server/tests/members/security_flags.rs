@@ -1,7 +1,7 @@
 //! Follows each flag that restricts TLS connections from the command line to its effect.
 
-use authority::{Ask, Authority};
 use mainstay_client::WatchSpec;
+use mainstay_tls::testing::{Ask, Authority};
 use mainstay_tls::{ClientTlsOptions, Protocol, Version};
 
 use super::*;

@@ -14,7 +14,7 @@ use crate::words::prefix_end;
 
 /// The result of changing a user or a role, with the sentence that reports it. One type serves for
 /// all these commands, because their responses contain only a header.
-pub(crate) struct Done {
+pub struct Done {
     pub sentence: Vec<u8>,
     pub header: Option<ResponseHeader>,
 }
@@ -82,7 +82,7 @@ impl Printable for AuthUserListResponse {
     }
 }
 
-pub(crate) struct UserRoles {
+pub struct UserRoles {
     pub name: String,
     pub response: AuthUserGetResponse,
 }
@@ -131,7 +131,7 @@ impl Printable for AuthRoleListResponse {
     }
 }
 
-pub(crate) struct RolePermissions {
+pub struct RolePermissions {
     pub name: String,
     pub response: AuthRoleGetResponse,
 }

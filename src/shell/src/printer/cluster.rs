@@ -138,7 +138,7 @@ impl Printable for MemberAddResponse {
 }
 
 /// The result of removing, updating or promoting the member `id`.
-pub(crate) struct Changed<T> {
+pub struct Changed<T> {
     pub id: u64,
     pub response: T,
 }
@@ -168,7 +168,7 @@ changed! {
     MemberPromoteResponse: "promoted in";
 }
 
-pub(crate) struct LeaderMoved {
+pub struct LeaderMoved {
     pub from: u64,
     pub to: u64,
     pub response: MoveLeaderResponse,
@@ -189,7 +189,7 @@ impl Printable for LeaderMoved {
 }
 
 /// The result of a step of a downgrade.
-pub(crate) struct Downgraded {
+pub struct Downgraded {
     pub action: &'static str,
     pub response: DowngradeResponse,
 }
@@ -212,7 +212,7 @@ impl Printable for Downgraded {
     }
 }
 
-pub(crate) fn alarm_name(alarm: &AlarmMember) -> &'static str {
+pub fn alarm_name(alarm: &AlarmMember) -> &'static str {
     alarm.alarm().as_str_name()
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, quote};
 use crate::text::{size, table};
 
-pub(crate) struct Health {
+pub struct Health {
     pub endpoint: String,
     pub healthy: bool,
     pub took: String,
@@ -61,7 +61,7 @@ impl Printable for Vec<Health> {
     }
 }
 
-pub(crate) struct EndpointStatus {
+pub struct EndpointStatus {
     pub endpoint: String,
     pub status: StatusResponse,
 }
@@ -185,7 +185,7 @@ impl Printable for Vec<EndpointStatus> {
     }
 }
 
-pub(crate) struct EndpointHash {
+pub struct EndpointHash {
     pub endpoint: String,
     pub hash: HashKvResponse,
 }

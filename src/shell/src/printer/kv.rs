@@ -38,7 +38,7 @@ impl Printable for RangeResponse {
 }
 
 /// The result of a read that only prints the values.
-pub(crate) struct ValuesOnly(pub RangeResponse);
+pub struct ValuesOnly(pub RangeResponse);
 
 impl Printable for ValuesOnly {
     fn simple(&self, style: &Style) -> Vec<u8> {

@@ -54,7 +54,7 @@ impl Printable for LeaseGrantResponse {
     }
 }
 
-pub(crate) struct Revoked {
+pub struct Revoked {
     pub id: i64,
     pub response: LeaseRevokeResponse,
 }
@@ -79,7 +79,7 @@ impl Printable for Revoked {
     }
 }
 
-pub(crate) struct TimeToLive {
+pub struct TimeToLive {
     pub response: LeaseTimeToLiveResponse,
     /// Whether the lease's keys were requested.
     pub with_keys: bool,

@@ -10,13 +10,13 @@
 //! If a result does not support the format, the error comes only when it is printed, as in etcdctl.
 //! The request was already executed then.
 
-pub(super) mod auth;
-pub(super) mod cluster;
-pub(super) mod endpoint;
-pub(super) mod kv;
-pub(super) mod lease;
+pub mod auth;
+pub mod cluster;
+pub mod endpoint;
+pub mod kv;
+pub mod lease;
 mod upgrade;
-pub(super) mod watch;
+pub mod watch;
 
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_proto::mvccpb::KeyValue;
@@ -28,7 +28,7 @@ use super::text::{base64, hex, quote};
 
 /// An output format, as chosen with `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Format {
+pub enum Format {
     Simple,
     Fields,
     Json,
@@ -37,7 +37,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    pub(crate) fn of(name: &str) -> Option<Self> {
+    pub fn of(name: &str) -> Option<Self> {
         Some(match name {
             "simple" => Self::Simple,
             "fields" => Self::Fields,
@@ -51,14 +51,14 @@ impl Format {
 
 /// The output settings.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Style {
+pub struct Style {
     pub format: Format,
     pub hex: bool,
 }
 
 /// A result that can be printed, with one method for each output format. A method returns `None` or
 /// an error if the result does not support its format.
-pub(crate) trait Printable {
+pub trait Printable {
     fn simple(&self, style: &Style) -> Vec<u8>;
 
     fn fields(&self, _style: &Style) -> Option<String> {
@@ -77,7 +77,7 @@ pub(crate) trait Printable {
 }
 
 /// Renders a response in the chosen format. Fails if the response does not support that format.
-pub(crate) fn render(response: &(impl Printable + ?Sized), style: &Style) -> Outcome<Vec<u8>> {
+pub fn render(response: &(impl Printable + ?Sized), style: &Style) -> Outcome<Vec<u8>> {
     let missing = |name: &str| {
         Failure::new(exit::BAD_FEATURE, format!("{name} not supported as output format"))
     };
@@ -114,11 +114,11 @@ fn encoded(message: &impl Message) -> Result<Vec<u8>, String> {
 
 /// A JSON object that leaves out zeros and empty values, like Go's `omitempty`.
 #[derive(Default)]
-pub(crate) struct Object(Map<String, Value>);
+pub struct Object(Map<String, Value>);
 
 impl Object {
     /// Adds a field even if its value is zero or empty.
-    pub(crate) fn always(mut self, name: &str, value: impl Into<Value>) -> Self {
+    pub fn always(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.0.insert(name.to_owned(), value.into());
         self
     }
@@ -162,7 +162,7 @@ impl Object {
             .number("raft_term", header.raft_term)
     }
 
-    pub(crate) fn done(self) -> Value {
+    pub fn done(self) -> Value {
         Value::Object(self.0)
     }
 }
@@ -180,10 +180,10 @@ fn json_of_kv(kv: &KeyValue) -> Value {
 
 /// The lines of the `fields` format.
 #[derive(Default)]
-pub(crate) struct Lines(pub(crate) String);
+pub struct Lines(pub(crate) String);
 
 impl Lines {
-    pub(crate) fn put(&mut self, name: &str, value: impl std::fmt::Display) -> &mut Self {
+    pub fn put(&mut self, name: &str, value: impl std::fmt::Display) -> &mut Self {
         self.0.push_str(&format!("\"{name}\" : {value}\n"));
         self
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, encoded, json_of_kv, plain_kv};
 
 /// Returns `PUT` or `DELETE`.
-pub(crate) fn kind(event: &Event) -> &'static str {
+pub fn kind(event: &Event) -> &'static str {
     match event.r#type() {
         EventType::Put => "PUT",
         EventType::Delete => "DELETE",

@@ -86,7 +86,7 @@ impl Reader {
         if has_leases { changes.max(1) } else { changes }
     }
 
-    pub(crate) const LEASE_BYTES: usize = 256;
+    pub const LEASE_BYTES: usize = 256;
 
     /// Estimates the memory of the leases, including the deadlines that a leader tracks for them.
     pub fn lease_bytes(&self) -> usize {

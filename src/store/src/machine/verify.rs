@@ -143,7 +143,7 @@ impl Verification {
 ///
 /// # Errors
 /// If the store could give wrong results.
-pub(crate) fn at_start(reader: &Reader) -> Result<(), Damage> {
+pub fn at_start(reader: &Reader) -> Result<(), Damage> {
     at_start_within(reader, WHOLE_BYTES_MAX)
 }
 
@@ -175,7 +175,7 @@ fn unless_unreadable_row(store: &Store, checked: Result<(), Corruption>) -> Resu
 /// Tells whether the first damage in a store is a wrong checksum in its index, which can then be
 /// rebuilt from the rows. A mismatch between index and rows does not qualify, because the rows may
 /// be the stale side.
-pub(crate) fn is_index_unreadable(reader: &Reader) -> bool {
+pub fn is_index_unreadable(reader: &Reader) -> bool {
     let mut verification = Verification::new(reader);
     while matches!(verification.stage, Stage::Trees | Stage::Digests(_) | Stage::Counts(_)) {
         if verification.step().is_err() {

@@ -158,7 +158,7 @@ impl Backup {
 
     /// Produces the `member/snap/db` of an etcd at `position` instead of a backup. Call it before
     /// the first step.
-    pub(crate) fn make_database(&mut self, position: LogPosition, version: Option<Version>) {
+    pub fn make_database(&mut self, position: LogPosition, version: Option<Version>) {
         if let Some(version) = version {
             self.set_version(version);
         }
@@ -172,7 +172,7 @@ impl Backup {
         self.small.retain(|bucket| bucket.name != rows::REVOKED);
     }
 
-    pub(crate) fn has_hash(&self) -> bool {
+    pub fn has_hash(&self) -> bool {
         self.hasher.is_some()
     }
 

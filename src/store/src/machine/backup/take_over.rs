@@ -67,7 +67,7 @@ pub struct EtcdMember {
     pub applied: LogPosition,
     pub membership: Membership,
     /// The writes that correct the database's stale member list (see `reconcile_members`).
-    pub(crate) corrections: Vec<Write>,
+    pub corrections: Vec<Write>,
 }
 
 /// The few rows of etcd's database that say which member this is, and whether it can be taken over.
