@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use mainstay_command::{AlarmAction, Op, Outcome, Rejection};
-use mainstay_member::common::ServeError;
+use mainstay_errors::ServeError;
 use mainstay_member::frontend::LocalMember;
 use mainstay_types::{LeaseId, NodeId};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use checker::history::{Record, What};
 use checker::op::Reply;
 use madsim::time::TimeHandle;
-use mainstay_member::common::audit::Outputs;
+use mainstay_audit::Outputs;
 use serde_json::Value;
 
 use crate::runtime::trace::lock;

@@ -5,25 +5,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use madsim::runtime::NodeHandle;
+use mainstay_audit::Audit;
 use mainstay_config as config;
-use mainstay_member::common::StopReason;
-use mainstay_member::common::audit::Audit;
+use mainstay_member::status::StopReason;
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_server::StartError;
 use tokio::sync::oneshot;
 
-use super::endpoint::{CLIENT_PORT, PROBE_PORT};
-use super::{
-    COMPARING, COMPARING_SEED, End, InProcess, Phase, Slot, State, World, open_stores, scheme,
-    token,
-};
 use crate::etcd::child::{Child, SimLauncher};
-use crate::runtime::SimRuntime;
-use crate::runtime::cpu::{self};
 use crate::runtime::disk::Persistence;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
+use crate::runtime::{SimRuntime, cpu};
+use super::endpoint::{CLIENT_PORT, PROBE_PORT};
+use super::{COMPARING, COMPARING_SEED, End, InProcess, Phase, Slot, State, World, open_stores, scheme, token};
 
 /// How much simulated time a dead process's LMDB environment may take to close.
 const CLOSE_LIMIT: Duration = Duration::from_secs(30);

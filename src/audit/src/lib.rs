@@ -13,6 +13,10 @@
 //! - Only a user's request ever waits for the output, and only in strict mode.
 //! - Values, passwords and tokens are never formatted.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod caller;
 mod denials;
 mod json;
 mod trail;
@@ -25,10 +29,10 @@ use mainstay_command::{KeyRange, Op, Outcome, RangeEnd};
 use mainstay_config::AuditSettings;
 use mainstay_runtime::{Executor, Runtime};
 
+pub use self::caller::caller;
 use self::denials::Tally;
 pub use self::json::Fields;
-pub(crate) use self::trail::{Entry, Subject, announce};
-pub use self::trail::{Source, Trail, Verdict};
+pub use self::trail::{Entry, Source, Subject, Trail, Verdict, announce};
 pub use self::writer::Output;
 use self::writer::Writer;
 

@@ -6,17 +6,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
-use mainstay_command::{
-    AlarmAction, AuthOp, KeyRange, Later, LaterOf, Op, OpOutcome, Outcome, RangeEnd, Rejection,
-    Txn, TxnOp, TxnOutcome,
-};
+use mainstay_command::{AlarmAction, AuthOp, KeyRange, Later, LaterOf, Op, OpOutcome, Outcome, RangeEnd, Rejection, Txn, TxnOp, TxnOutcome};
+use mainstay_errors::ServeError;
 use mainstay_store::machine::RELEASED_KEYS_MAX;
 use mainstay_types::Revision;
 
 use super::denials::Kind;
 use super::json::Access;
 use super::{Fields, Log, lock};
-use crate::common::error::ServeError;
 
 /// About how many bytes of keys a line lists one by one. Without a limit, a few transactions could
 /// push the lines of other clients out of the queue.

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_errors::ServeError;
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime, timeout};
 use tokio::sync::{Notify, oneshot};
 
 use super::{Fields, json, lock, own};
-use crate::common::error::ServeError;
 
 /// Lines are dropped while this many bytes wait for the output.
 const QUEUE_BYTES_MAX: usize = 4 << 20;

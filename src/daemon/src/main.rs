@@ -23,12 +23,12 @@ use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput};
+use mainstay_audit::Audit;
+use mainstay_config::{ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput, self as config};
 use mainstay_datadir::DataDirPaths;
 use mainstay_datadir::owner::KeepOwner;
 use mainstay_gateway as gateway;
-use mainstay_member::common::StopReason;
-use mainstay_member::common::audit::Audit;
+use mainstay_member::status::StopReason;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
 use mainstay_server::StartError;

@@ -1,5 +1,10 @@
-//! The reasons for not serving a request. The API maps each reason to a code and a message. This
-//! module does not depend on gRPC.
+//! The reasons for not serving a request, and the gRPC [`status`] of each, with etcd's code and
+//! message. Clients and peers get the same ones.
+
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod status;
 
 use mainstay_command::Rejection;
 use mainstay_store::auth::jwt::JwtError;

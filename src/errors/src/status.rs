@@ -7,15 +7,16 @@
 //! the table mark these errors.
 
 use mainstay_command::Rejection;
-use mainstay_member::common::ServeError;
 use mainstay_store::auth::jwt::JwtError;
 use mainstay_store::cluster::{DowngradeError, UnsafeChange};
 use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Code, Status};
 
+use crate::ServeError;
+
 /// Makes the status of a failed request.
 #[expect(clippy::too_many_lines, reason = "a flat table of errors")]
-pub(crate) fn status(error: &ServeError) -> Status {
+pub fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
         ServeError::Rejected(rejection, _) => return rejected(rejection),
         ServeError::NoSpaceForCopy { .. }
@@ -116,17 +117,14 @@ pub(crate) fn status(error: &ServeError) -> Status {
 }
 
 /// The error message of a fenced cluster: one that has stopped serving in order to return to etcd.
-pub(crate) const FENCED: &str = "mainstay: the cluster is fenced; it is switching back to etcd";
+pub const FENCED: &str = "mainstay: the cluster is fenced; it is switching back to etcd";
 
 const LEARNER_NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
 /// Makes the status of a rejection by the state machine.
-pub(crate) fn rejected(rejection: &Rejection) -> Status {
-    use Code::{
-        DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied,
-        ResourceExhausted, Unavailable, Unknown,
-    };
+pub fn rejected(rejection: &Rejection) -> Status {
+    use Code::{DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied, ResourceExhausted, Unavailable, Unknown};
     let (code, text) = match rejection {
         Rejection::Compacted(_) => (OutOfRange, COMPACTED),
         Rejection::FutureRevision => {
@@ -206,11 +204,11 @@ pub(crate) fn rejected(rejection: &Rejection) -> Status {
 
 /// The error message for a read or a watch below the compact revision. Watchers get the message
 /// without a status.
-pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 /// Converts the leader's error for a forwarded `MemberPromote` back into a `ServeError`, by
 /// matching its message. Returns `None` if the message is not one of the expected rejections.
-pub(crate) fn read_back(status: &Status) -> Option<ServeError> {
+pub fn read_back(status: &Status) -> Option<ServeError> {
     let zero = mainstay_types::Revision(0);
     let rejections = [
         Rejection::MemberNotFound,
@@ -229,19 +227,19 @@ pub(crate) fn read_back(status: &Status) -> Option<ServeError> {
 }
 
 /// Makes the status of a request with a malformed list of URLs.
-pub(crate) fn bad_member_urls() -> Status {
+pub fn bad_member_urls() -> Status {
     Status::invalid_argument("etcdserver: given member URLs are invalid")
 }
 
 /// Returns the error for a user or role name that is too long to be stored in a backup.
-pub(crate) fn name_too_long() -> Status {
+pub fn name_too_long() -> Status {
     Status::invalid_argument(format!(
         "mainstay: the name of a user or role must not exceed {NAME_BYTES_MAX} bytes"
     ))
 }
 
 /// Returns the error for setting the password of a user who was added with `--no-password`.
-pub(crate) fn user_has_no_password() -> Status {
+pub fn user_has_no_password() -> Status {
     Status::failed_precondition(
         "mainstay: this user was added with --no-password and cannot have a password; delete the \
          user and add it again",
@@ -249,7 +247,7 @@ pub(crate) fn user_has_no_password() -> Status {
 }
 
 /// Formats a status as Go prints it. Watchers get errors in this form.
-pub(crate) fn as_message(status: &Status) -> String {
+pub fn as_message(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 

@@ -13,12 +13,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use mainstay_command::{Rejection, Secret};
+use mainstay_errors::ServeError;
 use mainstay_runtime::{Instant, Runtime};
 use mainstay_store::auth::jwt::{Jwt, JwtError, Verified};
 use mainstay_store::auth::{Auth, Change, Known, Requester, TOKEN_LETTERS, Tokens, token_index};
 use mainstay_types::{Index, Origin, Revision};
 
-use super::error::ServeError;
 use super::worker_pool::WorkerPool;
 
 /// The maximum length of a password. bcrypt ignores all further bytes.

@@ -64,8 +64,15 @@
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-pub mod common;
+pub mod agreement;
+mod apply_metrics;
+pub mod authentication;
+pub mod disk_space;
 pub mod driver;
+mod fair_queue;
 pub mod frontend;
 pub mod maintenance;
+mod request_ids;
+pub mod status;
 pub mod transport;
+mod worker_pool;

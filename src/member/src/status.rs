@@ -4,7 +4,6 @@ use mainstay_raft::{Node, Role};
 use mainstay_runtime::Instant;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 
-use super::StopReason;
 
 /// A member's state in some turn of the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,4 +90,20 @@ impl NodeStatus {
         self.is_learner = is_learner;
         wake
     }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StopReason {
+    /// It was asked to stop.
+    #[error("it was asked to stop")]
+    Stopped,
+    #[error("it was removed from the cluster")]
+    Removed,
+    /// A write or a check of its data failed. Only a restart can find out what is on disk.
+    #[error("{0}")]
+    Failed(String),
+    /// It has recorded a problem with its data, which its next start repairs. The caller should
+    /// start it again at once.
+    #[error("{0}")]
+    Repair(String),
 }

@@ -7,11 +7,11 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use mainstay_errors::ServeError;
 use mainstay_runtime::{Job, Worker};
 use mainstay_types::Origin;
 use tokio::sync::oneshot;
 
-use super::error::ServeError;
 use super::fair_queue::FairQueue;
 
 pub(crate) struct WorkerPool {

@@ -1,4 +1,15 @@
-//! The state of this member's repairs, which the start, the driver and the periodic tasks share.
+//! The state of a member's repairs. [`Repairs`] is its only owner. The start, the driver and the
+//! periodic tasks tell it what they find, and it keeps the record on the disk up to date.
+//! [`Repairs::report`] builds what the member tells its peers.
+//!
+//! `mainstay-identity` decides about repairs, and `mainstay-repair` carries them out. This crate
+//! lies below `mainstay-member`, because the driver records its faults here.
+
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod lineage;
+mod lost_revocations;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -6,9 +17,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
+use mainstay_audit::Audit;
 use mainstay_datadir::DataDirPaths;
 use mainstay_datadir::findings::{Finding, Record, Repair};
-use mainstay_datadir::quarantine::{self, Folder};
+use mainstay_datadir::quarantine::{Folder, self};
 use mainstay_identity::{Conflict, Instruction, Orders, Permit, Report, Scope, Wait, obey};
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime};
 use mainstay_storage::Storage;
@@ -19,8 +31,8 @@ use mainstay_types::{ClusterId, HistoryName};
 use tokio::sync::{Notify, oneshot};
 use tracing::{error, info, warn};
 
-use super::audit::Audit;
-use super::{Lineage, LostRevocations};
+pub use self::lineage::Lineage;
+pub use self::lost_revocations::LostRevocations;
 
 /// How often the log repeats the progress of a repair, or why it waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(15);

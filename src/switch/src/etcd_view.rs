@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mainstay_datadir::DataDirPaths;
-use mainstay_datadir::live_etcd::{self, Inspection};
+use mainstay_datadir::live_etcd::{Inspection, self};
 use mainstay_identity::Seat;
-use mainstay_member::common::StopReason;
+use mainstay_member::status::StopReason;
 use mainstay_runtime::{BoxFuture, Disk, Instant, Worker};
 use mainstay_server::{StartError, import_options, place};
 use mainstay_store::auth::Auth;

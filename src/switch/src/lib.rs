@@ -31,10 +31,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mainstay_audit::Audit;
 use mainstay_config::Config;
 use mainstay_datadir::{DataDirPaths, exchange};
-use mainstay_member::common::StopReason;
-use mainstay_member::common::audit::Audit;
+use mainstay_member::status::StopReason;
 use mainstay_runtime::{Address, BoxFuture, Disk, Runtime};
 use mainstay_server::{Checked, Companion, Server, StartError, start_with};
 

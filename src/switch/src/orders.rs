@@ -13,7 +13,7 @@ use axum::routing::post;
 use axum::{Extension, Router};
 use mainstay_command::Secret;
 use mainstay_identity::switch::{Attempt, Login, ORDER_PATH, Reply, Request, Wish, check_order};
-use mainstay_member::common::{Authentication, Credentials};
+use mainstay_member::authentication::{Authentication, Credentials};
 use mainstay_net::ConnectionInfo;
 use mainstay_runtime::Instant;
 use mainstay_server::token_kind;

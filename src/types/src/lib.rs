@@ -78,6 +78,12 @@ number!(
     NodeId(u64),
     "n"
 );
+
+/// Formats a member's id as etcd does in logs and metrics.
+pub fn hex(id: NodeId) -> String {
+    format!("{:x}", id.0)
+}
+
 number!(
     /// A Raft term (Ongaro & Ousterhout 2014, §5.1). It is 0 before the first election.
     Term(u64),

@@ -107,7 +107,7 @@ impl Api {
             let metadata = MetadataMap::from_headers(head.headers.clone());
             let mut request = Request::from_parts(metadata, head.extensions.clone(), ());
             // The method itself describes the request for the audit log.
-            request.extensions_mut().remove::<mainstay_member::common::audit::Trail>();
+            request.extensions_mut().remove::<mainstay_audit::Trail>();
             Box::pin(self.clone().authenticate(request)) as _
         });
         Intake { bytes_max, expansion: expansion(head.uri.path()), authenticate }

@@ -1,23 +1,22 @@
 //! Gives each call on a client port its [`Trail`] in the audit log. That happens outside the
 //! services, so a new method is recorded unless it is listed in [`ROUTINE`].
 //!
-//! [`Trail`]: mainstay_member::common::audit::Trail
+//! [`Trail`]: mainstay_audit::Trail
 
 use std::any::Any;
 use std::sync::Arc;
 
 use http::HeaderMap;
 use http::request::Parts;
+use mainstay_audit::{Fields, Source, Verdict, caller};
 use mainstay_command::Rejection;
-use mainstay_member::common::ServeError;
-use mainstay_member::common::audit::{Fields, Source, Verdict};
+use mainstay_errors::ServeError;
+use mainstay_errors::status::rejected;
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::ConnectionInfo;
 use mainstay_net::grpc::metrics::{Observer, OnEnd};
 use mainstay_proto::etcdserverpb as pb;
 use tonic::{Code, Status};
-
-use super::status::rejected;
 
 /// The methods that get a line only if they are denied, or for the keys and alarms that they touch.
 const ROUTINE: [&str; 16] = [
@@ -71,17 +70,6 @@ fn source(local: &LocalMember, head: &Parts) -> Source {
         is_routine: ROUTINE.contains(&method),
         needs_user: local.limits().requires_auth || local.reader().is_auth_enabled(),
     }
-}
-
-/// Adds the address and the certificate of a request's connection.
-pub fn caller(fields: Fields, extensions: &http::Extensions) -> Fields {
-    let Some(connection) = extensions.get::<Arc<ConnectionInfo>>() else { return fields };
-    let fields = fields.text("address", &connection.address);
-    let Some(identity) = &connection.identity else { return fields };
-    fields
-        .text("certificate", identity.common_name())
-        .text("serial", identity.serial())
-        .text("certificate_id", identity.id())
 }
 
 /// Returns the outcome of a call, and the text for its error.

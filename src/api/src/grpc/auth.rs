@@ -9,6 +9,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mainstay_command::{AuthOp, KeyRange, Op, Outcome, Permission, Rejection, Secret};
+use mainstay_errors::status::{name_too_long, rejected, user_has_no_password};
 use mainstay_member::frontend::Caller;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::auth_server::Auth;
@@ -16,7 +17,6 @@ use mainstay_store::auth::Requester;
 use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Request, Response, Status};
 
-use super::status::{name_too_long, rejected, user_has_no_password};
 use super::{Api, ServedBy, fail};
 
 type GrpcResult<T> = Result<Response<T>, Status>;

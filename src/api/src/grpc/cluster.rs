@@ -1,12 +1,12 @@
 //! `etcdserverpb.Cluster`: the members.
 
+use mainstay_errors::status::bad_member_urls;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::cluster_server::Cluster;
 use mainstay_store::cluster::Member;
 use mainstay_types::{NodeId, Revision};
 use tonic::{Request, Response, Status};
 
-use super::status::bad_member_urls;
 use super::{Api, ServedBy, fail};
 
 fn convert(member: Member) -> pb::Member {

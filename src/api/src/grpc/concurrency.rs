@@ -27,19 +27,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_budget::Charge;
-use mainstay_command::{
-    Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
-    Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
-};
-use mainstay_member::common::{NodeStatus, ServeError};
+use mainstay_command::{Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome, Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome};
+use mainstay_errors::{ServeError, status};
 use mainstay_member::frontend::{Caller, WatchError, WatchStream};
+use mainstay_member::status::NodeStatus;
 use mainstay_runtime::{Executor, latest};
 use mainstay_types::{LeaseId, Revision};
 use mainstay_watch::{Delivery, WatchSpec};
 use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
 
-use super::{Api, fail, status};
+use super::{Api, fail};
 
 /// The TTL of the lease that is granted for a request without one. The client cannot renew it.
 const LEASE_SECONDS: i64 = 60;

@@ -8,13 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use mainstay_command::{
-    DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Rejection, Txn, TxnOutcome,
-};
+use mainstay_command::{DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Rejection, Txn, TxnOutcome};
+use mainstay_errors::status::rejected;
 use mainstay_proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
 use tonic::Status;
-
-use super::status::rejected;
 
 type Checked<T> = Result<T, Status>;
 

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 
 use mainstay_command::{Event, KeyRange, KeyValue, Rejection, Txn, TxnOp};
-use mainstay_member::common::ServeError;
+use mainstay_errors::{ServeError, status};
 use mainstay_member::frontend::{CHUNK_BYTES, Caller};
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::v3electionpb as pb;
@@ -22,7 +22,7 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{Changes, Queue, delete, first_key, if_created_at, put, relayed};
-use super::{Api, ServedBy, convert, fail, status, wants_leader};
+use super::{Api, ServedBy, convert, fail, wants_leader};
 
 const NOT_LEADER: &str = "election: not leader";
 

@@ -5,9 +5,10 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use futures_util::stream::{self, TryStreamExt};
-use mainstay_member::common::ServeError;
-use mainstay_member::common::agreement::Values;
+use futures_util::stream::{TryStreamExt, self};
+use mainstay_errors::ServeError;
+use mainstay_errors::status::read_back;
+use mainstay_member::agreement::Values;
 use mainstay_member::driver::event::Forwarder;
 use mainstay_member::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 use mainstay_member::transport::grpc::{Client, Transport};
@@ -17,8 +18,6 @@ use mainstay_store::auth::Principal;
 use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Code, Response, Status};
-
-use super::status::read_back;
 
 /// The limit on concurrent `PushProgress` calls to one peer. Further pushes are skipped.
 const PUSHES_MAX: usize = 16;

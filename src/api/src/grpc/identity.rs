@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use mainstay_identity::{Instruction, Scope};
-use mainstay_member::common::{Disobedience, Repairs};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::identity::report;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::identity_server::Identity;
+use mainstay_repair_state::{Disobedience, Repairs};
 use tonic::{Request, Response, Status};
 use tracing::warn;
 
@@ -51,7 +51,7 @@ impl Identity for IdentityApi {
             Instruction::Cancel(_) => "Cancel".to_owned(),
         };
         warn!(order, "got an order from `mainstayctl recover`");
-        let details = |it| super::audit::caller(it, &extensions).text("action", &order);
+        let details = |it| mainstay_audit::caller(it, &extensions).text("action", &order);
         self.repairs.audit.note("Recover", details);
         let is_running = self.local.is_some();
         match self.repairs.obey(Scope::from(&request), instruction, is_running).await {

@@ -8,22 +8,19 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
-use mainstay_command::{
-    KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome,
-};
+use mainstay_command::{KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome};
+use mainstay_errors::status::rejected;
 use mainstay_member::frontend::{CHUNK_BYTES, Caller, Chunked};
 use mainstay_net::grpc::encoded::Encoded;
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_runtime::buggify;
-use mainstay_runtime::{Executor, yield_now};
+use mainstay_runtime::{Executor, buggify, yield_now};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::sync::mpsc;
 use tonic::{Response, Status};
 
 use super::send_timeout::{Aborted, SendTimeout};
-use super::status::rejected;
 use super::{Api, convert, fail};
 
 /// Responses with at least this many bytes of keys and values are encoded on another thread.

@@ -6,8 +6,9 @@ use std::task::{Poll, ready};
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use mainstay_command::{KeyValue, Op, Outcome, Rejection};
-use mainstay_member::common::{NodeStatus, ServeError};
+use mainstay_errors::ServeError;
 use mainstay_member::frontend::{Caller, LiveLease};
+use mainstay_member::status::NodeStatus;
 use mainstay_net::ConnectionInfo;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::lease_server::Lease;

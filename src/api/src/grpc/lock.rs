@@ -1,12 +1,13 @@
 //! `v3lockpb.Lock`: locks with a queue of waiting clients. See [`queue`](super::concurrency).
 
 use mainstay_command::{Op, Outcome, Rejection};
+use mainstay_errors::status;
 use mainstay_proto::v3lockpb::lock_server::Lock;
 use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{Queue, delete, relayed};
-use super::{Api, ServedBy, fail, status};
+use super::{Api, ServedBy, fail};
 
 /// The error for a client whose key was deleted while it waited, because its lease has ended or
 /// somebody deleted the key.

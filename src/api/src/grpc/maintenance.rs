@@ -3,7 +3,7 @@
 use std::pin::Pin;
 
 use mainstay_command::{AlarmAction, Op, Outcome};
-use mainstay_member::common::ServeError;
+use mainstay_errors::ServeError;
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_server::Maintenance;

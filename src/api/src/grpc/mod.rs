@@ -4,7 +4,6 @@
 //!
 //! - [`admission`] decides who pays for the memory of a request.
 //! - [`convert`] turns requests into commands and outcomes into responses.
-//! - [`status`] contains every error code and message.
 //! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`],
 //!   [`auth`], [`lock`], [`election`], [`health`], [`upgrade`], [`certificates`].
 //!
@@ -33,7 +32,6 @@ mod rejoin;
 mod send_timeout;
 mod snapshot;
 mod state_copy;
-pub(crate) mod status;
 pub mod txn;
 pub(crate) mod upgrade;
 pub(crate) mod watch;
@@ -42,10 +40,11 @@ use std::future::Future;
 
 use bytes::Bytes;
 use http::{Extensions, HeaderMap, HeaderValue};
+use mainstay_audit::Trail;
 use mainstay_budget::{Claim, Pool};
 use mainstay_command::Secret;
-use mainstay_member::common::audit::Trail;
-use mainstay_member::common::{Credentials, ServeError};
+use mainstay_errors::{ServeError, status};
+use mainstay_member::authentication::Credentials;
 use mainstay_member::frontend::{Admin, Admission, Caller, Handle};
 use mainstay_member::maintenance::health_monitor::REPEAT_INTERVAL;
 use mainstay_metrics::Streams;

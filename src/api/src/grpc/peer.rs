@@ -10,18 +10,16 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{StreamExt, self};
 use mainstay_config::ETCD_VERSION;
 use mainstay_datadir::report::seats;
-use mainstay_member::common::ServeError;
+use mainstay_errors::{ServeError, status};
 use mainstay_member::driver::event::{Event, Forwarder};
 use mainstay_member::frontend::{HashOf, Levels, LocalMember, PeerHash};
 use mainstay_member::maintenance::corruption::clear_alarm;
 use mainstay_member::transport::grpc::{Back, Transport, serve_exchange};
 use mainstay_member::transport::speaker::Speaker;
-use mainstay_member::transport::{
-    CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in,
-};
+use mainstay_member::transport::{CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in};
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_server::Peer;
 use mainstay_runtime::Executor;
@@ -34,7 +32,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::snapshot::{Arrivals, Target};
 use super::watch::Receiver;
-use super::{audit, rejoin, state_copy, status};
+use super::{rejoin, state_copy};
 
 /// How many renewals of one `RenewLeases` call run concurrently.
 const RENEWALS_MAX: usize = 1024;
@@ -206,7 +204,7 @@ impl Peer for PeerApi {
         let member_id = rejoin::replace(&self.local, &request).await?.0;
         self.local
             .audit()
-            .note("Rejoin", |it| audit::caller(it, &extensions).id("target", member_id));
+            .note("Rejoin", |it| mainstay_audit::caller(it, &extensions).id("target", member_id));
         Ok(Response::new(wire::RejoinResponse { member_id }))
     }
 
@@ -259,7 +257,7 @@ impl Peer for PeerApi {
         }
         self.local
             .audit()
-            .note("CopyState", |it| audit::caller(it, &extensions).id("target", to.0));
+            .note("CopyState", |it| mainstay_audit::caller(it, &extensions).id("target", to.0));
         let (id, parts) = self.copies.begin(&self.local, self.transport.clone(), copy, to);
         Ok(respond(id, parts))
     }

@@ -3,15 +3,15 @@
 //! The replacement must be committed by a quorum that excludes the rejoining member, so no
 //! committed entry is lost. To Raft, the old member has merely stopped forever.
 
+use mainstay_errors::ServeError;
 use mainstay_identity::{Address, Application, Grant, grant};
-use mainstay_member::common::{ServeError, hex};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::{first_level, identity};
 use mainstay_member::transport::STORE_HEADER;
 use mainstay_member::transport::grpc::describe;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_types::{NodeId, StoreId};
+use mainstay_types::{NodeId, StoreId, hex};
 use tonic::Status;
 use tracing::warn;
 

@@ -28,7 +28,7 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 use mainstay_budget::Charge;
 use mainstay_command::{KeyRange, KeyValue};
-use mainstay_member::common::ServeError;
+use mainstay_errors::{ServeError, status};
 use mainstay_member::frontend::{WatchError, WatchStream};
 use mainstay_metrics::WatchResponses;
 use mainstay_net as net;
@@ -46,7 +46,7 @@ use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, ServedBy, convert, fail, status, wants_leader};
+use super::{Api, ServedBy, convert, fail, wants_leader};
 
 /// The number of batches of responses that may wait for a slow client.
 const RESPONSES_MAX: usize = 16;

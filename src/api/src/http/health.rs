@@ -5,12 +5,12 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use mainstay_command::{KeyRange, Range};
+use mainstay_errors::status;
 use mainstay_member::frontend::LocalMember;
 use mainstay_proto::etcdserverpb::AlarmType;
 use tracing::error;
 
 use super::only_get;
-use crate::grpc::status;
 
 /// Finds all values of a query parameter. It does not decode percent signs, because probes only
 /// send plain words.

@@ -25,16 +25,16 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use mainstay_command::{KeyRange, Range};
-use mainstay_member::common::NodeStatus;
-use mainstay_member::common::hex;
 use mainstay_member::frontend::{Levels, LocalMember};
+use mainstay_member::status::NodeStatus;
 use mainstay_metrics::{Counter, Metrics, seconds};
 use mainstay_raft::Role;
+use mainstay_types::hex;
 
+use crate::grpc::maintenance::SERVER_VERSION;
 use self::page::Page;
 use self::sending::Sending;
 use super::health::alarm_name;
-use crate::grpc::maintenance::SERVER_VERSION;
 
 pub(super) async fn metrics(State(local): State<LocalMember>) -> Response {
     // Begin before rendering, so that the in-flight gauge includes this request.

@@ -24,8 +24,8 @@ use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use mainstay_config::PROGRAM;
-use mainstay_member::common::Repairs;
 use mainstay_member::frontend::LocalMember;
+use mainstay_repair_state::Repairs;
 
 use crate::grpc::maintenance::SERVER_VERSION;
 

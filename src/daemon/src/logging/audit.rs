@@ -1,11 +1,11 @@
 //! Opens the outputs of the audit log.
 
-use std::io::{self, Write};
+use std::io::{Write, self};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mainstay_audit::{Output, Outputs};
 use mainstay_config::AuditSettings;
-use mainstay_member::common::audit::{Output, Outputs};
 
 use super::file::LogFile;
 

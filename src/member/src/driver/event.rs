@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mainstay_datadir::findings::Finding;
+use mainstay_errors::ServeError;
 use mainstay_raft::Envelope;
 use mainstay_runtime::Instant;
 use mainstay_storage::{FlushJob, StorageError};
@@ -15,7 +16,6 @@ use tokio::sync::oneshot;
 use super::consensus::wal_writer::{WalJob, WalReport};
 use super::requests::backpressure::Proposed;
 use super::requests::reads;
-use crate::common::error::ServeError;
 
 /// The members after a change. `None` means that Raft did not accept the change, so it is in no
 /// log.
@@ -134,7 +134,7 @@ pub enum Event {
     /// The store directory was switched to the staged snapshot, or the switch failed.
     SnapshotOpened(Box<super::snapshots::Opened>),
     /// This member is about to stop. See
-    /// [`NodeStatus::is_draining`](crate::common::NodeStatus::is_draining).
+    /// [`NodeStatus::is_draining`](crate::status::NodeStatus::is_draining).
     Drain,
     /// This member has to stop. If it leads, it transfers leadership first.
     Stop { done: oneshot::Sender<()> },

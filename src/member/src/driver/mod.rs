@@ -47,6 +47,8 @@ mod membership;
 pub(crate) mod requests;
 mod settings;
 mod snapshots;
+mod store_cleanup;
+mod timeout_cause;
 mod timer;
 
 use std::collections::VecDeque;
@@ -59,7 +61,7 @@ pub use event::Event;
 use mainstay_budget::Pool;
 use mainstay_command::Op;
 use mainstay_datadir::findings::Finding;
-use mainstay_raft::{self as raft, Entry, Role};
+use mainstay_raft::{Entry, Role, self as raft};
 use mainstay_runtime::{Instant, Runtime, buggify, latest};
 use mainstay_store::auth;
 use mainstay_store::machine::{Applied, Machine};
@@ -72,9 +74,14 @@ pub(crate) use requests::pending::CHANGE_TIMEOUT;
 pub use settings::{Settings, peer_addresses};
 pub use snapshots::checkpoints::Label;
 pub use snapshots::{Destination, Incoming, IncomingError};
+use mainstay_errors::ServeError;
 use tokio::sync::mpsc;
 use tracing::error;
 
+use crate::driver::timeout_cause::TimeoutCause;
+use crate::request_ids::RequestIds;
+use crate::status::{NodeStatus, StopReason};
+use crate::transport::Transport;
 use self::applying::defragment::Defragmentation;
 use self::applying::stalls::Handover;
 use self::applying::store_writer::StoreWriter;
@@ -89,12 +96,6 @@ use self::requests::backpressure::{Admitted, Load};
 use self::requests::pending::PendingRequests;
 use self::snapshots::Snapshots;
 use self::timer::Timer;
-use crate::common::StopReason;
-use crate::common::error::ServeError;
-use crate::common::request_ids::RequestIds;
-use crate::common::status::NodeStatus;
-use crate::common::timeout_cause::TimeoutCause;
-use crate::transport::Transport;
 
 /// The maximum number of events handled per turn. The Raft node's output is processed only after
 /// all of them, so this bounds the delay for the first event.

@@ -7,12 +7,14 @@ use std::time::Duration;
 use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_raft as raft;
+use mainstay_repair_state::Repairs;
 use mainstay_store::cluster::Membership;
 use mainstay_types::NodeId;
 
-use super::ENTRIES_PER_PAGE_MAX;
-use crate::common::{Authentication, DiskSpace, Repairs};
+use crate::authentication::Authentication;
+use crate::disk_space::DiskSpace;
 use crate::transport::PeerAddress;
+use super::ENTRIES_PER_PAGE_MAX;
 
 #[derive(Clone, Debug)]
 pub struct Settings {

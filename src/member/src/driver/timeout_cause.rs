@@ -6,10 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_errors::ServeError;
 use mainstay_runtime::Instant;
 use mainstay_types::NodeId;
-
-use super::error::ServeError;
 
 /// Describes this member's leader and connections. The member uses it to explain a write's timeout.
 #[derive(Debug)]

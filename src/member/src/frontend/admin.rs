@@ -16,11 +16,10 @@ use std::sync::Arc;
 
 use mainstay_budget::Pool;
 use mainstay_command::{Certificate, Fence, FenceChange, Op, Rejection, RevocationChange};
+use mainstay_errors::ServeError;
 use mainstay_identity::switch::Attempt;
 use mainstay_store::auth::{Auth, Principal};
-use mainstay_store::cluster::{
-    self, Change, DowngradeError, Member, Membership, UnsafeChange, Version,
-};
+use mainstay_store::cluster::{Change, DowngradeError, Member, Membership, UnsafeChange, Version, self};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
 use mainstay_types::{FormatLevel, NodeId, Origin};
@@ -29,7 +28,6 @@ use super::chunked::Chunked;
 use super::handle::{Caller, Handle};
 use super::local_member::LocalMember;
 use super::upgrade::UpgradeStatus;
-use crate::common::error::ServeError;
 
 /// How many certificates can be revoked. Every member keeps them in memory.
 const REVOCATIONS_MAX: usize = 10_000;
@@ -52,7 +50,7 @@ pub struct Finalized {
 
 pub struct RevocationStatus {
     pub revoked: Vec<Certificate>,
-    /// See [`LostRevocations`](crate::common::LostRevocations).
+    /// See [`LostRevocations`](mainstay_repair_state::LostRevocations).
     pub lost: Vec<Certificate>,
 }
 

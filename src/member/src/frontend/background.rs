@@ -20,11 +20,11 @@
 //!   would hardly run while other programs of the machine are busy. There are fewer of them than
 //!   CPUs, so they leave time to the other threads.
 
+use mainstay_errors::ServeError;
 use mainstay_runtime::Runtime;
 use mainstay_types::Origin;
 
-use crate::common::error::ServeError;
-use crate::common::worker_pool::WorkerPool;
+use crate::worker_pool::WorkerPool;
 
 /// The threads for long work. See the module docs.
 pub(crate) struct Background {

@@ -1,5 +1,6 @@
 //! One backup, for a client or for the member's own directory.
 
+use mainstay_errors::ServeError;
 use mainstay_runtime::Instant;
 use mainstay_store::machine::backup::{Backup, BackupError, Piece};
 use mainstay_types::{Origin, Revision};
@@ -8,7 +9,6 @@ use tracing::{error, info};
 use super::chunked::Chunked;
 use super::compaction_backlog::PAUSE_MAX;
 use super::local_member::LocalMember;
-use crate::common::error::ServeError;
 
 /// A backup that is being sent. Background threads read the store in chunks, interleaved with other
 /// long reads.

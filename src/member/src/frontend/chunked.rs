@@ -1,9 +1,9 @@
 //! A long task for a client that another thread does in chunks.
 
+use mainstay_errors::ServeError;
 use mainstay_types::Origin;
 
 use super::local_member::LocalMember;
-use crate::common::error::ServeError;
 
 /// A long task that runs on background threads one chunk at a time, so that other work can run in
 /// between (`background.rs`).

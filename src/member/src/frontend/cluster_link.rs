@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_command::Rejection;
+use mainstay_errors::ServeError;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
-use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
+use mainstay_store::cluster::{Change, Member, Membership, Reachable, UnsafeChange, self};
 use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision};
 use tokio::sync::oneshot;
 
-use super::context::MemberContext;
-use super::driver_link::DriverLink;
-use crate::common::agreement::Values;
-use crate::common::error::ServeError;
+use crate::agreement::Values;
 use crate::driver::event::{Forwarder, Replication};
 use crate::driver::{CHANGE_TIMEOUT, Event};
+use super::context::MemberContext;
+use super::driver_link::DriverLink;
 
 /// The pause before a membership change is proposed again if Raft did not accept it.
 const CHANGE_RETRY: Duration = Duration::from_millis(100);

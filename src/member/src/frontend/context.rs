@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::latest;
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
-use crate::common::agreement::Agreement;
-use crate::common::{DiskSpace, NodeStatus, Repairs};
+use crate::agreement::Agreement;
+use crate::disk_space::DiskSpace;
+use crate::status::NodeStatus;
 
 /// The configuration values that request handlers use.
 #[derive(Clone, Debug)]

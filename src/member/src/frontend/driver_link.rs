@@ -4,22 +4,22 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_audit::Entry;
 use mainstay_budget::Charge;
 use mainstay_command::{Command, Op, Outcome, Sender};
 use mainstay_datadir::findings::Finding;
+use mainstay_errors::ServeError;
 use mainstay_runtime::{Executor, Instant, Runtime};
 use mainstay_store::auth::Requester;
 use mainstay_types::{Index, LeaseId, NodeId, Origin};
 use mainstay_wal::{Wal, WalError};
 use tokio::sync::{mpsc, oneshot};
 
-use super::context::MemberContext;
-use crate::common::audit::Entry;
-use crate::common::error::ServeError;
-use crate::common::request_ids::RequestIds;
 use crate::driver::event::{Forwarder, Replication, StateCopy};
 use crate::driver::requests::replies::Reply;
 use crate::driver::{Event, Proposed};
+use crate::request_ids::RequestIds;
+use super::context::MemberContext;
 
 const BATCH_EVENTS_MAX: usize = 256;
 

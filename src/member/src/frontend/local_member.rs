@@ -11,26 +11,29 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mainstay_audit::Audit;
 use mainstay_budget::Budget;
 use mainstay_command::{Op, Outcome};
+use mainstay_errors::ServeError;
 use mainstay_metrics::Metrics;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Executor, Runtime, latest};
-use mainstay_store::lease::{self, Lease, Leases};
+use mainstay_store::lease::{Lease, Leases, self};
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, LeaseId, NodeId, Origin};
 use tokio::sync::{Notify, mpsc};
 use tracing::info;
 
+use crate::agreement::Agreement;
+use crate::disk_space::DiskSpace;
+use crate::driver::Event;
+use crate::driver::requests::leases::LEASES_PER_PAGE;
+use crate::status::NodeStatus;
 use super::client_resources::ClientResources;
 use super::cluster_link::{ClusterLink, PeerCalls};
 use super::context::{Limits, MemberContext};
 use super::driver_link::DriverLink;
 use super::stream_waker::{StreamWaker, wake_round_robin};
-use crate::common::agreement::Agreement;
-use crate::common::audit::Audit;
-use crate::common::{DiskSpace, NodeStatus, Repairs, ServeError};
-use crate::driver::Event;
-use crate::driver::requests::leases::LEASES_PER_PAGE;
 
 /// The time between two checks whether compacted rows are gone.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_budget::{Charge, Claim, Pool};
 use mainstay_command::{AuthOp, Command, Op, Put, Rejection, Txn, TxnOp};
+use mainstay_errors::ServeError;
 use mainstay_runtime::{Instant, swap};
 use mainstay_store::mvcc::{Cost, CostWalk};
 use mainstay_types::LeaseId;
@@ -18,7 +19,6 @@ use mainstay_types::LeaseId;
 use super::chunked::Chunked;
 use super::handle::{Caller, Permitted};
 use super::local_member::LocalMember;
-use crate::common::ServeError;
 
 /// A transaction with more operations and compares than this is encoded on a background thread.
 const INLINE_OPS_MAX: usize = 128;

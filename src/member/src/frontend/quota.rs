@@ -2,11 +2,11 @@
 //! the rules.
 
 use mainstay_command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};
+use mainstay_errors::ServeError;
 use mainstay_store::cluster::alarms::NOSPACE;
 use tracing::warn;
 
 use super::{LocalMember, MemberContext};
-use crate::common::ServeError;
 
 /// Returns the size at which the store accepts no further data: its quota, or the end of its
 /// address space.

@@ -6,11 +6,11 @@
 //! before the entry that raises the level, and loses nothing.
 
 use futures_util::future::join_all;
+use mainstay_errors::ServeError;
 use mainstay_types::{FormatLevel, NodeId};
 
 use super::cluster_link::Levels;
 use super::local_member::LocalMember;
-use crate::common::ServeError;
 
 /// The format levels in a cluster.
 pub struct UpgradeStatus {

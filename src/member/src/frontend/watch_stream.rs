@@ -3,8 +3,10 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mainstay_audit::{Subject, Verdict, announce};
 use mainstay_budget::{Charge, Claim, Shortage};
 use mainstay_command::{Event, KeyValue};
+use mainstay_errors::ServeError;
 use mainstay_runtime::{Executor, Runtime, yield_now};
 use mainstay_store::auth::{Auth, Known, Requester, Version};
 use mainstay_types::Revision;
@@ -12,8 +14,6 @@ use mainstay_watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, Watc
 use tokio::sync::{Notify, oneshot};
 
 use super::handle::{Caller, Handle};
-use crate::common::audit::{Subject, Verdict, announce};
-use crate::common::error::ServeError;
 
 /// How long a stream that is at its memory limit waits for its client to read. If no memory is
 /// freed in that time, the reservation fails.

@@ -14,13 +14,12 @@ use futures_util::future::select_ok;
 use mainstay_raft::Role;
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::Member;
-use mainstay_types::{Index, NodeId};
+use mainstay_types::{Index, NodeId, hex};
 use tracing::{info, warn};
 
+use crate::frontend::LocalMember;
 use super::Periodic;
 use super::repair_triggers::ask;
-use crate::common::hex;
-use crate::frontend::LocalMember;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 

@@ -15,12 +15,12 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mainstay_command::{Op, Rejection};
+use mainstay_errors::ServeError;
 use mainstay_raft::Role;
 use mainstay_runtime::{Instant, buggify};
 use tracing::{info, warn};
 
 use super::Periodic;
-use crate::common::ServeError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {

@@ -38,19 +38,18 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_command::{AlarmAction, Op, Rejection};
+use mainstay_errors::ServeError;
 use mainstay_metrics::stats::Verdict;
 use mainstay_raft::Role;
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::cluster::alarms::CORRUPT;
 use mainstay_store::mvcc::{HashJob, HashKv};
-use mainstay_types::{NodeId, Origin};
+use mainstay_types::{NodeId, Origin, hex};
 use tracing::{error, info, warn};
 
+use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 use super::Periodic;
 use super::identity::shares_history;
-use crate::common::error::ServeError;
-use crate::common::hex;
-use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 
 /// How long another member may take to hash its keys. It reads all of them.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);

@@ -13,7 +13,7 @@ use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
 use mainstay_types::NodeId;
 use tracing::{error, info, warn};
 
-use crate::common::DiskSpace;
+use crate::disk_space::DiskSpace;
 use crate::frontend::quota::quota;
 use crate::frontend::{LocalMember, WeakMember};
 

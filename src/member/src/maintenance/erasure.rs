@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use mainstay_command::{AlarmAction, Op};
+use mainstay_errors::ServeError;
 use mainstay_wal::{Wal, is_erasing};
 use tracing::{info, warn};
 
-use super::Periodic;
-use crate::common::ServeError;
 use crate::frontend::LocalMember;
+use super::Periodic;
 
 const PAUSE: Duration = Duration::from_secs(2);
 

@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use mainstay_command::Op;
+use mainstay_errors::ServeError;
 use mainstay_types::{FormatLevel, NodeId};
 
-use super::Periodic;
-use crate::common::ServeError;
 use crate::frontend::{LocalMember, UpgradeStatus};
+use super::Periodic;
 
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(2);

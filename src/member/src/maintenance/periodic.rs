@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mainstay_runtime::{Runtime, latest};
 
-use crate::common::NodeStatus;
 use crate::frontend::{LocalMember, WeakMember};
+use crate::status::NodeStatus;
 
 /// A task's access to the member. It keeps no part of the member alive, so a stopped member can
 /// close its store.

@@ -13,15 +13,14 @@ use mainstay_datadir::findings::{Finding, Repair};
 use mainstay_metrics::stats::Verdict;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_types::{Index, NodeId};
+use mainstay_types::{Index, NodeId, hex};
 use tracing::{info, warn};
 
-use super::Periodic;
-use super::corruption::{Responses, hash_keys, pause};
-use crate::common::hex;
 use crate::driver::event::Replication;
 use crate::frontend::LocalMember;
 use crate::transport::grpc::describe;
+use super::Periodic;
+use super::corruption::{Responses, hash_keys, pause};
 
 /// How often the tasks check the member's state.
 const INTERVAL: Duration = Duration::from_millis(500);

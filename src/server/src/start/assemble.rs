@@ -10,18 +10,17 @@ use mainstay_api::grpc::forward::Forward;
 use mainstay_budget::Budget;
 use mainstay_command::Rejection;
 use mainstay_config::{Config, Feature, texts};
-use mainstay_datadir::{self as datadir, Booted};
-use mainstay_member::common::{
-    Authentication, DiskSpace, NodeStatus, Repairs, Shares, TokenKind, disk_space,
-};
+use mainstay_datadir::{Booted, self as datadir};
+use mainstay_member::authentication::{Authentication, TokenKind};
+use mainstay_member::disk_space::{DiskSpace, Shares, self};
 use mainstay_member::driver::{Channels, Driver, Event, Loaded, PeerInbox, Settings};
-use mainstay_member::frontend::{
-    ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls,
-};
+use mainstay_member::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls};
 use mainstay_member::maintenance::Periodic;
+use mainstay_member::status::NodeStatus;
 use mainstay_member::transport::grpc::Silence;
 use mainstay_member::transport::{Hello, Inbox, Transport};
 use mainstay_metrics::Metrics;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;

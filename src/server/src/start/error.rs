@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use mainstay_datadir::BootError;
 use mainstay_datadir::import::ImportError;
 use mainstay_datadir::salvage::Loss;
-use mainstay_member::common::StopReason;
+use mainstay_member::status::StopReason;
 use mainstay_raft as raft;
 use mainstay_store::cluster::Version;
 use mainstay_tls::TlsError;

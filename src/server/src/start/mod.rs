@@ -14,14 +14,16 @@
 use std::sync::Arc;
 
 use axum::Router;
+use mainstay_audit::Audit;
 use mainstay_config::{Config, ETCD_VERSION, Feature, texts};
 use mainstay_datadir::salvage::has_store;
-use mainstay_datadir::{self as datadir, BootError, Booted, DataDirPaths};
-use mainstay_member::common::audit::Audit;
-use mainstay_member::common::{Repairs, StopReason, TokenKind};
+use mainstay_datadir::{BootError, Booted, DataDirPaths, self as datadir};
+use mainstay_member::authentication::TokenKind;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::settings;
+use mainstay_member::status::StopReason;
 use mainstay_net::grpc::traces::Tracer;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{BoxFuture, Runtime};
 use mainstay_store::auth::ROOT;
 use tracing::{info, warn};

@@ -3,29 +3,28 @@
 //! A port goes through three stages: it is only bound ([`Listeners`]), it has a temporary server
 //! while the data directory is read ([`Ports`]), and it has its real one ([`Services`]).
 
-use std::io::{self, ErrorKind};
+use std::io::{ErrorKind, self};
 use std::sync::Arc;
 
 use mainstay_api::grpc::Api;
-use mainstay_api::http;
 use mainstay_api::http::origins::Origins;
+use mainstay_api::http;
 use mainstay_config::{Config, Url, texts};
-use mainstay_member::common::Repairs;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::health_monitor;
 use mainstay_net::grpc::Split;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::{Connections, Endpoint, Options, Serving, Threads, serve, serve_on};
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Address, Listener, LogLimit, Runtime};
 use tracing::info;
 
-use super::Pages;
-use super::StartError;
 use super::assemble::{Assembled, silence};
 use super::certificates::Certificates;
 use super::client_ports::{ClientPort, Traffic, client_ports};
 use super::early_ports::Port;
 use super::services::{client_api, client_grpc, client_http, http_service, peer_service};
+use super::{Pages, StartError};
 
 /// The file descriptors reserved for peer connections and files, out of reach of clients. The
 /// number is etcd's.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_command::{Op, Outcome, Rejection};
 use mainstay_config::{Config, texts};
-use mainstay_member::common::ServeError;
+use mainstay_errors::ServeError;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::{first_level, identity};
 use mainstay_runtime::{BoxFuture, timeout};

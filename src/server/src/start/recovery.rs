@@ -19,13 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_config::{ClusterState, Config, texts};
-use mainstay_datadir::findings::{self, Finding, Record, Repair};
-use mainstay_datadir::{self as datadir, BootError, Booted, rebuild};
-use mainstay_identity::{
-    Clock, Commit, Decision, Intent, Notes, Place, Report, Settings, Step, decide,
-};
-use mainstay_member::common::{Repairs, Shares, StopReason};
+use mainstay_datadir::findings::{Finding, Record, Repair, self};
+use mainstay_datadir::{BootError, Booted, rebuild, self as datadir};
+use mainstay_identity::{Clock, Commit, Decision, Intent, Notes, Place, Report, Settings, Step, decide};
+use mainstay_member::disk_space::Shares;
 use mainstay_member::maintenance::auto_backup;
+use mainstay_member::status::StopReason;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Instant, Lock, Runtime, timeout};
 use mainstay_store::cluster::identity::token_hash;
 use mainstay_types::NodeId;

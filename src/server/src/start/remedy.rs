@@ -4,10 +4,14 @@ use std::path::{Path, PathBuf};
 
 use mainstay_config::{Config, texts};
 use mainstay_datadir::salvage::Loss;
-use mainstay_member::common::{REPLACE, RecoverCommand};
+use mainstay_repair_state::RecoverCommand;
 use mainstay_types::text::quoted;
 
 use super::StartError;
+
+/// How to replace a member that must not vote again.
+const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and start it \
+                       with empty directories and the settings that this command prints";
 
 /// Adds the remedy to an error that reports lost data.
 pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartError {

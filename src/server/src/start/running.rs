@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_config::{Config, texts};
-use mainstay_member::common::{NodeStatus, StopReason};
 use mainstay_member::driver::Event;
 use mainstay_member::frontend::LocalMember;
+use mainstay_member::status::{NodeStatus, StopReason};
 use mainstay_net::Serving;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_runtime::{Address, BoxFuture, Lock, latest, timeout};

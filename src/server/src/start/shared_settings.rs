@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mainstay_config::{AuditSettings, AutoCompaction, Config};
-use mainstay_member::common::TokenKind;
-use mainstay_member::common::agreement::{Agreement, FINGERPRINT, QUOTA};
+use mainstay_member::agreement::{Agreement, FINGERPRINT, QUOTA};
+use mainstay_member::authentication::TokenKind;
 use mainstay_tls::{Serials, ServerTls, fingerprint};
 
 use super::Certificates;

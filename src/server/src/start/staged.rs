@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use mainstay_audit::Audit;
 use mainstay_config::Config;
 use mainstay_datadir::{DataDirPaths, exchange};
-use mainstay_member::common::Repairs;
-use mainstay_member::common::audit::Audit;
 use mainstay_member::frontend::LocalMember;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::Runtime;
 
 use super::assemble::assemble;

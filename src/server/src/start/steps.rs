@@ -5,7 +5,7 @@ use mainstay_datadir::findings::{Finding, Record, Repair};
 use mainstay_datadir::force_new_cluster::{Address, Binding, Led, lead, restart_log};
 use mainstay_datadir::rebuild;
 use mainstay_identity::{Files, Order, Peer, Refusal, Report, Seat, Step, Wait};
-use mainstay_member::common::Shares;
+use mainstay_member::disk_space::Shares;
 use mainstay_types::{Revision, StoreId};
 use tracing::warn;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mainstay_config::cli::read_duration;
 use mainstay_config::{AuthToken, Config};
-use mainstay_member::common::TokenKind;
+use mainstay_member::authentication::TokenKind;
 use mainstay_runtime::Runtime;
 use mainstay_store::auth::jwt::Jwt;
 use mainstay_tls::Platform;

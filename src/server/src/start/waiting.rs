@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_datadir::findings::Repair;
 use mainstay_datadir::salvage::{Loss, has_store};
 use mainstay_identity::{Intent, Peer, Step, Wait};
-use mainstay_member::common::StopReason;
+use mainstay_member::status::StopReason;
 use mainstay_types::text::quoted;
 
 use super::StartError;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use mainstay_member::common::StopReason;
+use mainstay_member::status::StopReason;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_proto::internal::raft_envelope::Kind;
 use mainstay_proto::internal::snapshot_chunk::Part;

@@ -20,7 +20,6 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::{Arc, LazyLock};
 
-use self::request::Offload;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
@@ -31,6 +30,7 @@ use axum::response::Response;
 use axum::routing::any;
 use bytes::Bytes;
 use mainstay_budget::Claim;
+use mainstay_errors::status::status;
 use mainstay_member::frontend::LocalMember;
 use mainstay_net::{AcceptsChunks, Chunks};
 use mainstay_runtime::BoxFuture;
@@ -39,9 +39,8 @@ use prost_reflect::MethodDescriptor;
 use tonic::{Code, Status};
 use tower_service::Service;
 
-use self::request::Requests;
+use self::request::{Offload, Requests};
 use self::response::{Lines, Messages, Pieces, copy_headers, error, json};
-use crate::grpc::status::status;
 
 mod paths;
 pub mod plain;

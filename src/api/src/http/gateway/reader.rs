@@ -22,12 +22,11 @@ use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use mainstay_command::Rejection;
+use mainstay_errors::status::rejected;
 use mainstay_proto::TXN_DEPTH_MAX;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use serde::de::IgnoredAny;
 use tonic::Status;
-
-use crate::grpc::status::rejected;
 
 /// The maximum nesting depth of messages, which only transactions can reach. Each level of a
 /// transaction takes two messages (`TxnRequest` and `RequestOp`), and the innermost request one.

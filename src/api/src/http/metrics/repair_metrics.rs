@@ -2,7 +2,7 @@
 
 use mainstay_datadir::findings::Repair;
 use mainstay_datadir::quarantine::State;
-use mainstay_member::common::Repairs;
+use mainstay_repair_state::Repairs;
 
 use super::page::Page;
 

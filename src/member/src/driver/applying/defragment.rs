@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_datadir::{DataDirPaths, quarantine};
+use mainstay_errors::ServeError;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, Worker, buggify};
 use mainstay_storage::{Copied, Storage, StorageError, StorageOptions, closing, generations};
@@ -32,11 +33,10 @@ use mainstay_store::machine::Reader;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
-use crate::common::disk_space::DiskSpace;
-use crate::common::error::ServeError;
-use crate::common::store_cleanup::remove_when_closed;
+use crate::disk_space::DiskSpace;
 use crate::driver::Settings;
 use crate::driver::event::Event;
+use crate::driver::store_cleanup::remove_when_closed;
 
 /// The bytes that one step copies. Writing and syncing them takes tens of milliseconds. With
 /// smaller steps, the copy takes longer and delays WAL syncs more often.

@@ -15,11 +15,10 @@ use mainstay_proto::internal::DescribeRequest;
 use mainstay_raft::Role;
 use mainstay_runtime::Executor;
 use mainstay_store::machine::Reader;
-use mainstay_types::{Index, NodeId};
+use mainstay_types::{Index, NodeId, hex};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use crate::common::hex;
 use crate::driver::consensus::Consensus;
 use crate::driver::event::Event;
 use crate::transport::Transport;

@@ -33,7 +33,7 @@ use mainstay_store::mvcc::{CompactionProgress, Corruption};
 use mainstay_types::{Index, Revision};
 use tokio::sync::mpsc;
 
-use crate::common::disk_space::has_space;
+use crate::disk_space::has_space;
 use crate::driver::Settings;
 use crate::driver::event::Event;
 

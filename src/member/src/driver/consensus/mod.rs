@@ -24,12 +24,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_command::Rejection;
+use mainstay_errors::ServeError;
 use mainstay_identity::History;
 use mainstay_metrics::Metrics;
-use mainstay_raft::{
-    ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta,
-    Ticket,
-};
+use mainstay_raft::{ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta, Ticket};
 use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::cluster::Membership;
 use mainstay_store::machine::terms;
@@ -37,13 +35,12 @@ use mainstay_types::{Index, NodeId};
 use mainstay_wal::Mark;
 use tracing::{info, warn};
 
+use crate::transport::Transport;
 use self::log_memory::LogMemory;
 use self::retention::Retention;
 use self::wal_writer::{HandOver, WalWriter};
 use super::Settings;
 use super::event::Replication;
-use crate::common::error::ServeError;
-use crate::transport::Transport;
 
 /// The Raft node with its WAL writer and transport. See the module docs.
 pub(super) struct Consensus {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstay_datadir::findings::Finding;
 use mainstay_raft::Envelope;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{LogLimit, Runtime};
 use mainstay_store::cluster::Membership;
 use mainstay_store::machine::Reader;
@@ -12,7 +13,6 @@ use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use crate::common::Repairs;
 use crate::driver::event::Event;
 use crate::transport::{Hello, Inbox, OTHER_STORE, REMOVED};
 

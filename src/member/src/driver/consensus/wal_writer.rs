@@ -20,8 +20,8 @@ use mainstay_store::codec::records;
 use mainstay_types::Index;
 use mainstay_wal::{Mark, Wal, WalBatch, WalError, WalRecord};
 
+use crate::disk_space::DiskSpace;
 use super::sync_pacer::SyncPacer;
-use crate::common::disk_space::DiskSpace;
 
 /// The WAL writes of one `Ready`, or the reset of the WAL after a snapshot.
 #[derive(Default)]

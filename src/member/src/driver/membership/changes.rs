@@ -19,6 +19,7 @@
 //! another member leads, or for a limited time ([`MembershipChanges::release`]).
 
 use mainstay_command::{Outcome, RequestId};
+use mainstay_errors::ServeError;
 use mainstay_raft::{Payload, Proposal, Rejection as RaftRejection};
 use mainstay_runtime::Instant;
 use mainstay_store::auth::Principal;
@@ -26,9 +27,8 @@ use mainstay_store::cluster::Change;
 use mainstay_store::machine::{Reader, conf_change, conf_change_by};
 use mainstay_types::Term;
 
-use crate::common::error::ServeError;
-use crate::common::request_ids::RequestIds;
 use crate::driver::event::{MembersReply, MembersResult};
+use crate::request_ids::RequestIds;
 
 struct Waiter {
     id: RequestId,

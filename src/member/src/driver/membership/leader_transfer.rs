@@ -9,14 +9,13 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use mainstay_errors::ServeError;
 use mainstay_raft::{Node, Role};
 use mainstay_runtime::{Instant, buggify};
-use mainstay_types::NodeId;
+use mainstay_types::{NodeId, hex};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use crate::common::error::ServeError;
-use crate::common::hex;
 use crate::driver::Settings;
 use crate::driver::consensus::Consensus;
 

@@ -25,13 +25,13 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use mainstay_budget::Charge;
 use mainstay_command::RequestId;
+use mainstay_errors::ServeError;
 use mainstay_raft::{Envelope, Message};
 use mainstay_runtime::{Instant, buggify};
 use mainstay_types::Origin;
 
+use crate::fair_queue::FairQueue;
 use super::proposals::Reply;
-use crate::common::error::ServeError;
-use crate::common::fair_queue::FairQueue;
 
 /// The maximum number of client proposals passed to the Raft node per turn of the driver. That many
 /// take a few milliseconds.
@@ -84,7 +84,7 @@ pub struct Proposed {
     /// The time at which the proposal fails if it is still queued.
     pub(crate) deadline: Instant,
     pub(crate) reply: Reply,
-    pub(crate) audited: Option<std::sync::Arc<crate::common::audit::Entry>>,
+    pub(crate) audited: Option<std::sync::Arc<mainstay_audit::Entry>>,
 }
 
 impl Proposed {

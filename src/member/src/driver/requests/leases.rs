@@ -27,17 +27,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mainstay_command::{AuthOp, Command, Op, RequestId, Sender};
+use mainstay_errors::ServeError;
 use mainstay_raft::{Entry, Node, Payload, ReadId};
 use mainstay_runtime::Instant;
 use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::alarms;
-use mainstay_store::lease::{self, Clock, ClockOptions, Proposal, Renewal};
+use mainstay_store::lease::{Clock, ClockOptions, Proposal, Renewal, self};
 use mainstay_store::machine::Reader;
 use mainstay_types::{Index, LeaseId, Term};
 use tokio::sync::oneshot;
 
 use super::replies::{Replies, Reply};
-use crate::common::error::ServeError;
 
 /// The minimum time between two polls of the lease clock, so that one poll handles many leases.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

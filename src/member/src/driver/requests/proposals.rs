@@ -27,17 +27,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_audit::Entry;
 use mainstay_budget::Charge;
 use mainstay_command::{Outcome, RequestId};
+use mainstay_errors::ServeError;
 use mainstay_raft::{Payload, Proposal};
 use mainstay_runtime::Instant;
 use mainstay_types::Term;
 
+use crate::request_ids::RequestIds;
 use super::backpressure::{Lanes, PROPOSAL_BYTES, Proposed};
-use super::replies::{self, Replies};
-use crate::common::audit::Entry;
-use crate::common::error::ServeError;
-use crate::common::request_ids::RequestIds;
+use super::replies::{Replies, self};
 
 pub(crate) type Reply = replies::Reply<Outcome>;
 

@@ -14,12 +14,12 @@
 
 use std::collections::BTreeMap;
 
+use mainstay_errors::ServeError;
 use mainstay_raft::ReadId;
 use mainstay_runtime::Instant;
 use mainstay_types::Index;
 
-use super::replies::{self, Replies};
-use crate::common::error::ServeError;
+use super::replies::{Replies, self};
 
 /// The channel that a read waits on.
 pub(crate) type Reply = replies::Reply<()>;

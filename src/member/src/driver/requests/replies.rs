@@ -18,11 +18,11 @@
 //! - A caller gets its response on its own thread.
 
 use mainstay_command::Outcome;
+use mainstay_errors::ServeError;
 use mainstay_runtime::{Executor, Runtime};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{proposals, reads};
-use crate::common::error::ServeError;
 
 /// The channel to the caller of a proposal, read or renewal. `Replies` can batch its response.
 pub struct Reply<T> {

@@ -38,6 +38,7 @@ use std::time::Duration;
 use mainstay_datadir::quarantine;
 use mainstay_metrics::{Metrics, Transfer};
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Disk, Executor, LogLimit, Runtime, Worker, buggify};
 use mainstay_storage::{Storage, StorageOptions, generations};
 use mainstay_store::machine::snapshot::{Chunk, Decoded, ReceiveError, Receiver, Sender};
@@ -45,15 +46,14 @@ use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
+use crate::driver::store_cleanup::remove_when_closed;
+use crate::transport::snapshot;
 use self::checkpoints::{Checkpoints, Label};
 use self::compaction_pause::TransferPause;
 use super::Settings;
 use super::applying::{Applier, Task};
 use super::consensus::Consensus;
 use super::event::{CopyReply, Event, StateCopy};
-use crate::common::Repairs;
-use crate::common::store_cleanup::remove_when_closed;
-use crate::transport::snapshot;
 
 /// How often the log repeats why a snapshot has not arrived.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);

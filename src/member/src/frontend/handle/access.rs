@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
+use mainstay_audit::Trail;
 use mainstay_budget::Claim;
 use mainstay_command::{Command, KeyRange, Op, Rejection, Txn};
+use mainstay_errors::ServeError;
 use mainstay_runtime::timeout;
 use mainstay_store::auth::{Auth, Principal, ROOT, Requester};
 use mainstay_tls::PeerIdentity;
 use mainstay_types::Origin;
 
-use super::Handle;
-use crate::common::audit::Trail;
-use crate::common::authentication::Credentials;
-use crate::common::error::ServeError;
+use crate::authentication::Credentials;
 use crate::frontend::admin::Admin;
 use crate::frontend::context::Availability;
 use crate::frontend::proposing::Size;
+use super::Handle;
 
 /// The sender of a request that passed [`Handle::admit`].
 ///

@@ -5,15 +5,14 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 use mainstay_budget::Charge;
-use mainstay_command::KeyValue;
-use mainstay_command::{Op, Outcome, Rejection};
+use mainstay_command::{KeyValue, Op, Outcome, Rejection};
+use mainstay_errors::ServeError;
 use mainstay_store::auth::{Auth, LeaseKeys, Permissions, Requester};
 use mainstay_store::machine::{LeaseInfo, Reader};
 use mainstay_types::LeaseId;
 
 use super::Handle;
 use super::access::Caller;
-use crate::common::error::ServeError;
 
 /// The memory reserved per lease when a client lists all leases.
 const LEASE_BYTES: usize = 64;

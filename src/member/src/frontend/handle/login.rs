@@ -1,12 +1,12 @@
 //! Checks passwords and issues tokens.
 
 use mainstay_command::{AuthOp, Op, Outcome, Rejection, Secret};
+use mainstay_errors::ServeError;
 use mainstay_store::auth::Requester;
 
+use crate::authentication::{Authentication, password_hash};
 use super::Handle;
 use super::access::Caller;
-use crate::common::authentication::{Authentication, password_hash};
-use crate::common::error::ServeError;
 
 impl Handle {
     /// Authenticates a user and returns a token.

@@ -10,7 +10,7 @@ use mainstay_net::Channel;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime, buggify, timeout};
-use mainstay_types::{ClusterId, Index, NodeId, StoreId};
+use mainstay_types::{ClusterId, Index, NodeId, StoreId, hex};
 use prost::Message as _;
 use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::Stream;
@@ -18,13 +18,9 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use super::{
-    BackLink, CALL_TIMEOUT, Client, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial,
-    encode_batch, limited, lock,
-};
-use crate::common::hex;
-use crate::transport::queue::{self, Lane};
+use crate::transport::queue::{Lane, self};
 use crate::transport::{OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
+use super::{BackLink, CALL_TIMEOUT, Client, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial, encode_batch, limited, lock};
 
 const LANE_HEADER: &str = "mainstay-lane";
 

@@ -45,11 +45,9 @@ use mainstay_net::{Channel, ChannelOptions, Http2};
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_raft::{Envelope, Message, Rejection};
-use mainstay_runtime::{
-    Address, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout,
-};
+use mainstay_runtime::{Address, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout};
 use mainstay_store::cluster::level;
-use mainstay_store::codec::messages::{self, CodecError};
+use mainstay_store::codec::messages::{CodecError, self};
 use mainstay_tls::ClientTls;
 use mainstay_types::{ClusterId, HistoryName, Index, NodeId, StoreId};
 use prost::Message as _;
@@ -61,9 +59,11 @@ pub(super) use self::exchange::Batches;
 pub use self::exchange::{Back, serve_exchange};
 use self::exchange::{Dialer, Told};
 pub use self::reports::survey;
-use super::queue::{self, Lane, Queues, WINDOW_BYTES_MAX};
+use mainstay_repair_state::{Lineage, Repairs};
+use mainstay_types::hex;
+
+use super::queue::{Lane, Queues, WINDOW_BYTES_MAX, self};
 use super::{Hello, Inbox, PeerAddress, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol};
-use crate::common::{Lineage, Repairs, hex};
 
 /// The pause before a lost connection is dialled again. It doubles up to `REDIAL_MAX`.
 pub const REDIAL_MIN: Duration = Duration::from_millis(50);

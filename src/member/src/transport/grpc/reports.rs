@@ -6,14 +6,14 @@ use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use mainstay_identity::Report;
 use mainstay_proto::internal::ReportRequest;
 use mainstay_proto::internal::identity_client::IdentityClient;
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::Runtime;
 use mainstay_tls::ClientTls;
 use tonic::{Code, Status};
 
-use super::{Silence, describe, dial, in_time, resolve};
-use crate::common::Repairs;
 use crate::transport::STORE_HEADER;
 use crate::transport::queue::WINDOW_BYTES_MAX;
+use super::{Silence, describe, dial, in_time, resolve};
 
 /// Asks all `urls` concurrently, and yields each with its result. A URL at which this very process
 /// responds counts as silent. The peers ask `caller_urls` for a report in return.
