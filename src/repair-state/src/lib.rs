@@ -10,6 +10,7 @@
 
 mod lineage;
 mod lost_revocations;
+mod report;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -17,7 +18,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fmt, io};
 
-use mainstay_audit::Audit;
 use mainstay_datadir::DataDirPaths;
 use mainstay_datadir::findings::{Finding, Record, Repair};
 use mainstay_datadir::quarantine::{Folder, self};
@@ -25,7 +25,6 @@ use mainstay_identity::{Conflict, Instruction, Orders, Permit, Report, Scope, Wa
 use mainstay_runtime::{Executor, Instant, LogLimit, Runtime};
 use mainstay_storage::Storage;
 use mainstay_store::machine::snapshot::Chunk;
-use mainstay_tls::ClientTls;
 use mainstay_types::text::quoted;
 use mainstay_types::{ClusterId, HistoryName};
 use tokio::sync::{Notify, oneshot};
@@ -33,6 +32,7 @@ use tracing::{error, info, warn};
 
 pub use self::lineage::Lineage;
 pub use self::lost_revocations::LostRevocations;
+pub use self::report::{Observed, Running};
 
 /// How often the log repeats the progress of a repair, or why it waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(15);
@@ -52,15 +52,11 @@ pub struct Repairs {
     pub paths: DataDirPaths,
     /// The value of `--auto-repair`.
     pub(crate) is_automatic: bool,
-    /// The settings with which a repair dials its peers.
-    pub tls: Option<Arc<ClientTls>>,
     /// Tells peers that this member is about to stop for a rebuild, so that they do not count on it
     /// for a quorum. It is already set while the member checks whether stopping is safe.
     pub is_leaving: AtomicBool,
     pub lineage: Lineage,
     pub lost_revocations: Arc<LostRevocations>,
-    pub audit: Audit,
-    /// The random number that stands for this process in its reports.
     process: u64,
     recover: RecoverCommand,
     order_arrived: Notify,
@@ -76,8 +72,7 @@ struct State {
     progress: Option<Progress>,
     callers: BTreeSet<String>,
     retired: Vec<String>,
-    /// What the start has found in the directory.
-    report: Report,
+    observed: Observed,
     witness: String,
     witness_cluster: ClusterId,
     /// See [`Report::last_write_time`].
@@ -124,21 +119,17 @@ impl Repairs {
         runtime: &Runtime,
         paths: &DataDirPaths,
         is_automatic: bool,
-        tls: Option<Arc<ClientTls>>,
         recover: RecoverCommand,
-        audit: Audit,
     ) -> Self {
         Self {
             runtime: runtime.clone(),
             paths: paths.clone(),
             is_automatic,
-            tls,
             is_leaving: AtomicBool::new(false),
             lineage: Lineage::default(),
             lost_revocations: LostRevocations::new(runtime, paths),
             process: runtime.random_u64().max(1),
             recover,
-            audit,
             order_arrived: Notify::new(),
             writing: tokio::sync::Mutex::default(),
             state: Mutex::default(),
@@ -228,8 +219,14 @@ impl Repairs {
         }
     }
 
-    pub fn set_report(&self, report: Report) {
-        self.state().report = report;
+    /// Replaces what the start has observed.
+    pub fn observe(&self, observed: Observed) {
+        self.state().observed = observed;
+    }
+
+    /// Returns the random number that stands for this process in its reports.
+    pub fn process(&self) -> u64 {
+        self.process
     }
 
     /// Sets [`Report::witness`] and its cluster.
@@ -237,28 +234,6 @@ impl Repairs {
         let mut state = self.state();
         state.witness = witness.map(|it| it.url.clone()).unwrap_or_default();
         state.witness_cluster = witness.map(|it| it.cluster).unwrap_or_default();
-    }
-
-    /// Returns the report of the member as it has started. A running member has a newer one.
-    pub fn report(&self) -> Report {
-        let conflict = self.conflict_url().unwrap_or_default();
-        let State { report, record, progress, witness, witness_cluster, last_write_time, .. } =
-            &*self.state();
-        let is_blank = report.holds.is_blank();
-        Report {
-            process: self.process,
-            origin: if is_blank { None } else { HistoryName::new(record.origin) },
-            has_served: record.has_served && !is_blank,
-            order: record.order,
-            cancelled: record.cancelled.map(HistoryName),
-            last_write_time: *last_write_time,
-            is_damaged: report.is_damaged || record.finding.is_some_and(Finding::is_damage),
-            obstacle: progress.as_ref().and_then(|it| it.obstacle.clone()).unwrap_or_default(),
-            witness: witness.clone(),
-            conflict,
-            witness_cluster: *witness_cluster,
-            ..report.clone()
-        }
     }
 
     /// Returns `Report::origin` without the rest of the report.
@@ -293,7 +268,7 @@ impl Repairs {
     ) -> Result<(), Disobedience> {
         // NB: Check under the lock, or a recovery could be both cancelled and carried out.
         let _writing = self.writing.lock().await;
-        let own = Report { is_running, ..self.report() };
+        let own = Report { is_running, ..self.report(None) };
         let orders = obey(&own, scope, instruction).map_err(Disobedience::Refused)?;
         let Orders { order, cancelled } = orders;
         let cancelled = cancelled.map(|name| name.0);
@@ -316,7 +291,7 @@ impl Repairs {
 
     /// Returns the command that recovers this member together with the peers at `urls`.
     pub fn recover_command(&self, urls: impl IntoIterator<Item = String>) -> String {
-        let own = self.state().report.peer_urls.first().cloned();
+        let own = self.state().observed.peer_urls.first().cloned();
         let distinct: BTreeSet<String> = urls.into_iter().chain(own).collect();
         let urls = quoted(&Vec::from_iter(distinct).join(","));
         let RecoverCommand { program, flags } = &self.recover;

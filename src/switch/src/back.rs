@@ -57,7 +57,7 @@ pub(crate) fn start(
     *board.status() = Status {
         member: local.id().0,
         cluster: local.cluster_id().0,
-        process: local.repairs().report().process,
+        process: local.repairs().process(),
         ballot,
         attempt: attempt_of(local),
         exported,
@@ -214,7 +214,7 @@ fn check_data(config: &Config, local: &LocalMember) -> Result<u64, String> {
         return Err("it keeps old files in quarantine. `mainstayctl doctor` says what to do".into());
     }
     let disk = local.runtime().disk();
-    let paths = &local.repairs().paths;
+    let paths = local.paths();
     let checked = export::check(&*disk, paths, local.reader(), config.quota_backend_bytes);
     checked.map_err(|it| it.to_string())
 }

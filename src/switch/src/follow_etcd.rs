@@ -12,7 +12,6 @@ use mainstay_identity::Seat;
 use mainstay_identity::switch::may_follow_etcd;
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::Periodic;
-use mainstay_member::maintenance::identity::report;
 use mainstay_runtime::LogLimit;
 use mainstay_server::read_etcd;
 use mainstay_types::Index;
@@ -96,7 +95,7 @@ async fn dispensable_up_to(
 ) -> Option<Index> {
     let is_current = local.status().leader.is_some() && local.read_barrier().await.is_ok();
     let facts = survey.facts(local.reader().applied().index, /* is_late */ true);
-    let history = report(local).history.expect("a running member has one");
+    let history = local.report().history.expect("a running member has one");
     let digest = export::digest(local.reader());
     may_follow_etcd(&facts, &history, digest, is_current, etcd_voters).then_some(history.last)
 }
@@ -104,7 +103,7 @@ async fn dispensable_up_to(
 /// Sets the member's files aside and restarts it as etcd's parent, unless its log has grown.
 async fn follow(local: &LocalMember, last: Index, minor: u64) -> Result<(), String> {
     let disk = local.runtime().disk();
-    let paths = local.repairs().paths.clone();
+    let paths = local.paths().clone();
     let own = local.id();
     let cluster = local.cluster_id();
     let give_up = move || {

@@ -1,20 +1,23 @@
 //! The calls that a member makes to other members for its clients. Most of them go to the leader.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use futures_util::stream::{TryStreamExt, self};
+use futures_util::stream::{StreamExt, TryStreamExt, self};
 use mainstay_errors::ServeError;
 use mainstay_errors::status::read_back;
+use mainstay_identity::Report;
 use mainstay_member::agreement::Values;
 use mainstay_member::driver::event::Forwarder;
 use mainstay_member::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
-use mainstay_member::transport::grpc::{Client, Transport};
+use mainstay_member::transport::grpc::{Client, Transport, self, survey};
 use mainstay_proto::internal as wire;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
 use mainstay_store::auth::Principal;
+use mainstay_store::cluster::Member;
 use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Code, Response, Status};
@@ -188,6 +191,26 @@ impl PeerCalls for Forward {
         Box::pin(async move {
             let settings = found.await.ok()?.settings;
             Some(settings.into_iter().map(|it| (it.flag, it.value)).collect())
+        })
+    }
+
+    fn describe<'a>(&'a self, member: &'a Member) -> BoxFuture<'a, Option<wire::DescribeResponse>> {
+        let transport = &self.transport;
+        Box::pin(async move {
+            for url in &member.peer_urls {
+                if let Ok(found) = grpc::describe(transport.runtime(), url, transport.tls()).await {
+                    return (found.member_id == member.id.0).then_some(found);
+                }
+            }
+            None
+        })
+    }
+
+    fn report_at(&self, urls: Vec<String>) -> BoxFuture<'_, Option<Report>> {
+        let transport = &self.transport;
+        Box::pin(async move {
+            let responses = survey(transport.runtime(), transport.repairs(), transport.tls(), urls, &[]);
+            responses.filter_map(|(_, report)| ready(report.ok())).next().await
         })
     }
 

@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
+use mainstay_audit::Audit;
 use mainstay_identity::{Instruction, Scope};
 use mainstay_member::frontend::LocalMember;
-use mainstay_member::maintenance::identity::report;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::identity_server::Identity;
 use mainstay_repair_state::{Disobedience, Repairs};
@@ -17,6 +17,7 @@ use tracing::warn;
 /// The gRPC service.
 pub struct IdentityApi {
     pub repairs: Arc<Repairs>,
+    pub audit: Audit,
     /// `None` while the member starts or waits.
     pub local: Option<LocalMember>,
 }
@@ -28,7 +29,11 @@ impl Identity for IdentityApi {
         request: Request<wire::ReportRequest>,
     ) -> Result<Response<wire::MemberReport>, Status> {
         self.repairs.note_caller(request.into_inner().caller_urls);
-        Ok(Response::new(self.local.as_ref().map_or_else(|| self.repairs.report(), report).into()))
+        let report = match &self.local {
+            Some(local) => local.report(),
+            None => self.repairs.report(None),
+        };
+        Ok(Response::new(report.into()))
     }
 
     async fn order(
@@ -41,7 +46,7 @@ impl Identity for IdentityApi {
         let Some(instruction) = Instruction::from_wire(&request) else {
             return Err(Status::invalid_argument("there is no order"));
         };
-        let own = self.repairs.report();
+        let own = self.repairs.report(None);
         if request.process != own.process || !own.holds.is_known() {
             return Err(Status::aborted("the member has restarted since its report"));
         }
@@ -52,7 +57,7 @@ impl Identity for IdentityApi {
         };
         warn!(order, "got an order from `mainstayctl recover`");
         let details = |it| mainstay_audit::caller(it, &extensions).text("action", &order);
-        self.repairs.audit.note("Recover", details);
+        self.audit.note("Recover", details);
         let is_running = self.local.is_some();
         match self.repairs.obey(Scope::from(&request), instruction, is_running).await {
             Ok(()) => Ok(Response::new(wire::OrderResponse {})),

@@ -201,7 +201,7 @@ impl Peer for PeerApi {
         }
         let (_, extensions, request) = request.into_parts();
         self.same_cluster(request.cluster_id)?;
-        let member_id = rejoin::replace(&self.local, &request).await?.0;
+        let member_id = rejoin::replace(&self.local, self.transport.tls(), &request).await?.0;
         self.local
             .audit()
             .note("Rejoin", |it| mainstay_audit::caller(it, &extensions).id("target", member_id));

@@ -3,14 +3,17 @@
 //! The replacement must be committed by a quorum that excludes the rejoining member, so no
 //! committed entry is lost. To Raft, the old member has merely stopped forever.
 
+use std::sync::Arc;
+
 use mainstay_errors::ServeError;
 use mainstay_identity::{Address, Application, Grant, grant};
 use mainstay_member::frontend::LocalMember;
-use mainstay_member::maintenance::{first_level, identity};
+use mainstay_member::maintenance::first_level;
 use mainstay_member::transport::STORE_HEADER;
 use mainstay_member::transport::grpc::describe;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_store::cluster::{Change, Member};
+use mainstay_tls::ClientTls;
 use mainstay_types::{NodeId, StoreId, hex};
 use tonic::Status;
 use tracing::warn;
@@ -23,6 +26,7 @@ use tracing::warn;
 /// work.
 pub(super) async fn replace(
     local: &LocalMember,
+    tls: Option<&Arc<ClientTls>>,
     request: &RejoinRequest,
 ) -> Result<NodeId, Status> {
     let later = |error: ServeError| Status::unavailable(error.to_string());
@@ -30,9 +34,9 @@ pub(super) async fn replace(
     let change = async |change| {
         local.cluster().change_members(&change, None, |_| Ok(())).await.map_err(later)
     };
-    let address = call_back(local, request).await;
+    let address = call_back(local, tls, request).await;
     local.read_barrier().await.map_err(later)?;
-    let own = identity::report(local);
+    let own = local.report();
     let connected = local.cluster().connected();
     let seat = own.seat_at(&request.peer_urls);
     let is_connected = |id| id == local.id() || connected.contains_key(&id);
@@ -76,9 +80,9 @@ pub(super) async fn replace(
 
 /// Finds out who listens at the applicant's peer URLs. The applicant is still starting, so it
 /// rejects the call, with its new store id in a header.
-async fn call_back(local: &LocalMember, request: &RejoinRequest) -> Address {
+async fn call_back(local: &LocalMember, tls: Option<&Arc<ClientTls>>, request: &RejoinRequest) -> Address {
     for url in &request.peer_urls {
-        match describe(local.runtime(), url, local.repairs().tls.as_ref()).await {
+        match describe(local.runtime(), url, tls).await {
             Ok(_) => return Address::RunningMember,
             Err(status)
                 if status.metadata().get(STORE_HEADER) == Some(&request.store_id.into()) =>

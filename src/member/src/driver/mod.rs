@@ -191,7 +191,7 @@ impl Driver {
             inbox,
             requests,
             pending_requests,
-            file_check: FileCheck::new(runtime, &settings.repairs.paths, events.clone()),
+            file_check: FileCheck::new(runtime, &settings.paths, events.clone()),
             defragmentation: Defragmentation::new(
                 runtime,
                 store_writer.worker(),
@@ -201,7 +201,7 @@ impl Driver {
                 &settings,
             ),
             snapshots: Snapshots::new(runtime, stores, reading, events.clone(), metrics.clone()),
-            consensus: Consensus::new(node, wal, transport, metrics, memory),
+            consensus: Consensus::new(node, wal, transport, settings.repairs.clone(), metrics, memory),
             transfers: Transfers::default(),
             handover: Handover::new(settings.election_ticks, events.clone()),
             member: MemberState::new(settings.id, &machine.reader(), status),

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_audit::Audit;
 use mainstay_budget::Budget;
+use mainstay_datadir::DataDirPaths;
 use mainstay_metrics::Metrics;
 use mainstay_raft as raft;
 use mainstay_repair_state::Repairs;
@@ -46,7 +48,9 @@ pub struct Settings {
     /// The state of the disk space. The WAL writer reports what it uses.
     pub disk_space: Arc<DiskSpace>,
     /// The record of faults found in this member's data, and of their repair.
+    pub paths: DataDirPaths,
     pub repairs: Arc<Repairs>,
+    pub audit: Audit,
     pub budget: Budget,
     pub metrics: Arc<Metrics>,
     /// Identifies the callers.

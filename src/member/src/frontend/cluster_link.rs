@@ -12,6 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_command::Rejection;
 use mainstay_errors::ServeError;
+use mainstay_identity::Report;
+use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{Change, Member, Membership, Reachable, UnsafeChange, self};
@@ -99,6 +101,10 @@ pub trait PeerCalls: Send + Sync {
     fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>>;
     /// Asks another member for the settings that must agree. `None` if it does not respond.
     fn settings(&self, member: NodeId) -> BoxFuture<'static, Option<Values>>;
+    /// Asks a member about itself, on a new connection, at each of its URLs until it responds.
+    fn describe<'a>(&'a self, member: &'a Member) -> BoxFuture<'a, Option<DescribeResponse>>;
+    /// Asks all `urls` for a report, and returns the first one.
+    fn report_at(&self, urls: Vec<String>) -> BoxFuture<'_, Option<Report>>;
     /// Promotes a learner at the leader.
     fn promote(
         &self,
@@ -296,6 +302,16 @@ impl ClusterLink {
         self.peers.settings(member)
     }
 
+    /// Asks a member about itself, on a new connection, at each of its URLs until it responds.
+    pub async fn describe(&self, member: &Member) -> Option<DescribeResponse> {
+        self.peers.describe(member).await
+    }
+
+    /// Asks all `urls` for a report, and returns the first one.
+    pub(crate) async fn report_at(&self, urls: Vec<String>) -> Option<Report> {
+        self.peers.report_at(urls).await
+    }
+
     /// Returns the connected peers, for the quorum check of a membership change.
     pub(crate) fn reachable(&self) -> Reachable {
         let now = self.runtime.now();
@@ -330,7 +346,7 @@ impl ClusterLink {
             let event = |reply| Event::Member { change: change.clone(), by: by.cloned(), reply };
             if let Some(members) = self.driver.ask(event).await? {
                 if by.is_none() {
-                    let audit = &self.context.repairs.audit;
+                    let audit = &self.context.audit;
                     audit.note("MemberChange", |it| it.text("action", &format!("{change:?}")));
                 }
                 return Ok(members);

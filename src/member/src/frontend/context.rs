@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_audit::Audit;
 use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_repair_state::Repairs;
@@ -72,6 +73,7 @@ pub struct MemberContext {
     pub disk_space: Arc<DiskSpace>,
     pub agreement: Arc<Agreement>,
     pub repairs: Arc<Repairs>,
+    pub audit: Audit,
     pub budget: Budget,
     pub metrics: Arc<Metrics>,
 }

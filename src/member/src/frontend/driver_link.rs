@@ -105,7 +105,7 @@ impl DriverLink {
         let data = command.encode();
         let outcome =
             self.submit(Origin::Internal, &command, data, Charge::default(), None).await?;
-        self.context.repairs.audit.note_command(&command.op, &outcome);
+        self.context.audit.note_command(&command.op, &outcome);
         Ok(outcome)
     }
 

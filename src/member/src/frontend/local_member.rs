@@ -14,9 +14,11 @@ use std::time::Duration;
 use mainstay_audit::Audit;
 use mainstay_budget::Budget;
 use mainstay_command::{Op, Outcome};
+use mainstay_datadir::DataDirPaths;
 use mainstay_errors::ServeError;
+use mainstay_identity::Report;
 use mainstay_metrics::Metrics;
-use mainstay_repair_state::Repairs;
+use mainstay_repair_state::{Repairs, Running};
 use mainstay_runtime::{Executor, Runtime, latest};
 use mainstay_store::lease::{Lease, Leases, self};
 use mainstay_store::machine::Reader;
@@ -30,7 +32,7 @@ use crate::driver::Event;
 use crate::driver::requests::leases::LEASES_PER_PAGE;
 use crate::status::NodeStatus;
 use super::client_resources::ClientResources;
-use super::cluster_link::{ClusterLink, PeerCalls};
+use super::cluster_link::{ClusterLink, Levels, PeerCalls};
 use super::context::{Limits, MemberContext};
 use super::driver_link::DriverLink;
 use super::stream_waker::{StreamWaker, wake_round_robin};
@@ -149,7 +151,7 @@ impl LocalMember {
     }
 
     pub fn audit(&self) -> &Audit {
-        &self.repairs().audit
+        &self.context().audit
     }
 
     pub fn budget(&self) -> &Budget {
@@ -162,6 +164,19 @@ impl LocalMember {
 
     pub fn repairs(&self) -> &Arc<Repairs> {
         &self.context().repairs
+    }
+
+    pub fn paths(&self) -> &DataDirPaths {
+        &self.repairs().paths
+    }
+
+    /// Returns what this member tells its peers about itself.
+    pub fn report(&self) -> Report {
+        let NodeStatus { leader, is_corrupt, .. } = self.status();
+        let store_level = Levels::of(self).store;
+        let reader = self.reader();
+        let running = Running { id: self.id(), reader, leader, is_corrupt, store_level };
+        self.repairs().report(Some(running))
     }
 
     /// Tells whether this member's data is known to be damaged or wrong.

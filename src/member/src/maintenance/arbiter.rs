@@ -19,7 +19,6 @@ use tracing::{info, warn};
 
 use crate::frontend::LocalMember;
 use super::Periodic;
-use super::repair_triggers::ask;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -102,7 +101,7 @@ async fn confirm_fit(local: &LocalMember, voter: &Member, goal: Index) -> Result
     if progress.matched < Some(goal) || local.reader().is_corrupt(voter.id) {
         return Err(());
     }
-    let found = ask(local, voter).await.ok_or(())?;
+    let found = local.cluster().describe(voter).await.ok_or(())?;
     let has_obstacle = found.is_damaged || found.is_leaving || found.lacks_quorum;
     let is_fit = found.applied_index >= goal.0 && !has_obstacle;
     if is_fit { Ok(voter.id) } else { Err(()) }

@@ -62,7 +62,7 @@ pub fn saved(disk: &dyn Disk, dir: &Path, member: &str) -> io::Result<Vec<Saved>
 /// Saves each backup when it is due, for as long as the member `name` runs.
 pub async fn run(mut member: Periodic, settings: Backups, name: String) {
     let Some(local) = member.now() else { return };
-    let store = local.repairs().report().store.map_or(0, |store| store.0);
+    let store = local.repairs().report(None).store.map_or(0, |store| store.0);
     let runtime = member.runtime().clone();
     // A member of another cluster may have the same name, and must not write into our file.
     let prefix = BackupName::prefix_of(&name);
@@ -180,7 +180,7 @@ impl Saver {
         }
         let backup_bytes = local.reader().store().storage().file_bytes();
         let bytes = backup_bytes + self.spare_bytes(local).await?;
-        let paths = local.repairs().paths.clone();
+        let paths = local.paths().clone();
         self.ask(move |Folder { disk, settings, .. }| {
             quarantine::make_room(&**disk, &paths, &settings.dir, bytes).map(drop)
         })
@@ -189,7 +189,7 @@ impl Saver {
 
     /// Returns what must stay free, which is 0 unless the directory is on a disk of the member.
     async fn spare_bytes(&self, local: &LocalMember) -> io::Result<u64> {
-        let paths = &local.repairs().paths;
+        let paths = local.paths();
         let store = local.reader().store().storage().file_bytes();
         let own = [paths.stores.clone(), paths.log.clone()];
         let is_shared = self.ask(move |Folder { disk, settings, .. }| {

@@ -49,7 +49,6 @@ use tracing::{error, info, warn};
 
 use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 use super::Periodic;
-use super::identity::shares_history;
 
 /// How long another member may take to hash its keys. It reads all of them.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
@@ -494,6 +493,14 @@ pub async fn clear_alarm(local: &LocalMember, member: NodeId) -> Result<(), Serv
         info!(member_id = hex(member), "cleared the alarm CORRUPT of a member that is rebuilt");
     }
     Ok(())
+}
+
+/// Returns `true` if the process at the URLs of `peer` is that member, and has not forked from this
+/// one. Equal ids don't prove that: a member from before a restore usually has them too.
+async fn shares_history(local: &LocalMember, peer: NodeId) -> bool {
+    let urls = local.reader().members().member(peer).map(|it| it.peer_urls.clone());
+    let theirs = local.cluster().report_at(urls.unwrap_or_default()).await;
+    theirs.is_some_and(|it| it.member == peer && !it.has_forked_from(&local.report()))
 }
 
 #[cfg(test)]

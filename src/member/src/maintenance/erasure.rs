@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 pub async fn run(mut member: Periodic) {
     let Some(local) = member.now() else { return };
     let requested = local.resources().erasure_requested.clone();
-    if is_erasing(&*local.runtime().disk(), &local.repairs().paths.log) {
+    if is_erasing(&*local.runtime().disk(), &local.paths().log) {
         requested.notify_one();
     }
     drop(local);
@@ -85,6 +85,6 @@ async fn erase(member: &mut Periodic) -> Result<(), ServeError> {
 fn has_old_store(local: &LocalMember) -> bool {
     let dir = local.reader().store().storage().dir();
     let current = dir.file_name().unwrap_or_default().to_string_lossy();
-    let names = local.runtime().disk().list(&local.repairs().paths.stores).unwrap_or_default();
+    let names = local.runtime().disk().list(&local.paths().stores).unwrap_or_default();
     names.iter().any(|it| it.len() == current.len() && **it < *current)
 }

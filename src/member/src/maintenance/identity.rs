@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -12,6 +13,7 @@ use mainstay_datadir::report::of_state;
 use mainstay_identity::{Clock, History, Report, Settings, Step, decide};
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::Runtime;
+use mainstay_tls::ClientTls;
 use mainstay_types::NodeId;
 
 use crate::frontend::{Levels, LocalMember};
@@ -20,76 +22,10 @@ use super::Periodic;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the report of a running member.
-pub fn report(local: &LocalMember) -> Report {
-    let repairs = local.repairs();
-    let mut state = of_state(local.reader());
-    let stored = state.history.unwrap_or_default();
-    let mut history = merge_histories(repairs.lineage.history(), &stored);
-
-    // Until the member has applied the log that it started with, that log knows more than the
-    // store.
-    let at_start = repairs.report();
-    if let Some(log) = at_start.history.as_ref().filter(|it| it.last > stored.last) {
-        history.writes = history.writes.max(log.writes);
-        for seat in &mut state.seats {
-            seat.has_served |= at_start.seat(seat.id).is_some_and(|it| it.has_served);
-        }
-    }
-
-    let leader = local.status().leader;
-    let members = local.reader().members();
-    let has_seat =
-        members.member(local.id()).is_some() && !members.rejoining().contains(&local.id());
-    Report {
-        is_settled: leader.is_some() && has_seat && repairs.record().unfinished.is_none(),
-        leader,
-        seats: state.seats,
-        replaced: state.replaced,
-        removed: state.removed,
-        history: Some(history),
-        watermarks: repairs.lineage.watermarks(),
-        revision: state.revision,
-        keys: state.keys,
-        is_damaged: state.is_damaged
-            || local.status().is_corrupt
-            || repairs.finding().is_some_and(Finding::is_damage),
-        cluster_level: state.cluster_level,
-        store_level: Levels::of(local).store,
-        ..at_start.running()
-    }
-}
-
-/// Completes the log's `history` with what the store knows. Only the store counts writes, and only
-/// the log has the newest terms.
-fn merge_histories(mut history: History, stored: &History) -> History {
-    history.writes = stored.writes;
-    history.last_write = history.last;
-    for span in &mut history.spans {
-        let applied = stored.spans.iter().find(|it| it.first == span.first && it.name == span.name);
-        span.writes_before = applied.and_then(|it| it.writes_before);
-    }
-    history
-}
-
-/// Returns `true` if the process at the URLs of `peer` is that member, and has not forked from this
-/// one. Equal ids don't prove that: a member from before a restore usually has them too.
-pub(super) async fn shares_history(local: &LocalMember, peer: NodeId) -> bool {
-    let urls = local.reader().members().member(peer).map(|it| it.peer_urls.clone());
-    let urls = urls.unwrap_or_default();
-    let mut responses = survey(local.runtime(), local.repairs(), urls, &[]);
-    while let Some((_, response)) = responses.next().await {
-        if let Ok(theirs) = response {
-            return theirs.member == peer && !theirs.has_forked_from(&report(local));
-        }
-    }
-    false
-}
-
 /// Asks the peers for their reports whenever one of them is starting or waiting, or has disagreed
 /// with this member in a handshake. Restarts the member if it must not keep running, or has
 /// received an order.
-pub async fn check(mut member: Periodic, settings: Settings) {
+pub async fn check(mut member: Periodic, settings: Settings, tls: Option<Arc<ClientTls>>) {
     let mut clock = Clock::default();
     let mut writes = None;
     while let Some(local) = member.after(INTERVAL).await {
@@ -100,7 +36,7 @@ pub async fn check(mut member: Periodic, settings: Settings) {
         drop(local);
         record_newest_name(&mut member, &repairs).await;
 
-        let asking = reports_unless_ordered(&runtime, &repairs, urls);
+        let asking = reports_unless_ordered(&runtime, &repairs, tls.as_ref(), urls);
         let Some(peers) = member.unless_stopped(asking).await else { return };
         let Some(local) = member.now() else { return };
         if repairs.record().order.is_some() {
@@ -110,7 +46,7 @@ pub async fn check(mut member: Periodic, settings: Settings) {
             continue;
         }
 
-        let own = report(&local);
+        let own = local.report();
         clock.now = runtime.now().0;
         let decision = decide(&own, &settings, &peers, &mut clock);
         let responding: BTreeSet<_> = peers.iter().map(|it| it.url.clone()).collect();
@@ -170,9 +106,10 @@ async fn record_newest_name(member: &mut Periodic, repairs: &Repairs) {
 async fn reports_unless_ordered(
     runtime: &Runtime,
     repairs: &Repairs,
+    tls: Option<&Arc<ClientTls>>,
     urls: BTreeSet<String>,
 ) -> Vec<Report> {
-    let reports = survey(runtime, repairs, urls, &[]).filter_map(|(_, report)| ready(report.ok()));
+    let reports = survey(runtime, repairs, tls, urls, &[]).filter_map(|(_, report)| ready(report.ok()));
     tokio::select! {
         biased;
         () = repairs.ordered() => Vec::new(),
@@ -185,7 +122,7 @@ async fn reports_unless_ordered(
 pub async fn publish_place(local: &LocalMember) -> bool {
     let members = local.reader().members();
     let member = local.id();
-    let place = local.repairs().report().place.to_string();
+    let place = local.repairs().report(None).place.to_string();
     members.place_of(member) == place
         || (members.level().is_set()
             && local.propose(Op::MemberPlaceSet { member, place }).await.is_ok())

@@ -11,14 +11,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mainstay_datadir::findings::{Finding, Repair};
 use mainstay_metrics::stats::Verdict;
-use mainstay_proto::internal::DescribeResponse;
-use mainstay_store::cluster::{Change, Member};
+use mainstay_store::cluster::Change;
 use mainstay_types::{Index, NodeId, hex};
 use tracing::{info, warn};
 
 use crate::driver::event::Replication;
 use crate::frontend::LocalMember;
-use crate::transport::grpc::describe;
 use super::Periodic;
 use super::corruption::{Responses, hash_keys, pause};
 
@@ -96,7 +94,7 @@ pub async fn watch_damage(mut member: Periodic) {
 async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
     let members = local.reader().members();
     let other_voters = members.members().filter(|it| !it.learner && it.id != local.id());
-    let responses = join_all(other_voters.map(|member| ask(local, member))).await;
+    let responses = join_all(other_voters.map(|member| local.cluster().describe(member))).await;
     let staying: Vec<_> = responses.into_iter().flatten().filter(|it| !it.is_leaving).collect();
     let undamaged = staying.iter().filter(|it| !it.is_damaged);
     let Some(best) = undamaged.max_by_key(|it| it.applied_index) else {
@@ -108,7 +106,7 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
     let applied = local.status().applied.index.0;
     let staying_voters = staying.iter().filter_map(|it| members.member(NodeId(it.member_id)));
     local.runtime().sleep(INTERVAL).await;
-    let later_responses = join_all(staying_voters.map(|member| ask(local, member))).await;
+    let later_responses = join_all(staying_voters.map(|member| local.cluster().describe(member))).await;
     let mut keeping_up = Vec::new();
     for peer in later_responses.iter().flatten() {
         let has_leader = peer.leader_id != 0;
@@ -126,17 +124,6 @@ async fn prepare_to_leave(local: &LocalMember) -> Result<(), &'static str> {
         return Err("the other voters have no quorum without this member");
     }
     Ok(())
-}
-
-/// Asks a member about itself, at each of its URLs until it responds.
-pub(super) async fn ask(local: &LocalMember, member: &Member) -> Option<DescribeResponse> {
-    for url in &member.peer_urls {
-        let described = describe(local.runtime(), url, local.repairs().tls.as_ref()).await;
-        if let Ok(found) = described {
-            return (found.member_id == member.id.0).then_some(found);
-        }
-    }
-    None
 }
 
 /// Compares this member's keys with its peers' in two cases. If it has a CORRUPT alarm and the

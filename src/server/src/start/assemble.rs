@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mainstay_api::grpc::METHODS;
 use mainstay_api::grpc::forward::Forward;
+use mainstay_audit::Audit;
 use mainstay_budget::Budget;
 use mainstay_command::Rejection;
 use mainstay_config::{Config, Feature, texts};
@@ -17,13 +18,14 @@ use mainstay_member::driver::{Channels, Driver, Event, Loaded, PeerInbox, Settin
 use mainstay_member::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls};
 use mainstay_member::maintenance::Periodic;
 use mainstay_member::status::NodeStatus;
-use mainstay_member::transport::grpc::Silence;
+use mainstay_member::transport::grpc::{Dialling, Silence};
 use mainstay_member::transport::{Hello, Inbox, Transport};
 use mainstay_metrics::Metrics;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
+use mainstay_tls::ClientTls;
 use mainstay_types::{FormatLevel, Revision};
 use mainstay_watch::{BatchBuilder, CatchUpBatch, Hub, Plan, catch_up};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -60,6 +62,8 @@ pub(super) fn assemble(
     runtime: &Runtime,
     booted: Booted,
     repairs: &Arc<Repairs>,
+    tls: Option<Arc<ClientTls>>,
+    audit: Audit,
     tokens: TokenKind,
 ) -> Result<(Assembled, Driver), StartError> {
     let paths = &repairs.paths;
@@ -99,7 +103,7 @@ pub(super) fn assemble(
         runtime.for_peers(),
         own,
         repairs.clone(),
-        silence(config),
+        Dialling { tls, silence: silence(config) },
         metrics.clone(),
         budget.clone(),
         inbox.clone(),
@@ -134,7 +138,9 @@ pub(super) fn assemble(
             boot,
             lease_clock: ClockOptions::default(),
             disk_space: disk_space.clone(),
+            paths: paths.clone(),
             repairs: repairs.clone(),
+            audit: audit.clone(),
             budget: budget.clone(),
             metrics: metrics.clone(),
             authentication: authentication.clone(),
@@ -155,6 +161,7 @@ pub(super) fn assemble(
         disk_space,
         agreement,
         repairs: repairs.clone(),
+        audit,
         budget,
         metrics,
     });

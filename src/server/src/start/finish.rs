@@ -51,7 +51,7 @@ async fn wait_until_restored(local: &LocalMember) {
 /// needs.
 async fn remove_unfinished_stores(local: &LocalMember) {
     let disk = local.runtime().disk();
-    let stores = local.repairs().paths.stores.clone();
+    let stores = local.paths().stores.clone();
     if generations::labelled(&*disk, &stores).is_empty() {
         return;
     }

@@ -179,14 +179,12 @@ async fn start_member(
     }
     startup_log::log_startup(&config, exists);
 
-    let dial = tls.dial.clone();
     let recover = remedy::recover_command(&config);
-    let repairs = Repairs::new(&runtime, &paths, config.auto_repair, dial, recover, audit);
-    let repairs = Arc::new(repairs);
-    let mut ports = listeners.into_ports(&config, &runtime, &tls, &repairs);
+    let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, recover));
+    let mut ports = listeners.into_ports(&config, &runtime, &tls, &repairs, &audit);
     let add_remedy = |error| remedy::add(error, &config, has_store(&*runtime.disk(), &paths));
     let recovery =
-        Recovery::new(&config, &runtime, &repairs, ports.probed()).map_err(add_remedy)?;
+        Recovery::new(&config, &runtime, &repairs, tls.dial.clone(), audit.clone(), ports.probed()).map_err(add_remedy)?;
     let Opened { booted, settings } = boot(recovery).await.map_err(add_remedy)?;
     // Every peer that has called so far was rejected because this member was starting. From now
     // on, a call is only noted if the peer is starting itself, or disagrees with this member.
@@ -197,14 +195,14 @@ async fn start_member(
     let checks_keys =
         !settings.is_new && config.feature_gates.enabled(Feature::InitialCorruptCheck);
     let (member, driver) =
-        assemble(&config, &runtime, booted, &repairs, tokens).map_err(add_remedy)?;
+        assemble(&config, &runtime, booted, &repairs, tls.dial.clone(), audit, tokens).map_err(add_remedy)?;
     let local = member.local[0].clone();
     tasks::start_driver(&runtime, driver);
     tasks::start_maintenance(&config, &runtime, &local, &paths);
     tls.apply_revocations_of(&local);
     expiry::monitor(&config, &tls, &local);
     tasks::start_corruption_checks(&config, &runtime, &local);
-    tasks::start_repair_tasks(&local, settings);
+    tasks::start_repair_tasks(&local, settings, tls.dial.clone());
     let pages = companion.map(|start| start(&config, &local, &tls)).unwrap_or_default();
 
     let services = Services { config: &config, runtime: &runtime, member: &member, pages: &pages };

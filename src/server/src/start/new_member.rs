@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use mainstay_config::{Config, texts};
 use mainstay_datadir::findings::{Finding, Record, Repair};
-use mainstay_datadir::quarantine::{self, Tag};
-use mainstay_datadir::rebuild::{self, LogOutline};
-use mainstay_datadir::{self as datadir, BootError, NewMember, replay, report};
+use mainstay_datadir::quarantine::{Tag, self};
+use mainstay_datadir::rebuild::{LogOutline, self};
+use mainstay_datadir::{BootError, NewMember, replay, report, self as datadir};
 use mainstay_identity::{Founding, Report};
 use mainstay_member::transport::grpc::client_at;
 use mainstay_proto::internal::RejoinRequest;
+use mainstay_repair_state::Observed;
 use mainstay_runtime::timeout;
 use mainstay_storage::generations;
 use mainstay_store::cluster::identity::bootstrap_member_id;
-use mainstay_store::cluster::level::{self, UnsupportedLevel};
+use mainstay_store::cluster::level::{UnsupportedLevel, self};
 use mainstay_store::machine::{Machine, MachineOptions, bootstrap_entries};
 use mainstay_types::{FormatLevel, HistoryName, LogPosition, NodeId, StoreId};
 use tonic::{Code, Status};
@@ -147,7 +148,7 @@ impl Recovery<'_> {
     }
 
     async fn ask_leader(&self, url: &str, request: RejoinRequest) -> Result<NodeId, Status> {
-        let mut client = client_at(self.runtime, url, self.repairs.tls.as_ref())?;
+        let mut client = client_at(self.runtime, url, self.tls.as_ref())?;
         let response = timeout(self.runtime, REJOIN_TIMEOUT, client.rejoin(request)).await;
         let response =
             response.map_err(|_| Status::unavailable("the leader does not respond"))??;
@@ -196,7 +197,7 @@ impl Recovery<'_> {
         if !own.holds.is_blank() {
             // NB: Withdraw the report before the order ends. The history that is given up may have
             // replaced the chosen member, which would believe that and retire.
-            self.repairs.set_report(Report::default());
+            self.repairs.observe(Observed::default());
         }
         self.settings.is_new = true;
         self.identity = None;

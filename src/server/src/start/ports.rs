@@ -9,6 +9,7 @@ use std::sync::Arc;
 use mainstay_api::grpc::Api;
 use mainstay_api::http::origins::Origins;
 use mainstay_api::http;
+use mainstay_audit::Audit;
 use mainstay_config::{Config, Url, texts};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::health_monitor;
@@ -76,6 +77,7 @@ impl Listeners {
         runtime: &Runtime,
         tls: &Certificates,
         repairs: &Arc<Repairs>,
+        audit: &Audit,
     ) -> Ports {
         let limits = ConnectionLimits::within(runtime.descriptors_max());
         let mut ports = Ports::default();
@@ -85,7 +87,7 @@ impl Listeners {
             options.connections = limits.peers.clone();
             options.names_member = config.peer_cert_names_member;
             let mut port = Port::new(listener, options);
-            port.answer_peers(&runtime.for_peers(), repairs);
+            port.answer_peers(&runtime.for_peers(), repairs, audit);
             ports.peers.push(port);
         }
         for (url, listener) in config.listen_metrics_urls.iter().zip(self.metrics) {

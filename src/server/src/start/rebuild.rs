@@ -237,7 +237,7 @@ impl Recovery<'_> {
         partial: &mut Partial,
     ) -> Copied {
         let runtime = self.runtime;
-        let mut client = client_at(runtime, url, self.repairs.tls.as_ref()).map_err(text)?;
+        let mut client = client_at(runtime, url, self.tls.as_ref()).map_err(text)?;
         let request = copy_request(identity, partial.position());
         let response = timeout(runtime, BEGIN_TIMEOUT, client.copy_state(request)).await?;
         let (headers, parts, _) = response.map_err(text)?.into_parts();

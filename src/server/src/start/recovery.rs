@@ -18,6 +18,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_audit::Audit;
 use mainstay_config::{ClusterState, Config, texts};
 use mainstay_datadir::findings::{Finding, Record, Repair, self};
 use mainstay_datadir::{BootError, Booted, rebuild, self as datadir};
@@ -25,9 +26,10 @@ use mainstay_identity::{Clock, Commit, Decision, Intent, Notes, Place, Report, S
 use mainstay_member::disk_space::Shares;
 use mainstay_member::maintenance::auto_backup;
 use mainstay_member::status::StopReason;
-use mainstay_repair_state::Repairs;
+use mainstay_repair_state::{Observed, Repairs};
 use mainstay_runtime::{Instant, Lock, Runtime, timeout};
 use mainstay_store::cluster::identity::token_hash;
+use mainstay_tls::ClientTls;
 use mainstay_types::NodeId;
 use mainstay_wal::WalOptions;
 use tracing::{info, warn};
@@ -49,6 +51,9 @@ pub(super) struct Recovery<'a> {
     pub(super) config: &'a Config,
     pub(super) runtime: &'a Runtime,
     pub(super) repairs: &'a Arc<Repairs>,
+    /// The settings with which it dials its peers.
+    pub(super) tls: Option<Arc<ClientTls>>,
+    pub(super) audit: Audit,
     pub(super) log_options: WalOptions,
     pub(super) settings: Settings,
     /// What only this process knows. [`Recovery::notes`] adds what is on the disk.
@@ -120,6 +125,8 @@ impl<'a> Recovery<'a> {
         config: &'a Config,
         runtime: &'a Runtime,
         repairs: &'a Arc<Repairs>,
+        tls: Option<Arc<ClientTls>>,
+        audit: Audit,
         probe_ports: Vec<&'a mut Port>,
     ) -> Result<Self, StartError> {
         let disk = &*runtime.disk();
@@ -132,6 +139,8 @@ impl<'a> Recovery<'a> {
             config,
             runtime,
             repairs,
+            tls,
+            audit,
             log_options: WalOptions { segment_bytes, unsynced: config.unsafe_no_fsync },
             settings: settings(config, &initial),
             notes: Notes { is_forced: config.force_new_cluster, ..Notes::default() },
@@ -264,7 +273,8 @@ impl<'a> Recovery<'a> {
         peer_urls.dedup();
         let mut flags_peers = self.settings.listed.concat();
         flags_peers.retain(|url| !peer_urls.contains(url));
-        self.repairs.set_report(Report {
+        self.repairs.observe(Observed {
+            directory: found.report.clone(),
             holds,
             name: config.name.clone(),
             peer_urls,
@@ -272,9 +282,8 @@ impl<'a> Recovery<'a> {
             token: token_hash(&config.initial_cluster_token),
             flags_cluster: self.settings.founding.as_ref().map(|it| it.cluster).unwrap_or_default(),
             flags_peers,
-            ..found.report.clone()
         });
-        self.repairs.report()
+        self.repairs.report(None)
     }
 
     /// Records that a blank member has had data, so that no later start bootstraps for lack of

@@ -38,17 +38,15 @@ pub async fn run_staged<T, F: Future<Output = Result<T, StartError>>>(
     config.force_new_cluster = false;
     config.auto_repair = false;
     let recover = remedy::recover_command(real);
-    let dial = tls.dial.clone();
-    let repairs =
-        Repairs::new(runtime, &paths, config.auto_repair, dial, recover, Audit::default());
-    let repairs = Arc::new(repairs);
-    let ports = listeners.into_ports(&config, runtime, &tls, &repairs);
-    let mut recovery = Recovery::new(&config, runtime, &repairs, Vec::new())?;
+    let repairs = Arc::new(Repairs::new(runtime, &paths, config.auto_repair, recover));
+    let audit = Audit::default();
+    let ports = listeners.into_ports(&config, runtime, &tls, &repairs, &audit);
+    let mut recovery = Recovery::new(&config, runtime, &repairs, tls.dial.clone(), audit.clone(), Vec::new())?;
     // The state says where the directory will lie.
     recovery.place = place(real, runtime);
     let Opened { booted, .. } = boot(recovery).await?;
 
-    let (member, driver) = assemble(&config, runtime, booted, &repairs, tokens)?;
+    let (member, driver) = assemble(&config, runtime, booted, &repairs, tls.dial.clone(), audit, tokens)?;
     let candidate = Candidate(member.local[0].clone());
     tasks::start_driver(runtime, driver);
     let services = Services { config: &config, runtime, member: &member, pages: &pages };

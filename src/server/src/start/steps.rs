@@ -66,7 +66,7 @@ impl Recovery<'_> {
             return;
         }
         if is_repair(round) {
-            self.repairs.audit.note("RepairNeeded", |it| it.text("action", repair.name()));
+            self.audit.note("RepairNeeded", |it| it.text("action", repair.name()));
             warn!(repair = repair.name(), reason = cause, "this member needs a repair");
         }
         if is_repair(round) || round.decision.case.step == Step::Rejoin {

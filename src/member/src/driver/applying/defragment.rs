@@ -79,7 +79,7 @@ impl Defragmentation {
                 worker,
                 remover,
                 stores,
-                paths: settings.repairs.paths.clone(),
+                paths: settings.paths.clone(),
                 disk_space,
                 events,
             },

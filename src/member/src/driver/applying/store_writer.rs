@@ -191,7 +191,7 @@ impl StoreWriter {
         });
 
         let worker = runtime.worker("store");
-        let spans = SpansFile { disk: runtime.disk(), path: settings.repairs.paths.spans() };
+        let spans = SpansFile { disk: runtime.disk(), path: settings.paths.spans() };
         let saved = spans.clone();
         let store = reader.store();
         worker.run(move || store.load_spans_file(&saved.read().unwrap_or_default()));

@@ -28,6 +28,7 @@ use mainstay_errors::ServeError;
 use mainstay_identity::History;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta, Ticket};
+use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::cluster::Membership;
 use mainstay_store::machine::terms;
@@ -47,6 +48,7 @@ pub(super) struct Consensus {
     node: Node,
     wal: WalWriter,
     transport: Transport,
+    repairs: Arc<Repairs>,
     metrics: Arc<Metrics>,
     /// The ticket number of the last batch of writes that was submitted to the WAL writer.
     submitted: u64,
@@ -70,6 +72,7 @@ impl Consensus {
         node: Node,
         wal: WalWriter,
         transport: Transport,
+        repairs: Arc<Repairs>,
         metrics: Arc<Metrics>,
         memory: LogMemory,
     ) -> Self {
@@ -78,6 +81,7 @@ impl Consensus {
             node,
             wal,
             transport,
+            repairs,
             metrics,
             submitted: 0,
             durable: 0,
@@ -151,7 +155,7 @@ impl Consensus {
 
     /// Tells the node the last entry that another member is known to have committed.
     pub(super) fn heed_commits(&mut self, members: &Membership) {
-        let position = self.transport.lineage().committed_by(|id| !members.is_removed(id));
+        let position = self.repairs.lineage.committed_by(|id| !members.is_removed(id));
         self.node.step(Input::CommittedElsewhere(position));
     }
 
@@ -184,7 +188,7 @@ impl Consensus {
     /// Sends the messages of a [`Ready`], queues its writes, and holds back
     /// `messages_after_persist` until the writes are durable.
     pub(super) fn send_and_write(&mut self, ready: &mut Ready) {
-        self.transport.lineage().follow(&self.node, &ready.entries);
+        self.repairs.lineage.follow(&self.node, &ready.entries);
         if !ready.messages_now.is_empty() {
             self.send(std::mem::take(&mut ready.messages_now));
         }
@@ -215,7 +219,7 @@ impl Consensus {
             info!(index = meta.position.index.0, "installed a snapshot");
             self.metrics.snapshot_install.set(0);
             self.node.step(Input::SnapshotInstalled(meta));
-            self.transport.lineage().restore(history);
+            self.repairs.lineage.restore(history);
         }
         for ticket in tickets {
             assert!(ticket.number > self.durable, "{ticket:?} comes after {}", self.durable);

@@ -73,7 +73,7 @@ impl PendingRequests {
             replies: Replies::new(runtime),
             request_timeout: settings.request_timeout,
             metrics: settings.metrics.clone(),
-            audit: settings.repairs.audit.clone(),
+            audit: settings.audit.clone(),
         }
     }
 

@@ -207,7 +207,7 @@ impl Dialer {
         let channel = dial(
             &runtime,
             url,
-            self.inner.repairs.tls.as_ref(),
+            self.inner.tls.as_ref(),
             self.inner.silence,
             self.inner.queues.window_bytes(),
         )?;

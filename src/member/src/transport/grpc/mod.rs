@@ -59,7 +59,7 @@ pub(super) use self::exchange::Batches;
 pub use self::exchange::{Back, serve_exchange};
 use self::exchange::{Dialer, Told};
 pub use self::reports::survey;
-use mainstay_repair_state::{Lineage, Repairs};
+use mainstay_repair_state::Repairs;
 use mainstay_types::hex;
 
 use super::queue::{Lane, Queues, WINDOW_BYTES_MAX, self};
@@ -100,6 +100,12 @@ impl Silence {
     }
 }
 
+/// How a member dials its peers.
+pub struct Dialling {
+    pub tls: Option<Arc<ClientTls>>,
+    pub silence: Silence,
+}
+
 /// The maximum size of a message. Peers may allow larger requests than this member.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
 
@@ -113,6 +119,7 @@ struct Inner {
     runtime: Runtime,
     own: Hello,
     repairs: Arc<Repairs>,
+    tls: Option<Arc<ClientTls>>,
     silence: Silence,
     metrics: Arc<Metrics>,
     /// Limits the rate of log lines about peers that do not follow the protocol.
@@ -366,7 +373,7 @@ impl Transport {
         runtime: Runtime,
         own: Hello,
         repairs: Arc<Repairs>,
-        silence: Silence,
+        Dialling { tls, silence }: Dialling,
         metrics: Arc<Metrics>,
         budget: Budget,
         inbox: Arc<dyn Inbox>,
@@ -377,6 +384,7 @@ impl Transport {
                 runtime,
                 own,
                 repairs,
+                tls,
                 silence,
                 metrics,
                 changes: AtomicU64::new(0),
@@ -438,7 +446,7 @@ impl Transport {
     /// Returns a client for the peer `id` on a new connection, separate from those for Raft
     /// messages.
     pub fn dial_again(&self, id: NodeId) -> Result<Client, Status> {
-        let Inner { runtime, repairs, silence, peers, .. } = &*self.inner;
+        let Inner { runtime, tls, silence, peers, .. } = &*self.inner;
         // Prefer the URL that the control lane is connected to. Without a connection, use the
         // peer's first URL.
         let url = lock(peers).get(&id).and_then(|peer| {
@@ -447,7 +455,7 @@ impl Transport {
         });
         let url = url.ok_or_else(|| Status::failed_precondition("the peer has no address"))?;
 
-        let channel = dial(runtime, &url, repairs.tls.as_ref(), *silence, self.window_bytes())?;
+        let channel = dial(runtime, &url, tls.as_ref(), *silence, self.window_bytes())?;
         Ok(limited(PeerClient::new(channel)))
     }
 
@@ -466,8 +474,12 @@ impl Transport {
         if id == own.member_id { Some(own.store_id) } else { self.inner.inbox.store_of(id) }
     }
 
-    pub fn lineage(&self) -> &Lineage {
-        &self.inner.repairs.lineage
+    pub(crate) fn repairs(&self) -> &Repairs {
+        &self.inner.repairs
+    }
+
+    pub(crate) fn tls(&self) -> Option<&Arc<ClientTls>> {
+        self.inner.tls.as_ref()
     }
 
     pub fn runtime(&self) -> &Runtime {

@@ -19,13 +19,14 @@ use super::{Silence, describe, dial, in_time, resolve};
 /// responds counts as silent. The peers ask `caller_urls` for a report in return.
 pub fn survey<'a>(
     runtime: &'a Runtime,
-    repairs: &'a Repairs,
+    repairs: &Repairs,
+    tls: Option<&'a Arc<ClientTls>>,
     urls: impl IntoIterator<Item = String>,
     caller_urls: &'a [String],
 ) -> impl Stream<Item = (String, Result<Report, Status>)> + Unpin + Send + 'a {
-    let process = repairs.report().process;
+    let process = repairs.process();
     let ask = |url: String| async move {
-        let report = ask(runtime, &url, repairs.tls.as_ref(), caller_urls).await;
+        let report = ask(runtime, &url, tls, caller_urls).await;
         (url, report)
     };
     FuturesUnordered::from_iter(urls.into_iter().map(ask)).map(move |(url, report)| match report {
