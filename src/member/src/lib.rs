@@ -72,7 +72,7 @@ pub mod driver;
 mod fair_queue;
 pub mod frontend;
 pub mod maintenance;
+pub mod outbox;
 mod request_ids;
 pub mod status;
-pub mod transport;
 mod worker_pool;

@@ -13,7 +13,7 @@ use mainstay_identity::Report;
 use mainstay_member::agreement::Values;
 use mainstay_member::driver::event::Forwarder;
 use mainstay_member::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
-use mainstay_member::transport::grpc::{Client, Transport, self, survey};
+use mainstay_member::outbox::Outbox as _;
 use mainstay_proto::internal as wire;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
 use mainstay_store::auth::Principal;
@@ -21,6 +21,8 @@ use mainstay_store::cluster::Member;
 use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Code, Response, Status};
+
+use crate::transport::{Client, Transport, self as grpc, survey};
 
 /// The limit on concurrent `PushProgress` calls to one peer. Further pushes are skipped.
 const PUSHES_MAX: usize = 16;

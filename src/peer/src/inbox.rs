@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_datadir::findings::Finding;
+use mainstay_member::driver::event::Event;
 use mainstay_raft::Envelope;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{LogLimit, Runtime};
@@ -13,8 +14,7 @@ use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tokio::sync::mpsc;
 use tracing::warn;
 
-use crate::driver::event::Event;
-use crate::transport::{Hello, Inbox, OTHER_STORE, REMOVED};
+use crate::{Hello, Inbox, OTHER_STORE, REMOVED};
 
 /// The message with which a member of another cluster is rejected.
 const OTHER_CLUSTER: &str = "cluster ID mismatch";

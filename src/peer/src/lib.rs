@@ -1,12 +1,13 @@
-//! Transports messages between members. Any message may be lost.
+//! Both ends of the protocol between members: [`transport`] and [`forward`] call, and [`routes`]
+//! serves. `mainstay-member` knows this crate only through its traits `Outbox` and `PeerCalls`.
 //!
 //! The driver passes Raft's messages to the transport and never waits. Lost messages are no
 //! problem, because Raft repeats them. Messages may also be delayed, repeated or reordered, with
 //! one exception. A repeated [`Propose`](mainstay_raft::Message::Propose) would append its
 //! proposals twice, so the transport never sends a message again.
 //!
-//! [`codec`](mainstay_store::codec) converts the messages to protobuf and back. [`grpc`] is the
-//! implementation. It uses `net`, so it works with TLS and in the simulated network.
+//! [`codec`](mainstay_store::codec) converts the messages to protobuf and back. The transport
+//! uses `net`, so it works with TLS and in the simulated network.
 //!
 //! A small message must not wait behind a large one, and TCP delivers in order. So a member has
 //! several connections to each peer:
@@ -15,27 +16,32 @@
 //! |---|---|
 //! | control lane | heartbeats, votes, read indexes, all responses, and calls such as lease renewals |
 //! | bulk lane | appends and proposals |
-//! | one for each [`snapshot`] | its parts |
+//! | one for each snapshot | its parts |
 //!
 //! While a connection exists, its messages arrive in the order in which they were sent. There is no
 //! guarantee that they arrive.
 
-pub mod grpc;
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod forward;
+mod identity;
+pub mod inbox;
 mod protocol;
 mod queue;
-pub(crate) mod snapshot;
-pub mod speaker;
+mod receive_snapshot;
+mod rejoin;
+pub mod routes;
+pub mod service;
+mod speaker;
+mod state_copy;
+pub mod transport;
 
 use std::time::Duration;
 
-pub use grpc::Transport;
 use mainstay_identity::History;
 use mainstay_raft::Envelope;
 use mainstay_types::{ClusterId, FormatLevel, HistoryName, NodeId};
-
-/// A snapshot transfer fails if it makes no progress for this long. The limit is needed because the
-/// sender cannot delete compacted rows during a transfer.
-pub const STALL_MAX: Duration = Duration::from_secs(300);
 
 /// How long the sender and the receiver wait for an interrupted snapshot transfer to resume.
 pub const RESUME_WITHIN: Duration = Duration::from_secs(60);
@@ -64,12 +70,6 @@ pub fn number_in(headers: &tonic::metadata::MetadataMap, name: &str) -> Option<u
 /// The header with the id of a data directory: the one that a snapshot is meant for, or the one
 /// that a rejoining member is about to create.
 pub const STORE_HEADER: &str = "mainstay-store";
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerAddress {
-    /// The URLs of the peer. They are tried one after the other.
-    pub urls: Vec<String>,
-}
 
 /// Identifies the sender of a stream and its intended receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -17,8 +17,7 @@ use std::time::Duration;
 
 use mainstay_member::driver::{Destination, Event, Incoming, IncomingError, Label};
 use mainstay_member::frontend::LocalMember;
-use mainstay_member::transport::speaker::Speaker;
-use mainstay_member::transport::{Inbox, RESUME_WITHIN, SIGN_OF_LIFE_INTERVAL, STALL_MAX};
+use mainstay_member::outbox::STALL_MAX;
 use mainstay_metrics::Transfer;
 use mainstay_proto::internal as wire;
 use mainstay_raft::Envelope;
@@ -30,6 +29,9 @@ use mainstay_store::machine::snapshot::{Chunk, ReceiveError};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tracing::warn;
+
+use crate::speaker::Speaker;
+use crate::{Inbox, RESUME_WITHIN, SIGN_OF_LIFE_INTERVAL};
 
 /// How long to delay the rejection of a snapshot that does not fit on the disk. This slows down the
 /// leader's retries.

@@ -9,14 +9,15 @@ use mainstay_errors::ServeError;
 use mainstay_identity::{Address, Application, Grant, grant};
 use mainstay_member::frontend::LocalMember;
 use mainstay_member::maintenance::first_level;
-use mainstay_member::transport::STORE_HEADER;
-use mainstay_member::transport::grpc::describe;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_store::cluster::{Change, Member};
 use mainstay_tls::ClientTls;
 use mainstay_types::{NodeId, StoreId, hex};
 use tonic::Status;
 use tracing::warn;
+
+use crate::STORE_HEADER;
+use crate::transport::describe;
 
 /// Replaces the requesting member with a new learner, and returns the learner's id. Repeating a
 /// request returns the same id.

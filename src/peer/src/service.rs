@@ -17,9 +17,6 @@ use mainstay_errors::{ServeError, status};
 use mainstay_member::driver::event::{Event, Forwarder};
 use mainstay_member::frontend::{HashOf, Levels, LocalMember, PeerHash};
 use mainstay_member::maintenance::corruption::clear_alarm;
-use mainstay_member::transport::grpc::{Back, Transport, serve_exchange};
-use mainstay_member::transport::speaker::Speaker;
-use mainstay_member::transport::{CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in};
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_server::Peer;
 use mainstay_runtime::Executor;
@@ -28,10 +25,13 @@ use mainstay_store::cluster::UnsafeChange;
 use mainstay_types::{Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::{mpsc, oneshot};
 use tonic::codegen::tokio_stream::Stream;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream as Receiver;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::snapshot::{Arrivals, Target};
-use super::watch::Receiver;
+use crate::receive_snapshot::{Arrivals, Target};
+use crate::speaker::Speaker;
+use crate::transport::{Back, Transport, serve_exchange};
+use crate::{CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in};
 use super::{rejoin, state_copy};
 
 /// How many renewals of one `RenewLeases` call run concurrently.

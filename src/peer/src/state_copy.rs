@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use mainstay_member::driver::event::StateCopy;
 use mainstay_member::frontend::{Chunked, LocalMember};
-use mainstay_member::transport::grpc::Transport;
-use mainstay_member::transport::{RESTART_WITHIN, STALL_MAX};
+use mainstay_member::outbox::STALL_MAX;
 use mainstay_proto::internal as wire;
 use mainstay_runtime::{Executor, timeout};
 use mainstay_store::codec::chunks::{copy_envelope, encode_chunk};
@@ -20,6 +19,9 @@ use mainstay_store::machine::snapshot::Sender;
 use mainstay_types::{Index, NodeId, Origin};
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
+
+use crate::RESTART_WITHIN;
+use crate::transport::Transport;
 
 /// The number of parts that may wait for the network.
 const PARTS_MAX: usize = 2;

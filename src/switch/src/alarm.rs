@@ -3,8 +3,8 @@
 
 use mainstay_datadir::live_etcd::Inspection;
 use mainstay_identity::switch::Attempt;
-use mainstay_member::transport::grpc::target;
 use mainstay_net::request;
+use mainstay_peer::transport::target;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_proto::{etcdserverpb as pb, raftpb};
 use mainstay_runtime::timeout;

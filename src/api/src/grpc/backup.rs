@@ -9,10 +9,10 @@ use mainstay_store::auth::Auth;
 use mainstay_store::machine::backup::Piece;
 use tokio::sync::mpsc;
 use tonic::Status;
+use tonic::codegen::tokio_stream::wrappers::ReceiverStream as Receiver;
 
 use super::fail;
 use super::send_timeout::{Aborted, SendTimeout, too_slow};
-use super::watch::Receiver;
 
 /// The size of a blob, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;

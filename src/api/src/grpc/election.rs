@@ -111,7 +111,7 @@ impl Election for Api {
             let _ = responses.send(Err(ended)).await;
         };
         self.handle.runtime().spawn(Executor::Serve, "observe", task);
-        Ok(Response::new(Box::pin(super::watch::Receiver(stream))))
+        Ok(Response::new(Box::pin(tonic::codegen::tokio_stream::wrappers::ReceiverStream(stream))))
     }
 
     async fn resign(

@@ -73,6 +73,6 @@ impl Health for Api {
                 }
             }
         });
-        Ok(Response::new(Box::pin(super::watch::Receiver(stream))))
+        Ok(Response::new(Box::pin(tonic::codegen::tokio_stream::wrappers::ReceiverStream(stream))))
     }
 }

@@ -127,7 +127,7 @@ impl Kv for Api {
             }
         });
         Ok(Response::new(Box::pin(
-            super::watch::Receiver(stream).map(|next| next.map(|(chunk, _charge)| chunk)),
+            tonic::codegen::tokio_stream::wrappers::ReceiverStream(stream).map(|next| next.map(|(chunk, _charge)| chunk)),
         )))
     }
 

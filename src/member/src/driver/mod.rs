@@ -56,7 +56,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub use consensus::peer_inbox::PeerInbox;
+use crate::outbox::Transport;
+
 pub use event::Event;
 use mainstay_budget::Pool;
 use mainstay_command::Op;
@@ -81,7 +82,6 @@ use tracing::error;
 use crate::driver::timeout_cause::TimeoutCause;
 use crate::request_ids::RequestIds;
 use crate::status::{NodeStatus, StopReason};
-use crate::transport::Transport;
 use self::applying::defragment::Defragmentation;
 use self::applying::stalls::Handover;
 use self::applying::store_writer::StoreWriter;

@@ -15,7 +15,7 @@ use mainstay_types::NodeId;
 
 use crate::authentication::Authentication;
 use crate::disk_space::DiskSpace;
-use crate::transport::PeerAddress;
+use crate::outbox::PeerAddress;
 use super::ENTRIES_PER_PAGE_MAX;
 
 #[derive(Clone, Debug)]

@@ -11,13 +11,13 @@ use mainstay_command::Op;
 use mainstay_datadir::findings::Finding;
 use mainstay_datadir::report::of_state;
 use mainstay_identity::{Clock, History, Report, Settings, Step, decide};
+use mainstay_peer::transport::survey;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::Runtime;
 use mainstay_tls::ClientTls;
 use mainstay_types::NodeId;
 
 use crate::frontend::{Levels, LocalMember};
-use crate::transport::grpc::survey;
 use super::Periodic;
 
 const INTERVAL: Duration = Duration::from_millis(250);

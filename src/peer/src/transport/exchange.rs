@@ -18,8 +18,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use crate::transport::queue::{Lane, self};
-use crate::transport::{OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
+use crate::queue::{Lane, self};
+use crate::{OTHER_STORE, REMOVED, SIGN_OF_LIFE_INTERVAL};
 use super::{BackLink, CALL_TIMEOUT, Client, Inner, Link, REDIAL_MAX, REDIAL_MIN, Transport, dial, encode_batch, limited, lock};
 
 const LANE_HEADER: &str = "mainstay-lane";
@@ -348,7 +348,7 @@ fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: Cluster
 }
 
 /// Turns the receiver of a channel into the stream that tonic requires.
-pub(in crate::transport) struct Batches<T>(pub(in crate::transport) mpsc::Receiver<T>);
+pub(crate) struct Batches<T>(pub(crate) mpsc::Receiver<T>);
 
 impl<T> Stream for Batches<T> {
     type Item = T;

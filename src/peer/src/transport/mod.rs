@@ -31,7 +31,9 @@
 //! work if this member can dial the peer.
 
 mod exchange;
+mod outbox;
 mod reports;
+mod send_snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,6 +42,7 @@ use std::time::Duration;
 
 use mainstay_budget::Budget;
 use mainstay_config::Url;
+use mainstay_member::outbox::Outbox as _;
 use mainstay_metrics::{Metrics, PeerMetrics};
 use mainstay_net::{Channel, ChannelOptions, Http2};
 use mainstay_proto::internal as wire;
@@ -59,11 +62,12 @@ pub(super) use self::exchange::Batches;
 pub use self::exchange::{Back, serve_exchange};
 use self::exchange::{Dialer, Told};
 pub use self::reports::survey;
+use mainstay_member::outbox::{PeerAddress, STALL_MAX};
 use mainstay_repair_state::Repairs;
 use mainstay_types::hex;
 
 use super::queue::{Lane, Queues, WINDOW_BYTES_MAX, self};
-use super::{Hello, Inbox, PeerAddress, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol};
+use super::{Hello, Inbox, SIGN_OF_LIFE_INTERVAL, protocol};
 
 /// The pause before a lost connection is dialled again. It doubles up to `REDIAL_MAX`.
 pub const REDIAL_MIN: Duration = Duration::from_millis(50);
@@ -459,11 +463,6 @@ impl Transport {
         Ok(limited(PeerClient::new(channel)))
     }
 
-    /// Returns how many bytes of appends may be in flight to one peer.
-    pub(crate) fn window_bytes(&self) -> usize {
-        self.inner.queues.window_bytes()
-    }
-
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.own.cluster_id
     }
@@ -480,10 +479,6 @@ impl Transport {
 
     pub(crate) fn tls(&self) -> Option<&Arc<ClientTls>> {
         self.inner.tls.as_ref()
-    }
-
-    pub fn runtime(&self) -> &Runtime {
-        &self.inner.runtime
     }
 
     /// Runs a call with the time limit for calls between members.
@@ -599,65 +594,5 @@ pub async fn show_life<T>(runtime: &Runtime, client: Client) -> T {
             let call = client.describe(wire::DescribeRequest::default());
             let _ = timeout(&clock, STALL_MAX, call).await;
         }));
-    }
-}
-
-impl Transport {
-    /// Sends each message to the peer in its envelope. It never blocks. If a peer is slow or cannot
-    /// be reached, its messages are lost, and the driver gets an event.
-    pub(crate) fn send(&self, messages: Vec<Envelope>) {
-        let peers = lock(&self.inner.peers);
-        let mut refused = Vec::new();
-        for envelope in messages {
-            let Some(peer) = peers.get(&envelope.to) else {
-                self.inner.inbox.unreachable(envelope.to);
-                continue;
-            };
-            peer.queue(Lane::of(&envelope.message)).push(envelope, &mut refused);
-            for envelope in refused.drain(..) {
-                peer.peer_metrics.sent_failures.inc();
-                self.inner.refused(envelope);
-            }
-        }
-    }
-
-    /// Sets all allowed peers. Connections to others are closed.
-    pub fn set_peers(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
-        self.inner.changes.fetch_add(1, Ordering::Release);
-        let mut introduced = lock(&self.inner.introduced);
-        // Forget an introduced peer once it is in the configuration, or once another member has its
-        // URLs, which means that it was removed or replaced.
-        introduced.retain(|id, known| {
-            !addresses.contains_key(id) && addresses.values().all(|address| address != known)
-        });
-        addresses.extend(introduced.iter().map(|(id, address)| (*id, address.clone())));
-        drop(introduced);
-        let mut peers = lock(&self.inner.peers);
-        peers.retain(|id, peer| addresses.get(id) == Some(&peer.address));
-        for (id, address) in addresses {
-            peers.entry(id).or_insert_with(|| self.start_peer(id, address));
-        }
-    }
-
-    /// Returns `true` if `member` is known to run with `--arbiter`. A peer says so when it
-    /// connects.
-    pub fn is_arbiter(&self, member: NodeId) -> bool {
-        let own = &self.inner.own;
-        if member == own.member_id {
-            return own.is_arbiter;
-        }
-        lock(&self.inner.arbiters).contains(&member)
-    }
-
-    /// Returns the connected peers, each with the start of its connection.
-    pub fn connected(&self) -> BTreeMap<NodeId, Instant> {
-        let peers = lock(&self.inner.peers);
-        let backs = lock(&self.inner.backs);
-        let since = |id: &NodeId, peer: &Peer| {
-            let dialled = lock(&peer.link).as_ref().map(|link| link.since);
-            let accepted = backs.get(&(*id, Lane::Control)).map(|back| back.since);
-            dialled.into_iter().chain(accepted).min()
-        };
-        peers.iter().filter_map(|(id, peer)| Some((*id, since(id, peer)?))).collect()
     }
 }

@@ -11,8 +11,8 @@ use mainstay_runtime::Runtime;
 use mainstay_tls::ClientTls;
 use tonic::{Code, Status};
 
-use crate::transport::STORE_HEADER;
-use crate::transport::queue::WINDOW_BYTES_MAX;
+use crate::STORE_HEADER;
+use crate::queue::WINDOW_BYTES_MAX;
 use super::{Silence, describe, dial, in_time, resolve};
 
 /// Asks all `urls` concurrently, and yields each with its result. A URL at which this very process

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mainstay_api::grpc::METHODS;
-use mainstay_api::grpc::forward::Forward;
 use mainstay_audit::Audit;
 use mainstay_budget::Budget;
 use mainstay_command::Rejection;
@@ -14,13 +13,16 @@ use mainstay_config::{Config, Feature, texts};
 use mainstay_datadir::{Booted, self as datadir};
 use mainstay_member::authentication::{Authentication, TokenKind};
 use mainstay_member::disk_space::{DiskSpace, Shares, self};
-use mainstay_member::driver::{Channels, Driver, Event, Loaded, PeerInbox, Settings};
+use mainstay_member::driver::{Channels, Driver, Event, Loaded, Settings};
 use mainstay_member::frontend::{ClientResources, DriverLink, Limits, LocalMember, MemberContext, PeerCalls};
 use mainstay_member::maintenance::Periodic;
+use mainstay_member::outbox::Outbox as _;
 use mainstay_member::status::NodeStatus;
-use mainstay_member::transport::grpc::{Dialling, Silence};
-use mainstay_member::transport::{Hello, Inbox, Transport};
 use mainstay_metrics::Metrics;
+use mainstay_peer::forward::Forward;
+use mainstay_peer::inbox::PeerInbox;
+use mainstay_peer::transport::{Dialling, Silence, Transport};
+use mainstay_peer::{Hello, Inbox};
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::lease::ClockOptions;
@@ -145,7 +147,7 @@ pub(super) fn assemble(
             metrics: metrics.clone(),
             authentication: authentication.clone(),
         },
-        transport.clone(),
+        Arc::new(transport.clone()),
         Loaded { machine, restored, wal: log, stores: stores.clone() },
         hub.clone(),
         Channels { events: events.clone(), inbox: own_events, requests: requested, status },

@@ -12,24 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
-use axum::extract::Request;
-use http::{Response, StatusCode};
-use mainstay_api::grpc::identity::IdentityApi;
-use mainstay_member::transport::STORE_HEADER;
-use mainstay_net::grpc::{Grpc, Split};
+use http::StatusCode;
+use mainstay_audit::Audit;
+use mainstay_net::grpc::Split;
 use mainstay_net::{Options, Protocols, Serving, serve};
-use mainstay_proto::internal::PeerBatch;
-use mainstay_proto::internal::identity_server::IdentityServer;
+use mainstay_peer::routes;
 use mainstay_repair_state::Repairs;
 use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Stream};
-use tonic::codec::Codec as _;
-use tonic::{Status, Streaming};
 
-use super::services::{PEER_SERVICES, http_service};
-
-/// The size limit for the first message of a peer's stream, which carries its `Hello`.
-const HELLO_BYTES_MAX: usize = 32 << 10;
+use super::services::http_service;
 
 /// A listening socket, and the temporary server that uses it while the member starts.
 pub(super) struct Port {
@@ -45,14 +36,9 @@ impl Port {
     }
 
     /// Starts a temporary server for peers.
-    pub(super) fn answer_peers(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>) {
-        let identity = IdentityServer::new(IdentityApi { repairs: repairs.clone(), local: None });
-        let repairs = repairs.clone();
-        let calls = tonic::service::Routes::new(identity)
-            .into_axum_router()
-            .fallback(move |call: Request| reject(call, repairs.clone()));
+    pub(super) fn answer_peers(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>, audit: &Audit) {
         let pages = Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE);
-        let service = Split::new(Grpc::new(runtime, &PEER_SERVICES, calls), pages);
+        let service = Split::new(routes::starting(runtime, repairs, audit), pages);
         self.early =
             Some(serve(runtime, Box::new(self.socket.clone()), self.options.clone(), service));
     }
@@ -74,24 +60,6 @@ impl Port {
         }
         (Box::new(self.socket), self.options)
     }
-}
-
-/// Rejects a peer's call, and records the peer's URLs if it opens a Raft stream. The response's
-/// headers give the store id of the directory to create, so that the leader can verify a request to
-/// rejoin.
-async fn reject(call: Request, repairs: Arc<Repairs>) -> Response<Body> {
-    if call.uri().path().ends_with("/Exchange") {
-        let decoder = mainstay_proto::Codec::<(), PeerBatch>::default().decoder();
-        let mut batches =
-            Streaming::new_request(decoder, call.into_body(), None, Some(HELLO_BYTES_MAX));
-        if let Ok(Some(PeerBatch { hello: Some(hello), .. })) = batches.message().await {
-            repairs.note_caller(hello.peer_urls);
-        }
-    }
-    let state = if repairs.progress().is_some() { "being repaired" } else { "starting" };
-    let mut status = Status::unavailable(format!("the member is {state}"));
-    status.metadata_mut().insert(STORE_HEADER, repairs.record().new_store.into());
-    status.into_http()
 }
 
 /// A shared listener, so that the port stays bound when the real server replaces the temporary one.

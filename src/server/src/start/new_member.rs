@@ -14,7 +14,7 @@ use mainstay_datadir::quarantine::{Tag, self};
 use mainstay_datadir::rebuild::{LogOutline, self};
 use mainstay_datadir::{BootError, NewMember, replay, report, self as datadir};
 use mainstay_identity::{Founding, Report};
-use mainstay_member::transport::grpc::client_at;
+use mainstay_peer::transport::client_at;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_repair_state::Observed;
 use mainstay_runtime::timeout;

@@ -3,25 +3,22 @@
 use std::sync::Arc;
 
 use mainstay_api::grpc::Api;
-use mainstay_api::grpc::identity::IdentityApi;
-use mainstay_api::grpc::peer::PeerApi;
 use mainstay_api::grpc::txn::KvService;
-use mainstay_api::http;
 use mainstay_api::http::origins::Origins;
+use mainstay_api::http;
 use mainstay_config::{Config, LogLevel};
 use mainstay_member::frontend::{Handle, LocalMember};
-use mainstay_member::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 use mainstay_net::grpc::fast_path::FastPath;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::grpc::{Grpc, Split};
+use mainstay_peer::routes;
+use mainstay_peer::service::PeerApi;
 use mainstay_proto::admin::certificates_server::CertificatesServer;
 use mainstay_proto::admin::memory_server::MemoryServer;
 use mainstay_proto::admin::upgrade_server::UpgradeServer;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::KvServer;
 use mainstay_proto::health::health_server::HealthServer;
-use mainstay_proto::internal::identity_server::IdentityServer;
-use mainstay_proto::internal::peer_server::PeerServer;
 use mainstay_proto::v3electionpb::election_server::ElectionServer;
 use mainstay_proto::v3lockpb::lock_server::LockServer;
 use mainstay_proto::watch_server::WatchServer;
@@ -140,10 +137,6 @@ pub(super) fn http_service(
     Split::new(Grpc::new(runtime, &[], axum::Router::new()), routes)
 }
 
-/// The gRPC services on the peer ports.
-pub(super) const PEER_SERVICES: [&str; 2] =
-    ["mainstay.internal.Identity", "mainstay.internal.Peer"];
-
 pub(super) fn peer_service(
     runtime: &Runtime,
     local: &LocalMember,
@@ -158,14 +151,6 @@ pub(super) fn peer_service(
         member.events.clone(),
         member.stores.clone(),
     );
-    let peer = PeerServer::new(service.on_trial(is_on_trial))
-        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let identity = IdentityApi { repairs: local.repairs().clone(), local: Some(local.clone()) };
-    let routes = tonic::service::Routes::new(peer).add_service(IdentityServer::new(identity));
-    let routes = routes.prepare().into_axum_router();
-    Split::new(
-        Grpc::new(runtime, &PEER_SERVICES, routes),
-        http::peer_routes(local.clone()).merge(pages),
-    )
+    let calls = routes::running(runtime, local, service.on_trial(is_on_trial));
+    Split::new(calls, http::peer_routes(local.clone()).merge(pages))
 }

@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use mainstay_proto::internal::DescribeRequest;
 use mainstay_raft::Role;
 use mainstay_runtime::Executor;
 use mainstay_store::machine::Reader;
@@ -21,7 +20,7 @@ use tracing::warn;
 
 use crate::driver::consensus::Consensus;
 use crate::driver::event::Event;
-use crate::transport::Transport;
+use crate::outbox::Transport;
 
 /// How long a stalled leader waits before it asks a voter for its applied index. The voter needs
 /// that time to apply the latest commits.
@@ -161,12 +160,8 @@ impl Handover {
 
 /// Returns `voter` if it reports, after `APPLY_TIME`, that it has applied the entry `commit`.
 async fn confirm_applied(transport: Transport, voter: NodeId, commit: Index) -> Result<NodeId, ()> {
-    let mut client = transport.client(voter).ok_or(())?;
-    transport.runtime().sleep(APPLY_TIME).await;
-    match transport.call(client.describe(DescribeRequest::default())).await {
-        Ok(found) if found.applied_index >= commit.0 => Ok(voter),
-        _ => Err(()),
-    }
+    let applied = transport.applied_after(voter, APPLY_TIME).await;
+    if applied >= Some(commit) { Ok(voter) } else { Err(()) }
 }
 
 #[cfg(test)]

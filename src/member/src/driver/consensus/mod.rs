@@ -13,7 +13,6 @@
 //! - The log on disk also keeps the entries that lagging peers need ([`Retention`]).
 
 pub(super) mod log_memory;
-pub(super) mod peer_inbox;
 pub(super) mod retention;
 pub(super) mod sync_pacer;
 pub(super) mod wal_writer;
@@ -36,7 +35,7 @@ use mainstay_types::{Index, NodeId};
 use mainstay_wal::Mark;
 use tracing::{info, warn};
 
-use crate::transport::Transport;
+use crate::outbox::Transport;
 use self::log_memory::LogMemory;
 use self::retention::Retention;
 use self::wal_writer::{HandOver, WalWriter};

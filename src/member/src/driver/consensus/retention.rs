@@ -14,7 +14,7 @@ use mainstay_raft::{PeerState, PeerStatus};
 use mainstay_runtime::Instant;
 use mainstay_types::{Index, NodeId};
 
-use crate::transport::STALL_MAX;
+use crate::outbox::STALL_MAX;
 
 /// The peers for which the leader keeps WAL entries, so that they can catch up without a snapshot.
 #[derive(Default)]

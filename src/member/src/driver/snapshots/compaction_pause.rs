@@ -16,7 +16,7 @@ use std::time::Duration;
 use mainstay_runtime::Instant;
 use mainstay_types::Revision;
 
-use crate::transport::STALL_MAX;
+use crate::outbox::STALL_MAX;
 
 /// Once compaction has waited this long, it gets to run in the next gap between transfers.
 const WAIT_MAX: Duration = Duration::from_secs(60);

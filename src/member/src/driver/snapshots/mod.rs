@@ -47,7 +47,6 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use crate::driver::store_cleanup::remove_when_closed;
-use crate::transport::snapshot;
 use self::checkpoints::{Checkpoints, Label};
 use self::compaction_pause::TransferPause;
 use super::Settings;
@@ -170,9 +169,7 @@ impl Snapshots {
             let sent = tokio::select! {
                 biased;
                 _ = cancelled => Err("this member has cancelled the transfer".to_owned()),
-                sent = snapshot::send(&transport, envelope, sender, reading) => {
-                    sent.map_err(|status| status.message().to_owned())
-                }
+                sent = transport.send_snapshot(envelope, sender, reading) => sent,
             };
 
             metrics.backup.observe(runtime.now() - began);

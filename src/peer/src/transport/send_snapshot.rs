@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_member::outbox::{Outbox as _, STALL_MAX};
 use mainstay_proto::internal as wire;
 use mainstay_raft::Envelope;
 use mainstay_runtime::{Instant, Worker, buggify, timeout};
@@ -19,10 +20,8 @@ use mainstay_store::machine::snapshot::Sender;
 use tokio::sync::{Notify, mpsc};
 use tonic::{Code, Request, Status, Streaming};
 
-use super::grpc::{Batches, Transport, lock};
-use super::{
-    CHECKPOINTS_HEADER, RESTART_WITHIN, RESUME_WITHIN, STALL_MAX, STORE_HEADER, TRANSFER_HEADER,
-};
+use crate::{CHECKPOINTS_HEADER, RESTART_WITHIN, RESUME_WITHIN, STORE_HEADER, TRANSFER_HEADER};
+use super::{Batches, Transport, lock};
 
 /// The pause before the sender dials again.
 const PAUSE: Duration = Duration::from_millis(500);
